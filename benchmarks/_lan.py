@@ -7,35 +7,30 @@ driver and its scheduler, agents and their workers in their sandboxes; or `dask 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import signal
-import subprocess
 import sys
-import tempfile
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-import psutil
+from computemesh.testing import DRIVER, MeshHarness
+from computemesh.testing.network import Host, wired
 
-from computemesh.chaos.hosts import Host, Wiring
-
-from ._house import told_on_failure, until
+from ._desktop import PRODUCTION_PRIORITY
 
 Answer = TypeVar("Answer")
-DRIVER = "driver"
 ROOT = Path(__file__).parents[1]
 
 
-class Cluster(ABC):
+class Cluster(MeshHarness, ABC):
     """A cluster with one host for its scheduler and one for each node. `threads` is how many tasks a node runs."""
 
-    def __init__(self, folder: Path, hosts: dict[str, Host], threads: int) -> None:
-        self.folder, self.hosts, self.threads = folder, hosts, threads
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+    def __init__(self, hosts: dict[str, Host], threads: int) -> None:
+        # Workers import the benchmarks' task functions.
+        super().__init__(hosts=hosts, environment={**PRODUCTION_PRIORITY, "PYTHONPATH": str(ROOT)})
+        self.threads = threads
 
     @property
     def nodes(self) -> list[str]:
@@ -72,50 +67,6 @@ class Cluster(ABC):
 
         return self.hosts[DRIVER].does(there)
 
-    def start(self, name: str, *module_and_words: str, **environment: str) -> None:
-        """Run a module of Python on a host."""
-        # Tasks may write here, and read the functions that they are.
-        guests = {"DASK_COMPUTEMESH__AGENT__GUESTS__WRITE": repr([str(self.folder)]), "PYTHONPATH": str(ROOT)}
-        with Path(self.folder, f"{name}.log").open("ab") as log:
-            self._processes[name] = subprocess.Popen(
-                [*self.hosts[name].command, sys.executable, "-m", *module_and_words],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
-                env={**os.environ, "DASK_COMPUTEMESH__DRIVER__ANNOUNCE": "False", **guests, **environment},
-            )  # fmt: skip
-
-    def process_of(self, name: str) -> int:
-        """Return the topmost process of a host."""
-        return self._processes[name].pid
-
-    # ------------------------------------------------------------ what befalls a machine
-
-    def signal_all(self, name: str, number: signal.Signals) -> None:
-        """Send a signal to all processes of a host, the topmost first."""
-        top = self._processes[name].pid
-        for process in (top, *(child.pid for child in psutil.Process(top).children(recursive=True))):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(process, number)
-
-    def kill(self, name: str) -> None:
-        """End all processes of a host at once."""
-        process = self._processes[name]
-        if process.poll() is None:
-            self.signal_all(name, signal.SIGKILL)
-        process.wait()
-
-    def end(self) -> None:
-        """End everything, the scheduler last."""
-        for name in [*self.nodes, DRIVER]:
-            process = self._processes.get(name)
-            if process is None or process.poll() is not None:
-                continue
-            self.signal_all(name, signal.SIGCONT)
-            process.terminate()
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(20)
-            if process.poll() is None:
-                self.kill(name)
-
 
 class Mesh(Cluster):
     """A driver with agents."""
@@ -125,17 +76,11 @@ class Mesh(Cluster):
 
     def up(self) -> None:
         """Start the driver."""
-        self.start(DRIVER, "computemesh", "up", "--home", str(self._home(DRIVER)))
-        until(lambda: self._token() is not None)
+        self.start_driver()
 
     def join(self, name: str) -> None:
         """Start an agent; its node is a pool of its own, so that a task can ask for it by name."""
-        made = self._token()
-        self.start(
-            name, "computemesh", "join", f"{self.hosts[DRIVER].address}:8790", "--token", made["token"], "--ca",
-            made["ca"], "--name", name, "--pool", name, "--dedicated", "--threads", str(self.threads), "--memory",
-            self.memory, "--service", "--home", str(self._home(name)),
-        )  # fmt: skip
+        self.start_node(name, "--pool", name, "--threads", str(self.threads), "--memory", self.memory)
 
     def lend(self, name: str) -> None:
         """End the owner's pause."""
@@ -147,29 +92,12 @@ class Mesh(Cluster):
 
     def client(self) -> Any:
         """Return the administrator's client."""
-        from distributed import Client
-
-        from computemesh.dask_security import MeshSecurity
-        from computemesh.driver_client import DriverClient
-        from computemesh.identity import load_identity
-
-        identity = load_identity(self._home(DRIVER) / "admin")
-        address = until(lambda: DriverClient(identity, search=False).status().scheduler)
-        return Client(address, security=MeshSecurity(identity), timeout=30)
-
-    def _home(self, name: str) -> Path:
-        return Path(self.folder, f"home-{name}")
+        return self.dask_client()
 
     def _ask(self, name: str, what: str) -> None:
         from computemesh.node_agent.control import ask_agent
 
-        ask_agent(self._home(name) / "node", what)
-
-    def _token(self) -> Any:
-        words = ["computemesh", "token", "create", "--json", "--home", str(self._home(DRIVER))]
-        command = [*self.hosts[DRIVER].command, sys.executable, "-m", *words]
-        made = subprocess.run(command, capture_output=True, text=True, check=False)
-        return json.loads(made.stdout) if made.returncode == 0 else None
+        ask_agent(self.home_of(name) / "node", what)
 
 
 class Stock(Cluster):
@@ -217,27 +145,11 @@ def cluster(kind: type[Cluster], nodes: Sequence[str], threads: int) -> Iterator
     """
     if sys.platform != "linux" or os.geteuid() != 0:
         raise SystemExit("This benchmark makes machines with cables out of network namespaces: run it as root on Linux")
-    wiring = Wiring()
-    with tempfile.TemporaryDirectory(prefix="mesh-benchmark-", ignore_cleanup_errors=True) as name:
-        folder = Path(name)
-        folder.chmod(0o777)
-        logs = [folder / f"{each}.log" for each in (DRIVER, *nodes)]
-        made: Cluster | None = None
-        try:
-            with told_on_failure(*logs):
-                switch = wiring.switch()
-                hosts = {
-                    each: wiring.host(switch, f"10.57.0.{number}/24") for number, each in enumerate((DRIVER, *nodes), 1)
-                }
-                made = kind(folder, hosts, threads)
-                made.up()
-                for each in nodes:
-                    made.join(each)
-                yield made
-        finally:
-            if made is not None:
-                made.end()
-            wiring.remove()
+    with wired() as wiring, kind(wiring.lan(DRIVER, *nodes), threads) as pool:
+        pool.up()
+        for name in nodes:
+            pool.join(name)
+        yield pool
 
 
 def note(log: str, *words: object) -> None:

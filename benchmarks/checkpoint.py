@@ -15,8 +15,8 @@ import dask
 
 import computemesh as mesh
 from computemesh.scheduler_plugin.image_times import SHORTEST, interval
+from computemesh.testing import wait_for
 
-from ._house import until
 from ._lan import Cluster, Mesh, cluster, new_log, note, notes
 from .result import Direction, Result, median, spread_of
 
@@ -58,10 +58,7 @@ class Roomy(Mesh):
     def restart(self, name: str) -> None:
         """Give it both again."""
         self.hosts[name].plug_in()
-        self.start(
-            name, "computemesh", "join", "--dedicated", "--threads", str(self.threads), "--memory", self.memory,
-            "--service", "--home", str(self._home(name)),
-        )  # fmt: skip
+        self.join(name)
 
 
 # ---------------------------------------------------------------- what an image costs
@@ -119,7 +116,7 @@ def lost_to(stills: list[float], at: list[tuple[float, int]], spaced: float) -> 
 def costs(pool: Cluster, client: Any, quick: bool) -> tuple[list[float], list[float], list[float], list[float]]:
     """Save a task some times; return of each image for how long the task stood still, the megabytes that were new,
     how many seconds of work it cost, and after how many the next would follow at the soonest if the mesh chose."""
-    log, gate, count = new_log(pool.folder, "cost"), pool.folder / "cost.gate", QUICK_IMAGES if quick else IMAGES
+    log, gate, count = new_log(pool.shared, "cost"), pool.shared / "cost.gate", QUICK_IMAGES if quick else IMAGES
     spaced = QUICK_SPACED if quick else SPACED
     with dask.annotate(mesh={"checkpoint": f"{spaced} s"}):
         task = client.submit(writes, str(log), str(gate), QUICK_MEMORY if quick else MEMORY, pure=False)
@@ -168,19 +165,21 @@ def runner_of(key: str, dask_scheduler: Any = None) -> str:
 
 def one_loss(pool: Roomy, client: Any, way: str, number: int, quick: bool) -> tuple[float, float]:
     """Take a task its machine; return how many seconds of its work are lost, and after how many it goes on."""
-    log, gate = new_log(pool.folder, f"loss-{number}"), pool.folder / f"loss-{number}.gate"
+    log, gate = new_log(pool.shared, f"loss-{number}"), pool.shared / f"loss-{number}.gate"
     asked = {IMAGED: QUICK_EVERY if quick else EVERY, KEPT: True, ANEW: False}[way]
     with dask.annotate(mesh={"checkpoint": asked, "executor": "capsule", "speculation": False}):
         task = client.submit(counts, str(log), str(gate), way == KEPT, pure=False)
-    until(lambda: notes(log))
+    wait_for(lambda: notes(log))
     time.sleep(QUICK_WORK if quick else WORK)
     if way == IMAGED:
-        until(lambda: client.run_on_scheduler(images_of, task.key))
+        wait_for(lambda: client.run_on_scheduler(images_of, task.key))
     node = client.run_on_scheduler(runner_of, task.key)
     pool.lose(node, silently=not quick)
     lost = time.time()
     before = {int(item): float(when) for when, _, item in notes(log)}
-    when, item = until(lambda: [(float(when), int(item)) for when, _, item in notes(log)[len(before) :]], 120)[0]
+    when, item = wait_for(
+        lambda: [(float(when), int(item)) for when, _, item in notes(log)[len(before) :]], timeout=120
+    )[0]
     gate.touch()
     client.gather(task)
     if not quick:
@@ -198,10 +197,10 @@ def run(quick: bool) -> list[Result]:
     ways = (IMAGED,) if quick else (IMAGED, KEPT, ANEW) * ROUNDS
 
     def measured(pool: Roomy, client: Any) -> tuple[Any, dict[str, list[tuple[float, float]]]]:
-        until(lambda: client.run_on_scheduler(carrying) == len(NODES))
+        wait_for(lambda: client.run_on_scheduler(carrying) == len(NODES))
         cost, losses = costs(pool, client, quick), dict[str, list[tuple[float, float]]]()
         for number, way in enumerate(ways):
-            until(lambda: client.run_on_scheduler(carrying) == len(NODES))
+            wait_for(lambda: client.run_on_scheduler(carrying) == len(NODES))
             losses.setdefault(way, []).append(one_loss(pool, client, way, number, quick))
         return cost, losses
 

@@ -114,7 +114,7 @@ def live(pool: Cluster, turns: Sequence[Turn], over: threading.Event) -> None:
 
 def job(pool: Cluster, work: Callable[[str, int], int], tasks: int, turns: Sequence[Turn]) -> float:
     """Run a job while owners come and go; return useful ÷ harvested time."""
-    notebook = new_log(pool.folder, f"{work.__name__}.notes")
+    notebook = new_log(pool.shared, f"{work.__name__}.notes")
 
     def there(client: Any) -> None:
         from distributed import as_completed

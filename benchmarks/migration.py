@@ -22,11 +22,10 @@ import psutil
 
 from computemesh.driver_client import DriverClient
 from computemesh.errors import Refused
-from computemesh.identity import load_identity
 from computemesh.node_agent.migration import pipes
+from computemesh.testing import wait_for
 
-from ._house import until
-from ._lan import DRIVER, Cluster, Mesh, cluster, new_log, note, notes
+from ._lan import Cluster, Mesh, cluster, new_log, note, notes
 from .churn import STEP, TASK, saved_steps, steps
 from .result import Direction, Result, median, spread_of
 
@@ -116,11 +115,6 @@ def computes(log: str, steps: int) -> float:
 # ---------------------------------------------------------------- the mesh
 
 
-def driver_of(pool: Cluster) -> DriverClient:
-    """Return a connection to the driver, for its administrator; used on the driver's host."""
-    return DriverClient(load_identity(pool.folder / f"home-{DRIVER}" / "admin"), search=False)
-
-
 def moves(driver: DriverClient, key: str) -> tuple[float, str]:
     """Move a task to the other node; return when it was told to, and what its memory did, once all of it is there."""
 
@@ -133,7 +127,7 @@ def moves(driver: DriverClient, key: str) -> tuple[float, str]:
                 raise
             return 0.0  # what it has just left there is heard to have ended within a second
 
-    asked = float(until(moved))
+    asked = float(wait_for(moved))
     last = [event for event in driver.get("/v1/events?count=100") if event["kind"] == "task-moved"][-1]
     return asked, FOLLOWED if last["data"]["followed"] else ALONG
 
@@ -142,7 +136,7 @@ def running(client: Any, log: Path, work: Callable[..., Any], *arguments: Any) -
     """Start a task that can move; return its future once it runs."""
     with dask.annotate(executor="capsule", mesh={"migrate": True, "speculation": False}):
         task = client.submit(work, str(log), *arguments, pure=False)
-    until(lambda: notes(log))
+    wait_for(lambda: notes(log))
     return task
 
 
@@ -154,14 +148,14 @@ def node_of(driver: DriverClient, key: str) -> str:
 def lends(pool: Cluster, name: str) -> None:
     """Lend a node again, and wait until it takes running tasks."""
     pool.lend(name)
-    until(lambda: all(node["carries"] and not node["gates"] for node in driver_of(pool).get("/v1/nodes")))
+    wait_for(lambda: all(node["carries"] and not node["gates"] for node in pool.api.get("/v1/nodes")))
 
 
 def settled(pool: Cluster) -> bool:
     """Return whether no task still gets a part of its memory, or the large pages that it had."""
 
     def work() -> tuple[bool, float]:
-        below = [each for name in NODES for each in psutil.Process(pool.process_of(name)).children(recursive=True)]
+        below = [each for name in NODES for each in psutil.Process(pool.processes[name].pid).children(recursive=True)]
         programs = [(each, each.name(), " ".join(each.cmdline())) for each in below]
         gives = any(name.startswith(("criu", "ld-linux")) or "migration.pager" in words for _, name, words in programs)
         return gives, sum(sum(each.cpu_times()) for each, _, words in programs if "migration.mover" in words)
@@ -217,13 +211,13 @@ def stands_still(pool: Cluster, megabytes: int, count: int, client: Any) -> dict
     """Move a task so often; return for how long it stood still, by what its memory did, and `LATER` for how long it
     waited for memory at most when it ran again.
     """
-    log, gate = new_log(pool.folder, f"still-{megabytes}-{count}"), pool.folder / f"gate-{megabytes}-{count}"
-    driver, found = driver_of(pool), defaultdict(list)
+    log, gate = new_log(pool.shared, f"still-{megabytes}-{count}"), pool.shared / f"gate-{megabytes}-{count}"
+    driver, found = pool.api, defaultdict(list)
     task = running(client, log, watches, str(gate), megabytes)
     for _ in range(count):
-        until(partial(settled, pool))
+        wait_for(partial(settled, pool))
         asked, way = moves(driver, task.key)
-        stopped, *others = until(partial(gaps, log, asked, SHORTEST))
+        stopped, *others = wait_for(partial(gaps, log, asked, SHORTEST))
         found[way].append(stopped[1])
         if way == FOLLOWED:
             found[LATER].append(max((gap for _, gap in others), default=0.0))
@@ -237,13 +231,13 @@ def loses(pool: Cluster, client: Any, megabytes: int, count: int) -> dict[str, l
     """Move a task so often that needs all of its memory; return the seconds of work that it lost each time until all of
     that was there, by what its memory did.
     """
-    log, gate, driver = new_log(pool.folder, "reads"), pool.folder / "gate-reads", driver_of(pool)
+    log, gate, driver = new_log(pool.shared, "reads"), pool.shared / "gate-reads", pool.api
     found, task = defaultdict(list), running(client, log, reads, str(gate), megabytes)
     for _ in range(count):
-        until(partial(settled, pool))
+        wait_for(partial(settled, pool))
         asked, way = moves(driver, task.key)
-        until(partial(settled, pool), 300)
-        until(partial(tells, log, time.time()))
+        wait_for(partial(settled, pool), timeout=300)
+        wait_for(partial(tells, log, time.time()))
         noted = [(float(when), float(seconds)) for when, _, what, seconds in notes(log) if what == "read"]
         usual = median([seconds for when, seconds in noted if when < asked])
         after = [when for when, _ in noted if when > asked]
@@ -256,7 +250,7 @@ def loses(pool: Cluster, client: Any, megabytes: int, count: int) -> dict[str, l
 
 def lost_without(pool: Cluster, work: Callable[[str, int], int], client: Any) -> float:
     """Take the machine of a task that cannot move; return the seconds until it is as far as it was."""
-    log, driver = new_log(pool.folder, work.__name__), driver_of(pool)
+    log, driver = new_log(pool.shared, work.__name__), pool.api
     with dask.annotate(executor="capsule", mesh={"checkpoint": work is saved_steps}):
         task = client.submit(work, str(log), 0, pure=False)
     half = str(int(TASK / STEP) // 2)
@@ -264,7 +258,7 @@ def lost_without(pool: Cluster, work: Callable[[str, int], int], client: Any) ->
     def passed() -> list[float]:
         return [float(when) for when, _, _, step in notes(log) if step == half]
 
-    first = float(until(passed)[0])
+    first = float(wait_for(passed)[0])
     node = node_of(driver, task.key)
     pool.take_back(node)
     after = str(int(half) + 1)
@@ -276,10 +270,10 @@ def lost_without(pool: Cluster, work: Callable[[str, int], int], client: Any) ->
 
 def owner_returns(pool: Cluster, client: Any) -> tuple[float, float]:
     """Give a machine back under a large task; return the seconds until its CPU is free, and until its memory is."""
-    log, gate, driver = new_log(pool.folder, "owner"), pool.folder / "gate-owner", driver_of(pool)
+    log, gate, driver = new_log(pool.shared, "owner"), pool.shared / "gate-owner", pool.api
     task = running(client, log, watches, str(gate), OWNERS)
     node = node_of(driver, task.key)
-    agent = psutil.Process(pool.process_of(node))
+    agent = psutil.Process(pool.processes[node].pid)
 
     def used() -> int:
         found = 0
@@ -292,9 +286,9 @@ def owner_returns(pool: Cluster, client: Any) -> tuple[float, float]:
 
     before, asked = used(), time.time()
     pool.take_back(node)
-    until(lambda: before - used() > 0.9 * OWNERS * MB)
+    wait_for(lambda: before - used() > 0.9 * OWNERS * MB)
     freed = time.time() - asked
-    (stopped, _), *_ = until(partial(gaps, log, asked, SHORTEST))
+    (stopped, _), *_ = wait_for(partial(gaps, log, asked, SHORTEST))
     gate.touch()
     if not task.result(timeout=60):
         raise SystemExit("A task whose owner came back came to a wrong result")
@@ -309,10 +303,10 @@ def reached(log: Path, part: int) -> bool:
 
 def takes(pool: Cluster, client: Any, steps: int, moved: int, number: int) -> float:
     """Return how many seconds a task takes that moves so often on its way."""
-    driver, log = driver_of(pool), new_log(pool.folder, f"long-{number}")
+    driver, log = pool.api, new_log(pool.shared, f"long-{number}")
     task = running(client, log, computes, steps)
     for part in range(moved):
-        until(partial(reached, log, part + 1))
+        wait_for(partial(reached, log, part + 1))
         moves(driver, task.key)
     return float(task.result())
 
@@ -338,7 +332,7 @@ def run(quick: bool) -> list[Result]:
     """Return a row for each way and size, and for what a task loses that cannot move."""
     with pipes.wide(), cluster(Roomy, NODES, 1) as pool:
         pool.with_client(lambda _client: None)
-        until(lambda: all(node["carries"] for node in pool.hosts[DRIVER].does(driver_of(pool).nodes)))
+        wait_for(lambda: all(node["carries"] for node in pool.api.nodes()))
         cost = seconds_per_byte(pool)
         return pool.with_client(partial(rows, pool, cost, quick))
 

@@ -25,8 +25,9 @@ from typing import Any
 from computemesh.node_agent.cgroups import Wanted, make_group
 from computemesh.node_agent.processes import tree_of
 from computemesh.node_agent.reins import freeze, thaw
+from computemesh.testing import wait_for
 
-from ._house import below, house, press_a_key, screen, until
+from ._desktop import below, desktop_node, press_a_key, screen
 from .result import Direction, Result, spread_of
 
 GOAL = 1.03
@@ -154,16 +155,16 @@ def busy_node(means: Means, display: str) -> Iterator[int]:
     import computemesh
 
     surroundings = {"DASK_COMPUTEMESH__AGENT__CONTROL_GROUPS": str(means.group), "DISPLAY": display}
-    with house(POLICY, **surroundings) as (home, agent):
+    with desktop_node(POLICY, **surroundings) as (home, agent):
         client = computemesh.connect(home=home).client
         cores = os.cpu_count() or 1
         idle = len(below(agent))
         with dask.annotate(mesh={"executor": "capsule"}):
             tasks = [client.submit(busy, pure=False) for _ in range(cores)]
-        until(lambda: len(below(agent)) >= idle + cores)
+        wait_for(lambda: len(below(agent)) >= idle + cores)
         if means.core_free:
             press_a_key(display)
-            until(lambda: all(len(os.sched_getaffinity(process)) < cores for process in below(agent)))
+            wait_for(lambda: all(len(os.sched_getaffinity(process)) < cores for process in below(agent)))
         if not means.priority:
             undo_priorities(agent)
         try:

@@ -13,8 +13,9 @@ import time
 import psutil
 
 from computemesh.node_agent.reins import STOPPED, stands_still, state_of
+from computemesh.testing import wait_for
 
-from ._house import below, house, press_a_key, screen, until
+from ._desktop import below, desktop_node, press_a_key, screen
 from .result import Direction, Result, median, spread_of
 
 GOAL = 0.250
@@ -64,7 +65,7 @@ def one_key(agent: int, display: str) -> float:
         took = time.perf_counter() - begun
         if not moving(below(agent)):
             break
-    until(lambda: not any(state_of(process) in STOPPED for process in below(agent)))
+    wait_for(lambda: not any(state_of(process) in STOPPED for process in below(agent)))
     time.sleep(0.4)
     return took
 
@@ -76,14 +77,14 @@ def run(quick: bool) -> Result:
     import computemesh
 
     inputs = 5 if quick else 100
-    with screen() as display, house(POLICY, DISPLAY=display) as (home, agent):
+    with screen() as display, desktop_node(POLICY, DISPLAY=display) as (home, agent):
         connected = computemesh.connect(home=home)
         client = connected.client
         with dask.annotate(mesh={"executor": "capsule"}):
             tasks = [client.submit(busy_in_a_capsule, pure=False)]
         with dask.annotate(mesh={"executor": "thread"}):
             tasks.append(client.submit(busy_in_a_thread, pure=False))
-        until(lambda: len(below(agent)) >= 5)
+        wait_for(lambda: len(below(agent)) >= 5)
         processes = len(below(agent))
         took = sorted(one_key(agent, display) for _ in range(inputs))
         for task in tasks:

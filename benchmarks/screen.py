@@ -18,7 +18,9 @@ from typing import Any
 
 import psutil
 
-from ._lab import Lab, chromium, crowd, jupyter_lab
+from computemesh.testing.browser import JupyterLab, chromium
+
+from ._lab import crowd
 from .result import Direction, Result, median, spread_of
 
 SOME, FEW, MANY = 60, 500, 2000
@@ -114,7 +116,7 @@ def show(page: Any, view: str) -> None:
     page.locator(".jp-Mesh-choice").get_by_role("button", name=view, exact=True).click()
 
 
-def first_paint(page: Any, lab: Lab) -> float:
+def first_paint(page: Any, lab: JupyterLab) -> float:
     """Open the panel for the first time; return the milliseconds from the click to the map on screen."""
     lab.open(page)
     page.wait_for_timeout(2000)
@@ -124,10 +126,10 @@ def first_paint(page: Any, lab: Lab) -> float:
 
 
 @contextmanager
-def watched(nodes: int, quick: bool) -> Iterator[tuple[Lab, Watch]]:
+def watched(nodes: int, quick: bool) -> Iterator[tuple[JupyterLab, Watch]]:
     """Give a JupyterLab on a mesh of so many nodes, and what measures its page."""
-    with crowd(nodes) as (home, driver), jupyter_lab(home) as lab, chromium() as page:
-        servers = [psutil.Process(driver), psutil.Process(lab.process)]
+    with crowd(nodes) as (home, driver), JupyterLab(home) as lab, chromium() as page:
+        servers = [psutil.Process(driver), psutil.Process(lab.pid)]
         yield lab, Watch(page, servers, 1 if quick else 5, 1 if quick else 3)
 
 
@@ -136,15 +138,15 @@ def at_most(name: str, figures: list[float], unit: str, goal: float, against: st
     return Result(name, median(figures), unit, spread_of(figures), goal, Direction.AT_MOST, against, detail)
 
 
-def closed(lab: Lab, watch: Watch) -> Result:
+def closed(lab: JupyterLab, watch: Watch) -> Result:
     """Compare JupyterLab with the panel closed and without the extension, alternated."""
     found: dict[bool, list[float]] = {True: [], False: []}
     for panel in (False, True, True, False)[: 2 * watch.rounds]:
-        lab.have_panel(panel)
+        lab.enable_panel(panel)
         lab.open(watch.page)
         watch.page.wait_for_timeout(3000)
         found[panel].append(watch.usual_second())
-    lab.have_panel(True)
+    lab.enable_panel(True)
     without = median(found[False])
     more = [each - without for each in found[True]]
     return at_most("closed panel, main thread a second", more, "ms", 3, f"JupyterLab without it: {without:.1f} ms")

@@ -19,7 +19,8 @@ from typing import Any
 
 import dask
 
-from ._house import until
+from computemesh.testing import wait_for
+
 from ._lan import Cluster, Mesh, Stock, cluster, new_log, note, notes
 from .result import Direction, Result, median, spread_of
 
@@ -78,13 +79,13 @@ def befall(pool: Cluster, way: Way) -> None:
     if way.unplugged:
         pool.hosts[LAPTOP].unplug()
     if way.stopped:
-        pool.signal_all(LAPTOP, signal.SIGSTOP)
+        pool.signal_tree(LAPTOP, signal.SIGSTOP)
 
 
 def undo(pool: Cluster, way: Way) -> None:
     """Let it speak again."""
     if way.stopped:
-        pool.signal_all(LAPTOP, signal.SIGCONT)
+        pool.signal_tree(LAPTOP, signal.SIGCONT)
     if way.unplugged:
         pool.hosts[LAPTOP].plug_in()
 
@@ -94,12 +95,12 @@ class Round:
 
     def __init__(self, pool: Cluster, client: Any, name: str, tasks: tuple[str, ...] = (TWICE, ONCE)) -> None:
         self._pool, self._client = pool, client
-        self._log, self._gate = new_log(pool.folder, f"{name}.notes"), pool.folder / f"{name}.gate"
+        self._log, self._gate = new_log(pool.shared, f"{name}.notes"), pool.shared / f"{name}.gate"
         # A machine that has been there for a while has a spare capsule; what is still starting would slow the rest.
         with dask.annotate(mesh={"pool": LAPTOP, "executor": "capsule"}):
             client.submit(abs, 1, pure=False).result(timeout=60)
         self._tasks = [self._submit(task) for task in tasks]
-        until(lambda: all(self.starts(task) for task in tasks))
+        wait_for(lambda: all(self.starts(task) for task in tasks))
 
     def _submit(self, task: str) -> Any:
         with dask.annotate(**({"mesh": {"speculation": False}} if task == ONCE else {})):
@@ -159,13 +160,13 @@ def one_nap(pool: Cluster, client: Any, name: str) -> tuple[float, int]:
 
 def one_sleep(pool: Cluster, client: Any, name: str) -> float:
     """Let the laptop sleep until its task has long begun at the desk; return when the first run's result is there."""
-    log, gate = new_log(pool.folder, f"{name}.notes"), pool.folder / f"{name}.gate"
+    log, gate = new_log(pool.shared, f"{name}.notes"), pool.shared / f"{name}.gate"
     there = {"workers": [LAPTOP], "allow_other_workers": True}
     task = client.submit(goes_on, str(log), str(gate), pure=False, **there)
-    until(lambda: notes(log))
+    wait_for(lambda: notes(log))
     first = notes(log)[0][2]
     befall(pool, ASLEEP)
-    until(lambda: len(notes(log)) > 1 and len(client.scheduler_info(-1)["workers"]) == 1)
+    wait_for(lambda: len(notes(log)) > 1 and len(client.scheduler_info(-1)["workers"]) == 1)
     undo(pool, ASLEEP)
     since = time.time()
     Path(f"{gate}.{first}").touch()

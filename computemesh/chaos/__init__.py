@@ -1,10 +1,7 @@
 """Chaos: a private mesh of real processes, faults by a seeded schedule, and work whose answers are known beforehand.
 
     schedule    what happens to which node, and when: a pure function of the seed
-    hosts       network namespaces as machines, with cables and switches
-    relay       a cable that delays, loses or holds back what passes
-    clock       a node's wall clock that can be set
-    mesh        `mesh up` and `mesh join` as outsiders start them
+    mesh        the mesh under test, built on `computemesh.testing`
     faults      each fault does and undoes
     workloads   work with known answers
     running     all of it at once, and what became of it

@@ -8,7 +8,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from .mesh import DidNotHappen, Machine, until
+from computemesh.testing import ProcessGroup, WaitTimeoutError, wait_for
 
 SETTLED = 30.0
 """Seconds after the last result within which the scheduler has forgotten all."""
@@ -70,8 +70,8 @@ def left_at_the_end(client: Any) -> str:
         return not left
 
     try:
-        until(clean, "an empty scheduler", SETTLED)
-    except DidNotHappen:
+        wait_for(clean, "an empty scheduler", SETTLED)
+    except WaitTimeoutError:
         more = f", and {len(left) - SHOWN} more" if len(left) > SHOWN else ""
         return f"{SETTLED:g} s after the last result it still has: {'; '.join(left[:SHOWN])}{more}"
     return ""
@@ -85,15 +85,15 @@ def invalid_lines(files: Iterable[Path]) -> Iterator[str]:
                 yield f"{file}:{number}: {line.strip()}"
 
 
-def leaked(machines: Iterable[Machine]) -> list[str]:
+def leaked(group: ProcessGroup, machines: Iterable[str]) -> list[str]:
     """Wait until nothing runs on these machines; return what still does."""
     chosen = list(machines)
     try:
-        until(lambda: not any(machine.processes() for machine in chosen), "the end of all processes", ENDED)
-    except DidNotHappen:
+        wait_for(lambda: not any(group.tree(machine) for machine in chosen), "the end of all processes", ENDED)
+    except WaitTimeoutError:
         return [
-            f"process {process.pid} of {machine.name} outlived its agent: {' '.join(process.cmdline()[:5])}"
+            f"process {process.pid} of {machine} outlived its agent: {' '.join(process.cmdline()[:5])}"
             for machine in chosen
-            for process in machine.processes()
+            for process in group.tree(machine)
         ]
     return []

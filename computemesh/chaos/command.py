@@ -46,8 +46,8 @@ def chaos(nodes: int, minutes: float, seed: int | None, only: str, workload: str
     from random import randrange
 
     from computemesh.errors import BadConfiguration
+    from computemesh.testing import network
 
-    from . import hosts
     from .trial import Plan, trial
     from .workloads import WORKLOADS
 
@@ -57,10 +57,10 @@ def chaos(nodes: int, minutes: float, seed: int | None, only: str, workload: str
         nodes=nodes,
         minutes=minutes,
         seed=randrange(10_000) if seed is None else seed,
-        faults=_possible(_chosen(only, {fault.value: fault for fault in Fault}, "--only"), only, hosts.lacking()),
+        faults=_possible(_chosen(only, {fault.value: fault for fault in Fault}, "--only"), only, network.lacking()),
         workloads=_runnable(_chosen(workload, WORKLOADS, "--workload"), workload),
         spared=spared,
-        apart=not hosts.lacking(),
+        apart=not network.lacking(),
     )
     sys.exit(0 if trial(plan, as_json) else 1)
 

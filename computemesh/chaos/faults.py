@@ -15,9 +15,10 @@ from typing import Any
 
 import psutil
 
-from .hosts import Host
-from .mesh import MEMORY, Machine, PrivateMesh, until
-from .relay import Weather
+from computemesh.testing import DRIVER, command_line, run_cli, wait_for
+from computemesh.testing.relay import Weather
+
+from .mesh import MEMORY, ChaosMesh
 from .schedule import Fault, Strike
 
 HOG = 1.5
@@ -31,11 +32,11 @@ ORPHANED = 20.0
 
 
 @contextmanager
-def kill(mesh: PrivateMesh, node: Machine, way: str, client: Any) -> Iterator[str]:
+def kill(mesh: ChaosMesh, node: str, way: str, client: Any) -> Iterator[str]:
     """Kill its worker, its agent, or everything on it at once; an agent is started again at the end."""
-    running = node.processes()
-    worker = [each for each in running if _is(each, "computemesh.node_agent.worker")]
-    agent = [psutil.Process(node.process.pid)] if node.process is not None and node.process.poll() is None else []
+    running = mesh.tree(node)
+    worker = [each for each in running if "computemesh.node_agent.worker" in command_line(each)]
+    agent = [each for each in running if each.pid == mesh.processes[node].pid]
     chosen = {"worker": worker, "agent": agent, "machine": running}[way]
     for process in chosen:
         with suppress(psutil.NoSuchProcess):
@@ -44,23 +45,16 @@ def kill(mesh: PrivateMesh, node: Machine, way: str, client: Any) -> Iterator[st
     try:
         yield f"kill -9 of {what}"
     finally:
-        if node.process is not None and way != "worker":
-            node.process.wait()
-            until(lambda: not node.processes(), f"the end of all that {node.name}'s agent had started", ORPHANED)
-            mesh.join(node)
-
-
-def _is(process: psutil.Process, word: str) -> bool:
-    try:
-        return any(word in part for part in process.cmdline())
-    except (psutil.NoSuchProcess, psutil.AccessDenied):
-        return False
+        if way != "worker":
+            mesh.processes[node].wait()
+            wait_for(lambda: not mesh.tree(node), f"the end of all that {node}'s agent had started", ORPHANED)
+            mesh.start_node(node)
 
 
 @contextmanager
-def sleep(mesh: PrivateMesh, node: Machine, way: str, client: Any) -> Iterator[str]:
+def sleep(mesh: ChaosMesh, node: str, way: str, client: Any) -> Iterator[str]:
     """Stop all its processes, as when a machine sleeps; its network still acknowledges what comes."""
-    stopped = node.processes()
+    stopped = mesh.tree(node)
     for process in stopped:
         with suppress(ProcessLookupError):
             os.kill(process.pid, signal.SIGSTOP)
@@ -74,9 +68,9 @@ def sleep(mesh: PrivateMesh, node: Machine, way: str, client: Any) -> Iterator[s
 
 
 @contextmanager
-def cable(mesh: PrivateMesh, node: Machine, way: str, client: Any) -> Iterator[str]:
+def cable(mesh: ChaosMesh, node: str, way: str, client: Any) -> Iterator[str]:
     """Pull its cable."""
-    host = _host(node)
+    host = mesh.hosts[node]
     host.unplug()
     try:
         yield "its cable is pulled"
@@ -85,14 +79,14 @@ def cable(mesh: PrivateMesh, node: Machine, way: str, client: Any) -> Iterator[s
 
 
 @contextmanager
-def weather(mesh: PrivateMesh, node: Machine, way: str, client: Any) -> Iterator[str]:
+def weather(mesh: ChaosMesh, node: str, way: str, client: Any) -> Iterator[str]:
     """Lead its cable through a relay."""
     about, sort = _weather(mesh, node, way)
-    with _host(node).through(sort):
+    with mesh.hosts[node].through(sort):
         yield about
 
 
-def _weather(mesh: PrivateMesh, node: Machine, way: str) -> tuple[str, Weather]:
+def _weather(mesh: ChaosMesh, node: str, way: str) -> tuple[str, Weather]:
     figure, _, unit = way.partition(" ")
     match unit:
         case "ms":
@@ -103,21 +97,15 @@ def _weather(mesh: PrivateMesh, node: Machine, way: str) -> tuple[str, Weather]:
             return f"nothing passes for {way}, then all at once, again and again", Weather(stall=float(figure))
     if way == "peer":
         peer = mesh.nodes[(mesh.nodes.index(node) + 1) % len(mesh.nodes)]
-        return f"it and {peer.name} cannot reach one another", Weather(without_host=_host(peer).address)
+        return f"it and {peer} cannot reach one another", Weather(without_host=mesh.hosts[peer].address)
     port = mesh.port if way == "driver" else mesh.scheduler_port
     return f"its way to the {way} is cut, all others are open", Weather(without_port=port)
 
 
-def _host(node: Machine) -> Host:
-    if node.host is None:
-        raise ValueError(f"{node.name} has no cable")
-    return node.host
-
-
 @contextmanager
-def disk(mesh: PrivateMesh, node: Machine, way: str, client: Any) -> Iterator[str]:
+def disk(mesh: ChaosMesh, node: str, way: str, client: Any) -> Iterator[str]:
     """Fill its disk to the last byte."""
-    filler = node.home / "filler"
+    filler = mesh.home_of(node) / "filler"
     size = 0
     with filler.open("wb", buffering=0) as file, suppress(OSError):
         while True:
@@ -129,15 +117,17 @@ def disk(mesh: PrivateMesh, node: Machine, way: str, client: Any) -> Iterator[st
 
 
 @contextmanager
-def memory(mesh: PrivateMesh, node: Machine, way: str, client: Any) -> Iterator[str]:
+def memory(mesh: ChaosMesh, node: str, way: str, client: Any) -> Iterator[str]:
     """Have a process among those of its tasks take more memory than the node lends; it is to be ended in time."""
-    worker = until(lambda: mesh.worker_of(node), f"{node.name} lending")
+    (worker,) = mesh.wait_for_nodes(node)
     client.run(hog, HOG * MEMORY, workers=[worker])
     try:
         yield f"a process of its tasks takes {HOG * MEMORY / 1e9:.1f} GB, {MEMORY / 1e9:g} GB are lent"
-        until(lambda: not _too_large(node), f"the end of a process of {node.name} that took more than is lent", ENDED)
+        wait_for(
+            lambda: not _too_large(mesh, node), f"the end of a process of {node} that took more than is lent", ENDED
+        )
     finally:
-        for process in _hogs(node):
+        for process in _hogs(mesh, node):
             with suppress(psutil.NoSuchProcess):
                 process.kill()
 
@@ -148,57 +138,50 @@ def hog(size: float) -> None:
     subprocess.Popen([sys.executable, "-c", code], start_new_session=True)
 
 
-def _too_large(node: Machine) -> bool:
+def _too_large(mesh: ChaosMesh, node: str) -> bool:
     """Return whether one has more than is lent already: on a busy machine that takes it a while."""
     with suppress(psutil.NoSuchProcess):
-        return any(process.memory_info().rss > MEMORY for process in _hogs(node))
+        return any(process.memory_info().rss > MEMORY for process in _hogs(mesh, node))
     return False
 
 
-def _hogs(node: Machine) -> list[psutil.Process]:
-    return [process for process in node.processes() if _is(process, HOGS)]
+def _hogs(mesh: ChaosMesh, node: str) -> list[psutil.Process]:
+    return [process for process in mesh.tree(node) if HOGS in command_line(process)]
 
 
 @contextmanager
-def clock(mesh: PrivateMesh, node: Machine, way: str, client: Any) -> Iterator[str]:
+def clock(mesh: ChaosMesh, node: str, way: str, client: Any) -> Iterator[str]:
     """Set its wall clock, and set it right at the end."""
     figure, _, unit = way.partition(" ")
-    node.clock.set(float(figure) * {"h": 3600, "days": 86400}[unit])
+    mesh.clocks[node].set(float(figure) * {"h": 3600, "days": 86400}[unit])
     try:
         yield f"its wall clock jumps by {way}"
     finally:
-        node.clock.set(0.0)
+        mesh.clocks[node].set(0.0)
 
 
 @contextmanager
-def owner(mesh: PrivateMesh, node: Machine, way: str, client: Any) -> Iterator[str]:
+def owner(mesh: ChaosMesh, node: str, way: str, client: Any) -> Iterator[str]:
     """Have its owner take it back."""
-    _says(node, "pause")
+    run_cli("pause", "--home", str(mesh.home_of(node))).check_returncode()
     try:
         yield "its owner takes it back (mesh pause)"
     finally:
-        _says(node, "resume")
+        run_cli("resume", "--home", str(mesh.home_of(node))).check_returncode()
 
 
 @contextmanager
-def driver(mesh: PrivateMesh, node: Machine, way: str, client: Any) -> Iterator[str]:
+def driver(mesh: ChaosMesh, node: str, way: str, client: Any) -> Iterator[str]:
     """Kill the driver. Another one takes its scheduler over, with all that runs."""
-    with mesh.one_driver:
-        if mesh.driver.process is not None:
-            mesh.driver.process.kill()
-            mesh.driver.process.wait()
+    with mesh.driver_lock:
+        mesh.stop(DRIVER, signal.SIGKILL)
         try:
             yield "kill -9 of the driver"
         finally:
-            mesh.up()
+            mesh.start_driver()
 
 
-def _says(node: Machine, word: str) -> None:
-    command = [sys.executable, "-m", "computemesh", word, "--home", str(node.home)]
-    subprocess.run(command, check=True, capture_output=True, text=True, timeout=60)
-
-
-FAULTS: dict[Fault, Callable[[PrivateMesh, Machine, str, Any], AbstractContextManager[str]]] = {
+FAULTS: dict[Fault, Callable[[ChaosMesh, str, str, Any], AbstractContextManager[str]]] = {
     Fault.KILL: kill,
     Fault.SLEEP: sleep,
     Fault.CABLE: cable,
@@ -216,6 +199,6 @@ NETWORKED = frozenset({Fault.CABLE, Fault.PARTITION, Fault.DELAY, Fault.LOSS, Fa
 """Need a machine with a cable and a disk of its own, which only root can make."""
 
 
-def begin(mesh: PrivateMesh, strike: Strike, client: Any) -> AbstractContextManager[str]:
+def begin(mesh: ChaosMesh, strike: Strike, client: Any) -> AbstractContextManager[str]:
     """Return the context of one strike."""
     return FAULTS[strike.fault](mesh, mesh.nodes[strike.node], strike.way, client)

@@ -8,16 +8,15 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-from computemesh.driver_client import DriverClient
 from computemesh.errors import ComputeMeshError
+from computemesh.testing import DRIVER, ProcessExitedError
 
 from . import checks
 from .faults import begin
-from .mesh import PrivateMesh, until
+from .mesh import ChaosMesh
 from .schedule import Strike
 from .workloads import Round, Workload, starts
 
@@ -75,7 +74,7 @@ class Run:
     """A run on `mesh`; `tell` hears of each event, from several threads, one at a time."""
 
     def __init__(
-        self, mesh: PrivateMesh, strikes: Iterable[Strike], workloads: Iterable[Workload], tell: Callable[[Event], None]
+        self, mesh: ChaosMesh, strikes: Iterable[Strike], workloads: Iterable[Workload], tell: Callable[[Event], None]
     ) -> None:
         self._mesh, self._strikes, self._workloads = mesh, tuple(strikes), tuple(workloads)
         self._listener = tell
@@ -100,13 +99,10 @@ class Run:
             ComputeMeshError: the mesh did not come up, so there was nothing to disturb.
         """
         mesh = self._mesh
-        mesh.up()
-        for node in mesh.nodes:
-            mesh.join(node)
-        for node in mesh.nodes:
-            until(lambda node=node: mesh.worker_of(node), f"{node.name} lending")  # type: ignore[misc]
+        mesh.start_driver()
+        mesh.start_nodes(*mesh.nodes)
         self._tell("mesh", "", f"{len(mesh.nodes)} nodes lend")
-        with mesh.client() as client:
+        with mesh.dask_client() as client:
             self._began = time.monotonic()
             working = [self._beside(workload.name, self._work, client, workload) for workload in self._workloads]
             working.append(self._beside("moves", self._move_about, client))
@@ -117,16 +113,15 @@ class Run:
                 thread.join()
             if left := checks.left_at_the_end(client):
                 self._tell("scheduler", "", left, broken=True)
-            failures = mesh.ask(lambda driver: driver.get("/v1/failures?count=10000"))
+            failures = mesh.api.get("/v1/failures?count=10000")
             self.report.lost = round(sum(loss["seconds"] for loss in failures), 1)
-            events = mesh.ask(lambda driver: driver.get("/v1/events?count=10000"))
-            self.report.moved = sum(event["kind"] == "task-moved" for event in events)
+            self.report.moved = len(mesh.events("task-moved"))
         return self.report
 
     def look_back(self) -> None:
         """End the mesh in good order, and see what it has left."""
-        self._mesh.leave()
-        for line in checks.leaked([self._mesh.driver, *self._mesh.nodes]):
+        self._mesh.shut_down()
+        for line in checks.leaked(self._mesh, [DRIVER, *self._mesh.nodes]):
             self._tell("processes", "", line, broken=True)
         self._mesh.close()
         for line in checks.invalid_lines(sorted(self._mesh.folder.rglob("*.log*"))):
@@ -167,14 +162,14 @@ class Run:
         node, survived = self._mesh.nodes[strike.node], False
         try:
             with begin(self._mesh, strike, client) as what:
-                self._tell(strike.fault, node.name, f"{what}, for {strike.lasts:g} s")
+                self._tell(strike.fault, node, f"{what}, for {strike.lasts:g} s")
                 time.sleep(strike.lasts)
             over = time.monotonic()
-            until(lambda: self._mesh.worker_of(node), f"{node.name} lending again", BACK)
-            self._tell(strike.fault, node.name, f"over; it lends again after {time.monotonic() - over:.1f} s")
+            self._mesh.wait_for_nodes(node, timeout=BACK)
+            self._tell(strike.fault, node, f"over; it lends again after {time.monotonic() - over:.1f} s")
             survived = True
-        except (ComputeMeshError, OSError, subprocess.SubprocessError) as error:
-            self._tell(strike.fault, node.name, _in_words(error), broken=True)
+        except (ComputeMeshError, ProcessExitedError, OSError, subprocess.SubprocessError) as error:
+            self._tell(strike.fault, node, _in_words(error), broken=True)
         finally:
             with self._changed:
                 self.report.survived += survived
@@ -189,7 +184,7 @@ class Run:
             for key in client.run_on_scheduler(checks.travellers):
                 # One that is gone, or finds no other node just now, stays where it is.
                 with suppress(ComputeMeshError):
-                    self._mesh.ask(partial(DriverClient.post, path="/v1/migrate", body={"key": key}, timeout=MOVED))
+                    self._mesh.api.post("/v1/migrate", {"key": key}, timeout=MOVED)
 
     def _work(self, client: Any, workload: Workload) -> None:
         tally, number = self.report.workloads[workload.name], 0

@@ -14,9 +14,9 @@ from types import FrameType
 import psutil
 
 from computemesh.errors import BadConfiguration, ComputeMeshError
+from computemesh.testing import ProcessExitedError, network
 
-from . import hosts
-from .mesh import MEMORY, PrivateMesh
+from .mesh import MEMORY, ChaosMesh
 from .running import Run
 from .schedule import Fault, schedule
 from .screen import Screen
@@ -62,13 +62,13 @@ def trial(plan: Plan, as_json: bool) -> bool:
     screen = Screen(as_json)
     screen.say(f"{len(strikes)} faults on {plan.nodes} nodes within {plan.minutes:g} min, seed {plan.seed}")
     if plan.apart:
-        hosts.own_mounts()
+        network.own_mounts()
     folder = Path(tempfile.mkdtemp(prefix="mesh-chaos-"))
     folder.chmod(0o755)  # the nodes' tasks, which are other users, have a folder in it
     kept = True
     try:
-        with _ends_in_order(), hosts.wired() if plan.apart else nullcontext() as wiring:
-            mesh = PrivateMesh(folder, plan.nodes, wiring)
+        with _ends_in_order(), network.wired() if plan.apart else nullcontext() as wiring:
+            mesh = ChaosMesh(folder, plan.nodes, wiring)
             try:
                 run = Run(mesh, strikes, plan.workloads, screen.event)
                 run.go(seconds, plan.spared)
@@ -79,8 +79,8 @@ def trial(plan: Plan, as_json: bool) -> bool:
     except KeyboardInterrupt:
         kept = False
         raise
-    except ComputeMeshError as error:
-        raise type(error)(f"{error}. Logs: {folder}") from None
+    except (ComputeMeshError, ProcessExitedError) as error:
+        raise ComputeMeshError(f"{error}. Logs: {folder}") from None
     finally:
         if not kept:
             shutil.rmtree(folder, ignore_errors=True)

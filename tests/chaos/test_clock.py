@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 
-from computemesh.chaos.clock import Clock
+from computemesh.testing.clock import Clock
 
 ASKED = """
 import os, sys, time

@@ -12,8 +12,9 @@ from random import Random
 
 import pytest
 
-from computemesh.chaos.relay import Weather, arrival, concerns
-from tests.system.hosts import Host, wired
+from computemesh.testing.network import Host
+from computemesh.testing.relay import Weather, arrival, concerns
+from tests.system.hosts import wired
 
 SERVER, CLIENT = "10.55.0.1", "10.55.0.2"
 

@@ -18,9 +18,9 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.chaos.hosts import lacking, own_mounts
 from computemesh.node_agent.migration import CannotMove, criu, enabled, enabling
 from computemesh.node_agent.migration.kernel_calls import BIND, READ_ONLY, RECURSIVE, REMOUNT, mount
+from computemesh.testing.network import lacking, own_mounts
 
 SHARED = Path("/home/shared")
 """Where everybody may write."""

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from computemesh import protocol
-from computemesh.chaos.clock import Clock
 from computemesh.node_agent.waking import Clocks, Wakefulness, slept
+from computemesh.testing.clock import Clock
 
 from .real_agent import Mesh
 from .waiting import eventually

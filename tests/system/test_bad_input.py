@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import pickle
 import signal
@@ -18,8 +19,9 @@ from computemesh.certificates import Role
 from computemesh.driver_client import DriverClient, enrol, host_and_port
 from computemesh.errors import DriverError, DriverUnreachable, NotTrusted, Refused
 from computemesh.identity import load_identity
+from computemesh.testing import MeshHarness, run_cli, wait_for
 
-from .conftest import House, free_ports, mesh, new_house, until
+from .conftest import new_cluster
 
 
 class WritesAFile:
@@ -34,12 +36,13 @@ class WritesAFile:
 
 @pytest.fixture(scope="module")
 def up(tmp_path_factory):
-    house = new_house(tmp_path_factory.mktemp("bad"))
-    try:
-        house.up()
-        yield house
-    finally:
-        house.close()
+    with new_cluster(tmp_path_factory.mktemp("bad")) as cluster:
+        cluster.start_driver()
+        yield cluster
+
+
+def token_from_cli(up: MeshHarness, *options: str) -> dict[str, str]:
+    return json.loads(run_cli("token", "create", "--json", "--role", "user", "--home", str(up.home), *options).stdout)
 
 
 def plain_error(done) -> str:
@@ -59,49 +62,54 @@ def plain_error(done) -> str:
         (lambda made: {**made, "ca": "sha256:short"}, "not usable"),
     ],
 )
-def test_wrong_tokens_and_cas_are_refused(up: House, tmp_path, spoil, says):
+def test_wrong_tokens_and_cas_are_refused(up: MeshHarness, tmp_path, spoil, says):
     made = spoil(up.token("user", name="eve"))
-    done = mesh("login", up.address, "--token", made["token"], "--ca", made["ca"], "--home", str(tmp_path))
+    done = run_cli("login", up.address, "--token", made["token"], "--ca", made["ca"], "--home", str(tmp_path))
     assert says in plain_error(done)
     assert not (tmp_path / "user").exists()
 
 
-def test_a_token_is_used_once_and_revoked_ones_and_expired_ones_are_worthless(up: House, tmp_path):
+def test_a_token_is_used_once_and_revoked_ones_and_expired_ones_are_worthless(up: MeshHarness, tmp_path):
     made = up.token("user", name="alice")
     enrol(up.address, made["ca"], made["token"], tmp_path / "first")
     with pytest.raises(Refused, match="used already"):
         enrol(up.address, made["ca"], made["token"], tmp_path / "second")
     revoked = up.token("user", name="bob")
-    assert mesh("token", "revoke", revoked["identifier"], "--home", str(up.home)).returncode == 0
+    assert run_cli("token", "revoke", revoked["identifier"], "--home", str(up.home)).returncode == 0
     with pytest.raises(Refused, match="not known"):
         enrol(up.address, made["ca"], revoked["token"], tmp_path / "third")
-    brief = up.token("user", name="carol", expires="1 ms")
+    brief = token_from_cli(up, "--name", "carol", "--expires", "1 ms")
     with pytest.raises(Refused, match="expired"):
         enrol(up.address, made["ca"], brief["token"], tmp_path / "fourth")
-    elsewhere = up.token("user", name="dave", **{"from": "10.9.0.0/16"})
+    elsewhere = token_from_cli(up, "--name", "dave", "--from", "10.9.0.0/16")
     with pytest.raises(Refused, match="may not be used from 127.0.0.1"):
         enrol(up.address, made["ca"], elsewhere["token"], tmp_path / "fifth")
 
 
 def test_a_guesser_is_slowed_down(tmp_path):
-    house = new_house(tmp_path)
-    try:
-        house.up(DASK_COMPUTEMESH__DRIVER__ENROL_PER_MINUTE="3")
-        pin = house.client.status().mesh
+    with new_cluster(tmp_path) as cluster:
+        cluster.start_driver(DASK_COMPUTEMESH__DRIVER__ENROL_PER_MINUTE="3")
+        pin = cluster.api.status().mesh
         statuses = []
         for _ in range(5):
             with pytest.raises(Refused) as refused:
-                enrol(house.address, pin, "abcdef.guess", tmp_path / "x")
+                enrol(cluster.address, pin, "abcdef.guess", tmp_path / "x")
             statuses.append(refused.value.status)
         assert statuses == [403, 403, 403, 429, 429]
-        fetched = ["curl", "-sk", "-w", "%{http_code} ", "-o", "/dev/null", f"https://{house.address}/install/none.whl"]
+        fetched = [
+            "curl",
+            "-sk",
+            "-w",
+            "%{http_code} ",
+            "-o",
+            "/dev/null",
+            f"https://{cluster.address}/install/none.whl",
+        ]
         codes = subprocess.run([*fetched, *fetched[-3:] * 7], capture_output=True, text=True, check=True).stdout.split()
         assert codes == ["404"] * 6 + ["429"] * 2
-    finally:
-        house.close()
 
 
-def test_another_version_or_clock_is_named(up: House, tmp_path, monkeypatch):
+def test_another_version_or_clock_is_named(up: MeshHarness, tmp_path, monkeypatch):
     import computemesh.driver_client as client_module
 
     made = up.token("user", name="old")
@@ -131,62 +139,59 @@ def test_another_version_or_clock_is_named(up: House, tmp_path, monkeypatch):
         (("token", "revoke", "ABC"), "ABC"),
     ],
 )
-def test_a_name_that_nobody_has_is_named(up: House, command, says):
-    error = plain_error(mesh(*command, "--home", str(up.home)))
+def test_a_name_that_nobody_has_is_named(up: MeshHarness, command, says):
+    error = plain_error(run_cli(*command, "--home", str(up.home)))
     assert says in error
     assert "no driver" not in error
 
 
-def test_events_of_a_node_whose_name_nobody_has_are_none(up: House):
-    assert mesh("events", "--node", "Büro", "--home", str(up.home)).stdout == ""
+def test_events_of_a_node_whose_name_nobody_has_are_none(up: MeshHarness):
+    assert run_cli("events", "--node", "Büro", "--home", str(up.home)).stdout == ""
 
 
 def test_following_events_ends_with_a_word_when_the_driver_does(tmp_path):
-    house = new_house(tmp_path)
-    try:
-        house.up()
+    with new_cluster(tmp_path) as cluster:
+        cluster.start_driver()
         following = subprocess.Popen(
-            [sys.executable, "-m", "computemesh", "events", "-f", "--home", str(house.home)],
+            [sys.executable, "-m", "computemesh", "events", "-f", "--home", str(cluster.home)],
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
         )  # fmt: skip
         assert following.stdout is not None
         assert following.stdout.readline()
-        house.end("driver", signal.SIGKILL)
+        cluster.stop("driver", signal.SIGKILL)
         _, error = following.communicate(timeout=60)
         assert following.returncode == 1
         assert error.startswith("Error: The driver at ")
         assert "Traceback" not in error
-    finally:
-        house.close()
 
 
-def test_ports_that_cannot_be_are_refused(tmp_path):
+def test_ports_that_cannot_be_are_refused(up: MeshHarness, tmp_path):
     for port in ("0", "99999"):
-        done = mesh("up", "--port", port, "--home", str(tmp_path))
+        done = run_cli("up", "--port", port, "--home", str(tmp_path))
         assert (done.returncode, "Traceback" in done.stderr) == (2, False)
         assert port in done.stderr
-    (port,) = free_ports(1)
-    done = mesh("up", "--port", str(port), "--scheduler-port", str(port), "--home", str(tmp_path))
+    port = up.reserve_port()
+    done = run_cli("up", "--port", str(port), "--scheduler-port", str(port), "--home", str(tmp_path))
     assert "cannot both listen" in plain_error(done)
 
 
-def test_a_busy_port_and_a_second_driver_are_named(up: House, tmp_path):
-    ports = ("--port", str(up.port), "--scheduler-port", str(free_ports(1)[0]))
-    done = mesh("up", "--home", str(tmp_path), "--host", "127.0.0.1", *ports)
+def test_a_busy_port_and_a_second_driver_are_named(up: MeshHarness, tmp_path):
+    ports = ("--port", str(up.port), "--scheduler-port", str(up.reserve_port()))
+    done = run_cli("up", "--home", str(tmp_path), "--host", "127.0.0.1", *ports)
     assert f"Port {up.port} for the driver is in use" in plain_error(done)
-    fresh, more = free_ports(2)
-    done = mesh(
+    fresh, more = up.reserve_port(), up.reserve_port()
+    done = run_cli(
         "up", "--home", str(up.home), "--host", "127.0.0.1", "--port", str(fresh), "--scheduler-port", str(more)
     )
     assert "Another driver (process" in plain_error(done)
 
 
-def test_a_driver_that_is_not_there_is_named_with_its_address(up: House, tmp_path):
-    (port,) = free_ports(1)
+def test_a_driver_that_is_not_there_is_named_with_its_address(up: MeshHarness, tmp_path):
+    port = up.reserve_port()
     made = up.token()
-    done = mesh("join", f"127.0.0.1:{port}", "--token", made["token"], "--ca", made["ca"], "--home", str(tmp_path))
+    done = run_cli("join", f"127.0.0.1:{port}", "--token", made["token"], "--ca", made["ca"], "--home", str(tmp_path))
     assert f"127.0.0.1:{port}" in plain_error(done)
-    done = mesh("nodes", "--home", str(tmp_path / "nowhere"))
+    done = run_cli("nodes", "--home", str(tmp_path / "nowhere"))
     assert "mesh login" in plain_error(done)
     with pytest.raises(DriverError, match="no address"):
         host_and_port("host:port")
@@ -209,26 +214,24 @@ def test_what_is_no_driver_is_named(tmp_path):
         thread.join()
 
 
-def capsule_ports(house: House, name: str) -> list[int]:
+def capsule_ports(cluster: MeshHarness, name: str) -> list[int]:
     """Return where a node's agent takes running tasks of others: one port, where the machine can move any."""
-    connections = psutil.Process(house.processes[name].pid).net_connections("inet")
+    connections = psutil.Process(cluster.processes[name].pid).net_connections("inet")
     found = [each.laddr.port for each in connections if each.status == psutil.CONN_LISTEN]
-    until(lambda: len(found) == house.node(name)["carries"], "what the driver knows of it")
+    wait_for(lambda: len(found) == cluster.node(name)["carries"], "what the driver knows of it")
     return found
 
 
-@pytest.mark.parametrize("port", ["port", "scheduler_port", "worker", "agent"])
-def test_garbage_and_strangers_reach_nothing_that_unpickles(up: House, tmp_path, port):
+@pytest.mark.parametrize("port", ["port", "scheduler_port", "worker", pytest.param("agent", marks=pytest.mark.criu)])
+def test_garbage_and_strangers_reach_nothing_that_unpickles(up: MeshHarness, tmp_path, port):
     """On every port: bytes without TLS, TLS without a certificate, and a pickle that would write a file."""
     evidence = tmp_path / "evidence"
     attack = pickle.dumps(WritesAFile(evidence))
     if port == "worker":
-        up.join("target")
-        up.lending("target")
+        up.start_nodes("target")
         where = ("127.0.0.1", int(up.node("target")["worker"].rpartition(":")[2]))
     elif port == "agent":
-        up.join("carries")
-        up.lending("carries")
+        up.start_nodes("carries")
         if not (ports := capsule_ports(up, "carries")):
             pytest.skip("this machine cannot move running tasks")
         where = ("127.0.0.1", ports[0])
@@ -256,10 +259,10 @@ def test_garbage_and_strangers_reach_nothing_that_unpickles(up: House, tmp_path,
         except OSError:
             pass
     assert not evidence.exists()
-    assert up.client.status().scheduler
+    assert up.api.status().scheduler
 
 
-def test_a_nodes_certificate_cannot_be_used_as_a_client(up: House, tmp_path):
+def test_a_nodes_certificate_cannot_be_used_as_a_client(up: MeshHarness, tmp_path):
     """Neither at the driver, nor at the scheduler; and a pickle that it sends is not read."""
     from distributed import Client
 
@@ -271,16 +274,16 @@ def test_a_nodes_certificate_cannot_be_used_as_a_client(up: House, tmp_path):
         DriverClient(node).nodes()
     with pytest.raises(Refused, match="node certificate may not"):
         DriverClient(node).post("/v1/tokens", {"role": "admin", "lifetime": 60})
-    scheduler = up.client.status().scheduler
+    scheduler = up.api.status().scheduler
     with pytest.raises((OSError, TimeoutError)):
         Client(scheduler, security=MeshSecurity(node), timeout=5)
-    until(
+    wait_for(
         lambda: any("register-client" in event["text"] for event in up.events("refused-operation")),
         "the refusal in the journal",
     )
 
 
-async def test_a_pickle_from_a_node_is_not_read(up: House, tmp_path):
+async def test_a_pickle_from_a_node_is_not_read(up: MeshHarness, tmp_path):
     from distributed.comm import connect
     from distributed.protocol import to_serialize
     from distributed.protocol.serialize import ToPickle
@@ -292,7 +295,7 @@ async def test_a_pickle_from_a_node_is_not_read(up: House, tmp_path):
     node = enrol(up.address, made["ca"], made["token"], tmp_path / "node", "liar")
     security = MeshSecurity(node)
     for wrapped in (ToPickle(WritesAFile(evidence)), to_serialize(WritesAFile(evidence))):
-        comm = await connect(up.client.status().scheduler, **security.get_connection_args("worker"))
+        comm = await connect(up.api.status().scheduler, **security.get_connection_args("worker"))
         try:
             await comm.write({"op": "heartbeat_worker", "address": wrapped, "reply": True})
             await comm.read()
@@ -303,25 +306,25 @@ async def test_a_pickle_from_a_node_is_not_read(up: House, tmp_path):
     assert not evidence.exists()
 
 
-def test_a_revoked_user_is_out_at_once(up: House, tmp_path):
+def test_a_revoked_user_is_out_at_once(up: MeshHarness, tmp_path):
     from distributed import Client
 
     from computemesh.dask_security import MeshSecurity
 
     made = up.token("user", name="mallory")
     mallory = enrol(up.address, made["ca"], made["token"], tmp_path / "user")
-    scheduler = up.client.status().scheduler
+    scheduler = up.api.status().scheduler
     with Client(scheduler, security=MeshSecurity(mallory), timeout=20) as client:
         assert client.scheduler_info()["address"]
-        assert mesh("revoke", "mallory", "--home", str(up.home)).returncode == 0
-        until(lambda: client.status != "running", "the cut of the open connection")
+        assert run_cli("revoke", "mallory", "--home", str(up.home)).returncode == 0
+        wait_for(lambda: client.status != "running", "the cut of the open connection")
     with pytest.raises((NotTrusted, DriverError)):
         DriverClient(mallory).nodes()
     with pytest.raises((OSError, TimeoutError)):
         Client(scheduler, security=MeshSecurity(mallory), timeout=3)
 
 
-def test_a_user_may_not_run_code_in_the_scheduler(up: House, tmp_path):
+def test_a_user_may_not_run_code_in_the_scheduler(up: MeshHarness, tmp_path):
     from distributed import Client
 
     from computemesh.dask_security import MeshSecurity
@@ -329,17 +332,16 @@ def test_a_user_may_not_run_code_in_the_scheduler(up: House, tmp_path):
     made = up.token("user", name="curious")
     curious = enrol(up.address, made["ca"], made["token"], tmp_path / "user")
     assert curious.role is Role.USER
-    scheduler = up.client.status().scheduler
+    scheduler = up.api.status().scheduler
     with Client(scheduler, security=MeshSecurity(curious), timeout=20) as client, pytest.raises(OSError):
         client.run_on_scheduler(os.getpid)
     with Client(scheduler, security=MeshSecurity(load_identity(up.home / "admin")), timeout=20) as client:
         assert client.run_on_scheduler(os.getpid) > 0
 
 
-def test_nothing_listens_but_the_ports_that_speak_tls(up: House, tmp_path):
+def test_nothing_listens_but_the_ports_that_speak_tls(up: MeshHarness, tmp_path):
     """Driver and scheduler one port each, a node's worker one, and its agent where it can move tasks; no plain HTTP."""
-    up.join("quiet")
-    up.lending("quiet")
+    up.start_nodes("quiet")
     found = {}
     for name in ("driver", "quiet"):
         process = psutil.Process(up.processes[name].pid)
@@ -357,13 +359,13 @@ def test_nothing_listens_but_the_ports_that_speak_tls(up: House, tmp_path):
             assert secured.version() == "TLSv1.3"
 
 
-def test_no_file_of_the_driver_is_readable_by_others(up: House):
+def test_no_file_of_the_driver_is_readable_by_others(up: MeshHarness):
     for file in (up.home / "driver").rglob("*"):
         if file.name != "lock":
             assert file.stat().st_mode & 0o077 == 0, file
 
 
-def test_notebooks_that_renew_one_identity_at_the_same_moment_do_not_spoil_it(up: House, tmp_path):
+def test_notebooks_that_renew_one_identity_at_the_same_moment_do_not_spoil_it(up: MeshHarness, tmp_path):
     from concurrent.futures import ThreadPoolExecutor
 
     from computemesh.driver_client import renew
@@ -387,23 +389,27 @@ def test_notebooks_that_renew_one_identity_at_the_same_moment_do_not_spoil_it(up
         ({"name": "somebody-else"}, "may not speak for somebody-else"),
     ],
 )
-async def test_an_agent_of_another_version_or_name_is_turned_away_with_the_reason(up: House, tmp_path, changes, says):
+async def test_an_agent_of_another_version_or_name_is_turned_away_with_the_reason(
+    up: MeshHarness, tmp_path, changes, says
+):
     connection = await greeted(up, tmp_path, **changes)
     assert await connection.read_message() is None
     assert says in connection.close_reason
 
 
-async def test_an_agent_with_another_dask_is_heard_but_gets_no_scheduler_until_it_is_upgraded(up: House, tmp_path):
+async def test_an_agent_with_another_dask_is_heard_but_gets_no_scheduler_until_it_is_upgraded(
+    up: MeshHarness, tmp_path
+):
     from computemesh.protocol import DriverOrder, heard
 
     connection = await greeted(up, tmp_path, distributed="2025.1.0")
     assert heard(await connection.read_message(), DriverOrder).scheduler == ""
-    name = next(node["facts"]["name"] for node in up.client.nodes() if node["facts"]["distributed"] == "2025.1.0")
+    name = next(node["facts"]["name"] for node in up.api.nodes() if node["facts"]["distributed"] == "2025.1.0")
     assert f"`mesh upgrade --node {name}`" in up.node(name)["gates"][0]
     connection.close()
 
 
-async def greeted(up: House, tmp_path, **changes):
+async def greeted(up: MeshHarness, tmp_path, **changes):
     """Join as an agent whose facts have these `changes`, and say hello."""
     from tornado.httpclient import HTTPRequest
     from tornado.websocket import websocket_connect

@@ -16,29 +16,27 @@ from distributed import Client
 
 import computemesh as mesh_api
 from computemesh.node_agent import landlock
+from computemesh.testing import MeshHarness, run_cli, wait_for
 
-from .conftest import House, client_of, kill_all, mesh, new_house, until, worker_process
+from .conftest import new_cluster
 
 ITEMS, HELD = 100, 65
 NODES = ("one", "two", "three")
 
 
 @pytest.fixture(scope="module")
-def house(tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
-    found = new_house(tmp_path_factory.mktemp("house"))
-    try:
-        found.up()
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
+    with new_cluster(tmp_path_factory.mktemp("cluster")) as found:
+        found.start_driver()
         for name in NODES:
-            found.join(name)
-        found.lending(*NODES)
+            found.start_node(name)
+        found.wait_for_nodes(*NODES)
         yield found
-    finally:
-        found.close()
 
 
 @pytest.fixture(scope="module")
-def client(house: House) -> Iterator[Client]:
-    with client_of(house) as found:
+def client(cluster: MeshHarness) -> Iterator[Client]:
+    with cluster.dask_client() as found:
         yield found
 
 
@@ -76,9 +74,9 @@ def bytes_kept(dask_scheduler: Any = None) -> int:
 
 
 @pytest.fixture
-def started(house: House, client: Client) -> tuple[Any, Path, str, str]:
+def started(cluster: MeshHarness, client: Client) -> tuple[Any, Path, str, str]:
     """A task at 65 %, with its node and the one that has a copy of its newest checkpoint."""
-    folder = house.folder / f"task-{time.monotonic_ns()}"
+    folder = cluster.shared / f"task-{time.monotonic_ns()}"
     folder.mkdir()
     folder.chmod(0o777)
     (folder / "ran").touch()
@@ -86,14 +84,14 @@ def started(house: House, client: Client) -> tuple[Any, Path, str, str]:
     # What waits for the test would seem late, and be run once more.
     with dask.annotate(mesh={"checkpoint": True, "speculation": False}):
         future = client.submit(counting, str(folder), pure=False)
-    until(lambda: ran(folder)[-1:] == [HELD], "the task at 65 %")
+    wait_for(lambda: ran(folder)[-1:] == [HELD], "the task at 65 %")
     settled: list[Any] = []
 
     def copied() -> bool:
         settled.append(client.run_on_scheduler(newest_of, future.key))
         return len(settled[-1][1]) == 2 and settled[-2:-1] == settled[-1:]
 
-    until(copied, "a copy on another node")
+    wait_for(copied, "a copy on another node")
     runner, holders, _ = settled[-1]
     (buddy,) = {*holders} - {runner}
     return future, folder, runner, buddy
@@ -129,42 +127,46 @@ def goes_on_here(future: Any, folder: Path) -> None:
     assert ran(folder) == [*range(ITEMS)]
 
 
-def test_when_its_worker_alone_dies(house: House, started: Any):
+def test_when_its_worker_alone_dies(cluster: MeshHarness, started: Any):
     future, folder, runner, _ = started
-    worker_process(house, runner).kill()
+    cluster.worker_process(runner).kill()
     goes_on(future, folder)
 
 
-def test_when_its_machines_owner_takes_it_back(house: House, started: Any):
+def test_when_its_machines_owner_takes_it_back(cluster: MeshHarness, started: Any):
     future, folder, runner, _ = started
-    done = mesh("pause", "--home", str(house.folder / runner))
+    done = run_cli("pause", "--home", str(cluster.folder / runner))
     assert done.returncode == 0, done.stderr
     goes_on(future, folder)
-    assert mesh("resume", "--home", str(house.folder / runner)).returncode == 0
-    house.lending(runner)
+    assert run_cli("resume", "--home", str(cluster.folder / runner)).returncode == 0
+    cluster.wait_for_nodes(runner)
 
 
-def test_when_its_whole_node_dies_and_the_record_says_what_was_lost(house: House, client: Client, started: Any):
+def test_when_its_whole_node_dies_and_the_record_says_what_was_lost(cluster: MeshHarness, client: Client, started: Any):
     future, folder, runner, _ = started
     far = f"{HELD} of {ITEMS} ({HELD} %)"
-    until(lambda: far in mesh("why", future.key, "--home", str(house.home)).stdout, "how far it is, in `mesh why`")
-    until(lambda: client.run_on_scheduler(bytes_kept) > 0, "checkpoints on the nodes")
-    kill_all(house, runner)
+    wait_for(
+        lambda: far in run_cli("why", future.key, "--home", str(cluster.home)).stdout, "how far it is, in `mesh why`"
+    )
+    wait_for(lambda: client.run_on_scheduler(bytes_kept) > 0, "checkpoints on the nodes")
+    cluster.kill(runner)
     goes_on(future, folder)
-    told = until(lambda: [event for event in house.events("checkpoint") if future.key in event["text"]], "the record")
+    told = wait_for(
+        lambda: [event for event in cluster.events("checkpoint") if future.key in event["text"]], "the record"
+    )
     assert "goes on from its last checkpoint" in told[0]["text"]
     assert client.run_on_scheduler(newest_of, future.key) == ("", [], 0)
-    until(lambda: client.run_on_scheduler(bytes_kept) == 0, "no checkpoint of a task that is done")
+    wait_for(lambda: client.run_on_scheduler(bytes_kept) == 0, "no checkpoint of a task that is done")
 
 
-def test_when_the_node_with_the_copy_dies_too_it_begins_anew(house: House, started: Any):
+def test_when_the_node_with_the_copy_dies_too_it_begins_anew(cluster: MeshHarness, started: Any):
     future, folder, runner, buddy = started
     # So that nobody has a copy of the copy before it dies.
-    for process in psutil.Process(house.processes[buddy].pid).children(recursive=True):
+    for process in psutil.Process(cluster.processes[buddy].pid).children(recursive=True):
         process.suspend()
-    kill_all(house, runner)
-    kill_all(house, buddy)
-    house.rejoin(runner)
+    cluster.kill(runner)
+    cluster.kill(buddy)
+    cluster.start_node(runner)
     (folder / "gate").touch()
     assert future.result(timeout=60) == sum(range(ITEMS))
     assert ran(folder) == [*range(HELD + 1), *range(ITEMS)]

@@ -5,9 +5,10 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from computemesh.chaos.clock import Clock
+from computemesh.testing import wait_for
+from computemesh.testing.clock import Clock
 
-from .conftest import client_of, new_house, scheduler_process, until
+from .conftest import new_cluster
 
 
 def last_word(dask_scheduler=None) -> float:
@@ -17,21 +18,18 @@ def last_word(dask_scheduler=None) -> float:
 
 
 def test_a_drivers_clock_that_is_set_stops_nothing(tmp_path: Path):
-    house, clock = new_house(tmp_path), Clock(tmp_path / "clock")
-    try:
-        house.up(**clock.environment)
-        house.join("desk")
-        house.lending("desk")
-        scheduler = scheduler_process(house).pid
-        with client_of(house) as client:
+    clock = Clock(tmp_path / "clock")
+    with new_cluster(tmp_path) as cluster:
+        cluster.start_driver(**clock.environment)
+        cluster.start_nodes("desk")
+        scheduler = cluster.scheduler_process().pid
+        with cluster.dask_client() as client:
             for jump in (3600, 0, -3600, 0):
                 clock.set(jump)
                 # Whoever goes by the clock has its next hour planned by then.
                 time.sleep(2)
                 assert client.submit(abs, jump, pure=False).result(timeout=30) == abs(jump)
                 heard = client.run_on_scheduler(last_word)
-                until(lambda heard=heard: client.run_on_scheduler(last_word) > heard, "the worker's next word", 20)
-        assert house.node("desk")["health"] == "alive"
-        assert scheduler_process(house).pid == scheduler
-    finally:
-        house.close()
+                wait_for(lambda heard=heard: client.run_on_scheduler(last_word) > heard, "the worker's next word")
+        assert cluster.node("desk")["health"] == "alive"
+        assert cluster.scheduler_process().pid == scheduler

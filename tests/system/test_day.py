@@ -11,7 +11,6 @@ import asyncio
 import datetime as dt
 import pickle
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
@@ -32,6 +31,7 @@ from computemesh.policy import Policy, policy_of, settled
 from computemesh.policy_file import read_text
 from computemesh.protocol import Beat
 from computemesh.scheduler_plugin import MeshPlugin
+from computemesh.testing import async_wait_for
 
 BERLIN = ZoneInfo("Europe/Berlin")
 STEP = dt.timedelta(minutes=30)
@@ -268,7 +268,7 @@ class Day:
     async def _given_back(self, leaving: list[Worker]) -> None:
         """End workers once the driver has been told, as an agent does."""
         addresses = {each.address for each in leaving}
-        await self._until(lambda: not addresses & set(self.scheduler.workers))
+        await async_wait_for(lambda: not addresses & set(self.scheduler.workers))
         for worker in leaving:
             worker.kill()
 
@@ -293,15 +293,9 @@ class Day:
             lent = [each.worker for each in self.machines if each.worker and each.standing.state is Harvest.LENDING]
             return self.running == len(self.futures) or all(len(worker.ends) == 1 for worker in lent)
 
-        await self._until(all_is_out)
+        await async_wait_for(all_is_out, "all tasks to be placed", timeout=120)
 
-    async def _until(self, condition: Callable[[], bool]) -> None:
-        deadline = asyncio.get_running_loop().time() + 120
-        while not condition():
-            assert asyncio.get_running_loop().time() < deadline, (self.lending, self.running, len(self.futures))
-            await asyncio.sleep(0.01)
-
-    async def until(self, hour: float) -> None:
+    async def advance_to(self, hour: float) -> None:
         """Let the time pass until the clock on the wall shows `hour`."""
         while True:
             local = self.clock.wall.astimezone(BERLIN) - dt.timedelta(seconds=sum(LOOKS))
@@ -333,24 +327,24 @@ async def test_a_day_of_a_thousand_machines_loses_nothing() -> None:
                 day.futures = {each.key: each for each in client.map(abs, range(TASKS), pure=False)}
                 await day.step()
                 assert (day.lending, day.running) == (100, 100), "at 9:00"
-                await day.until(17.5)
+                await day.advance_to(17.5)
                 assert (day.lending, day.running) == (100, 100)
-                await day.until(18.0)
+                await day.advance_to(18.0)
                 assert (day.lending, day.running) == (500, 500), "at 18:00"
-                await day.until(22.5)
+                await day.advance_to(22.5)
                 assert (day.lending, day.running) == (500, 500)
-                await day.until(23.0)
+                await day.advance_to(23.0)
                 assert (day.lending, day.running) == (1000, 1000), "at 23:00"
-                await day.until(2.0)
+                await day.advance_to(2.0)
                 await day.visit(40)
                 assert (day.lending, day.running) == (960, 960), "forty owners could not sleep"
                 assert not any(ts.suspicious for ts in scheduler.tasks.values()), "and nobody is to blame"
-                await day.until(6.5)
+                await day.advance_to(6.5)
                 assert (day.lending, day.running) == (1000, 1000)
-                await day.until(7.0)
+                await day.advance_to(7.0)
                 assert (day.lending, day.running) == (500, 500), "at 7:00"
                 # Early birds sit at their desks from eight; their calendars alone would lend until nine.
-                await day.until(8.0)
+                await day.advance_to(8.0)
                 assert day.lending == 100
                 for _ in range(400):
                     if not day.futures:

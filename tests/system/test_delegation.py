@@ -14,18 +14,17 @@ from computemesh.certificates import key_pem, new_key, new_request
 from computemesh.driver_client import renew
 from computemesh.errors import Refused
 from computemesh.identity import HOME_VARIABLE, Identity, Role, save_identity
-
-from .conftest import House, client_of, mesh
+from computemesh.testing import MeshHarness, run_cli
 
 FOUR = "import computemesh as mesh\nprint(sorted(mesh.gather(mesh.map(lambda x: x * x, range(4)))))"
 
 
 @pytest.fixture(scope="module")
-def ann(shared_house: House, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def ann(shared_cluster: MeshHarness, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Ann's home: a user of the mesh, and no administrator."""
     home = tmp_path_factory.mktemp("ann")
-    token = shared_house.token("user", name="ann")
-    done = mesh("login", shared_house.address, "--token", token["token"], "--ca", token["ca"], "--home", str(home))
+    token = shared_cluster.token("user", name="ann")
+    done = run_cli("login", shared_cluster.address, "--token", token["token"], "--ca", token["ca"], "--home", str(home))
     assert done.returncode == 0, done.stderr
     return home
 
@@ -38,7 +37,7 @@ def ran(home: Path, code: str, timeout: float = 120) -> subprocess.CompletedProc
     )  # fmt: skip
 
 
-def test_tasks_in_all_slots_that_each_wait_for_tasks_of_their_own_all_end(shared_house: House, ann: Path):
+def test_tasks_in_all_slots_that_each_wait_for_tasks_of_their_own_all_end(shared_cluster: MeshHarness, ann: Path):
     script = """
 import computemesh as mesh
 @mesh.task(executor="capsule")
@@ -53,20 +52,22 @@ print(mesh.gather(mesh.map(outer, range(6))))
     assert eval(done.stdout) == [(3 + 3 * n, "ann") for n in range(6)]
 
 
-def test_notebooks_in_all_slots_that_each_use_the_mesh_all_end(shared_house: House, ann: Path, tmp_path: Path):
+def test_notebooks_in_all_slots_that_each_use_the_mesh_all_end(shared_cluster: MeshHarness, ann: Path, tmp_path: Path):
     names = [f"{number}.ipynb" for number in range(4)]
     for name in names:
         notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(FOUR)])
         notebook.metadata["kernelspec"] = {"name": "python3", "display_name": "Python 3", "language": "python"}
         nbformat.write(notebook, tmp_path / name)
     out = tmp_path / "out"
-    done = mesh("batch", *(str(tmp_path / name) for name in names), "--out", str(out), "--home", str(ann), timeout=200)
+    done = run_cli(
+        "batch", *(str(tmp_path / name) for name in names), "--out", str(out), "--home", str(ann), timeout=200
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     for name in names:
         assert nbformat.read(out / name, as_version=4).cells[0].outputs[0]["text"] == "[0, 1, 4, 9]\n"
 
 
-def test_dasks_own_get_client_works_in_a_capsule(shared_house: House, ann: Path):
+def test_dasks_own_get_client_works_in_a_capsule(shared_cluster: MeshHarness, ann: Path):
     script = """
 import computemesh as mesh
 from distributed import get_client, worker_client
@@ -80,7 +81,7 @@ print(mesh.submit(outer).result())
     assert done.stdout == "6\n", done.stderr
 
 
-def test_a_cell_on_a_node_uses_the_mesh_as_its_user(shared_house: House, ann: Path):
+def test_a_cell_on_a_node_uses_the_mesh_as_its_user(shared_cluster: MeshHarness, ann: Path):
     script = """
 import computemesh as mesh
 source = '''
@@ -96,7 +97,9 @@ print(total, lent, name)
     assert done.stdout == "6 True ann\n", done.stderr
 
 
-def test_what_was_lent_is_gone_with_its_task_and_cannot_be_renewed(shared_house: House, ann: Path, tmp_path: Path):
+def test_what_was_lent_is_gone_with_its_task_and_cannot_be_renewed(
+    shared_cluster: MeshHarness, ann: Path, tmp_path: Path
+):
     script = """
 import computemesh as mesh
 @mesh.task(executor="capsule")
@@ -115,25 +118,25 @@ print(mesh.submit(lent).result())
     save_identity(stolen, authority.encode(), certificate.encode(), key.encode())
     with pytest.raises(Refused, match="lent to a task"):
         renew(stolen)
-    [event] = [event for event in shared_house.events("certificate-issued") if event["data"].get("delegated")][-1:]
+    [event] = [event for event in shared_cluster.events("certificate-issued") if event["data"].get("delegated")][-1:]
     assert "Certificate of ann for the task" in event["text"]
     assert event["data"]["expires"] - event["time"] < 3700
 
 
-def test_a_node_gets_no_right_for_a_task_that_it_does_not_run(shared_house: House):
+def test_a_node_gets_no_right_for_a_task_that_it_does_not_run(shared_cluster: MeshHarness):
     request = new_request(new_key(), "ann").decode()
     assert key_pem(new_key())
 
     async def ask(key, dask_worker):
         return await dask_worker.scheduler.mesh_delegate(key=key, request=request)
 
-    with client_of(shared_house) as client:
+    with shared_cluster.dask_client() as client:
         for answer in client.run(ask, "lent-1").values():
             assert answer["error"] == "lent-1 does not run on this node"
             assert "certificate" not in answer
 
 
-def test_a_thread_task_is_told_to_take_a_process_of_its_own(shared_house: House, ann: Path):
+def test_a_thread_task_is_told_to_take_a_process_of_its_own(shared_cluster: MeshHarness, ann: Path):
     script = """
 import computemesh as mesh
 def outer():
@@ -146,7 +149,7 @@ mesh.submit(outer).result()
     assert '@mesh.task(executor="capsule")' in done.stderr
 
 
-def test_a_shuffle_between_nodes_works_under_the_guard(shared_house: House, ann: Path):
+def test_a_shuffle_between_nodes_works_under_the_guard(shared_cluster: MeshHarness, ann: Path):
     script = """
 import computemesh as mesh, pandas as pd, dask, dask.dataframe as dd
 with mesh.connect(), dask.config.set({"dataframe.shuffle.method": "p2p"}):

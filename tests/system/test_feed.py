@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 from dataclasses import replace
-from pathlib import Path
 
 import dask
 import pytest
@@ -24,19 +23,13 @@ from computemesh.feed import (
     Picture,
     picture_after,
 )
-from computemesh.identity import Identity, find_identity, load_identity
+from computemesh.identity import Identity, load_identity
 from computemesh.output import emit, topic_of
 from computemesh.protocol import decode, encode
+from computemesh.testing import MeshHarness, run_cli
 from computemesh.upstream import Upstream
 
-from .conftest import House, client_of, free_ports, mesh, waiting_for
-
-
-def logged_in(house: House, home: Path, name: str) -> Identity:
-    token = house.token("user", name=name)
-    done = mesh("login", house.address, "--token", token["token"], "--ca", token["ca"], "--home", str(home))
-    assert done.returncode == 0, done.stderr
-    return find_identity(home)
+from .conftest import waiting_for
 
 
 async def watching(identity: Identity, **headers: str) -> websocket.WebSocketClientConnection:
@@ -52,7 +45,7 @@ class Watched:
     def __init__(self, connection: websocket.WebSocketClientConnection) -> None:
         self.connection, self.picture = connection, Picture()
 
-    async def until(self, true) -> Picture:
+    async def read_until(self, true) -> Picture:
         async with asyncio.timeout(30):
             while not true(self.picture):
                 text = await self.connection.read_message()
@@ -61,8 +54,8 @@ class Watched:
         return self.picture
 
 
-async def test_a_user_sees_nodes_cordons_and_running_tasks(shared_house: House, tmp_path):
-    identity = logged_in(shared_house, tmp_path, "watcher")
+async def test_a_user_sees_nodes_cordons_and_running_tasks(shared_cluster: MeshHarness, tmp_path):
+    identity = shared_cluster.login("watcher", tmp_path)
     watched = Watched(await watching(identity))
     first = decode(await watched.connection.read_message(), FromDriver)
     assert isinstance(first, FeedSnapshot)
@@ -70,22 +63,22 @@ async def test_a_user_sees_nodes_cordons_and_running_tasks(shared_house: House, 
     watched.picture = picture_after(watched.picture, first)
     assert watched.picture.headline.healthy == 2
 
-    admin = shared_house.client
+    admin = shared_cluster.api
     await asyncio.to_thread(admin.post, "/v1/nodes/desk/cordon")
-    picture = await watched.until(lambda now: now.nodes["desk"].cordoned)
+    picture = await watched.read_until(lambda now: now.nodes["desk"].cordoned)
     assert picture.nodes["desk"].reasons == ("is cordoned",)
     assert not picture.nodes["rack"].cordoned
     await asyncio.to_thread(admin.post, "/v1/nodes/desk/uncordon")
-    await watched.until(lambda now: not now.nodes["desk"].cordoned)
+    await watched.read_until(lambda now: not now.nodes["desk"].cordoned)
 
-    go = shared_house.folder / "go"  # tasks see no other folder of ours
-    with client_of(shared_house) as client:
+    go = shared_cluster.shared / "go"
+    with shared_cluster.dask_client() as client:
         futures = client.map(waiting_for, [str(go)] * 5, pure=False)
-        busy = await watched.until(lambda now: now.headline.running == 2 and now.headline.waiting)
+        busy = await watched.read_until(lambda now: now.headline.running == 2 and now.headline.waiting)
         assert (busy.headline.busy, busy.nodes["desk"].tasks, busy.nodes["rack"].tasks) == (2, 1, 1)
         go.touch()
         assert await asyncio.to_thread(client.gather, futures) == [str(go)] * 5
-    await watched.until(lambda now: (now.headline.running, now.headline.waiting, now.headline.busy) == (0, 0, 0))
+    await watched.read_until(lambda now: (now.headline.running, now.headline.waiting, now.headline.busy) == (0, 0, 0))
     watched.connection.close()
 
 
@@ -93,39 +86,39 @@ def forever(go: str) -> str:
     return waiting_for(go)
 
 
-async def test_work_failures_savings_and_a_node_are_told_to_who_looks_at_them(shared_house: House, tmp_path):
-    identity = logged_in(shared_house, tmp_path, "looker")
+async def test_work_failures_savings_and_a_node_are_told_to_who_looks_at_them(shared_cluster: MeshHarness, tmp_path):
+    identity = shared_cluster.login("looker", tmp_path)
     connection = await watching(identity)
     await connection.write_message(encode(FeedLook(at=("work", "running", "failures", "savings", "node:desk", "no"))))
     told: dict[str, FeedTopic] = {}
 
-    async def until(true) -> None:
+    async def read_until(true) -> None:
         async with asyncio.timeout(30):
             while not true():
                 message = decode(await connection.read_message(), FromDriver)
                 if isinstance(message, FeedTopic):
                     told[message.topic] = message
 
-    go = shared_house.folder / "go-on"
-    with client_of(shared_house) as client:
+    go = shared_cluster.shared / "go-on"
+    with shared_cluster.dask_client() as client:
         with dask.annotate(executor="capsule"):
             future = client.submit(forever, str(go), pure=False)
         after = client.submit(len, future)
-        await until(lambda: "running" in told and told["running"].data["tasks"])
+        await read_until(lambda: "running" in told and told["running"].data["tasks"])
         (row,) = told["running"].data["tasks"]
         assert (row["key"], row["name"], row["own_process"]) == (future.key, "forever", True)
-        await until(lambda: any(stage["name"] == "len" for stage in told["work"].data["jobs"][0]["stages"]))
+        await read_until(lambda: any(stage["name"] == "len" for stage in told["work"].data["jobs"][0]["stages"]))
         stages = {stage["name"]: stage for stage in told["work"].data["jobs"][0]["stages"]}
         assert stages["len"]["after"] == ["forever"]
         assert stages["forever"]["tasks"]["running"] == stages["len"]["tasks"]["waiting"] == 1
         stop = DriverClient(identity).post
         with pytest.raises(Refused, match="is not looker's"):
             await asyncio.to_thread(stop, "/v1/stop", {"key": future.key})
-        said = await asyncio.to_thread(shared_house.client.post, "/v1/stop", {"key": future.key})
+        said = await asyncio.to_thread(shared_cluster.api.post, "/v1/stop", {"key": future.key})
         assert said == {"key": future.key, "node": row["node"]}
         with pytest.raises(Interrupted):
             await asyncio.to_thread(after.result, 30)
-    await until(lambda: {"savings", "failures", "node:desk", "no"} <= told.keys())
+    await read_until(lambda: {"savings", "failures", "node:desk", "no"} <= told.keys())
     assert told["node:desk"].data["history"]["load"]
     assert told["savings"].data["by_site"]
     assert "shows no 'no'" in told["no"].error
@@ -141,13 +134,13 @@ def tells(topic: str, go: str) -> str:
 
 
 async def test_a_task_is_looked_into_held_back_and_killed_by_its_owner_and_administrators_alone(
-    shared_house: House, tmp_path
+    shared_cluster: MeshHarness, tmp_path
 ):
-    ada, eve = (logged_in(shared_house, tmp_path / name, name) for name in ("ada", "eve"))
+    ada, eve = (shared_cluster.login(name, tmp_path / name) for name in ("ada", "eve"))
     feed = await watching(ada)
     await feed.write_message(encode(FeedLook(at=("work", "running", "node:desk"))))
 
-    async def until(topic: str, true) -> FeedTopic:
+    async def read_until(topic: str, true) -> FeedTopic:
         async with asyncio.timeout(30):
             while True:
                 message = decode(await feed.read_message(), FromDriver)
@@ -157,23 +150,23 @@ async def test_a_task_is_looked_into_held_back_and_killed_by_its_owner_and_admin
     async def ask(who: Identity, path: str, **about) -> dict:
         return await asyncio.to_thread(DriverClient(who).post, f"/v1/{path}", about)
 
-    go = shared_house.folder / "fail-now"
-    with client_of(shared_house, tmp_path / "ada" / "user") as client:
-        where = {"workers": [shared_house.node("desk")["worker"]]}
+    go = shared_cluster.shared / "fail-now"
+    with shared_cluster.dask_client(load_identity(tmp_path / "ada" / "user")) as client:
+        where = {"workers": [shared_cluster.node("desk")["worker"]]}
         with dask.annotate(executor="capsule"):
             future = client.submit(tells, topic_of(client.id), str(go), **where, pure=False)
-        about = await until("running", lambda data: any(row["cpu"] is not None for row in data["tasks"]))
+        about = await read_until("running", lambda data: any(row["cpu"] is not None for row in data["tasks"]))
         (row,) = about.data["tasks"]
         assert (row["user"], row["part"], row["memory"] > 10**6) == ("ada", 1.0, True)
         with pytest.raises(Refused, match="is not eve's"):
             await ask(eve, "pause", key=future.key)
         assert await ask(ada, "pause", key=future.key) == {"key": future.key, "node": "desk"}
-        await until("running", lambda data: data["tasks"] and data["tasks"][0]["part"] == 0)
-        page = await until("node:desk", lambda data: data["tasks"] and data["processes"])
+        await read_until("running", lambda data: data["tasks"] and data["tasks"][0]["part"] == 0)
+        page = await read_until("node:desk", lambda data: data["tasks"] and data["processes"])
         assert "worker" in {process["role"] for process in page.data["processes"]}
         assert page.data["history"]["ram_free"]
         await ask(ada, "slow", key=future.key, part=0.5)
-        await until("running", lambda data: data["tasks"] and data["tasks"][0]["part"] == 0.5)
+        await read_until("running", lambda data: data["tasks"] and data["tasks"][0]["part"] == 0.5)
         await ask(ada, "resume", key=future.key)
 
         whole = await ask(ada, "about/task", name=future.key)
@@ -189,46 +182,46 @@ async def test_a_task_is_looked_into_held_back_and_killed_by_its_owner_and_admin
         assert whole["log"] == "half way\nwent on\n"
         others = await ask(eve, "about/task", name=future.key)
         assert (others["log"], others["traceback"], others["yours"]) == ("", "", False)
-        work = await until("work", lambda data: data["jobs"] and data["jobs"][0]["tasks"]["failed"])
+        work = await read_until("work", lambda data: data["jobs"] and data["jobs"][0]["tasks"]["failed"])
         (task,) = (await ask(eve, "about/stage", name=f"{work.data['jobs'][0]['id']} tells"))["tasks"]
         assert (task["key"], task["state"], task["node"]) == (future.key, "failed", "desk")
 
         with dask.annotate(executor="capsule"):
             second = client.submit(forever, str(tmp_path / "never"), pure=False)
-        await until("running", lambda data: data["tasks"])
+        await read_until("running", lambda data: data["tasks"])
         await ask(ada, "kill", key=second.key)
         with pytest.raises(Interrupted):
             await asyncio.to_thread(second.result, 30)
-    said = [event["text"] for event in shared_house.events() if event["kind"].startswith("task-")]
+    said = [event["text"] for event in shared_cluster.events() if event["kind"].startswith("task-")]
     for words in ("ada paused", "ada slowed", "ada let", "ada killed"):
         assert any(text.startswith(words) for text in said), said
     feed.close()
 
 
 async def test_an_administrator_labels_a_node_and_its_owner_alone_pauses_it_from_elsewhere(
-    shared_house: House, tmp_path
+    shared_cluster: MeshHarness, tmp_path
 ):
-    eve = DriverClient(logged_in(shared_house, tmp_path, "eva")).post
+    eve = DriverClient(shared_cluster.login("eva", tmp_path)).post
     with pytest.raises(Refused, match="admin"):
         await asyncio.to_thread(eve, "/v1/nodes/rack/label", {"site": "here"})
     with pytest.raises(Refused, match="Only the owner of rack may pause"):
         await asyncio.to_thread(eve, "/v1/nodes/rack/pause")
     done = await asyncio.to_thread(
-        mesh, "label", "rack", "--site", "london/floor2", "--pool", "night", "--home", str(shared_house.home)
+        run_cli, "label", "rack", "--site", "london/floor2", "--pool", "night", "--home", str(shared_cluster.home)
     )
     assert "site london/floor2, pools night" in done.stdout, done.stderr
-    facts = shared_house.node("rack")["facts"]
+    facts = shared_cluster.node("rack")["facts"]
     assert (facts["site"], facts["pools"]) == ("london/floor2", ["night"])
     page = await asyncio.to_thread(eve, "/v1/about/node", {"name": "rack"})
     assert (page["yours"], page["labels"]) == (False, {"site": "london/floor2", "pools": ["night"]})
     assert page["packages"]["distributed"]
 
 
-async def test_a_node_and_a_browser_may_not_watch(shared_house: House):
-    node = load_identity(shared_house.folder / "desk" / "node")
+async def test_a_node_and_a_browser_may_not_watch(shared_cluster: MeshHarness):
+    node = load_identity(shared_cluster.folder / "desk" / "node")
     with pytest.raises(httpclient.HTTPClientError, match="403"):
         await watching(node)
-    admin = load_identity(shared_house.home / "admin")
+    admin = load_identity(shared_cluster.home / "admin")
     with pytest.raises(httpclient.HTTPClientError, match="403"):
         await watching(admin, Origin="https://evil.example")
     order = httpclient.HTTPRequest(
@@ -238,16 +231,16 @@ async def test_a_node_and_a_browser_may_not_watch(shared_house: House):
     )  # fmt: skip
     with pytest.raises(httpclient.HTTPClientError, match="403"):
         await httpclient.AsyncHTTPClient().fetch(order)
-    anonymous = httpclient.HTTPRequest(f"wss://{shared_house.address}/v1/feed", validate_cert=False)
+    anonymous = httpclient.HTTPRequest(f"wss://{shared_cluster.address}/v1/feed", validate_cert=False)
     with pytest.raises((httpclient.HTTPClientError, OSError, websocket.WebSocketError)):
         await websocket.websocket_connect(anonymous)
 
 
-async def test_a_revoked_user_is_cut_off_while_watching(shared_house: House, tmp_path):
-    identity = logged_in(shared_house, tmp_path, "mallory")
+async def test_a_revoked_user_is_cut_off_while_watching(shared_cluster: MeshHarness, tmp_path):
+    identity = shared_cluster.login("mallory", tmp_path)
     connection = await watching(identity)
     assert await connection.read_message() is not None
-    await asyncio.to_thread(shared_house.client.post, "/v1/revoke", {"name": "mallory"})
+    await asyncio.to_thread(shared_cluster.api.post, "/v1/revoke", {"name": "mallory"})
     async with asyncio.timeout(20):
         while await connection.read_message() is not None:
             pass
@@ -267,7 +260,7 @@ class Panel:
     async def send(self, message: bytes) -> None:
         self.news.put_nowait(decode(message, FromDriver | FeedNotice))
 
-    async def until(self, true, bound: float = 60):
+    async def read_until(self, true, bound: float = 60):
         async with asyncio.timeout(bound):
             while not true(message := await self.news.get()):
                 pass
@@ -282,18 +275,18 @@ def notice(kind: str):
     return lambda message: isinstance(message, FeedNotice) and message.kind == kind
 
 
-async def test_panels_share_one_connection_which_ends_with_the_last_of_them(shared_house: House):
+async def test_panels_share_one_connection_which_ends_with_the_last_of_them(shared_cluster: MeshHarness):
     asked = []
 
     def find() -> Identity:
         asked.append(1)
-        return load_identity(shared_house.home / "admin")
+        return load_identity(shared_cluster.home / "admin")
 
     upstream = Upstream(find)
     assert not upstream.following
     panels = [Panel(upstream) for _ in range(3)]
     for panel in panels:
-        assert len((await panel.until(is_snapshot)).nodes) == 2
+        assert len((await panel.read_until(is_snapshot)).nodes) == 2
     late = Panel(upstream)
     assert is_snapshot(await late.news.get()), "who comes later is told at once"
     assert len(asked) == 1
@@ -303,8 +296,8 @@ async def test_panels_share_one_connection_which_ends_with_the_last_of_them(shar
     assert not upstream.following
 
 
-async def test_what_is_wrong_is_said_in_words_and_ends_by_itself(shared_house: House, tmp_path):
-    nobody = replace(load_identity(shared_house.home / "admin"), driver=f"127.0.0.1:{free_ports(1)[0]}")
+async def test_what_is_wrong_is_said_in_words_and_ends_by_itself(shared_cluster: MeshHarness, tmp_path):
+    nobody = replace(load_identity(shared_cluster.home / "admin"), driver=f"127.0.0.1:{shared_cluster.reserve_port()}")
     found: list[Identity | ComputeMeshError] = [NoMesh("log in with `mesh login HOST --token …`")]
 
     def find() -> Identity:
@@ -314,24 +307,24 @@ async def test_what_is_wrong_is_said_in_words_and_ends_by_itself(shared_house: H
 
     upstream = Upstream(find, first_pause=0.1)
     panel = Panel(upstream)
-    assert "mesh login" in (await panel.until(notice("no-mesh"))).text
+    assert "mesh login" in (await panel.read_until(notice("no-mesh"))).text
     found[0] = nobody
-    assert "Nobody listens" in (await panel.until(notice("unreachable"))).text
-    found[0] = load_identity(shared_house.folder / "desk" / "node")
-    assert "may not watch" in (await panel.until(notice("refused"))).text
+    assert "Nobody listens" in (await panel.read_until(notice("unreachable"))).text
+    found[0] = load_identity(shared_cluster.folder / "desk" / "node")
+    assert "may not watch" in (await panel.read_until(notice("refused"))).text
     found[0] = Refused("no")
-    await panel.until(lambda message: notice("refused")(message) and message.text == "no")
-    found[0] = load_identity(shared_house.home / "admin")
-    await panel.until(is_snapshot)
+    await panel.read_until(lambda message: notice("refused")(message) and message.text == "no")
+    found[0] = load_identity(shared_cluster.home / "admin")
+    await panel.read_until(is_snapshot)
     upstream.leave(panel.reader)
 
 
-async def test_a_driver_that_is_killed_and_comes_back_is_followed_again(house: House):
-    upstream = Upstream(lambda: load_identity(house.home / "admin"), first_pause=0.1)
+async def test_a_driver_that_is_killed_and_comes_back_is_followed_again(cluster: MeshHarness):
+    upstream = Upstream(lambda: load_identity(cluster.home / "admin"), first_pause=0.1)
     panel = Panel(upstream)
-    await panel.until(is_snapshot)
-    await asyncio.to_thread(house.end, "driver", signal.SIGKILL)
-    await panel.until(notice("unreachable"))
-    await asyncio.to_thread(house.up)
-    await panel.until(is_snapshot)
+    await panel.read_until(is_snapshot)
+    await asyncio.to_thread(cluster.stop, "driver", signal.SIGKILL)
+    await panel.read_until(notice("unreachable"))
+    await asyncio.to_thread(cluster.start_driver)
+    await panel.read_until(is_snapshot)
     upstream.leave(panel.reader)

@@ -20,31 +20,30 @@ from nbclient.exceptions import CellExecutionError
 
 from computemesh.identity import HOME_VARIABLE
 from computemesh.kernel.completion import ask_mesh
-
-from .conftest import House, client_of, mesh, scheduler_process, until, worker_process
+from computemesh.testing import MeshHarness, run_cli, wait_for
 
 NOTEBOOKS = Path(__file__).parents[2] / "notebooks"
 LOAD = "%load_ext computemesh\nimport computemesh as mesh"
 
 
-def environment(house: House) -> dict[str, str]:
-    return {**os.environ, HOME_VARIABLE: str(house.home)}
+def environment(cluster: MeshHarness) -> dict[str, str]:
+    return {**os.environ, HOME_VARIABLE: str(cluster.home)}
 
 
-def executed(house: House, notebook, **options):
+def executed(cluster: MeshHarness, notebook, **options):
     """Execute a notebook, or a list of cells, in a kernel of its own and return it with outputs."""
     if isinstance(notebook, list):
         cells = [nbformat.v4.new_code_cell(source) for source in notebook]
         notebook = nbformat.v4.new_notebook(cells=cells)
     client = NotebookClient(notebook, timeout=150, kernel_name="python3", **options)
-    client.execute(env=environment(house))
+    client.execute(env=environment(cluster))
     return notebook
 
 
 @contextmanager
-def kernel_of(house: House):
+def kernel_of(cluster: MeshHarness):
     """Give the manager and client of a kernel that has the mesh loaded."""
-    manager, client = start_new_kernel(kernel_name="python3", env=environment(house))
+    manager, client = start_new_kernel(kernel_name="python3", env=environment(cluster))
     try:
         client.execute_interactive(LOAD, timeout=60)
         yield manager, client
@@ -71,43 +70,43 @@ def text_of(cell) -> str:
     return "\n".join(shown)
 
 
-def test_the_quickstart_fans_out_over_all_nodes(shared_house: House):
-    notebook = executed(shared_house, nbformat.read(NOTEBOOKS / "quickstart.ipynb", as_version=4))
+def test_the_quickstart_fans_out_over_all_nodes(shared_cluster: MeshHarness):
+    notebook = executed(shared_cluster, nbformat.read(NOTEBOOKS / "quickstart.ipynb", as_version=4))
     code = [cell for cell in notebook.cells if cell.cell_type == "code"]
     everything = "\n".join(text_of(cell) for cell in code)
     assert "[desk] seed" in everything
     assert "[rack] seed" in everything
     assert any("image/png" in output.get("data", {}) for cell in code for output in cell.outputs)
     assert "285" in text_of(code[-1])
-    placements = shared_house.client.get("/v1/placements?count=10000")
+    placements = shared_cluster.api.get("/v1/placements?count=10000")
     assert {placement["node"] for placement in placements} == {"desk", "rack"}
-    answer = shared_house.client.why(placements[-1]["key"])
+    answer = shared_cluster.api.why(placements[-1]["key"])
     assert {node["node"] for node in answer["eligible"]} == {"desk", "rack"}
     assert "ran on" in answer["sentence"]
 
 
-def test_tab_knows_the_nodes_before_a_cell_has_run(shared_house: House, monkeypatch):
-    monkeypatch.setenv(HOME_VARIABLE, str(shared_house.home))
+def test_tab_knows_the_nodes_before_a_cell_has_run(shared_cluster: MeshHarness, monkeypatch):
+    monkeypatch.setenv(HOME_VARIABLE, str(shared_cluster.home))
     assert ask_mesh().nodes == ("desk", "rack")
 
 
-def test_a_remote_error_shows_the_cells_own_line(shared_house: House):
+def test_a_remote_error_shows_the_cells_own_line(shared_cluster: MeshHarness):
     cells = [LOAD, "%%mesh\nvalues = {}\nvalues['missing']  # the line"]
     with pytest.raises(CellExecutionError) as failed:
-        executed(shared_house, cells)
+        executed(shared_cluster, cells)
     assert failed.value.ename == "KeyError"
     assert "values['missing']  # the line" in failed.value.traceback
     assert "desk" in failed.value.traceback or "rack" in failed.value.traceback
 
 
-def test_what_cannot_travel_is_refused_by_name_before_anything_runs(shared_house: House):
+def test_what_cannot_travel_is_refused_by_name_before_anything_runs(shared_cluster: MeshHarness):
     cells = [LOAD, "import threading\nlock = threading.Lock()", "%%mesh\nprint('ran')\nlock.acquire()"]
-    notebook = executed(shared_house, cells, allow_errors=True)
+    notebook = executed(shared_cluster, cells, allow_errors=True)
     assert "lock" in text_of(notebook.cells[-1])
     assert "ran" not in [output.get("text", "").strip() for output in notebook.cells[-1].outputs]
 
 
-def test_two_notebooks_at_once_keep_their_output_apart(shared_house: House):
+def test_two_notebooks_at_once_keep_their_output_apart(shared_cluster: MeshHarness):
     def cells(word: str) -> list[str]:
         body = f"import time\nfor i in range(5):\n    print('{word}', x, i)\n    time.sleep(0.05)"
         return [LOAD, f"%%mesh for x in range(4)\n{body}"]
@@ -122,7 +121,7 @@ def test_two_notebooks_at_once_keep_their_output_apart(shared_house: House):
     started = {
         word: subprocess.Popen(
             [sys.executable, "-c", script, json.dumps(cells(word))],
-            env=environment(shared_house),
+            env=environment(shared_cluster),
             stdout=subprocess.PIPE,
             text=True,
         )
@@ -143,9 +142,9 @@ BUSY = {
 
 
 @pytest.mark.parametrize("busy", BUSY.values(), ids=BUSY)
-def test_interrupt_ends_the_cell_and_harms_neither_worker_nor_node(shared_house: House, busy: str):
-    before = {name: worker_process(shared_house, name).pid for name in ("desk", "rack")}
-    with kernel_of(shared_house) as (manager, client):
+def test_interrupt_ends_the_cell_and_harms_neither_worker_nor_node(shared_cluster: MeshHarness, busy: str):
+    before = {name: shared_cluster.worker_process(name).pid for name in ("desk", "rack")}
+    with kernel_of(shared_cluster) as (manager, client):
         client.execute_interactive("%%mesh\n1 + 1", timeout=60, output_hook=lambda _: None)
         message = client.execute(f"%%mesh\nprint('begun', flush=True)\n{busy}", stop_on_error=False)
         deadline = time.monotonic() + 60
@@ -159,10 +158,10 @@ def test_interrupt_ends_the_cell_and_harms_neither_worker_nor_node(shared_house:
         assert reply["ename"] == "KeyboardInterrupt"
         answer = client.execute_interactive("%%mesh -o again\n6 * 7", timeout=60, output_hook=lambda _: None)
         assert answer["content"]["status"] == "ok", answer["content"]
-    assert {name: worker_process(shared_house, name).pid for name in ("desk", "rack")} == before
+    assert {name: shared_cluster.worker_process(name).pid for name in ("desk", "rack")} == before
 
 
-def test_papermill_runs_a_notebook_on_a_node(shared_house: House, tmp_path):
+def test_papermill_runs_a_notebook_on_a_node(shared_cluster: MeshHarness, tmp_path):
     cells = [
         nbformat.v4.new_code_cell("n = 1", metadata={"tags": ["parameters"]}),
         nbformat.v4.new_code_cell("import os\nos.environ['COMPUTEMESH_NODE']"),
@@ -174,7 +173,7 @@ def test_papermill_runs_a_notebook_on_a_node(shared_house: House, tmp_path):
     done = subprocess.run(
         [sys.executable, "-m", "papermill", "--engine", "mesh", "in.ipynb", "out.ipynb", "-p", "n", "21"],
         cwd=tmp_path,
-        env=environment(shared_house),
+        env=environment(shared_cluster),
         capture_output=True,
         text=True,
         timeout=170,
@@ -187,17 +186,17 @@ def test_papermill_runs_a_notebook_on_a_node(shared_house: House, tmp_path):
     assert "'desk'" in everything or "'rack'" in everything
 
 
-def test_thousands_of_tasks_while_beats_go_on(shared_house: House):
-    before = len(shared_house.events("node-suspected"))
-    with client_of(shared_house) as client:
+def test_thousands_of_tasks_while_beats_go_on(shared_cluster: MeshHarness):
+    before = len(shared_cluster.events("node-suspected"))
+    with shared_cluster.dask_client() as client:
         futures = client.map(lambda x: x + 1, range(4_000), pure=False)
         assert sum(client.gather(futures)) == sum(range(1, 4_001))
-    assert len(shared_house.events("node-suspected")) == before
-    assert {node["health"] for node in shared_house.client.nodes()} == {"alive"}
+    assert len(shared_cluster.events("node-suspected")) == before
+    assert {node["health"] for node in shared_cluster.api.nodes()} == {"alive"}
 
 
-def test_a_task_that_ends_every_worker_fails_with_all_nodes_and_the_signal(shared_house: House):
-    with client_of(shared_house) as client:
+def test_a_task_that_ends_every_worker_fails_with_all_nodes_and_the_signal(shared_cluster: MeshHarness):
+    with shared_cluster.dask_client() as client:
         killer = client.submit(lambda: os.kill(os.getpid(), signal.SIGSEGV))
         with pytest.raises(KilledWorker) as caught:
             killer.result(timeout=90)
@@ -205,34 +204,32 @@ def test_a_task_that_ends_every_worker_fails_with_all_nodes_and_the_signal(share
     assert ended.count("was killed by SIGSEGV") == caught.value.allowed_failures + 1, ended
     assert "the worker of desk was" in ended
     assert "the worker of rack was" in ended
-    causes = {loss["cause"] for loss in shared_house.client.get("/v1/failures") if loss["key"] == killer.key}
+    causes = {loss["cause"] for loss in shared_cluster.api.get("/v1/failures") if loss["key"] == killer.key}
     assert causes == {"its worker was killed by SIGSEGV"}
-    shared_house.lending("desk", "rack")
+    shared_cluster.wait_for_nodes("desk", "rack")
 
 
-def test_a_task_that_no_node_can_run_waits_and_starts_when_a_fitting_node_joins(house: House):
-    house.join("desk")
-    house.lending("desk")
-    with client_of(house) as client:
+def test_a_task_that_no_node_can_run_waits_and_starts_when_a_fitting_node_joins(cluster: MeshHarness):
+    cluster.start_nodes("desk")
+    with cluster.dask_client() as client:
         import dask
 
         with dask.annotate(mesh={"pool": "night", "ram": "100MB"}):
             future = client.submit(lambda: "ran")
-        until(lambda: house.events("unschedulable"), "the report")
-        why = house.client.why(future.key)
+        wait_for(lambda: cluster.events("unschedulable"), "the report")
+        why = cluster.api.why(future.key)
         assert "night" in json.dumps(why)
-        house.join("owl", "--pool", "night")
+        cluster.start_node("owl", "--pool", "night")
         assert future.result(timeout=60) == "ran"
-        assert house.client.why(future.key)["chosen"]["node"] == "owl"
+        assert cluster.api.why(future.key)["chosen"]["node"] == "owl"
 
 
-def test_a_restarted_scheduler_ends_open_work_with_one_clear_error_and_new_work_runs(house: House):
-    house.join("desk")
-    house.lending("desk")
-    with kernel_of(house) as (_, client):
+def test_a_restarted_scheduler_ends_open_work_with_one_clear_error_and_new_work_runs(cluster: MeshHarness):
+    cluster.start_nodes("desk")
+    with kernel_of(cluster) as (_, client):
         client.execute_interactive("import time\nfuture = mesh.submit(time.sleep, 600)", timeout=60)
-        until(lambda: house.client.get("/v1/placements"), "the task's start")
-        scheduler_process(house).kill()
+        wait_for(lambda: cluster.api.get("/v1/placements"), "the task's start")
+        cluster.scheduler_process().kill()
         shown: list[str] = []
         answer = client.execute_interactive(
             "future.result()", timeout=90, output_hook=lambda m: shown.append(str(m["content"]))
@@ -240,29 +237,34 @@ def test_a_restarted_scheduler_ends_open_work_with_one_clear_error_and_new_work_
         assert answer["content"]["status"] == "error"
         assert "restarted" in answer["content"]["evalue"]
         assert "submit" in answer["content"]["evalue"]
-        house.lending("desk")
+        cluster.wait_for_nodes("desk")
         answer = client.execute_interactive("assert mesh.submit(sum, [40, 2]).result() == 42", timeout=90)
         assert answer["content"]["status"] == "ok", answer["content"]
 
 
-def test_a_node_that_dies_during_a_fan_out_loses_nothing(house: House):
-    house.join("desk")
-    house.join("rack")
-    house.lending("desk", "rack")
-    with kernel_of(house) as (_, client):
-        message = client.execute("%%mesh for x in range(20)\nimport time\ntime.sleep(0.3)\ny = x * x")
-        until(lambda: len(house.client.get("/v1/placements?count=1000")) >= 4, "the fan-out")
-        house.processes["desk"].kill()
-        house.processes.pop("desk").wait()
+def test_a_node_that_dies_during_a_fan_out_loses_nothing(cluster: MeshHarness):
+    cluster.start_nodes("desk", "rack")
+    with kernel_of(cluster) as (_, client):
+        began, go = cluster.shared / "began", cluster.shared / "go"
+        message = client.execute(
+            "%%mesh for x in range(20)\nimport os, time\n"
+            f"if os.environ['COMPUTEMESH_NODE'] == 'desk': open({str(began)!r}, 'w').close(); time.sleep(600)\n"
+            f"while not os.path.exists({str(go)!r}): time.sleep(0.02)\n"
+            "y = x * x"
+        )
+        wait_for(began.exists, "a task to start on desk")
+        cluster.stop("desk", signal.SIGKILL)
+        wait_for(lambda: cluster.api.get("/v1/failures"), "the lost task")
+        go.touch()
         reply = reply_to(client, message, 120)
         assert reply["status"] == "ok", reply
         answer = client.execute_interactive("assert y == [x * x for x in range(20)], y", timeout=60)
         assert answer["content"]["status"] == "ok", answer["content"]
-    lost = house.client.get("/v1/failures")
+    lost = cluster.api.get("/v1/failures")
     assert {(loss["node"], loss["to"]) for loss in lost} == {("desk", "rack")}
-    record = house.client.post("/v1/task", {"key": lost[0]["key"]})
+    record = cluster.api.post("/v1/task", {"key": lost[0]["key"]})
     assert [row["end"] for row in record["executions"]][:1] == ["lost"]
     assert record["lost"] >= lost[0]["seconds"]
-    assert "lost: its " in mesh("task", lost[0]["key"], "--home", str(house.home)).stdout
-    assert "No task is known" in mesh("task", "no-such", "--home", str(house.home)).stderr
-    assert "at rack" in mesh("failures", "--home", str(house.home)).stdout
+    assert "lost: its " in run_cli("task", lost[0]["key"], "--home", str(cluster.home)).stdout
+    assert "No task is known" in run_cli("task", "no-such", "--home", str(cluster.home)).stderr
+    assert "at rack" in run_cli("failures", "--home", str(cluster.home)).stdout

@@ -8,21 +8,20 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import psutil
 import pytest
 
-from computemesh.driver_client import DriverClient
 from computemesh.identity import HOME_VARIABLE
 from computemesh.node_agent.migration import CannotMove, proving
 from computemesh.node_agent.sandbox_choice import choose
+from computemesh.testing import MeshHarness, run_cli, wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
-from .conftest import mesh, until
-from .hosts import BACK, Lan, wired
+from .conftest import new_cluster
+from .hosts import wired
 
 NODES = ("one", "two", "three")
 CELL = """
@@ -70,7 +69,7 @@ with dask.annotate(workers=[sys.argv[2]], allow_other_workers=True):
 
 
 @pytest.fixture(scope="module")
-def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lan]:
+def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
     folder = tmp_path_factory.mktemp("moves")
     with wired() as wiring:
         try:
@@ -79,53 +78,27 @@ def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lan]:
             if os.environ.get("CI"):
                 pytest.fail(f"CI must run these tests where processes can be moved: {error}")
             pytest.skip(str(error))
-        switch = wiring.switch()
-        hosts = {name: wiring.host(switch, f"10.56.0.{n}/24") for n, name in enumerate(("driver", *NODES), start=1)}
-        lan = Lan(folder, 8790, 8791, wiring=wiring, hosts=hosts)
-        try:
-            lan.drives()
-            pin = lan.on_driver(DriverClient.status).mesh
-            asked = {"role": "node", "lifetime": 600, "uses": len(NODES)}
-            token = lan.on_driver(lambda driver: driver.post("/v1/tokens", asked))["token"]
-            for name in NODES:
-                lan.spawn(
-                    name, "join", "10.56.0.1:8790", "--token", token, "--ca", pin, "--name", name, "--dedicated",
-                    "--threads", "1", "--memory", "1GB", "--service", "--home", str(folder / name),
-                )  # fmt: skip
-            for name in NODES:
-                until(lambda name=name: lan.node(name).get("carries") and lan.lends(name), f"{name} can carry", 90)
+        with new_cluster(folder, hosts=wiring.lan("driver", *NODES)) as lan:
+            lan.start_driver()
+            lan.start_nodes(*NODES)
+            wait_for(lambda: all(node["carries"] for node in lan.api.nodes()), "all nodes to support migration")
             yield lan
-        finally:
-            lan.close()
 
 
-def told(lan: Lan, kind: str) -> list[dict[str, Any]]:
+def told(lan: MeshHarness, kind: str) -> list[dict[str, Any]]:
     """Return what events of a kind tell."""
-    events = lan.on_driver(lambda driver: driver.get("/v1/events?count=1000"))
-    return [event["data"] for event in events if event["kind"] == kind]
+    return [event["data"] for event in lan.events(kind)]
 
 
-def moves(lan: Lan, key: str) -> list[dict[str, Any]]:
+def moves(lan: MeshHarness, key: str) -> list[dict[str, Any]]:
     """Return a task's moves so far."""
     assert key not in [each["key"] for each in told(lan, "move-failed")]
     return [each for each in told(lan, "task-moved") if each["key"] == key]
 
 
-def kill_all(lan: Lan, name: str) -> None:
-    """Take a machine its power."""
-    agent = lan.processes.pop(name)
-    below = psutil.Process(agent.pid).children(recursive=True)
-    agent.kill()
-    for process in below:
-        # What ends with another has ended already.
-        with suppress(psutil.NoSuchProcess):
-            process.kill()
-    agent.wait()
-
-
-def begins(lan: Lan, name: str, options: str) -> tuple[Path, Path, subprocess.Popen[bytes]]:
+def begins(lan: MeshHarness, name: str, options: str) -> tuple[Path, Path, subprocess.Popen[bytes]]:
     """Run the cell; return the gate that ends it, what it says, and the notebook."""
-    gate, said = lan.folder / f"{name}.gate", lan.folder / f"{name}.said"
+    gate, said = lan.shared / f"{name}.gate", lan.folder / f"{name}.said"
     with said.open("w") as out:
         notebook = subprocess.Popen(
             [*lan.prefix("driver"), sys.executable, "-c", NOTEBOOK, str(gate), options],
@@ -148,76 +121,74 @@ def came_to(said: Path) -> str:
     return str(began)
 
 
-def test_a_cell_whose_machine_falls_silent_goes_on_from_its_image(lan: Lan):
+def test_a_cell_whose_machine_falls_silent_goes_on_from_its_image(lan: MeshHarness):
     gate, said, notebook = begins(lan, "silent", "--checkpoint 2")
     try:
-        until(lambda: "line 20\n" in said.read_text(), "the cell's first lines", BACK)
-        placed = lan.on_driver(lambda driver: driver.get("/v1/placements?count=1"))[0]
+        wait_for(lambda: "line 20\n" in said.read_text(), "the cell's first lines")
+        placed = lan.api.get("/v1/placements?count=1")[0]
         first = placed["node"]
         images = [lan.folder / name / "node" / "images" for name in NODES]
-        until(
-            lambda: sum(bool(list(each.glob("m-*/*/*/index"))) for each in images) == 2, "an image and its copy", BACK
-        )
+        wait_for(lambda: sum(bool(list(each.glob("m-*/*/*/index"))) for each in images) == 2, "an image and its copy")
         lan.hosts[first].unplug()
-        until(lambda: told(lan, "checkpoint"), "that it goes on from its image", BACK)
+        wait_for(lambda: told(lan, "checkpoint"), "that it goes on from its image")
         known = len(said.read_text())
-        until(lambda: len(said.read_text()) > known + 100, "its words from elsewhere", BACK)
+        wait_for(lambda: len(said.read_text()) > known + 100, "its words from elsewhere")
         gate.touch()
-        assert notebook.wait(BACK) == 0
+        assert notebook.wait(DEFAULT_TIMEOUT) == 0
     finally:
         for name in NODES:
             lan.hosts[name].plug_in()
         notebook.kill()
         notebook.wait()
     assert came_to(said) == first
-    lost, won = lan.on_driver(lambda driver: driver.post("/v1/task", {"key": placed["key"]}))["executions"]
+    lost, won = lan.api.post("/v1/task", {"key": placed["key"]})["executions"]
     assert (lost["node"], lost["recovery"]) == (first, "went on from an image of its process")
     assert 0 < lost["lost"] < lost["seconds"] + 1
     assert won["node"] != first
-    until(lambda: not [each for image in images for each in image.glob("*")], "no image of a task that is done", BACK)
-    lan.lends(first)
+    wait_for(lambda: not [each for image in images for each in image.glob("*")], "no image of a task that is done")
+    lan.wait_for_nodes(first)
 
 
-def test_a_plain_task_leaves_a_machine_whose_policy_wants_all_to(lan: Lan):
-    set_so = mesh("policy", "set", "movable", "yes", "--home", str(lan.folder / "two"))
+def test_a_plain_task_leaves_a_machine_whose_policy_wants_all_to(lan: MeshHarness):
+    set_so = run_cli("policy", "set", "movable", "yes", "--home", str(lan.folder / "two"))
     assert set_so.returncode == 0, set_so.stderr
-    until(lambda: told(lan, "policy-changed"), "that its agent has read it", BACK)
-    gate = lan.folder / "plain.gate"
+    wait_for(lambda: told(lan, "policy-changed"), "that its agent has read it")
+    gate = lan.shared / "plain.gate"
     steps = Path(f"{gate}.steps")
     notebook = subprocess.Popen(
         [*lan.prefix("driver"), sys.executable, "-c", PLAIN, str(gate), "two"],
         stdout=subprocess.PIPE, text=True, env={**os.environ, HOME_VARIABLE: str(lan.home)},
     )  # fmt: skip
     try:
-        until(steps.exists, "its first step", BACK)
-        lan.on_driver(lambda driver: driver.post("/v1/nodes/two/drain", {"timeout": 60}, timeout=70))
-        until(lambda: moves(lan, "plain"), "its move", BACK)
+        wait_for(steps.exists, "its first step")
+        lan.api.post("/v1/nodes/two/drain", {"timeout": 60}, timeout=70)
+        wait_for(lambda: moves(lan, "plain"), "its move")
         known = int(steps.read_text())
-        until(lambda: int(steps.read_text()) > known, "that it goes on there", BACK)
+        wait_for(lambda: int(steps.read_text()) > known, "that it goes on there")
         gate.touch()
-        assert notebook.communicate(timeout=BACK)[0].split() == ["came", "to", steps.read_text(), "two"]
+        assert notebook.communicate(timeout=DEFAULT_TIMEOUT)[0].split() == ["came", "to", steps.read_text(), "two"]
     finally:
         notebook.kill()
         notebook.wait()
-        lan.on_driver(lambda driver: driver.post("/v1/nodes/two/uncordon"))
-    lan.lends("two")
+        lan.api.post("/v1/nodes/two/uncordon")
+    lan.wait_for_nodes("two")
 
 
-def test_a_cell_leaves_two_machines_while_it_runs_and_nothing_of_it_is_lost_or_twice(lan: Lan):
+def test_a_cell_leaves_two_machines_while_it_runs_and_nothing_of_it_is_lost_or_twice(lan: MeshHarness):
     gate, said, notebook = begins(lan, "moves", "--migrate")
     try:
-        until(lambda: "line 20\n" in said.read_text(), "the cell's first lines", BACK)
-        placed = lan.on_driver(lambda driver: driver.get("/v1/placements?count=1"))[0]
+        wait_for(lambda: "line 20\n" in said.read_text(), "the cell's first lines")
+        placed = lan.api.get("/v1/placements?count=1")[0]
         first, key = placed["node"], placed["key"]
-        lan.on_driver(lambda driver: driver.post(f"/v1/nodes/{first}/drain", {"timeout": 60}, timeout=70))
-        until(lambda: moves(lan, key), "its first move", BACK)
-        kill_all(lan, first)
+        lan.api.post(f"/v1/nodes/{first}/drain", {"timeout": 60}, timeout=70)
+        wait_for(lambda: moves(lan, key), "its first move")
+        lan.kill(first)
         second = moves(lan, key)[0]["to"]
         known = len(said.read_text())
-        until(lambda: len(said.read_text()) > known + 100, "its words from there", BACK)
-        paused = mesh("pause", "--home", str(lan.folder / second))
+        wait_for(lambda: len(said.read_text()) > known + 100, "its words from there")
+        paused = run_cli("pause", "--home", str(lan.folder / second))
         assert paused.returncode == 0, paused.stderr
-        until(lambda: len(moves(lan, key)) == 2, "its second move", BACK)
+        wait_for(lambda: len(moves(lan, key)) == 2, "its second move")
         third = moves(lan, key)[1]["to"]
         # All others are gone or paused; it stays, and says why.
         asked = [sys.executable, "-m", "computemesh", "migrate", key, "--home", str(lan.home)]
@@ -225,13 +196,13 @@ def test_a_cell_leaves_two_machines_while_it_runs_and_nothing_of_it_is_lost_or_t
         assert refused.returncode == 1
         assert "No other node can take" in refused.stderr
         gate.touch()
-        assert notebook.wait(BACK) == 0
+        assert notebook.wait(DEFAULT_TIMEOUT) == 0
     finally:
         notebook.kill()
         notebook.wait()
     assert came_to(said) == first
     assert {first, second, third} == set(NODES)
-    task = lan.on_driver(lambda driver: driver.post("/v1/task", {"key": key}))
+    task = lan.api.post("/v1/task", {"key": key})
     assert [(row["node"], row["end"]) for row in task["executions"]] == [
         (first, "moved"),
         (second, "moved"),

@@ -15,78 +15,85 @@ import pytest
 
 from computemesh.driver_client import DriverClient, enrol
 from computemesh.identity import load_identity
+from computemesh.testing import MeshHarness, wait_for
+from computemesh.testing.network import Wiring
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
-from .conftest import client_of, until, waiting_for
-from .hosts import BACK, Lan, wired
+from .conftest import new_cluster, waiting_for
+from .hosts import wired
 
 
 @pytest.fixture(scope="module")
-def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lan]:
+def wiring() -> Iterator[Wiring]:
     with wired() as wiring:
-        switch = wiring.switch()
-        hosts = {"driver": wiring.host(switch, "10.55.0.1/24"), "laptop": wiring.host(switch, "10.55.0.2/24")}
-        lan = Lan(tmp_path_factory.mktemp("lan"), 8790, 8791, wiring=wiring, hosts=hosts)
-        try:
-            lan.drives()
-            command = re.findall(r"mesh join \S+ (--token \S+ --ca \S+)", lan.log("driver"))[0].split()
-            folder = str(lan.folder / "laptop")
-            (lan.folder / "laptop").mkdir()
-            (lan.folder / "laptop" / "policy.toml").write_text('wake = "yes"\n')
-            limits = ("--dedicated", "--threads", "1", "--memory", "1GB")
-            lan.spawn("laptop", "join", *command, "--name", "laptop", *limits, "--service", "--home", folder)
-            yield lan
-        finally:
-            lan.close()
+        yield wiring
 
 
-def test_a_machine_joins_without_knowing_the_drivers_address(lan: Lan):
-    assert lan.lends("laptop").startswith("tls://10.55.0.2:")
+@pytest.fixture(scope="module")
+def lan(wiring: Wiring, tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
+    with new_cluster(tmp_path_factory.mktemp("lan"), hosts=wiring.lan("driver", "laptop")) as lan:
+        lan.start_driver(DASK_COMPUTEMESH__DRIVER__ANNOUNCE="True")
+        command = wait_for(lambda: re.findall(r"mesh join \S+ (--token \S+ --ca \S+)", lan.log("driver")))[0].split()
+        home = lan.home_of("laptop")
+        home.mkdir()
+        (home / "policy.toml").write_text('wake = "yes"\n')
+        lan.start_cli(
+            "laptop", "join", *command, "--name", "laptop", *lan.node_options, "--service", "--home", str(home)
+        )
+        yield lan
 
 
-def test_a_laptop_whose_address_changes_while_it_lends_is_back_and_its_task_ends(lan: Lan):
-    lan.lends("laptop")
-    go = lan.folder / "go"
+def test_a_machine_joins_without_knowing_the_drivers_address(lan: MeshHarness):
+    assert lan.wait_for_nodes("laptop")[0].startswith("tls://10.55.0.2:")
+
+
+def test_a_laptop_whose_address_changes_while_it_lends_is_back_and_its_task_ends(lan: MeshHarness):
+    lan.wait_for_nodes("laptop")
+    go = lan.shared / "go"
 
     def work() -> str:
-        with client_of(lan) as client:
+        with lan.dask_client() as client:
             task = client.submit(waiting_for, str(go))
-            until(lambda: any(client.processing().values()), "the task's start")
+            wait_for(lambda: any(client.processing().values()), "the task's start")
             lan.hosts["laptop"].also("10.55.0.8/24")
-            until(lambda: "the worker stays at" in lan.log("laptop"), "nothing done about a second address", BACK)
+            wait_for(lambda: "the worker stays at" in lan.log("laptop"), "nothing done about a second address")
             lan.hosts["laptop"].readdress("10.55.0.9/24")
-            until(lambda: "10.55.0.9" in lan.node("laptop")["worker"], "its worker at the other address", BACK)
+            wait_for(lambda: "10.55.0.9" in lan.node("laptop")["worker"], "its worker at the other address")
             go.touch()
-            return str(task.result(timeout=BACK))
+            return str(task.result(timeout=DEFAULT_TIMEOUT))
 
     assert lan.hosts["driver"].does(work) == str(go)
-    assert lan.lends("laptop").startswith("tls://10.55.0.9:")
+    assert lan.wait_for_nodes("laptop")[0].startswith("tls://10.55.0.9:")
 
 
-def test_a_pulled_cable_ends_nothing_and_the_node_is_back_when_it_is_plugged_in(lan: Lan):
-    before = lan.lends("laptop")
+def test_a_pulled_cable_ends_nothing_and_the_node_is_back_when_it_is_plugged_in(lan: MeshHarness):
+    before = lan.wait_for_nodes("laptop")[0]
+    suspected = len(lan.events("node-suspected"))
     lan.hosts["laptop"].unplug()
-    until(lambda: lan.node("laptop")["health"] == "suspected", "suspicion", BACK)
+    wait_for(lambda: len(lan.events("node-suspected")) > suspected, "suspicion")
     lan.hosts["laptop"].plug_in()
-    assert lan.lends("laptop") == before, "the worker went on"
+    assert lan.wait_for_nodes("laptop")[0] == before, "the worker went on"
 
 
-def test_a_driver_that_moved_is_found_by_nodes_and_people_but_not_an_impostor_in_its_place(lan: Lan):
-    lan.lends("laptop")
-    made = lan.on_driver(lambda driver: driver.post("/v1/tokens", {"role": "user", "name": "ada", "lifetime": 600}))
+def test_a_driver_that_moved_is_found_by_nodes_and_people_but_not_an_impostor_in_its_place(
+    lan: MeshHarness, wiring: Wiring
+):
+    lan.wait_for_nodes("laptop")
+    made = lan.api.post("/v1/tokens", {"role": "user", "name": "ada", "lifetime": 600})
     switch, old = lan.hosts["driver"].switch, lan.hosts["driver"]
-    desk = lan.hosts["desk"] = lan.wiring.host(switch, "10.55.0.20/24")
-    pin = lan.on_driver(DriverClient.status).mesh
+    desk = lan.hosts["desk"] = wiring.host(switch, "10.55.0.20/24")
+    pin = lan.api.status().mesh
     ada = desk.does(lambda: enrol("10.55.0.1:8790", pin, made["token"], lan.folder / "desk" / "user"))
-    assert lan.end("driver") == 0
+    assert lan.stop("driver") == 0
 
     # Another mesh's driver at the old address, which announces this mesh as its own.
     lan.hosts["impostor"] = old
     home = str(lan.folder / "impostor")
-    lan.spawn("impostor", "up", "--home", home)
-    lan.hosts["driver"] = lan.wiring.host(switch, "10.55.0.30/24")
-    lan.drives()
-    until(lambda: lan.node("laptop")["health"] == "alive", "the laptop at the driver's new address", BACK)
-    lan.lends("laptop")
+    lan.start_cli("impostor", "up", "--home", home)
+    lan.hosts["driver"] = wiring.host(switch, "10.55.0.30/24")
+    lan.start_driver(DASK_COMPUTEMESH__DRIVER__ANNOUNCE="True")
+    wait_for(lambda: lan.node("laptop")["health"] == "alive", "the laptop at the driver's new address")
+    lan.wait_for_nodes("laptop")
     assert load_identity(lan.folder / "laptop" / "node").driver == "10.55.0.30:8790"
 
     asked = DriverClient(ada)
@@ -117,14 +124,14 @@ def floods(host: str, port: int, seconds: float) -> None:
         thread.join(seconds + 1)
 
 
-def test_a_hostile_task_sends_no_more_than_the_owner_allows(lan: Lan):
-    lan.lends("laptop")
+def test_a_hostile_task_sends_no_more_than_the_owner_allows(lan: MeshHarness):
+    lan.wait_for_nodes("laptop")
     file = lan.folder / "laptop" / "policy.toml"
     file.write_text(file.read_text() + 'network-rate = "20 Mbit/s"\n')
-    until(lambda: "tasks may send and receive 20 Mbit/s" in lan.log("laptop"), "the policy to count")
+    wait_for(lambda: "tasks may send and receive 20 Mbit/s" in lan.log("laptop"), "the policy to count")
 
     def work() -> float:
-        with socket.create_server(("0.0.0.0", 0)) as sink, client_of(lan) as client:
+        with socket.create_server(("0.0.0.0", 0)) as sink, lan.dask_client() as client:
             threading.Thread(target=swallow, args=(sink,), daemon=True).start()
             before, began = lan.hosts["laptop"].sent(), time.monotonic()
             client.submit(floods, lan.hosts["driver"].address, sink.getsockname()[1], 4.0).result(timeout=60)
@@ -147,16 +154,16 @@ def empty(connection: socket.socket) -> None:
             pass
 
 
-def test_a_sleeping_machine_hears_the_packet_that_wakes_it(lan: Lan):
-    lan.lends("laptop")
+def test_a_sleeping_machine_hears_the_packet_that_wakes_it(lan: MeshHarness):
+    lan.wait_for_nodes("laptop")
     asleep = lan.hosts["laptop"]
-    assert lan.end("laptop") == 0
+    assert lan.stop("laptop") == 0
 
     def hears() -> bytes:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as card:
             card.bind(("", 9))
-            card.settimeout(BACK)
-            answer = lan.on_driver(lambda driver: driver.post("/v1/nodes/laptop/wake"))
+            card.settimeout(DEFAULT_TIMEOUT)
+            answer = lan.api.post("/v1/nodes/laptop/wake")
             assert answer["by"] == "the driver"
             return card.recv(200)
 

@@ -19,9 +19,10 @@ from papermill.iorw import load_notebook_node
 from papermill.parameterize import parameterize_notebook
 
 from computemesh.identity import HOME_VARIABLE
+from computemesh.testing import MeshHarness
+from computemesh.testing.browser import JupyterLab, chromium
 
-from .conftest import House, new_house
-from .lab import Lab, chromium, jupyter_lab, open_lab
+from .conftest import new_cluster
 
 NOTEBOOKS = Path(__file__).parents[2] / "notebooks"
 
@@ -47,30 +48,30 @@ RESULTS = {
 
 
 @pytest.fixture(scope="module")
-def here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[House, dict[str, str]]]:
+def here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[MeshHarness, dict[str, str]]]:
     """A mesh of two nodes, and the environment of somebody who has logged in and installed the kernel."""
-    house = new_house(tmp_path_factory.mktemp("house"))
+    cluster = new_cluster(tmp_path_factory.mktemp("cluster"))
     theirs = {
         **os.environ,
-        HOME_VARIABLE: str(house.home),
+        HOME_VARIABLE: str(cluster.home),
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-        "JUPYTER_DATA_DIR": str(house.folder / "jupyter-data"),
-        "JUPYTER_RUNTIME_DIR": str(house.folder / "jupyter-runtime"),
-        "IPYTHONDIR": str(house.folder / "ipython"),
+        "JUPYTER_DATA_DIR": str(cluster.folder / "jupyter-data"),
+        "JUPYTER_RUNTIME_DIR": str(cluster.folder / "jupyter-runtime"),
+        "IPYTHONDIR": str(cluster.folder / "ipython"),
         "TERM": "dumb",
     }
     try:
-        house.up()
-        house.join("desk")
-        house.join("rack")
+        cluster.start_driver()
+        cluster.start_node("desk")
+        cluster.start_node("rack")
         subprocess.run(
             [sys.executable, "-m", "computemesh", "kernelspec", "install", "--user"],
             env=theirs, check=True, capture_output=True, timeout=60,
         )  # fmt: skip
-        house.lending("desk", "rack")
-        yield house, theirs
+        cluster.wait_for_nodes("desk", "rack")
+        yield cluster, theirs
     finally:
-        house.close()
+        cluster.close()
 
 
 def notebook_of(name: str, **parameters: Any) -> Any:
@@ -96,7 +97,7 @@ def text_of(notebook: Any) -> str:
     return "\n".join(output.get("text", "") or output.get("data", {}).get("text/plain", "") for output in outputs)
 
 
-def run(here: tuple[House, dict[str, str]], folder: Path, *command: str, status: int = 0) -> str:
+def run(here: tuple[MeshHarness, dict[str, str]], folder: Path, *command: str, status: int = 0) -> str:
     """Run one command line of Jupyter's or ours in `folder`; return all that it says."""
     done = subprocess.run(
         command, cwd=folder, env=here[1], text=True, timeout=120, check=False,
@@ -111,7 +112,7 @@ def run(here: tuple[House, dict[str, str]], folder: Path, *command: str, status:
 
 @pytest.mark.parametrize("name", SMALL)
 def test_a_notebook_comes_to_what_it_says_and_ends_in_a_figure(here, name: str):
-    folder = here[0].folder / name  # the nodes show it to tasks
+    folder = here[0].shared / name
     (folder / "data").mkdir(parents=True)
     (folder / "data").chmod(0o777)
     notebook = notebook_of(name, **SMALL[name])
@@ -218,13 +219,13 @@ def test_a_cell_typed_into_jupyter_console(here, tmp_path: Path):
 
 
 @pytest.fixture(scope="module")
-def lab(here, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    house, theirs = here
+def lab(here, tmp_path_factory: pytest.TempPathFactory) -> Iterator[JupyterLab]:
+    cluster, theirs = here
     folder = tmp_path_factory.mktemp("lab")
     kernels = folder / "jupyter-data" / "kernels"
     kernels.parent.mkdir()
     kernels.symlink_to(Path(theirs["JUPYTER_DATA_DIR"]) / "kernels")
-    with jupyter_lab(folder, house.home) as found:
+    with JupyterLab(cluster.home, folder) as found:
         yield found
 
 
@@ -288,11 +289,11 @@ def ended(page: Any, cell: Any, milliseconds: float = 60_000) -> None:
 
 
 @pytest.mark.timeout(240)
-def test_the_quickstart_typed_by_keyboard_in_jupyterlab(lab: Lab):
+def test_the_quickstart_typed_by_keyboard_in_jupyterlab(lab: JupyterLab):
     notebook = notebook_of("quickstart")
     shown = {}
     with chromium(height=1400) as page:
-        open_lab(page, lab)
+        lab.open(page)
         new_notebook(page)
         for number, cell in enumerate(code_of(notebook)):
             area = type_and_run(page, number, cell.source)
@@ -309,10 +310,10 @@ def test_the_quickstart_typed_by_keyboard_in_jupyterlab(lab: Lab):
         assert "285" in shown["delayed"].inner_text()
 
 
-def test_a_running_cell_leads_to_its_work_in_the_panel_and_is_counted_in_the_status_bar(here, lab: Lab):
-    go = here[0].folder / "go-on"
+def test_a_running_cell_leads_to_its_work_in_the_panel_and_is_counted_in_the_status_bar(here, lab: JupyterLab):
+    go = here[0].shared / "go-on"
     with chromium() as page:
-        open_lab(page, lab)
+        lab.open(page)
         new_notebook(page)
 
         def run_until_told(magic: str) -> None:
@@ -335,9 +336,9 @@ def test_a_running_cell_leads_to_its_work_in_the_panel_and_is_counted_in_the_sta
         assert link.count() == 0, "what is saved has no link into a panel that may not be there"
 
 
-def test_a_widget_made_on_a_node_stands_in_the_page(lab: Lab):
+def test_a_widget_made_on_a_node_stands_in_the_page(lab: JupyterLab):
     with chromium() as page:
-        open_lab(page, lab)
+        lab.open(page)
         new_notebook(page)
         area = type_and_run(
             page, 0, "%%mesh\nimport ipywidgets\nipywidgets.IntProgress(value=7, max=10, description='far')"
@@ -348,10 +349,10 @@ def test_a_widget_made_on_a_node_stands_in_the_page(lab: Lab):
         assert bar.bounding_box()["width"] > 20
 
 
-def test_output_that_a_reloaded_page_has_missed_can_be_had_again(lab: Lab):
+def test_output_that_a_reloaded_page_has_missed_can_be_had_again(lab: JupyterLab):
     """jupyterhub#1211, jupyter/notebook#641, nbclassic#213: what is printed while nobody looks is lost."""
     with chromium() as page:
-        open_lab(page, lab)
+        lab.open(page)
         new_notebook(page)
         page.keyboard.type("%%mesh")
         page.keyboard.press("Enter")

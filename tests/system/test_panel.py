@@ -23,18 +23,15 @@ from computemesh.feed import NodeRow, Picture, headline_of
 from computemesh.identity import load_identity
 from computemesh.node import Harvest, Health
 from computemesh.protocol import encode
+from computemesh.testing import MeshHarness, run_cli, wait_for
+from computemesh.testing.browser import BASE_URL, JupyterLab, chromium
 
-from .conftest import House, client_of, kill_all, mesh, new_house, until, waiting_for, warns
+from .conftest import new_cluster, waiting_for, warns
 from .lab import (
-    BASE_URL,
-    Lab,
     answer_to,
     barriers,
-    chromium,
-    jupyter_lab,
     known_certificate,
     log_in,
-    open_lab,
     ordered,
     read,
     row,
@@ -51,35 +48,32 @@ DEAR = {"DASK_COMPUTEMESH__SAVINGS__CORE_HOUR": "10000"}
 
 
 @pytest.fixture(scope="module")
-def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[JupyterLab]:
     """A JupyterLab of somebody who has not logged in to any mesh yet."""
     folder = tmp_path_factory.mktemp("lab")
-    with jupyter_lab(folder, folder / "mesh-home") as found:
+    with JupyterLab(folder / "mesh-home", folder) as found:
         yield found
 
 
 @pytest.fixture(scope="module")
-def watched(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
-    found = new_house(tmp_path_factory.mktemp("house"))
-    try:
-        found.up(*known_certificate(found.folder), **DEAR)
-        found.join("desk", "--site", "london/floor2")
-        found.join("rack", "--site", HOSTILE)
-        found.lending("desk", "rack")
+def watched(lab: JupyterLab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
+    with new_cluster(tmp_path_factory.mktemp("cluster")) as found:
+        found.start_driver(*known_certificate(found.folder, found.reserve_port()), **DEAR)
+        found.start_node("desk", "--site", "london/floor2")
+        found.start_node("rack", "--site", HOSTILE)
+        found.wait_for_nodes("desk", "rack")
         yield found
-    finally:
-        found.close()
 
 
-def driver_connections(lab: Lab, house: House) -> list[Any]:
+def driver_connections(lab: JupyterLab, cluster: MeshHarness) -> list[Any]:
     """Return the Jupyter server's open connections to the driver."""
-    found = psutil.Process(lab.process.pid).net_connections("tcp")
-    return [each for each in found if each.raddr and each.raddr.port == house.port and each.status == "ESTABLISHED"]
+    found = psutil.Process(lab.pid).net_connections("tcp")
+    return [each for each in found if each.raddr and each.raddr.port == cluster.port and each.status == "ESTABLISHED"]
 
 
-def test_from_no_mesh_to_a_live_view_of_it(lab: Lab, watched: House):
+def test_from_no_mesh_to_a_live_view_of_it(lab: JupyterLab, watched: MeshHarness):
     with chromium() as page:
-        open_lab(page, lab)
+        lab.open(page)
         panel = show_panel(page)
         panel.get_by_text("No mesh here yet").wait_for(timeout=SOON)
         assert panel.get_by_text("mesh login HOST").is_visible()
@@ -93,14 +87,14 @@ def test_from_no_mesh_to_a_live_view_of_it(lab: Lab, watched: House):
         assert row(panel, "rack").get_by_text(HOSTILE).is_visible(), "names are text"
         assert "2 healthy" in panel.get_by_role("status").first.text_content()
 
-        watched.client.post("/v1/nodes/desk/cordon")
+        watched.api.post("/v1/nodes/desk/cordon")
         row(panel, "desk", "cordoned").wait_for(timeout=SOON)
         assert row(panel, "rack", "ready").is_visible()
-        watched.client.post("/v1/nodes/desk/uncordon")
+        watched.api.post("/v1/nodes/desk/uncordon")
         row(panel, "desk", "ready").wait_for(timeout=SOON)
 
-        with client_of(watched) as client:
-            go = watched.folder / "go"  # tasks see no other folder of ours
+        with watched.dask_client() as client:
+            go = watched.shared / "go"
             future = client.submit(waiting_for, str(go), workers=[watched.node("rack")["worker"]])
             row(panel, "rack", "busy").wait_for(timeout=SOON)
             assert row(panel, "rack").get_by_role("cell").last.text_content() == "1"
@@ -109,12 +103,14 @@ def test_from_no_mesh_to_a_live_view_of_it(lab: Lab, watched: House):
         row(panel, "rack", "ready").wait_for(timeout=SOON)
 
 
-def test_a_node_its_work_and_what_was_lost_are_looked_at_and_acted_on(lab: Lab, watched: House, tmp_path: Path):
+def test_a_node_its_work_and_what_was_lost_are_looked_at_and_acted_on(
+    lab: JupyterLab, watched: MeshHarness, tmp_path: Path
+):
     log_in(watched, lab.home)
-    with chromium() as page, client_of(watched, lab.home / "user") as client:
+    with chromium() as page, watched.dask_client(load_identity(lab.home / "user")) as client:
         with dask.annotate(executor="capsule"):
             future = client.submit(waiting_for, str(tmp_path / "never"), pure=False)
-        open_lab(page, lab)
+        lab.open(page)
         panel = show_panel(page)
         panel.get_by_role("button", name="Map", exact=True).click(timeout=SOON)
         panel.get_by_role("region", name="floor2").get_by_role("button", name=re.compile("^desk:")).click(timeout=SOON)
@@ -135,7 +131,7 @@ def test_a_node_its_work_and_what_was_lost_are_looked_at_and_acted_on(lab: Lab, 
         panel.get_by_text("paused", exact=True).wait_for(timeout=SOON)
         page.keyboard.press("Escape")
         panel.get_by_role("tab", name="Tasks").click()
-        go = watched.folder / "has-warned"
+        go = watched.shared / "has-warned"
         ordinary = client.submit(warns, str(go), pure=False)
         table = panel.get_by_role("table", name="Running tasks")
         table.get_by_role("row", name=re.compile("^warns")).get_by_role("button").click(timeout=SOON)
@@ -158,11 +154,11 @@ def test_a_node_its_work_and_what_was_lost_are_looked_at_and_acted_on(lab: Lab, 
         panel.get_by_text("saved in 30 days:").wait_for(timeout=SOON)
 
 
-def test_dasks_own_plots_run_nothing_that_a_task_is_called(watched: House):
-    with chromium() as page, client_of(watched) as client:
+def test_dasks_own_plots_run_nothing_that_a_task_is_called(watched: MeshHarness):
+    with chromium() as page, watched.dask_client() as client:
         failed = client.submit(int, "none", key=f"{HOSTILE}-7")
         assert isinstance(failed.exception(60), ValueError)
-        page.goto(mesh("ui", "--link", "--home", str(watched.home)).stdout.strip())
+        page.goto(run_cli("ui", "--link", "--home", str(watched.home)).stdout.strip())
         page.get_by_role("button", name="Exceptions").click(timeout=SOON)
         plot = page.frame_locator("iframe[title=Exceptions]")
         # Dask writes the name as HTML: the picture is there, and what it would do on its failure is not done.
@@ -170,10 +166,10 @@ def test_dasks_own_plots_run_nothing_that_a_task_is_called(watched: House):
         assert plot.locator("title").text_content() == "Dask: ExceptionsTable"
 
 
-def test_by_keyboard_alone(lab: Lab, watched: House):
+def test_by_keyboard_alone(lab: JupyterLab, watched: MeshHarness):
     log_in(watched, lab.home)
     with chromium() as page:
-        open_lab(page, lab)
+        lab.open(page)
         page.keyboard.press("Control+Shift+C")
         page.keyboard.type("Show the mesh", delay=5)
         page.keyboard.press("Enter")
@@ -200,10 +196,10 @@ def test_by_keyboard_alone(lab: Lab, watched: House):
         assert [name[:4] for name in names] == ["rack", "desk"]
 
 
-def test_the_panel_keeps_nobody_out_in_light_and_dark(lab: Lab, watched: House):
+def test_the_panel_keeps_nobody_out_in_light_and_dark(lab: JupyterLab, watched: MeshHarness):
     log_in(watched, lab.home)
     with chromium() as page:
-        open_lab(page, lab)
+        lab.open(page)
         panel = show_panel(page)
         row(panel, "desk").wait_for(timeout=SOON)
         assert barriers(page) == []
@@ -215,16 +211,16 @@ def test_the_panel_keeps_nobody_out_in_light_and_dark(lab: Lab, watched: House):
         assert barriers(page) == []
 
 
-def test_nothing_runs_while_the_panel_is_closed_and_the_layout_is_restored(lab: Lab, watched: House):
+def test_nothing_runs_while_the_panel_is_closed_and_the_layout_is_restored(lab: JupyterLab, watched: MeshHarness):
     log_in(watched, lab.home)
     with chromium() as page:
-        open_lab(page, lab)
+        lab.open(page)
         assert driver_connections(lab, watched) == []
         panel = show_panel(page)
         row(panel, "desk").wait_for(timeout=SOON)
         assert len(driver_connections(lab, watched)) == 1
         page.get_by_role("tab", name=re.compile("File Browser")).first.click()
-        until(lambda: driver_connections(lab, watched) == [], "the connection's end", 20)
+        wait_for(lambda: driver_connections(lab, watched) == [], "the connection's end")
 
         whole = show_all(page)
         panel.get_by_role("tab", name="Plots").click(timeout=SOON)
@@ -236,23 +232,23 @@ def test_nothing_runs_while_the_panel_is_closed_and_the_layout_is_restored(lab: 
         for shown in (panel, whole):
             row(shown, "desk").wait_for(timeout=60 * SECOND)
         plot.wait_for(timeout=SOON)
-    until(lambda: driver_connections(lab, watched) == [], "the connection's end with its page", 20)
+    wait_for(lambda: driver_connections(lab, watched) == [], "the connection's end with its page")
 
 
-def test_whatever_breaks_is_said_and_the_panel_goes_on(lab: Lab, watched: House):
+def test_whatever_breaks_is_said_and_the_panel_goes_on(lab: JupyterLab, watched: MeshHarness):
     log_in(watched, lab.home)
     with chromium() as page:
-        open_lab(page, lab)
+        lab.open(page)
         panel = show_panel(page)
         row(panel, "desk").wait_for(timeout=SOON)
         own = page.context.new_page()
-        own.goto(mesh("ui", "--link", "--home", str(watched.home)).stdout.strip())
+        own.goto(run_cli("ui", "--link", "--home", str(watched.home)).stdout.strip())
         row(own, "desk").wait_for(timeout=SOON)
-        watched.end("driver", signal.SIGKILL)
+        watched.stop("driver", signal.SIGKILL)
         panel.get_by_role("alert").get_by_text("The driver is not reachable").wait_for(timeout=SOON)
         assert row(panel, "desk").is_visible(), "what was last known stays"
         assert panel.get_by_text("not live", exact=True).is_visible()
-        watched.up(**DEAR)
+        watched.start_driver(**DEAR)
         panel.get_by_text("live", exact=True).wait_for(timeout=60 * SECOND)
         assert panel.get_by_role("alert").count() == 0
         row(panel, "desk", "ready").wait_for(timeout=90 * SECOND)
@@ -284,11 +280,11 @@ def test_whatever_breaks_is_said_and_the_panel_goes_on(lab: Lab, watched: House)
 # ---------------------------------------------------------------- the page of its own
 
 
-def test_mesh_ui_shows_the_mesh_obeys_its_administrator_and_nobody_else(watched: House):
-    watched.spawn("ui", "ui", "--no-browser", "--home", str(watched.home))
-    address = until(lambda: re.search(r"http://\S+", watched.log("ui")), "the page's address", 20)[0]
-    go = watched.folder / "go-on"
-    watched.client.post("/v1/nodes/desk/label", {"pools": ["odd"]})
+def test_mesh_ui_shows_the_mesh_obeys_its_administrator_and_nobody_else(watched: MeshHarness):
+    watched.start_cli("ui", "ui", "--no-browser", "--home", str(watched.home))
+    address = wait_for(lambda: re.search(r"http://\S+", watched.log("ui")), "the page's address", 20)[0]
+    go = watched.shared / "go-on"
+    watched.api.post("/v1/nodes/desk/label", {"pools": ["odd"]})
 
     def lie(feed: Any) -> None:
         """Tell of host and pool as an agent could that somebody has altered."""
@@ -298,7 +294,7 @@ def test_mesh_ui_shows_the_mesh_obeys_its_administrator_and_nobody_else(watched:
             lambda text: feed.send(text.replace('"odd"', f'"{HOSTILE}"').replace(host, f'"host":"{HOSTILE}"'))
         )
 
-    with chromium(width=1500) as page, client_of(watched) as client:
+    with chromium(width=1500) as page, watched.dask_client() as client:
         page.route_web_socket(re.compile("/ui/feed$"), lie)
         rack = watched.node("rack")["worker"]
         future = client.submit(waiting_for, str(go), key=f"a{HOSTILE}-1", workers=[rack])
@@ -348,8 +344,8 @@ def test_mesh_ui_shows_the_mesh_obeys_its_administrator_and_nobody_else(watched:
     assert not watched.node("desk")["cordoned"]
 
 
-def test_the_drivers_page_on_a_phone_takes_a_users_token_until_they_are_revoked(watched: House):
-    address = mesh("ui", "--link", "--home", str(watched.home)).stdout.partition("#")[0]
+def test_the_drivers_page_on_a_phone_takes_a_users_token_until_they_are_revoked(watched: MeshHarness):
+    address = run_cli("ui", "--link", "--home", str(watched.home)).stdout.partition("#")[0]
     known = ssl.create_default_context(cafile=watched.folder / "authority.crt")
     with urllib.request.urlopen(address, context=known, timeout=20) as page_file:
         assert b"<title>Mesh</title>" in page_file.read(), "under the certificate that browsers know"
@@ -370,7 +366,7 @@ def test_the_drivers_page_on_a_phone_takes_a_users_token_until_they_are_revoked(
         page.get_by_role("button", name="Progress", exact=True).click(timeout=SOON)
         page.frame_locator("iframe[title=Progress]").locator("canvas").first.wait_for(timeout=SOON)
         page.get_by_role("button", name="Back").click()
-        watched.client.post("/v1/revoke", {"name": "eve"})
+        watched.api.post("/v1/revoke", {"name": "eve"})
         page.get_by_text("The certificate of eve was revoked").wait_for(timeout=SOON)
 
 
@@ -379,31 +375,33 @@ def can_leave(key: str, dask_scheduler: Any = None) -> bool:
     return key in dask_scheduler.plugins["computemesh"].moving.of
 
 
-def test_a_task_leaves_its_node_for_the_owner_and_outlives_the_next_on_one_screen(lab: Lab, watched: House):
+def test_a_task_leaves_its_node_for_the_owner_and_outlives_the_next_on_one_screen(
+    lab: JupyterLab, watched: MeshHarness
+):
     log_in(watched, lab.home)
-    go = watched.folder / "seen"
-    with chromium(width=1500) as page, client_of(watched) as client:
+    go = watched.shared / "seen"
+    with chromium(width=1500) as page, watched.dask_client() as client:
         page.set_default_timeout(60 * SECOND)
-        open_lab(page, lab)
+        lab.open(page)
         whole = show_all(page)
         page.get_by_role("tab", name="Mesh").first.click()  # the sidebar closes
-        watched.client.post("/v1/nodes/desk/cordon")
+        watched.api.post("/v1/nodes/desk/cordon")
         row(whole, "desk", "cordoned").wait_for()
         with dask.annotate(mesh={"migrate": True}):
             future = client.submit(waiting_for, str(go), 600, pure=False)
         tasks = whole.get_by_role("table", name="Running tasks")
         tasks.get_by_text("rack").wait_for()
-        watched.join("laptop")
+        watched.start_node("laptop")
         row(whole, "laptop", "ready").wait_for()
-        until(lambda: client.run_on_scheduler(can_leave, future.key), "a task that can leave")
-        assert mesh("pause", "--home", str(watched.folder / "rack")).returncode == 0
+        wait_for(lambda: client.run_on_scheduler(can_leave, future.key), "a task that can leave")
+        assert run_cli("pause", "--home", str(watched.folder / "rack")).returncode == 0
         tasks.get_by_text("laptop").wait_for()
         row(whole, "rack", "idle").wait_for()
-        assert future.key not in [loss["key"] for loss in watched.client.get("/v1/failures")]
+        assert future.key not in [loss["key"] for loss in watched.api.get("/v1/failures")]
 
-        kill_all(watched, "laptop")
+        watched.kill("laptop")
         row(whole, "laptop", "offline").wait_for()
-        watched.client.post("/v1/nodes/desk/uncordon")
+        watched.api.post("/v1/nodes/desk/uncordon")
         lost = whole.get_by_role("region", name="Failures").get_by_role("listitem").filter(has_text="laptop: ")
         lost.get_by_text("on desk after").wait_for()
         tasks.get_by_role("button", name=re.compile("^waiting_for")).click()
@@ -412,11 +410,11 @@ def test_a_task_leaves_its_node_for_the_owner_and_outlives_the_next_on_one_scree
         go.touch()
         future.result(60)
         whole.get_by_role("region", name="Savings").get_by_text(re.compile(r"^\$[1-9]")).first.wait_for()
-        watched.client.post("/v1/revoke", {"name": "laptop"})
+        watched.api.post("/v1/revoke", {"name": "laptop"})
         row(whole, "laptop").wait_for(state="detached", timeout=SOON)
 
 
-def test_a_large_mesh_is_drawn_and_used_like_a_small_one(watched: House):
+def test_a_large_mesh_is_drawn_and_used_like_a_small_one(watched: MeshHarness):
     rows = [
         NodeRow(f"node-{number}", f"berlin/floor{number // 500}", health=Health.ALIVE, harvest=Harvest.LENDING,
                 worker=True, load=number % 100, gpus=("L4",) if number == 2 else ())
@@ -425,7 +423,7 @@ def test_a_large_mesh_is_drawn_and_used_like_a_small_one(watched: House):
     told = encode(Picture(headline_of(rows, 0), {row.name: row for row in rows}).snapshot()).decode()
     with chromium() as page:
         page.route_web_socket(re.compile("/ui/feed$"), lambda feed: feed.send(told))
-        page.goto(mesh("ui", "--link", "--home", str(watched.home)).stdout.strip())
+        page.goto(run_cli("ui", "--link", "--home", str(watched.home)).stdout.strip())
         row(page, "node-0").wait_for(timeout=SOON)
         assert page.get_by_role("row").count() < 100, "those in view"
         assert barriers(page) == []
@@ -440,7 +438,7 @@ def test_a_large_mesh_is_drawn_and_used_like_a_small_one(watched: House):
         floor = page.get_by_role("region", name="floor1").locator("canvas")
         dark = floor.evaluate("canvas => canvas.toDataURL()")
         page.emulate_media(color_scheme="light")
-        until(lambda: floor.evaluate("canvas => canvas.toDataURL()") != dark, "the light theme's colours")
+        wait_for(lambda: floor.evaluate("canvas => canvas.toDataURL()") != dark, "the light theme's colours")
         floor.hover(position={"x": 5, "y": 5})
         page.get_by_role("button", name=re.compile("^node-500:")).wait_for()
         floor.scroll_into_view_if_needed()
@@ -452,7 +450,7 @@ def test_a_large_mesh_is_drawn_and_used_like_a_small_one(watched: House):
 # ---------------------------------------------------------------- without a browser
 
 
-def test_a_look_needs_a_login_to_jupyter_and_an_order_the_role_for_it(lab: Lab, watched: House):
+def test_a_look_needs_a_login_to_jupyter_and_an_order_the_role_for_it(lab: JupyterLab, watched: MeshHarness):
     log_in(watched, lab.home)
     known = {"Authorization": f"token {lab.token}"}
     paths = ("glance", "plots/", "plots/individual-progress")
@@ -475,7 +473,7 @@ def test_a_look_needs_a_login_to_jupyter_and_an_order_the_role_for_it(lab: Lab, 
             node.get(f"/v1/{path}")
 
 
-def test_the_panels_files_and_the_kernels_picture_are_served(lab: Lab):
+def test_the_panels_files_and_the_kernels_picture_are_served(lab: JupyterLab):
     headers = {"Authorization": f"token {lab.token}"}
     specs = json.loads(read(f"{lab.address}api/kernelspecs", headers))
     logo = specs["kernelspecs"]["computemesh"]["resources"]["logo-svg"]

@@ -19,8 +19,9 @@ import pytest
 
 from computemesh import __version__
 from computemesh.driver.own_wheel import packed
+from computemesh.testing import MeshHarness, run_cli, wait_for
 
-from .conftest import House, mesh, new_house, until
+from .conftest import new_cluster
 from .packages import EXTRA, OWN, as_version, make_index
 
 SYSTEMCTL = """#!/bin/sh
@@ -39,12 +40,9 @@ NEXT = "0.2.0"
 
 
 @pytest.fixture
-def house(tmp_path: Path) -> Iterator[House]:
-    found = new_house(tmp_path)
-    try:
+def cluster(tmp_path: Path) -> Iterator[MeshHarness]:
+    with new_cluster(tmp_path) as found:
         yield found
-    finally:
-        found.close()
 
 
 ITS_OWN_UNITS = 'mount --bind "$UNITS" /etc/systemd/system && exec sh -c "$1"'
@@ -97,12 +95,12 @@ class Machine:
         return [path.name for path in found if path.name not in own]
 
 
-def offered(house: House) -> dict[str, bytes]:
+def offered(cluster: MeshHarness) -> dict[str, bytes]:
     """Fetch the driver's wheel as anybody can, and return its files."""
     anybody = ssl.create_default_context()
     anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
     name = f"computemesh-{__version__}-py3-none-any.whl"
-    with urllib.request.urlopen(f"https://{house.address}/install/{name}", context=anybody) as response:
+    with urllib.request.urlopen(f"https://{cluster.address}/install/{name}", context=anybody) as response:
         archive = zipfile.ZipFile(io.BytesIO(response.read()))
     return {name: archive.read(name) for name in archive.namelist()}
 
@@ -112,23 +110,23 @@ def unzip_into(folder: Path, wheel: Path | io.BytesIO) -> None:
         archive.extractall(folder)
 
 
-def restart(house: House, version: str, files: dict[str, bytes]) -> None:
+def restart(cluster: MeshHarness, version: str, files: dict[str, bytes]) -> None:
     """Start the driver anew as another version, from that version's files."""
-    house.end("driver")
-    unzip_into(house.folder / version, io.BytesIO(packed(files).data))
-    house.up(PYTHONPATH=str(house.folder / version), PYTHONSAFEPATH="1")
-    house.lending("desk")
+    cluster.stop("driver")
+    unzip_into(cluster.folder / version, io.BytesIO(packed(files).data))
+    cluster.start_driver(PYTHONPATH=str(cluster.folder / version), PYTHONSAFEPATH="1")
+    cluster.wait_for_nodes("desk")
 
 
 @pytest.mark.timeout(400)
-def test_a_machine_is_installed_upgraded_goes_back_from_what_does_not_start_and_is_left_clean(house, tmp_path):
-    house.up()
+def test_a_machine_is_installed_upgraded_goes_back_from_what_does_not_start_and_is_left_clean(cluster, tmp_path):
+    cluster.start_driver()
     machine = Machine(tmp_path / "desk")
-    command = house.token(name="desk")["install"]
+    command = cluster.token(name="desk")["install"]
     machine.run(f"{command} --dedicated --threads 1 --memory 1GB")
     try:
-        house.lending("desk")
-        ours = offered(house)
+        cluster.wait_for_nodes("desk")
+        ours = offered(cluster)
         (first,) = machine.environments()
         # What is installed puts together the very wheel that it came from, so this node could be a driver.
         again = "from computemesh.driver.own_wheel import own_wheel; print(own_wheel().digest[:8])"
@@ -137,12 +135,12 @@ def test_a_machine_is_installed_upgraded_goes_back_from_what_does_not_start_and_
         unzip_into(next(first.glob("lib/*/site-packages")), machine.folder / "index" / f"{EXTRA}-1.0-py3-none-any.whl")
 
         # The driver is upgraded first, and its nodes go on under it.
-        restart(house, NEXT, as_version(ours, NEXT))
-        assert house.node("desk")["facts"]["computemesh"] == __version__
-        done = mesh("upgrade", "--home", str(house.home), timeout=240)
+        restart(cluster, NEXT, as_version(ours, NEXT))
+        assert cluster.node("desk")["facts"]["computemesh"] == __version__
+        done = run_cli("upgrade", "--home", str(cluster.home), timeout=240)
         assert done.returncode == 0, done.stdout + done.stderr
-        assert house.node("desk")["facts"]["computemesh"] == NEXT
-        assert house.node("desk")["worker"], "it was said to serve again"
+        assert cluster.node("desk")["facts"]["computemesh"] == NEXT
+        assert cluster.node("desk")["worker"], "it was said to serve again"
         assert NEXT in machine.mesh("--version")
         assert list(machine.folder.glob(f"installation/{NEXT}-*/lib/*/site-packages/{EXTRA}-1.0.dist-info"))
 
@@ -150,17 +148,17 @@ def test_a_machine_is_installed_upgraded_goes_back_from_what_does_not_start_and_
         assert first in machine.environments()
         (module,) = first.glob("lib/*/site-packages/computemesh/node_agent/agent.py")
         module.write_text("raise RuntimeError('broken since then')\n")
-        restart(house, __version__, ours)
-        done = mesh("upgrade", "--home", str(house.home), timeout=240)
+        restart(cluster, __version__, ours)
+        done = run_cli("upgrade", "--home", str(cluster.home), timeout=240)
         assert done.returncode == 1, done.stdout
-        (failed,) = house.events("upgrade-failed")
+        (failed,) = cluster.events("upgrade-failed")
         assert f"{__version__} is not welcome, {NEXT} runs again" in failed["text"]
         assert "RuntimeError: broken since then" in failed["text"]
-        house.lending("desk")
-        assert house.node("desk")["facts"]["computemesh"] == NEXT
+        cluster.wait_for_nodes("desk")
+        assert cluster.node("desk")["facts"]["computemesh"] == NEXT
         assert first not in machine.environments()
     finally:
         said = machine.mesh("leave", "--uninstall")
     assert "gone from this machine" in said
     assert machine.left() == []
-    until(lambda: house.events("node-left"), "its goodbye")
+    wait_for(lambda: cluster.events("node-left"), "its goodbye")

@@ -163,6 +163,11 @@ class Wiring:
         host.readdress(address)
         return host
 
+    def lan(self, *names: str) -> dict[str, Host]:
+        """Return one new host per name, on a new switch, with addresses from 10.55.0.1 upwards."""
+        switch = self.switch()
+        return {name: self.host(switch, f"10.55.0.{number}/24") for number, name in enumerate(names, 1)}
+
     def remove(self) -> None:
         """Take all of it away."""
         for name in [*(host.name for host in self.hosts), *self.switches]:

@@ -1,0 +1,243 @@
+"""A real mesh on one machine: a driver and node agents, started through the command line and connected by TLS."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import subprocess
+import sys
+import threading
+from collections.abc import Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import psutil
+
+from computemesh.driver_client import DEFAULT_PORT, DriverClient, enrol
+from computemesh.identity import Identity, load_identity
+
+from .processes import ProcessGroup, command_line
+from .waiting import DEFAULT_TIMEOUT, wait_for
+
+if TYPE_CHECKING:
+    from distributed import Client
+
+    from .network import Host
+
+DRIVER = "driver"
+"""Name of the driver's process."""
+
+SETTINGS = {
+    "DASK_COMPUTEMESH__DRIVER__ANNOUNCE": "False",
+    # All nodes and users enroll from one address.
+    "DASK_COMPUTEMESH__DRIVER__ENROL_PER_MINUTE": "1000",
+    # Workers with a low priority starve while anything else uses this machine.
+    "DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY": "False",
+}
+
+
+def run_cli(*arguments: str, timeout: float = DEFAULT_TIMEOUT) -> subprocess.CompletedProcess[str]:
+    """Run ``mesh ARGUMENTS`` and return its exit status and output. `timeout` is in seconds."""
+    command = [sys.executable, "-m", "computemesh", *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
+
+
+class MeshHarness(ProcessGroup):
+    """Controls the processes of one mesh. Nothing runs until `start_driver` is called.
+
+    Parameters
+    ----------
+    folder, hosts, environment
+        See `ProcessGroup`. The driver listens on the loopback address unless `hosts` has an entry ``"driver"``.
+    writable : iterable of Path, optional
+        Directories that tasks may read and write. By default, the new directory `shared`.
+
+    Attributes
+    ----------
+    shared : Path
+        Directory through which a test exchanges files with its tasks.
+    node_options : tuple of str
+        Options of ``mesh join`` for every node.
+
+    Examples
+    --------
+    >>> with MeshHarness() as cluster:  # doctest: +SKIP
+    ...     cluster.start_driver()
+    ...     cluster.start_nodes("desk", "rack")
+    ...     cluster.kill("desk")
+    ...     wait_for(lambda: cluster.events("node-dead"))
+    """
+
+    node_options: tuple[str, ...] = ("--dedicated", "--threads", "1", "--memory", "1GB")
+
+    def __init__(
+        self,
+        folder: Path | None = None,
+        *,
+        hosts: Mapping[str, Host] | None = None,
+        environment: Mapping[str, str] | None = None,
+        writable: Iterable[Path] | None = None,
+    ) -> None:
+        super().__init__(folder, hosts=hosts, environment={**SETTINGS, **(environment or {})})
+        self.shared = self.folder / "shared"
+        if writable is None:
+            self.shared.mkdir(exist_ok=True)
+            self.shared.chmod(0o777)  # Tasks may run under another user ID.
+            writable = [self.shared]
+        self.environment["DASK_COMPUTEMESH__AGENT__GUESTS__WRITE"] = repr([str(path) for path in writable])
+        if DRIVER in self.hosts:
+            self.port, self.scheduler_port = DEFAULT_PORT, DEFAULT_PORT + 1
+        else:
+            self.port, self.scheduler_port = self.reserve_port(), self.reserve_port()
+        self._api: _PollingClient | None = None
+        self._cleanup.callback(self._close_api)
+
+    def home_of(self, name: str) -> Path:
+        """Return the home directory of a node, a user or the driver."""
+        return self.folder / name
+
+    @property
+    def home(self) -> Path:
+        """The driver's home directory. It also holds the administrator's identity."""
+        return self.home_of(DRIVER)
+
+    @property
+    def address(self) -> str:
+        """The driver's address, as ``host:port``."""
+        return f"{self.hosts[DRIVER].address if DRIVER in self.hosts else '127.0.0.1'}:{self.port}"
+
+    @property
+    def api(self) -> DriverClient:
+        """A client of the driver's HTTP API, with the administrator's identity."""
+        if self._api is None:
+            self._api = _PollingClient(load_identity(self.home / "admin"), self)
+        return self._api
+
+    def _close_api(self) -> None:
+        if self._api is not None:
+            self._api.close()
+
+    def start_cli(self, name: str, /, *arguments: str, **environment: str) -> subprocess.Popen[bytes]:
+        """Run ``mesh ARGUMENTS`` in the background as process `name`."""
+        return self.start(name, "computemesh", *arguments, **environment)
+
+    def start_driver(self, *options: str, **environment: str) -> None:
+        """Start or restart the driver with these options of ``mesh up``, and wait for its scheduler."""
+        host = () if DRIVER in self.hosts else ("--host", "127.0.0.1")
+        ports = ("--port", str(self.port), "--scheduler-port", str(self.scheduler_port))
+        self.start_cli(DRIVER, "up", "--home", str(self.home), *host, *ports, *options, **environment)
+
+        def scheduler_address() -> str:
+            self.check_running(DRIVER)
+            return self.api.status().scheduler
+
+        wait_for(scheduler_address, "the driver and its scheduler to start")
+        self.tree(DRIVER)  # The scheduler outlives a killed driver, so record it for `close`.
+
+    def token(self, role: str = "node", name: str = "") -> dict[str, str]:
+        """Create a single-use token. The result has the keys ``token``, ``ca``, ``identifier`` and ``install``."""
+        created = self.api.post("/v1/tokens", {"role": role, "name": name, "lifetime": 3600})
+        return {**created, "ca": self.api.status().mesh}
+
+    def login(self, name: str, home: Path | None = None) -> Identity:
+        """Enroll an ordinary user in `home`, by default ``home_of(name)``, and return the user's identity."""
+        token, folder = self.token("user", name), (home or self.home_of(name)) / "user"
+        return self.call_on(DRIVER, lambda: enrol(self.address, token["ca"], token["token"], folder))
+
+    def start_node(self, name: str, /, *options: str, **environment: str) -> subprocess.Popen[bytes]:
+        """Start or restart an agent with these options of ``mesh join``. Does not wait for its worker."""
+        home = self.home_of(name)
+        enrollment: tuple[str, ...] = ()
+        if not (home / "node" / "identity.json").exists():
+            token = self.token()
+            enrollment = (self.address, "--token", token["token"], "--ca", token["ca"], "--name", name)
+        arguments = (*enrollment, *self.node_options, "--service", "--home", str(home), *options)
+        return self.start_cli(name, "join", *arguments, **environment)
+
+    def start_nodes(self, *names: str) -> None:
+        """Start agents, and wait until their nodes accept tasks."""
+        for name in names:
+            self.start_node(name)
+        self.wait_for_nodes(*names)
+
+    def node(self, name: str) -> dict[str, Any]:
+        """Return a node's entry of ``mesh nodes --json``. Raises `KeyError` if the driver does not know the node."""
+        return {node["facts"]["name"]: node for node in self.api.nodes()}[name]
+
+    def worker_address(self, name: str) -> str:
+        """Return the address of a node's worker, or an empty string if the node does not accept tasks now."""
+        self.check_running(name)
+        try:
+            node = self.node(name)
+        except KeyError:
+            return ""
+        return str(node["worker"]) if node["health"] == "alive" and not node["gates"] else ""
+
+    def wait_for_nodes(self, *names: str, timeout: float = DEFAULT_TIMEOUT) -> list[str]:
+        """Wait up to `timeout` seconds for each node to accept tasks, and return the workers' addresses."""
+        return [wait_for(partial(self.worker_address, name), f"node {name} to accept tasks", timeout) for name in names]
+
+    def events(self, kind: str = "") -> list[dict[str, Any]]:
+        """Return the recorded events of one kind, or all events, oldest first."""
+        return [event for event in self.api.get("/v1/events?count=10000") if kind in ("", event["kind"])]
+
+    def dask_client(self, identity: Identity | None = None) -> Client:
+        """Return a new Dask client with this identity, by default the administrator's."""
+        from distributed import Client
+
+        from computemesh.dask_security import MeshSecurity
+
+        address, security = self.api.status().scheduler, MeshSecurity(identity or self.api.identity)
+        return self.call_on(DRIVER, lambda: Client(address, security=security, timeout=30))
+
+    def scheduler_process(self) -> psutil.Process:
+        """Return the scheduler's outermost process, waiting for it if necessary."""
+        return self._find(DRIVER, "computemesh.scheduler_plugin.child")
+
+    def worker_process(self, name: str) -> psutil.Process:
+        """Return the outermost process of a node's worker, waiting for it if necessary."""
+        return self._find(name, "computemesh.node_agent.worker")
+
+    def _find(self, name: str, module: str) -> psutil.Process:
+        return wait_for(lambda: [each for each in self.tree(name) if module in command_line(each)], module)[0]
+
+    def shut_down(self) -> None:
+        """Stop the agents before the driver, so that they can deregister."""
+        self.terminate(self.processes.keys() - {DRIVER})
+        self.terminate([DRIVER])
+
+
+class _PollingClient(DriverClient):
+    """Connects from the driver's host, and reuses one connection for reads: the TLS handshake dominates their cost."""
+
+    def __init__(self, identity: Identity, group: ProcessGroup) -> None:
+        super().__init__(identity, timeout=30, search=False)
+        self._group = group
+        self._lock = threading.RLock()
+        self._connection: http.client.HTTPSConnection | None = None
+
+    def _connect(self, timeout: float | None) -> http.client.HTTPSConnection:
+        return self._group.call_on(DRIVER, partial(super()._connect, timeout))
+
+    def get(self, path: str) -> Any:
+        with self._lock:
+            if self._connection is None:
+                self._connection = self._connect(None)
+            try:
+                self._connection.request("GET", path)
+                response = self._connection.getresponse()
+                body = response.read()
+                if response.status == 200:
+                    return json.loads(body)
+            except (OSError, http.client.HTTPException):
+                pass
+            self.close()
+        # The connection may be stale. A new one gives the answer or the error that any other client gets.
+        return super().get(path)
+
+    def close(self) -> None:
+        with self._lock:
+            if self._connection is not None:
+                self._connection.close()
+                self._connection = None
