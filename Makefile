@@ -1,27 +1,26 @@
-# Everything here is one line of bootstrap.py, which also works without make.
+# Each target calls bootstrap.py, which also works without make. Pass further arguments as ARGS="-k cancel".
 PYTHON ?= python3
+TIERS = test-e2e test-packaging test-browser test-netns test-criu test-chaos
+COMMANDS = install demo test test-all test-components $(TIERS) benchmarks lock
 
-.PHONY: help demo test install criu benchmarks clean
+.PHONY: help criu clean $(COMMANDS)
 
-help:        ## show this
-	@grep -E '^[a-z]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
+help:
+	@echo "make install      Install into .venv"
+	@echo "make demo         Run a model search on three local nodes, and kill one of them"
+	@echo "make test         Lint, check types and run the default tests (no root needed)"
+	@echo "make test-all     Also run every tier (installs system packages as root)"
+	@echo "make test-TIER    Run one tier: $(TIERS:test-%=%)"
+	@echo "make criu         Install CRIU for live migration (as root)"
+	@echo "make benchmarks   Run every benchmark at full length (as root)"
+	@echo "make lock         Update requirements.lock from pyproject.toml"
+	@echo "make clean        Remove the environment and build files"
 
-demo:        ## start a driver and three nodes here, and watch a notebook fan out over them
-	@$(PYTHON) bootstrap.py demo
+$(COMMANDS):
+	@$(PYTHON) bootstrap.py $@ $(ARGS)
 
-test:        ## pass the tests, installing what they need
-	@$(PYTHON) bootstrap.py test
-
-install:     ## install into .venv
-	@$(PYTHON) bootstrap.py install
-
-criu:        ## bring CRIU, which moves running tasks, and say whether it works here (as root)
-	@$(PYTHON) bootstrap.py install
+criu: install
 	@.venv/bin/mesh doctor --install
 
-benchmarks:  ## run every benchmark at full length
-	@.venv/bin/python -m pip install --quiet -e '.[benchmarks]'
-	@for name in startup cell overhead makespan notebook batch reaction owner_impact loss straggler silence churn migration checkpoint screen; do .venv/bin/python -m benchmarks $$name || exit 1; done
-
-clean:       ## remove what the above made
+clean:
 	rm -rf .venv .demo build *.egg-info

@@ -1,36 +1,73 @@
-"""From a bare Python to a running demo or a passing test suite, without root, make or Debian's venv package.
+"""Install ComputeMesh into .venv, then run the demo or the tests. The Makefile calls this script.
 
-    python3 bootstrap.py demo        install into .venv, start a driver and three nodes, run the quickstart notebook
-    python3 bootstrap.py test        install into .venv, pass the tests; arguments after `test` go to pytest
-    python3 bootstrap.py install     install into .venv only
+    python3 bootstrap.py install          install for a driver, a node or a notebook user
+    python3 bootstrap.py demo             run the demo notebook on a local mesh
+    python3 bootstrap.py test [ARGS]      lint, check types and run the default tests; ARGS go to pytest
+    python3 bootstrap.py test-all         the same, followed by every tier
+    python3 bootstrap.py test-TIER [ARGS] one tier: e2e, packaging, browser, netns, criu or chaos
+    python3 bootstrap.py test-components  one short test each of the sandbox, CRIU, the browser and a network fault
+    python3 bootstrap.py system-packages  install the system packages without which default tests are skipped
+    python3 bootstrap.py benchmarks       run every benchmark at full length
+    python3 bootstrap.py lock [ARGS]      update requirements.lock; ARGS such as --upgrade go to uv
 
-Standard library only, and readable by old Pythons, since its first job is to find a new enough one.
+Only test-all, the tiers, test-components and system-packages change the system. They say so first.
+This script uses only the standard library and old syntax, because its first job is to find a recent Python.
 """
 
+import ctypes
+import hashlib
 import os
 import shutil
 import subprocess
 import sys
+import tempfile
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 VENV = os.environ.get("COMPUTEMESH_VENV") or os.path.join(HERE, ".venv")
 OLDEST = (3, 11)
 NEWER = ("python3.13", "python3.12", "python3.11", "python3.14")
 
-SYSTEM_PACKAGES = {
-    # command that proves it: Debian package
-    "Xvfb": "xvfb",
-    "xdotool": "xdotool",
-    "ip": "iproute2",
-    "dbus-daemon": "dbus-daemon",
-    "chromium": "chromium",
-    "node": "nodejs",
+LOCK = os.path.join(HERE, "requirements.lock")
+UV_VERSION = "0.13.15"
+SOURCES = ["computemesh", "scheduler_plugin", "driver", "node_agent", "kernel", "jupyterlab_ext"]
+BENCHMARKS = (
+    "startup cell overhead makespan notebook batch reaction owner_impact loss straggler silence churn migration "
+    "checkpoint screen"
+).split()
+
+# The Debian package of each program or library that tests use.
+DEBIAN_PACKAGES = {
     "bwrap": "bubblewrap",
+    "chromium": "chromium",
     "curl": "curl",
-    "wixl": "wixl",
+    "dbus-daemon": "dbus-daemon",
+    "ip": "iproute2",
+    "libseccomp.so.2": "libseccomp2",
+    "libXss.so.1": "libxss1",
     "msiinfo": "msitools",
+    "node": "nodejs",
+    "systemd-analyze": "systemd",
+    "wixl": "wixl",
+    "xdotool": "xdotool",
+    "Xvfb": "xvfb",
 }
-SYSTEM_LIBRARIES = {"libXss.so.1": "libxss1", "libseccomp.so.2": "libseccomp2"}
+SANDBOX = ["bwrap", "libseccomp.so.2"]
+DESKTOP = ["Xvfb", "xdotool", "libXss.so.1", "dbus-daemon"]
+# The requirements of each tier, in running order. A test with several markers belongs to the last of their tiers.
+TIERS = {
+    "default": SANDBOX + DESKTOP,
+    "e2e": SANDBOX + DESKTOP + ["curl"],
+    "packaging": SANDBOX + ["curl", "node", "wixl", "msiinfo", "systemd-analyze"],
+    "browser": SANDBOX + ["chromium"],
+    "netns": SANDBOX + ["ip"],
+    "criu": SANDBOX + ["ip", "chromium"],
+    "chaos": SANDBOX + ["ip"],
+}
+ROOT_TIERS = ("netns", "criu", "chaos")
+CRIU_TIERS = ("criu", "chaos")
+# The tests of one file share their cluster. One test of any other tier can keep two cores busy by itself.
+PARALLEL_TIERS = ("default", "e2e")
+PARALLEL = ["-n", "auto", "--maxprocesses", "4", "--dist", "loadfile", "--no-loadscope-reorder"]
 
 
 def say(text):
@@ -56,53 +93,64 @@ def venv_python():
     return os.path.join(VENV, folder, "python.exe" if os.name == "nt" else "python")
 
 
-def make_venv():
-    # Only now: an old Python could not read these.
+def find_uv():
+    """Return the path of uv. The first call creates the virtual environment and installs uv inside it."""
+    target = os.path.join(VENV, "uv-" + UV_VERSION)
+    program = os.path.join(target, "bin", "uv.exe" if os.name == "nt" else "uv")
+    if not os.path.exists(venv_python()):
+        say("Creating a virtual environment in " + VENV)
+        check([sys.executable, "-m", "venv", "--without-pip", VENV], "create the virtual environment")
+    if not os.path.exists(program):
+        with tempfile.TemporaryDirectory() as folder:
+            pip = [python_with_pip(folder), "-m", "pip", "install", "--disable-pip-version-check"]
+            check(pip + ["--upgrade", "--target", target, "uv==" + UV_VERSION], "download uv")
+    return program
+
+
+def python_with_pip(folder):
+    """Return an interpreter that has pip. If this one has none, create an environment in `folder`."""
+    # Imported late, because an old Python cannot parse these modules.
+    from importlib.util import find_spec
     from pathlib import Path
 
-    from computemesh.environments import has_pip, make_environment
+    from computemesh.environments import make_environment
     from computemesh.errors import ComputeMeshError
 
-    if has_pip(Path(venv_python())):
-        return
-    say("Making a virtual environment in " + VENV)
     try:
-        make_environment(Path(VENV), say)
+        return sys.executable if find_spec("pip") else str(make_environment(Path(folder, "pip"), say))
     except ComputeMeshError as error:
         fail(str(error))
-    # Python brings the pip of its own year; the newest installs in half the time. Without it all goes on with that one.
-    run(["-m", "pip", "install", "--disable-pip-version-check", "--retries", "1", "--upgrade", "pip"], quiet=True)
 
 
-def install(extra):
-    make_venv()
+def install(extra, precompile=True):
+    """Install this clone in editable mode with one extra, at the versions of the lock file."""
+    uv = find_uv()
     stamp = os.path.join(VENV, "computemesh-" + extra)
-    with open(os.path.join(HERE, "pyproject.toml")) as file:
-        wanted = HERE + "\n" + file.read()
-    if os.path.exists(stamp) and open(stamp).read() == wanted:
-        link_panel()
-        return
-    say("Installing ComputeMesh and what it needs (the first time takes a minute or two)")
-    command = [venv_python(), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile", "-e"]
-    if subprocess.call(command + [HERE + "[" + extra + "]"]) != 0:
-        fail("the installation failed; the lines above say why")
-    # On all cores; pip would take one. Some packages bring files that are not meant to compile. Ours too: a node's
-    # tasks may not write here, so each of their processes would compile them again.
-    ours = ["computemesh", "scheduler_plugin", "driver", "node_agent", "kernel", "jupyterlab_ext"]
-    folders = [os.path.join(VENV, "lib")] + [os.path.join(HERE, name) for name in ours]
-    run(["-m", "compileall", "-qq", "-j", "0"] + folders, quiet=True)
-    if run(["-m", "computemesh", "kernelspec", "install", "--sys-prefix"], quiet=True) != 0:
-        fail('the Jupyter kernel "Python (ComputeMesh)" could not be installed')
+    wanted = hashlib.sha256(os.fsencode(HERE) + read(os.path.join(HERE, "pyproject.toml")) + read(LOCK)).digest()
+    if not os.path.exists(stamp) or read(stamp) != wanted:
+        say("Installing ComputeMesh and its locked dependencies")
+        command = [uv, "pip", "install", "--python", venv_python(), "--group", "clone", "--editable", ".[%s]" % extra]
+        # Relative, because uv splits these options at spaces.
+        locked = ["--constraints", os.path.basename(LOCK), "--build-constraints", os.path.basename(LOCK)]
+        check(command + locked, "install the dependencies")
+        kernelspec = [venv_python(), "-m", "computemesh", "kernelspec", "install", "--sys-prefix"]
+        check(kernelspec, "install the Jupyter kernel")
+        with open(stamp, "wb") as file:
+            file.write(wanted)
     link_panel()
-    with open(stamp, "w") as file:
-        file.write(wanted)
+    # Sandboxed processes cannot write bytecode, so each of them would compile its imports again.
+    # The exit status is ignored, because some packages include files with invalid syntax.
+    folders = SOURCES + ([os.path.relpath(os.path.join(VENV, "lib"), HERE)] if precompile else [])
+    python(["-W", "ignore", "-m", "compileall", "-qq", "-j", "0", "-x", "/tests/"] + folders)
+
+
+def read(path):
+    with open(path, "rb") as file:
+        return file.read()
 
 
 def link_panel():
-    """Lay JupyterLab's panel where Jupyter looks: an editable installation brings the code alone, `pip install .` both.
-
-    Links where the system has them, so that what is built anew is seen at once.
-    """
+    """Link the JupyterLab extension into the environment. An editable installation omits data files."""
     ours = os.path.join(HERE, "jupyterlab_ext")
     for source, target in (
         (os.path.join(ours, "labextension"), "share/jupyter/labextensions/computemesh-lab"),
@@ -125,63 +173,146 @@ def link_panel():
             (shutil.copytree if os.path.isdir(source) else shutil.copy)(source, target)
 
 
-def install_system_packages():
-    """Install what the tests drive and pip cannot bring; says so, since it needs root."""
-    import ctypes
-
-    missing = [package for command, package in SYSTEM_PACKAGES.items() if not shutil.which(command)]
-    for library, package in SYSTEM_LIBRARIES.items():
-        try:
-            ctypes.CDLL(library)
-        except OSError:
-            missing.append(package)
-    if not missing:
-        return
-    say("The tests need system packages that are missing: " + " ".join(missing))
-    if not shutil.which("apt-get"):
-        fail("install them with your system's package manager, then run this again")
-    root = [] if os.geteuid() == 0 else ["sudo"]
-    if root and not shutil.which("sudo"):
-        fail("run as root: apt-get install " + " ".join(missing))
-    say("Installing them as root: apt-get install " + " ".join(missing))
-    quiet = dict(os.environ, DEBIAN_FRONTEND="noninteractive")
-    get = root + ["apt-get", "-q"]
-    if subprocess.call(get + ["install", "-y", "--no-install-recommends"] + missing, env=quiet) != 0:
-        subprocess.call(get + ["update"], env=quiet)
-        if subprocess.call(get + ["install", "-y", "--no-install-recommends"] + missing, env=quiet) != 0:
-            fail("apt-get could not install " + " ".join(missing))
+def is_installed(requirement):
+    if ".so" not in requirement:
+        return shutil.which(requirement) is not None
+    try:
+        ctypes.CDLL(requirement)
+    except OSError:
+        return False
+    return True
 
 
-def run(arguments, quiet=False):
-    with open(os.devnull, "w") as nowhere:
-        return subprocess.call([venv_python()] + arguments, cwd=HERE, stdout=nowhere if quiet else None)
+def as_root(purpose):
+    """Return the command prefix that gives root privileges."""
+    if os.geteuid() == 0:
+        return []
+    if not shutil.which("sudo"):
+        fail("root privileges are needed to %s, and sudo is missing. Run this command as root." % purpose)
+    return ["sudo"]
 
 
-def main(arguments):
-    what = arguments[0] if arguments else "demo"
-    if what == "install":
-        install("demo")
-        return 0
-    if what == "demo":
-        install("demo")
-        return run([os.path.join("notebooks", "demo.py")] + arguments[1:])
-    if what == "test":
-        install_system_packages()
+def prepare_system(tiers):
+    """Install the system packages that these tiers need, and CRIU. List all changes before making any."""
+    if sys.platform != "linux":
+        fail("the test tiers need Linux, and this is %s. Run `make test` instead." % sys.platform)
+    missing = sorted({DEBIAN_PACKAGES[each] for tier in tiers for each in TIERS[tier] if not is_installed(each)})
+    privileged = [tier for tier in tiers if tier in ROOT_TIERS]
+    needs_criu = any(tier in CRIU_TIERS for tier in tiers)
+    if missing:
+        say("These system packages will be installed as root: " + " ".join(missing))
+    if needs_criu:
+        say("If necessary, CRIU will be unpacked to /var/cache/computemesh")
+        say("If necessary, fs.pipe-max-size will be raised in /etc/sysctl.d/60-computemesh.conf")
+    if privileged:
+        say("These tiers will run as root: " + " ".join(privileged))
+        as_root("run them")
+    if missing:
+        if not shutil.which("apt-get"):
+            fail("apt-get is missing. Install the packages with your package manager, then run this command again.")
+        apt = as_root("install them") + ["env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-qq"]
+        # An unreachable third-party repository fails the update, but need not fail the installation.
+        subprocess.call(apt + ["update"])
+        check(apt + ["install", "--yes", "--no-install-recommends"] + missing, "install " + " ".join(missing))
+    if needs_criu:
         install("test")
-        # Without it the tests of moving tasks cannot run; CI fails then, and elsewhere they are skipped.
-        run(["-m", "computemesh", "doctor", "--install"])
-        for check in (["ruff", "check", "."], ["ruff", "format", "--check", "."], ["mypy"]):
-            say(" ".join(check))
-            if run(["-m"] + check) != 0:
-                return 1
-        say("pytest")
-        # All of them side by side, as many as there are cores; a file's tests share what is dear to start, and
-        # `tests/conftest.py` has the longest files begin first.
-        side_by_side = ["-n", "auto", "--dist", "loadfile", "--no-loadscope-reorder"]
-        return run(["-m", "pytest"] + (arguments[1:] or side_by_side))
-    fail("unknown: " + what + ". Give demo, test or install")
+        check(as_root("install CRIU") + [venv_python(), "-m", "computemesh", "doctor", "--install"], "set up CRIU")
+
+
+def check(command, purpose):
+    """Run a command silently. If it fails, show its output and exit."""
+    result = subprocess.run(command, cwd=HERE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    if result.returncode != 0:
+        sys.stderr.write(result.stdout.decode(errors="replace"))
+        fail("could not %s. The output above shows the cause." % purpose)
+
+
+def python(arguments, prefix=()):
+    """Run the environment's Python and return its exit status."""
+    with subprocess.Popen(list(prefix) + [venv_python()] + arguments, cwd=HERE) as process:
+        try:
+            return process.wait()
+        except KeyboardInterrupt:
+            # The child received the interrupt too, and needs time to stop its own processes.
+            process.wait()
+            raise
+
+
+def lint():
+    for tool in (["ruff", "check", "."], ["ruff", "format", "--check", "."], ["mypy"]):
+        say(" ".join(tool))
+        if python(["-m"] + tool) != 0:
+            sys.exit(1)
+
+
+def marker_expression(tier):
+    """Return the pytest marker expression of a tier. Every test matches exactly one tier."""
+    later = list(TIERS)[list(TIERS).index(tier) + 1 :]
+    return " and ".join(([] if tier == "default" else [tier]) + ["not " + name for name in later])
+
+
+def run_tier(tier, arguments, expression=None):
+    expression = expression or marker_expression(tier)
+    say('pytest -m "%s"' % expression)
+    prefix = as_root("run the %s tier" % tier) if tier in ROOT_TIERS else []
+    options = ["-m", "pytest", "-m", expression] + (PARALLEL if tier in PARALLEL_TIERS else []) + arguments
+    # Under sudo, leave no cache files in the clone that only root can remove.
+    return python(["-B"] + options + ["-p", "no:cacheprovider"] if prefix else options, prefix)
+
+
+def run_tiers(tiers, arguments):
+    prepare_system(tiers)
+    install("test")
+    if "default" in tiers:
+        lint()
+    failed = [tier for tier in tiers if run_tier(tier, ["--no-skips"] + arguments) != 0]
+    if failed:
+        fail("these tiers failed: " + " ".join(failed))
+    return 0
+
+
+def main(command="demo", *arguments):
+    arguments = list(arguments)
+    # Hundreds of processes start, and each takes several times longer without bytecode.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    if "PIP_INDEX_URL" in os.environ:
+        os.environ.setdefault("UV_DEFAULT_INDEX", os.environ["PIP_INDEX_URL"])
+    if command == "install":
+        install("demo")
+        say("Installed. To use `mesh`, activate the environment in " + VENV)
+        return 0
+    if command == "demo":
+        # The demo imports few of the installed modules, and its kernel compiles them before the workers need them.
+        install("demo", precompile=False)
+        return python([os.path.join("notebooks", "demo.py")] + arguments)
+    if command == "test":
+        install("test")
+        lint()
+        return run_tier("default", arguments)
+    if command == "test-all":
+        return run_tiers(list(TIERS), arguments)
+    if command == "test-components":
+        prepare_system(["criu"])
+        return run_tier("criu", ["--no-skips"] + arguments, "component")
+    if command.startswith("test-") and command[len("test-") :] in TIERS:
+        return run_tiers([command[len("test-") :]], arguments)
+    if command == "system-packages":
+        prepare_system(["default"])
+        return 0
+    if command == "benchmarks":
+        install("benchmarks")
+        return max(abs(python(["-m", "benchmarks", name] + arguments)) for name in BENCHMARKS)
+    if command == "lock":
+        options = "--all-extras --group clone --universal --python-version 3.11 --generate-hashes --no-annotate".split()
+        output = ["--custom-compile-command", "make lock", "--output-file", LOCK]
+        check([find_uv(), "pip", "compile", "pyproject.toml"] + options + output + arguments, "resolve dependencies")
+        return 0
+    fail("unknown command %r.\n\n%s" % (command, __doc__))
 
 
 if __name__ == "__main__":
     use_new_enough_python()
-    sys.exit(main(sys.argv[1:]))
+    try:
+        sys.exit(main(*sys.argv[1:]))
+    except KeyboardInterrupt:
+        sys.exit(130)
