@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 __version__ = "0.1.0"
 
 if TYPE_CHECKING:
+    from .local_mesh import LocalMesh
     from .public import (
         Executor,
         Job,
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Executor",
     "Job",
+    "LocalMesh",
     "Mesh",
     "MeshFuture",
     "__version__",
@@ -77,6 +79,10 @@ def __getattr__(name: str) -> Any:
     # Python asks here before it imports a submodule, so anything else must fail at once.
     if name not in __all__:
         raise AttributeError(f"module 'computemesh' has no attribute {name!r}")
+    if name == "LocalMesh":
+        from .local_mesh import LocalMesh
+
+        return LocalMesh
     from .rooms import public_name
 
     value = public_name(name)

@@ -1,0 +1,232 @@
+"""A complete mesh on this machine, for trying ComputeMesh and for testing code that uses it."""
+
+from __future__ import annotations
+
+import atexit
+import itertools
+import os
+from collections.abc import Generator, Iterable
+from contextlib import ExitStack
+from html import escape
+from pathlib import Path
+from typing import Self
+
+from dask.utils import parse_bytes
+from distributed import Client, Status
+from distributed.utils import NoOpAwaitable
+
+import computemesh
+
+from .dask_security import MeshSecurity
+from .errors import BadConfiguration
+from .testing import MeshHarness
+
+CONNECT_TIMEOUT = 30.0
+DRAIN_TIMEOUT = 600.0
+SETTINGS = {
+    # A file in the working directory must not shadow a module of the driver or an agent.
+    "PYTHONSAFEPATH": "1",
+    # An agent that accepts migrations listens on all interfaces.
+    "DASK_COMPUTEMESH__AGENT__MIGRATION": "False",
+}
+
+
+class LocalMesh:
+    """Start a driver and several nodes on this machine, like Dask's ``LocalCluster``.
+
+    The driver and each node agent are separate processes. They listen only on the loopback address, use TLS with a new
+    certificate authority, and use the sandbox if this machine has one. They stop when the mesh is closed or this Python
+    process exits. An existing login to another mesh is not changed. Live migration is disabled.
+
+    Parameters
+    ----------
+    n_nodes : int, default 3
+        Number of nodes. They are named ``node-1``, ``node-2``, and so on.
+    threads_per_node : int, default 1
+        Number of tasks that each node runs at the same time.
+    memory_limit : str or int, default "2GB"
+        Memory of each node, in bytes or as text with a unit.
+    shared_directories : iterable of path-like, optional
+        Existing directories that tasks may read and write, by absolute path. The sandbox hides your other files.
+
+    Attributes
+    ----------
+    home : Path
+        Home directory of an ordinary user of this mesh. Pass it as ``--home`` to ``mesh`` commands.
+    admin_home : Path
+        Home directory of the administrator. It also holds the driver's logs.
+
+    Raises
+    ------
+    BadConfiguration
+        If a parameter is invalid.
+    computemesh.testing.ProcessExitedError
+        If the driver or an agent fails to start. The message includes the end of its log.
+
+    Examples
+    --------
+    >>> import computemesh as mesh
+    >>> with mesh.LocalMesh(n_nodes=2) as cluster:  # doctest: +SKIP
+    ...     client = cluster.get_client()
+    ...     mesh.gather(mesh.map(abs, [-1, -2]))
+    [1, 2]
+    """
+
+    def __init__(
+        self,
+        n_nodes: int = 3,
+        *,
+        threads_per_node: int = 1,
+        memory_limit: str | int = "2GB",
+        shared_directories: Iterable[str | os.PathLike[str]] = (),
+    ) -> None:
+        _check_count("n_nodes", n_nodes, minimum=0)
+        _check_count("threads_per_node", threads_per_node, minimum=1)
+        memory, writable = _parse_memory(memory_limit), _resolve_directories(shared_directories)
+        self.status = Status.starting
+        self._nodes: list[str] = []
+        self._numbers = itertools.count(1)
+        self._connections = ExitStack()
+        self._client: Client | None = None
+        self._pid = os.getpid()
+        self._harness = MeshHarness(writable=writable, environment=SETTINGS)
+        self._harness.node_options = ("--dedicated", "--threads", str(threads_per_node), "--memory", f"{memory}B")
+        self.home, self.admin_home = self._harness.home_of("local"), self._harness.home
+        atexit.register(self.close)
+        try:
+            self._harness.start_driver()
+            self.security = MeshSecurity(self._harness.login("local"))
+            self.scheduler_address = self._harness.api.status().scheduler
+            self.status = Status.running
+            self.scale(n_nodes)
+        except BaseException:
+            self.close()
+            raise
+
+    @property
+    def nodes(self) -> list[str]:
+        """Names of the nodes that have not been stopped or killed."""
+        return list(self._nodes)
+
+    def get_client(self) -> Client:
+        """Make this mesh the default for Dask, ``mesh.submit`` and ``%%mesh``.
+
+        Returns
+        -------
+        distributed.Client
+            A client with an ordinary user's permissions. `close` closes it.
+        """
+        self._check_open()
+        if self._client is None or self._client.status != "running":
+            connection = computemesh.connect(home=self.home, timeout=CONNECT_TIMEOUT)
+            self._connections.callback(connection.close)
+            self._client = connection.client
+        return self._client
+
+    def scale(self, n_nodes: int) -> None:
+        """Start or stop nodes, and wait until the change is complete.
+
+        Parameters
+        ----------
+        n_nodes : int
+            The new number of nodes. The newest nodes stop first. If any node remains, they are drained: their running
+            tasks finish and their results are copied.
+
+        Raises
+        ------
+        Refused
+            If a node is not drained within ten minutes. That node keeps running, but accepts no new tasks.
+        """
+        self._check_open()
+        _check_count("n_nodes", n_nodes, minimum=0)
+        while len(self._nodes) > n_nodes:
+            if n_nodes:
+                # Scattered data cannot be recomputed, so results move to the remaining nodes first.
+                drain = f"/v1/nodes/{self._nodes[-1]}/drain"
+                self._harness.api.post(drain, {"timeout": DRAIN_TIMEOUT}, timeout=DRAIN_TIMEOUT + CONNECT_TIMEOUT)
+            self._harness.stop(self._nodes.pop())
+        added = [f"node-{next(self._numbers)}" for _ in range(n_nodes - len(self._nodes))]
+        self._nodes += added
+        self._harness.start_nodes(*added)
+
+    def kill_node(self, name: str) -> None:
+        """Kill all processes of a node without notice, to test how a computation handles the failure.
+
+        Parameters
+        ----------
+        name : str
+            One of `nodes`.
+
+        Raises
+        ------
+        BadConfiguration
+            If no running node has this name.
+        """
+        if name not in self._nodes:
+            raise BadConfiguration(f"No running node is named {name!r}. Choose one of {self._nodes}.")
+        self._nodes.remove(name)
+        self._harness.kill(name)
+
+    def close(self) -> NoOpAwaitable:
+        """Stop all processes and remove their files. A second call does nothing."""
+        # A forked child inherits the exit handler, but does not own the mesh.
+        if os.getpid() == self._pid:
+            self.status = Status.closed
+            atexit.unregister(self.close)
+            self._nodes.clear()
+            try:
+                self._connections.close()
+            finally:
+                self._harness.close()
+        return NoOpAwaitable()  # `Client.shutdown` awaits the result.
+
+    def _check_open(self) -> None:
+        if self.status != Status.running:
+            raise BadConfiguration("This LocalMesh is closed. Create a new one.")
+
+    def __await__(self) -> Generator[None, None, Self]:
+        # `Client(cluster)` awaits the cluster.
+        yield from ()
+        return self
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        if self.status != Status.running:
+            return f"<LocalMesh: {self.status.name}>"
+        summary = f"{self._harness.address}, {len(self._nodes)} node{'s' * (len(self._nodes) != 1)}"
+        if self._nodes:
+            sandbox = self._harness.node(self._nodes[0])["facts"]["sandbox"].partition(" ")[0]
+            # A system call filter alone does not hide any files.
+            summary += f", sandbox: {sandbox}" if sandbox in ("bubblewrap", "landlock") else ", unsandboxed"
+        return f"<LocalMesh: {summary}>"
+
+    def _repr_html_(self) -> str:
+        return f"<code>{escape(repr(self))}</code>"
+
+
+def _check_count(name: str, value: object, minimum: int) -> None:
+    if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
+        raise BadConfiguration(f"Invalid {name}={value!r}. Use an integer of at least {minimum}.")
+
+
+def _parse_memory(value: str | int) -> int:
+    try:
+        size = int(parse_bytes(value))
+    except (AttributeError, ValueError):
+        size = 0
+    if size < 256_000_000:
+        raise BadConfiguration(f"Invalid memory_limit={value!r}. Use a size of at least 256MB, such as '2GB'.")
+    return size
+
+
+def _resolve_directories(values: Iterable[str | os.PathLike[str]]) -> list[Path]:
+    paths = [Path(each).expanduser().resolve() for each in ([values] if isinstance(values, str | Path) else values)]
+    for path in paths:
+        if not path.is_dir():
+            raise BadConfiguration(f"The shared directory {path} does not exist. Create it first.")
+    return paths

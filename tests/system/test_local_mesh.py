@@ -1,0 +1,86 @@
+"""`LocalMesh`, and the demo that is built on it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+from distributed import Client
+
+import computemesh as mesh
+from computemesh.errors import BadConfiguration
+from computemesh.testing import ProcessExitedError, is_alive, wait_for
+
+from .conftest import REPOSITORY
+
+
+def descendants() -> set[psutil.Process]:
+    return set(psutil.Process().children(recursive=True))
+
+
+def test_lifecycle():
+    before = descendants()
+    with mesh.LocalMesh(n_nodes=2) as cluster:
+        client = cluster.get_client()
+        assert mesh.submit(os.getenv, "COMPUTEMESH_NODE").result() in cluster.nodes == ["node-1", "node-2"]
+        with Client(cluster, set_as_default=False) as second:
+            assert second.submit(abs, -1).result() == 1
+            assert "2 nodes" in second._repr_html_()
+
+        processes = descendants() - before
+        own = {process.pid for process in processes}
+        listening = [each for each in psutil.net_connections() if each.pid in own and each.status == "LISTEN"]
+        assert {each.laddr.ip for each in listening} == {"127.0.0.1"}
+
+        data = client.scatter("not recomputable", workers=["node-2"])
+        cluster.scale(1)
+        assert cluster.nodes == ["node-1"]
+        assert data.result() == "not recomputable"
+        with pytest.raises(BadConfiguration, match="No running node is named 'node-2'"):
+            cluster.kill_node("node-2")
+    wait_for(lambda: not any(map(is_alive, processes)), "all processes to exit")
+    assert client.status == "closed"
+    assert not cluster.home.parent.exists()
+    with pytest.raises(BadConfiguration, match="closed"):
+        cluster.get_client()
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"n_nodes": -1}, "n_nodes=-1"),
+        ({"n_nodes": "3"}, "n_nodes='3'"),
+        ({"threads_per_node": 0}, "threads_per_node=0"),
+        ({"memory_limit": "lots"}, "memory_limit='lots'"),
+        ({"memory_limit": 2}, "memory_limit=2"),
+        ({"shared_directories": "/no/such/directory"}, "/no/such/directory does not exist"),
+    ],
+)
+def test_invalid_parameters(options, message):
+    with pytest.raises(BadConfiguration, match=message):
+        mesh.LocalMesh(**options)
+
+
+def test_failed_start_reports_log(monkeypatch):
+    monkeypatch.setenv("DASK_COMPUTEMESH__DRIVER__BEAT", "often")
+    before = descendants()
+    with pytest.raises(ProcessExitedError, match="often"):
+        mesh.LocalMesh()
+    assert descendants() <= before
+
+
+@pytest.mark.e2e
+def test_demo_without_sandbox(tmp_path: Path, monkeypatch):
+    for component in ("AGENT", "DRIVER"):
+        monkeypatch.setenv(f"DASK_COMPUTEMESH__{component}__SANDBOX", "off")
+    shutil.copytree(REPOSITORY / "notebooks", tmp_path / "notebooks", ignore=shutil.ignore_patterns("data"))
+    demo = subprocess.run([sys.executable, "notebooks/demo.py"], cwd=tmp_path, capture_output=True, text=True)
+    assert demo.returncode == 0, demo.stdout + demo.stderr
+    for expected in ("127.0.0.1", "unsandboxed", "Killed node-", "All 16 scores equal"):
+        assert expected in demo.stdout
+    assert (tmp_path / ".demo" / "scores.png").read_bytes().startswith(b"\x89PNG")
