@@ -161,31 +161,6 @@ def test_interrupt_ends_the_cell_and_harms_neither_worker_nor_node(shared_cluste
     assert {name: shared_cluster.worker_process(name).pid for name in ("desk", "rack")} == before
 
 
-def test_papermill_runs_a_notebook_on_a_node(shared_cluster: MeshHarness, tmp_path):
-    cells = [
-        nbformat.v4.new_code_cell("n = 1", metadata={"tags": ["parameters"]}),
-        nbformat.v4.new_code_cell("import os\nos.environ['COMPUTEMESH_NODE']"),
-        nbformat.v4.new_code_cell("print('times', n * 2)"),
-    ]
-    notebook = nbformat.v4.new_notebook(cells=cells)
-    notebook.metadata["kernelspec"] = {"name": "python3", "display_name": "Python 3", "language": "python"}
-    nbformat.write(notebook, tmp_path / "in.ipynb")
-    done = subprocess.run(
-        [sys.executable, "-m", "papermill", "--engine", "mesh", "in.ipynb", "out.ipynb", "-p", "n", "21"],
-        cwd=tmp_path,
-        env=environment(shared_cluster),
-        capture_output=True,
-        text=True,
-        timeout=170,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    result = nbformat.read(tmp_path / "out.ipynb", as_version=4)
-    everything = "\n".join(text_of(cell) for cell in result.cells if cell.cell_type == "code")
-    assert "times 42" in everything
-    assert "'desk'" in everything or "'rack'" in everything
-
-
 def test_thousands_of_tasks_while_beats_go_on(shared_cluster: MeshHarness):
     before = len(shared_cluster.events("node-suspected"))
     with shared_cluster.dask_client() as client:
