@@ -66,7 +66,7 @@ class JupyterLab(ProcessGroup):
         self.token = token
         self.start(
             "lab", "jupyterlab", "--no-browser", "--allow-root", "--ip=127.0.0.1", f"--port={self.port}",
-            "--ServerApp.port_retries=0", f"--ServerApp.base_url={BASE_URL}",
+            "--expose-app-in-browser", "--ServerApp.port_retries=0", f"--ServerApp.base_url={BASE_URL}",
             f"--ServerApp.root_dir={self.folder / 'notebooks'}", f"--IdentityProvider.token={token}",
         )  # fmt: skip
         wait_for(self._responds, "JupyterLab to start")

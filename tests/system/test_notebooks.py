@@ -12,7 +12,6 @@ from typing import Any
 
 import nbformat
 import pexpect
-import playwright.sync_api
 import pytest
 from nbclient import NotebookClient
 from papermill.iorw import load_notebook_node
@@ -127,8 +126,8 @@ def test_a_notebook_comes_to_what_it_says_and_ends_in_a_figure(here, name: str):
 
 def test_every_notebook_is_executed_somewhere_and_kept_without_outputs():
     files = {file.stem: file for file in NOTEBOOKS.glob("*.ipynb")}
-    # The quickstart is typed below, and executed in test_main_job.
-    assert set(files) == {*SMALL, "quickstart"}
+    # The quickstart is typed below, and executed in test_main_job. test_local_mesh runs the demo.
+    assert set(files) == {*SMALL, "quickstart", "demo"}
     for name, file in files.items():
         notebook = nbformat.read(file, as_version=4)
         nbformat.validate(notebook)
@@ -229,14 +228,20 @@ def lab(here, tmp_path_factory: pytest.TempPathFactory) -> Iterator[JupyterLab]:
         yield found
 
 
+def wait_for_kernel(page: Any) -> None:
+    """Wait until the notebook's kernel has answered. JupyterLab shows it as idle earlier, but then drops cell runs."""
+    context = "window.jupyterapp?.shell.currentWidget?.sessionContext"
+    page.wait_for_function(f"{context}?.isReady && {context}.session?.kernel?.connectionStatus === 'connected'")
+    page.evaluate(f"{context}.session.kernel.info")
+    page.wait_for_function(f"{context}.kernelDisplayStatus === 'idle'")
+
+
 def new_notebook(page: Any) -> None:
     """Open a notebook with our kernel from the launcher, by keyboard."""
     page.locator(".jp-LauncherCard[data-category=Notebook]", has_text="Python (ComputeMesh)").focus()
     page.keyboard.press("Enter")
-    page.wait_for_selector(".jp-Notebook .jp-CodeCell .cm-content", timeout=60_000)
-    page.wait_for_selector(".jp-NotebookPanel .jp-Notebook-ExecutionIndicator[data-status=idle]", timeout=60_000)
-    # The notebook's own indicator is idle before its kernel is there; what is run until then is lost.
-    page.locator("#jp-main-statusbar", has_text="Python (ComputeMesh) | Idle").wait_for(timeout=60_000)
+    page.wait_for_selector(".jp-Notebook .jp-CodeCell .cm-content")
+    wait_for_kernel(page)
     # Into command mode, and from there into the cell, whichever mode it has opened in.
     page.keyboard.press("Escape")
     page.keyboard.press("Enter")
@@ -263,29 +268,14 @@ def type_and_run(page: Any, number: int, source: str) -> Any:
     typed = [line.rstrip() for line in cell.locator(".cm-line").all_inner_texts()]
     assert typed == [line.rstrip() for line in lines]
     page.keyboard.press("Shift+Enter")
-    if number == 0 and not has_number(page, cell, 30_000):
-        # Lab has lost it: its kernel was not quite there. A person clicks into the cell and runs it again.
-        cell.locator(".cm-content").click()
-        page.keyboard.press("Shift+Enter")
-        page.keyboard.press("Escape")
-        page.keyboard.press("Enter")
     ended(page, cell)
     return cell.locator(".jp-OutputArea").first
 
 
-def has_number(page: Any, cell: Any, milliseconds: float) -> bool:
-    """Return whether a cell gets its number within that time."""
-    try:
-        ended(page, cell, milliseconds)
-    except playwright.sync_api.TimeoutError:
-        return False
-    return True
-
-
-def ended(page: Any, cell: Any, milliseconds: float = 60_000) -> None:
+def ended(page: Any, cell: Any) -> None:
     """Wait until a cell has its number, which it gets when it has ended."""
     prompt = cell.locator(".jp-InputArea-prompt").first.element_handle()
-    page.wait_for_function("(prompt) => /[0-9]/.test(prompt.textContent)", arg=prompt, timeout=milliseconds)
+    page.wait_for_function("(prompt) => /[0-9]/.test(prompt.textContent)", arg=prompt)
 
 
 @pytest.mark.timeout(240)
@@ -325,14 +315,14 @@ def test_a_running_cell_leads_to_its_work_in_the_panel_and_is_counted_in_the_sta
 
         run_until_told("%%mesh --no-wait")
         page.get_by_text("[1]:").wait_for()
-        page.get_by_role("button", name="2 nodes lent, 1 running here").wait_for(timeout=30_000)
+        page.get_by_role("button", name="2 nodes lent, 1 running here").wait_for()
         run_until_told("%%mesh")
         link = page.get_by_role("button", name="show in the mesh")
-        link.nth(1).click(timeout=30_000)
+        link.nth(1).click()
         panel = page.get_by_role("region", name="Mesh", exact=True)
-        panel.locator("li:focus", has_text="cell_").wait_for(timeout=30_000)
+        panel.locator("li:focus", has_text="cell_").wait_for()
         go.touch()
-        page.get_by_text("ran on").wait_for(timeout=30_000)
+        page.get_by_text("ran on").wait_for()
         assert link.count() == 0, "what is saved has no link into a panel that may not be there"
 
 
@@ -344,7 +334,7 @@ def test_a_widget_made_on_a_node_stands_in_the_page(lab: JupyterLab):
             page, 0, "%%mesh\nimport ipywidgets\nipywidgets.IntProgress(value=7, max=10, description='far')"
         )
         bar = area.locator(".jupyter-widgets .progress-bar")
-        bar.wait_for(timeout=30_000)
+        bar.wait_for()
         assert "far" in area.inner_text()
         assert bar.bounding_box()["width"] > 20
 
@@ -360,18 +350,13 @@ def test_output_that_a_reloaded_page_has_missed_can_be_had_again(lab: JupyterLab
         page.keyboard.press("Enter")
         page.keyboard.type("for n in range(30): print('line', n, flush=True); time.sleep(0.1)")
         page.keyboard.press("Shift+Enter")
-        line = page.locator(".jp-OutputArea", has_text="line 3")
-        try:
-            line.wait_for(timeout=30_000)
-        except playwright.sync_api.TimeoutError:
-            page.locator(".jp-Notebook .jp-CodeCell .cm-content").first.click()
-            page.keyboard.press("Shift+Enter")
-            line.wait_for()
+        page.locator(".jp-OutputArea", has_text="line 3").wait_for()
         page.on("dialog", lambda dialog: dialog.accept())
         page.reload()
-        page.wait_for_selector(".jp-Notebook .jp-CodeCell .cm-content", timeout=60_000)
+        page.wait_for_selector(".jp-Notebook .jp-CodeCell .cm-content")
         # The notebook was never saved, so the page starts with an empty cell; the kernel is the same.
         page.locator(".jp-Notebook .jp-CodeCell .cm-content").last.click()
+        wait_for_kernel(page)
         again = type_and_run(page, 0, "_mesh.result(); print(_mesh.output())")
         lines = [line for line in again.inner_text().splitlines() if line.startswith("line")]
         assert lines == [f"line {n}" for n in range(30)]
