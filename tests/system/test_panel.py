@@ -71,6 +71,12 @@ def driver_connections(lab: JupyterLab, cluster: MeshHarness) -> list[Any]:
     return [each for each in found if each.raddr and each.raddr.port == cluster.port and each.status == "ESTABLISHED"]
 
 
+def saved_layout(lab: JupyterLab, page: Any) -> str:
+    workspace = re.search(r"workspaces/\w+", page.url)[0]
+    saved = json.loads(read(f"{lab.address}lab/api/{workspace}", {"Authorization": f"token {lab.token}"}))
+    return json.dumps(saved["data"].get("layout-restorer:data"))
+
+
 def test_from_no_mesh_to_a_live_view_of_it(lab: JupyterLab, watched: MeshHarness):
     with chromium() as page:
         lab.open(page)
@@ -227,7 +233,7 @@ def test_nothing_runs_while_the_panel_is_closed_and_the_layout_is_restored(lab: 
         panel.get_by_role("button", name="Task stream").click(timeout=SOON)
         plot = page.frame_locator("iframe[title='Task stream']").locator("canvas").first
         plot.wait_for(timeout=SOON)
-        page.wait_for_timeout(1_500)  # JupyterLab saves its layout a second after it changed
+        wait_for(lambda: "computemesh-plots" in saved_layout(lab, page), "JupyterLab to save its layout")
         page.reload()
         for shown in (panel, whole):
             row(shown, "desk").wait_for(timeout=60 * SECOND)

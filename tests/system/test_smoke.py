@@ -102,7 +102,9 @@ def test_nodes_are_listed(cluster: MeshHarness):
 
 
 def test_readme_snippets(cluster: MeshHarness, environment: dict[str, str], tmp_path: Path):
-    snippets = re.findall(r"^```python\n(.*?)\n```", (REPOSITORY / "README.md").read_text("utf-8"), re.MULTILINE | re.DOTALL)
+    snippets = re.findall(
+        r"^```python\n(.*?)\n```", (REPOSITORY / "README.md").read_text("utf-8"), re.MULTILINE | re.DOTALL
+    )
     checks = ["walk", "'computemesh' in client.cluster.scheduler.plugins"]
     notebook = new_notebook(cells=[new_code_cell(source) for source in snippets + checks])
     NotebookClient(notebook, timeout=150, resources={"metadata": {"path": str(tmp_path)}}).execute(env=environment)
