@@ -8,6 +8,7 @@ at the clock all the time, writes into a tenth of its memory, and notes each mom
 from __future__ import annotations
 
 import socket
+import subprocess
 import threading
 import time
 from collections import defaultdict
@@ -63,10 +64,10 @@ class Roomy(Mesh):
 
     memory = "7GB"
 
-    def start(self, name: str, *module_and_words: str, **environment: str) -> None:
+    def start_node(self, name: str, /, *options: str, **environment: str) -> subprocess.Popen[bytes]:
         """Let the memory follow from one of them alone."""
         follows = {"DASK_COMPUTEMESH__AGENT__FOLLOW": str(name == NODES[0])}
-        super().start(name, *module_and_words, **follows, **environment)
+        return super().start_node(name, *options, **follows, **environment)
 
 
 # ---------------------------------------------------------------- tasks
