@@ -5,7 +5,7 @@
     python jupyterlab_ext/ui/build.py            build, and put the results there, to be committed
     python jupyterlab_ext/ui/build.py --check    pass the unit tests, build, and fail if the result is another
 
-Needs node.js and the package jupyter_builder (both come with `make test`). It works in ``.lab-build/`` at the root of
+Needs node.js and the package jupyter_builder (see `make test-packaging`). It works in ``.lab-build/`` at the root of
 the checkout, which git ignores, so that a hundred thousand files of node_modules stay out of the room.
 """
 
