@@ -34,6 +34,7 @@ class Role(StrEnum):
     USER = "user"
     ADMIN = "admin"
     DRIVER = "driver"
+    SCHEDULER = "scheduler"
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,6 +275,16 @@ class MeshContext(ssl.SSLContext):
         context.expected = frozenset(expected)
         context._own = (certificate, key)
         context._loaded = certificate.stat().st_mtime_ns
+        return context
+
+    @classmethod
+    def for_enrolment(cls, authority: bytes) -> MeshContext:
+        """Return a client context without a certificate that accepts only the driver of the CA `authority` (PEM)."""
+        context = cls(ssl.PROTOCOL_TLS_CLIENT)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.check_hostname = False
+        context.load_verify_locations(cadata=authority.decode())
+        context.expected = frozenset({Role.DRIVER})
         return context
 
     @classmethod

@@ -35,7 +35,7 @@ class MeshSecurity(Security):
     def _context(self, role: str, server: bool) -> ssl.SSLContext:
         found = self._contexts.get((role, server))
         if found is None:
-            expected = (Role.DRIVER,) if role == "client" else (Role.DRIVER, Role.NODE)
+            expected = (Role.SCHEDULER,) if role == "client" else (Role.SCHEDULER, Role.NODE)
             found = self.identity.server_context() if server else self.identity.client_context(expected)
             self._contexts[role, server] = found
         return found

@@ -21,7 +21,7 @@ from typing import Any
 from urllib.parse import quote
 
 from . import __version__, whereabouts
-from .certificates import Role, certificate_pem, fingerprint, key_pem, new_key, new_request
+from .certificates import MeshContext, Role, certificate_pem, fingerprint, key_pem, new_key, new_request
 from .errors import DriverError, DriverUnreachable, NotTrusted, Refused
 from .identity import Identity, save_identity
 from .locks import held
@@ -230,8 +230,7 @@ def enrol(address: str, pin: str, token: str, folder: Path, name: str = "", role
     host, port = host_and_port(address)
     authority = pinned_authority(host, port, pin)
     key = new_key()
-    context = ssl.create_default_context(cadata=authority.decode())
-    context.check_hostname = False
+    context = MeshContext.for_enrolment(authority)
     body = {
         "token": token,
         "name": name,

@@ -68,20 +68,20 @@ class RefusedPickle(Exception):
 def may_open(side: str, role: Role, op: object) -> bool:
     """Return whether a peer of `role` may say `op` to a ``scheduler`` or ``worker``."""
     # "close" ends the peer's own connection and nothing else.
-    if role is Role.DRIVER or op == "close":
+    if op == "close":
         return True
     if side == "worker":
-        return op in (NODE_TO_WORKER if role is Role.NODE else PEER_TO_WORKER)
+        return role is Role.SCHEDULER or op in (NODE_TO_WORKER if role is Role.NODE else PEER_TO_WORKER)
     if role is Role.NODE:
         return op in NODE_TO_SCHEDULER
     if role is Role.USER:
         return op not in DENIED_TO_USERS
-    return op not in {"register-worker", "heartbeat_worker", "register_nanny"}
+    return role is Role.ADMIN and op not in {"register-worker", "heartbeat_worker", "register_nanny"}
 
 
 def may_stream(side: str, role: Role, op: object) -> bool:
     """Return whether a peer of `role` may say `op` in the stream of messages that follows its registration."""
-    if side == "worker" or role is Role.DRIVER:
+    if side == "worker":
         return True
     return op in NODE_STREAM if role is Role.NODE else op not in OF_WORKERS
 
@@ -244,4 +244,4 @@ class Guard:
 
 def _own_name(op: object, message: Any, peer: Peer) -> bool:
     """A node registers a worker under its own name only."""
-    return op != "register-worker" or peer.role is Role.DRIVER or message.get("name") == peer.name
+    return op != "register-worker" or message.get("name") == peer.name

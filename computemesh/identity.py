@@ -4,6 +4,7 @@
     <home>/user/     made by `mesh login`
     <home>/node/     made by `mesh join`
     <home>/driver/   the driver's own: CA, certificate, journal
+    <home>/scheduler/  the Dask scheduler's, issued and renewed by the driver
     <home>/logs/     what each of them wrote
 
 Files are 0600 and replaced atomically, so that a reader never sees half a certificate.

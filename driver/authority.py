@@ -24,8 +24,12 @@ from computemesh.certificates import (
 from computemesh.errors import NotTrusted
 from computemesh.identity import Identity, load_identity, save_identity, write_private
 
-DRIVER_LIFETIME = datetime.timedelta(days=365)
-ADMIN_LIFETIME = datetime.timedelta(days=90)
+LIFETIMES = {
+    Role.DRIVER: datetime.timedelta(days=365),
+    Role.ADMIN: datetime.timedelta(days=90),
+    Role.SCHEDULER: datetime.timedelta(days=7),
+}
+"""Lifetimes of the certificates that the driver issues on its own machine."""
 
 
 @dataclass(frozen=True)
@@ -120,8 +124,7 @@ def own_identity(
         if current and not identity.renewal_due(now.timestamp()):
             return identity, None
     key = new_key()
-    lifetime = DRIVER_LIFETIME if role is Role.DRIVER else ADMIN_LIFETIME
-    granted = authority.grant(new_request(key, name), role, name, hosts, now, lifetime)
+    granted = authority.grant(new_request(key, name), role, name, hosts, now, LIFETIMES[role])
     identity = Identity(folder, role, name, driver)
     # The driver shows its CA after its own certificate, so that a joiner can compare it with the pin.
     shown = granted.certificate + (authority.pem if role is Role.DRIVER else b"")

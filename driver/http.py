@@ -22,6 +22,7 @@ from .savings import DAY_SECONDS, KINDS
 
 logger = logging.getLogger("computemesh.driver")
 EVERYONE = frozenset({Role.NODE, Role.USER, Role.ADMIN, Role.DRIVER})
+"""Excludes the scheduler, which runs user code."""
 PEOPLE = frozenset({Role.USER, Role.ADMIN})
 ADMINS = frozenset({Role.ADMIN})
 LARGEST_BODY = 8 * 2**20
@@ -274,7 +275,7 @@ class Tokens(Handler):
             networks = [str(network) for network in asked.get("networks", ())]
         except (ValueError, TypeError, KeyError) as error:
             raise Refused(f"The token asked for is not usable: {error}", 400) from None
-        if role is Role.DRIVER or lifetime <= 0 or uses < 1:
+        if role in (Role.DRIVER, Role.SCHEDULER) or lifetime <= 0 or uses < 1:
             raise Refused("A token is for a node, user or admin, lives for a while and has at least one use", 400)
         made = self.driver.rights.create_token(role, lifetime, uses, name, networks, pools)
         self.answer({**made, "install": self.driver.offer.command(made["token"]) if role is Role.NODE else ""})

@@ -22,7 +22,7 @@ from .enrolment import Admission, Application, judge, read_application
 from .tokens import RateLimit, new_token
 
 LOCAL_ADMIN = "admin"
-RESERVED = frozenset({"driver", LOCAL_ADMIN})
+RESERVED = frozenset({"driver", "scheduler", LOCAL_ADMIN})
 """Names of the identities that the driver makes for itself."""
 
 

@@ -64,7 +64,7 @@ class ChildSettings:
     """How the child is started."""
 
     identity: Path
-    """Folder of the driver's identity."""
+    """Folder of the scheduler's identity."""
     listen: str
     """Such as ``tls://0.0.0.0:8791``."""
     socket: Path

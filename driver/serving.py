@@ -183,6 +183,8 @@ def make_driver(place: Place, now: datetime.datetime) -> Driver:
     wanted = (
         (folder, Role.DRIVER, "driver", address, hosts),
         (place.home / "admin", Role.ADMIN, "admin", f"{local}:{place.port}", ["localhost"]),
+        # No real host name: browsers and Prometheus identify the driver by host name, not by role.
+        (place.home / "scheduler", Role.SCHEDULER, "scheduler", address, ["scheduler.invalid"]),
     )
 
     def renew_own(now: datetime.datetime, denied: frozenset[int]) -> list[tuple[Granted, Role, str]]:
@@ -217,7 +219,7 @@ def make_driver(place: Place, now: datetime.datetime) -> Driver:
             enrol_per_minute=int(config.number("driver.enrol-per-minute")),
         ),
         child=ChildSettings(
-            folder,
+            place.home / "scheduler",
             f"tls://{f'[{listen}]' if ':' in listen else listen}:{place.scheduler_port}",
             sockets / "scheduler",
             scheduler_log,
@@ -245,7 +247,7 @@ async def serve(place: Place, ready: Callable[[Driver], None], stop: asyncio.Eve
             f"The driver and the scheduler cannot both listen on port {place.port}: give another with --scheduler-port"
         )
     with only_driver(place.home):
-        if not holder_of(place.home / "driver" / SCHEDULER_LOCK):
+        if not holder_of(place.home / "scheduler" / SCHEDULER_LOCK):
             # The scheduler's port is tried now for a clear message; the child binds it itself.
             for taken in _free(place.host, place.scheduler_port, "the scheduler", "--scheduler-port"):
                 taken.close()

@@ -111,7 +111,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="computemesh.scheduler_plugin.child", description=__doc__)
     parser.add_argument("--link", type=Path, required=True, help="the driver's Unix socket")
     parser.add_argument("--listen", required=True, help="where to listen, such as tls://0.0.0.0:8791")
-    parser.add_argument("--identity", type=Path, required=True, help="folder of the driver's identity")
+    parser.add_argument("--identity", type=Path, required=True, help="folder of the scheduler's identity")
     parser.add_argument("--plots", type=Path, help="where to serve Dask's own plots, a Unix socket")
     parser.add_argument("--local-directory", type=Path, help="folder for Dask's temporary files")
     parser.add_argument(

@@ -198,8 +198,8 @@ class Enrolment(Route):
 
 
 def tls_scheduler(driver: FakeDriver) -> Scheduler:
-    """Return a scheduler, not yet started, that holds the driver's certificate."""
-    identity = load_identity(driver.folder)
+    """Return a scheduler, not yet started, that holds a scheduler certificate."""
+    identity = driver.authority.identity(driver.folder / "scheduler", Role.SCHEDULER, "scheduler", driver.address)
     return Scheduler(
         host="127.0.0.1",
         port=0,

@@ -35,10 +35,10 @@ NOW = datetime.datetime.now(datetime.UTC)
 
 
 def identities(folder):
-    """Return a new mesh's identities: driver, node and user."""
+    """Return a new mesh's identities: scheduler, node and user."""
     authority = new_authority(NOW)
     made = {}
-    for role, name in ((Role.DRIVER, "driver"), (Role.NODE, "desk"), (Role.USER, "ann")):
+    for role, name in ((Role.SCHEDULER, "scheduler"), (Role.NODE, "desk"), (Role.USER, "ann")):
         key = new_key()
         certificate = sign(
             authority, new_request(key, name), role, name, ["127.0.0.1"], NOW, datetime.timedelta(hours=1)
@@ -96,7 +96,7 @@ async def running_child(tmp_path):
     driver.server = await asyncio.start_unix_server(driver.converse, str(tmp_path / "link"))
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "computemesh.scheduler_plugin.child", "--link", str(tmp_path / "link"),
-        "--listen", "tls://127.0.0.1:0", "--identity", str(who[Role.DRIVER].folder),
+        "--listen", "tls://127.0.0.1:0", "--identity", str(who[Role.SCHEDULER].folder),
         stderr=asyncio.subprocess.DEVNULL, env={**os.environ, "DASK_COMPUTEMESH__DRIVER__ALONE": "500 ms"},
     )  # fmt: skip
     try:
@@ -178,7 +178,7 @@ async def test_without_a_driver_at_the_socket_it_says_so_and_ends(tmp_path):
     who = identities(tmp_path)
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "computemesh.scheduler_plugin.child", "--link", str(tmp_path / "nobody"),
-        "--listen", "tls://127.0.0.1:0", "--identity", str(who[Role.DRIVER].folder),
+        "--listen", "tls://127.0.0.1:0", "--identity", str(who[Role.SCHEDULER].folder),
         stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     async with asyncio.timeout(30):
