@@ -8,8 +8,8 @@ from pathlib import Path
 from computemesh import protocol
 from computemesh.identity import Identity
 from computemesh.node import NodeFacts
+from computemesh.sandbox.layers import Sandbox
 
-from .sandbox import Sandbox
 from .share import Share
 
 

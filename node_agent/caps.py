@@ -9,11 +9,11 @@ from collections.abc import Callable
 from typing import cast
 
 from computemesh import protocol
+from computemesh.sandbox import scratch
+from computemesh.sandbox.layers import Layer, Sandbox
 
-from . import scratch
 from .accounting import Member, too_large
 from .processes import tree_of
-from .sandbox import Layer, Sandbox
 
 logger = logging.getLogger("computemesh.node_agent")
 

@@ -10,11 +10,11 @@ from typing import Any
 from distributed.diagnostics.plugin import WorkerPlugin
 
 from computemesh.protocol import CAPSULE_SIGNAL, SECEDE
+from computemesh.sandbox.confinement import Confinement
 from computemesh.worker_messages import Place
 
 from .capsules import NAME, CapsuleExecutor
 from .checkpoints import Checkpoints
-from .confinement import Confinement
 from .every_task import EveryTask
 from .movable import Movables
 

@@ -20,13 +20,13 @@ from computemesh.errors import ComputeMeshError, Interrupted, TaskDied
 from computemesh.image_messages import IMAGED
 from computemesh.printed import TOPIC as PRINTED
 from computemesh.protocol import ADOPT, CAPSULE_AT, MOVABLE, SERIES, SHADOW
+from computemesh.sandbox.confinement import Confinement
 from computemesh.steady_time import steady_time
 from computemesh.task_spec import task_spec_from
 from computemesh.worker_messages import Place
 
 from .capsule_process import run_task
 from .checkpoints import Checkpoints
-from .confinement import Confinement
 from .endings import (
     Deliver,
     Died,

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from computemesh.errors import BadConfiguration, ComputeMeshError, NoAgent
 from computemesh.locks import HeldElsewhere, held
+from computemesh.sandbox.layers import Layer, work_folder
 
 from .control import ask_agent
 from .installation import is_root, own_installation, places
-from .sandbox import Layer, work_folder
 from .service import every_service, uninstall
 
 END_SECONDS = 30.0

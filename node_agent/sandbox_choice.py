@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -18,65 +17,13 @@ import msgspec
 from computemesh.config import number, size, value
 from computemesh.errors import BadConfiguration
 from computemesh.identity import write_private
+from computemesh.sandbox.confinement import Confinement
+from computemesh.sandbox.layers import Layer, Limits, Sandbox, guest_user, python_places, work_folder
+from computemesh.sandbox.selection import AUTO, TRIAL_SECONDS, Means, boot_id, candidates, configured_layer, means
 
-from . import landlock, system_calls
-from .confinement import Confinement
 from .migration import enabled
-from .processes import LINUX
-from .sandbox import Layer, Limits, Sandbox, guest_user, python_places, work_folder
 
 logger = logging.getLogger("computemesh.node_agent")
-
-AUTO = "auto"
-TRIAL_SECONDS = 60.0
-"""Of a trial; a busy machine needs seconds."""
-
-
-@dataclass(frozen=True, slots=True)
-class Means:
-    """What this machine has for it."""
-
-    linux: bool
-    root: bool
-    bwrap: str
-    landlock: int
-    seccomp: bool
-
-
-def means() -> Means:
-    """Look at this machine."""
-    root = LINUX and os.geteuid() == 0
-    bwrap = shutil.which("bwrap") or "" if LINUX else ""
-    return Means(LINUX, root, bwrap, landlock.version(), LINUX and system_calls.library() is not None)
-
-
-def candidates(asked: str, have: Means) -> tuple[list[tuple[Layer, bool]], list[str]]:
-    """Return what to try, the strongest first, each with whether to become another user; and why not more."""
-    why: list[str] = []
-    if not have.linux:
-        return [], ["only Linux has a sandbox for tasks yet"]
-    layers = []
-    if not have.bwrap:
-        why.append("bubblewrap is not installed")
-    else:
-        layers.append(Layer.BUBBLEWRAP)
-    if not have.landlock:
-        why.append("this kernel has no Landlock")
-    else:
-        layers.append(Layer.LANDLOCK)
-    if not have.seccomp:
-        why.append("libseccomp is not installed")
-    else:
-        layers.append(Layer.SECCOMP)
-    if asked != AUTO:
-        layers = [layer for layer in layers if layer == asked]
-    if not have.root:
-        return [(layer, False) for layer in layers], why
-    # Inside bubblewrap nothing of root's is needed; another user is always possible there.
-    return [(layer, True) for layer in layers] + [
-        (layer, False) for layer in layers if layer is not Layer.BUBBLEWRAP
-    ], why
-
 
 Try = Callable[[Sandbox], str]
 """Tries a sandbox; returns why it does not work, empty when it does."""
@@ -88,12 +35,7 @@ def choose(home: Path, memory: int, attempt: Try | None = None, have: Means | No
     Raises:
         BadConfiguration: a certain one is asked for, and it does not work here.
     """
-    said = value("agent.sandbox")
-    asked = "off" if said is False else str(said)  # YAML reads a bare off as False
-    if asked not in (AUTO, *Layer):
-        raise BadConfiguration(
-            f"computemesh.agent.sandbox is {asked!r}: set it to auto, bubblewrap, landlock, seccomp or off"
-        )
+    asked = configured_layer("agent.sandbox")
     have = have or means()
     limits = Limits(
         disk=size("agent.guests.disk"),
@@ -201,7 +143,7 @@ def _inside() -> None:
     from importlib import import_module
     from importlib.util import find_spec
 
-    from .confinement import confine
+    from computemesh.sandbox.confinement import confine
 
     asked = msgspec.json.decode(sys.stdin.buffer.read(), type=Asked)
     confine(asked.confinement)
@@ -235,7 +177,7 @@ class _Cache:
 
     def __init__(self, file: Path, asked: str, have: Means) -> None:
         self._file = file
-        self._about = f"{_boot()} {sys.version} {sys.executable} {asked} {have} {_stamp(have.bwrap)}"
+        self._about = f"{boot_id()} {sys.version} {sys.executable} {asked} {have} {_stamp(have.bwrap)}"
 
     def known(self, made: Sandbox) -> str | None:
         try:
@@ -250,13 +192,6 @@ class _Cache:
 
     def _key(self, made: Sandbox) -> str:
         return f"{self._about} {made!r}"
-
-
-def _boot() -> str:
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
-    except OSError:
-        return ""
 
 
 def _stamp(program: str) -> int:

@@ -24,8 +24,8 @@ from dataclasses import dataclass, field
 import msgspec
 
 from computemesh.errors import TaskDied
+from computemesh.sandbox.confinement import Confinement
 
-from .confinement import Confinement
 from .frames import Buffer, Frame, Kind, read_frame, write_frame
 from .processes import LINUX, signal_group
 from .zygote import FORK, LATER

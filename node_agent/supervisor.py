@@ -19,6 +19,7 @@ import msgspec
 from computemesh import protocol
 from computemesh.errors import DriverError
 from computemesh.identity import load_identity
+from computemesh.sandbox.layers import Layer
 
 from .accounting import Accounting, Member, used_below
 from .backoff import BackOff
@@ -35,7 +36,6 @@ from .pacing import Pacer
 from .processes import LINUX, kill_tree
 from .reins import cores_for, freeze, go_on, keep_to, thaw
 from .roaming import addresses
-from .sandbox import Layer
 from .share import Share
 from .traffic import Traffic
 from .worker import CANNOT_START, DISK_FULL, FINISH_SECONDS, SCHEDULER_LOST

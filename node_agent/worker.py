@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import msgspec
 
 from computemesh import protocol
+from computemesh.sandbox.confinement import Confinement, confine
 
-from .confinement import Confinement, confine
 from .handing_back import go_on, hand_back, sent
 from .held_identity import Credentials, HeldIdentity
 from .processes import die_with_parent, step_back

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh.identity import load_identity
+from computemesh.sandbox.layers import Layer, Sandbox
 
 from .cgroups import Wanted
 from .held_identity import credentials_of
 from .processes import children_of
-from .sandbox import Layer, Sandbox
 from .share import Share
 from .worker import CANNOT_START, DISK_FULL, RETIRED, SCHEDULER_LOST, WorkerSettings
 

@@ -23,8 +23,9 @@ from typing import NoReturn
 
 import msgspec
 
+from computemesh.sandbox.confinement import Confinement, confine_capsule
+
 from . import preloading
-from .confinement import Confinement, confine_capsule
 from .processes import adopt_orphans, children_of, die_with_parent, end_children, signal_group
 
 FORK, LATER = b"f", b"l"

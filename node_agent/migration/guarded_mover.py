@@ -20,8 +20,9 @@ from typing import Any
 import msgspec
 
 from computemesh.certificates import Peer, Role
+from computemesh.sandbox import scratch
 
-from .. import reins, scratch
+from .. import reins
 from ..processes import kill_tree
 from . import CannotMove, crossing, preflight
 from .baggage import END, MANIFEST, make_room, receive, send_files, send_images

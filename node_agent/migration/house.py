@@ -16,8 +16,9 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+from computemesh.sandbox.layers import ETC, SYSTEM, Sandbox, devices, editable
+
 from ..processes import KILL
-from ..sandbox import ETC, SYSTEM, Sandbox, devices, editable
 from . import enabled
 from . import kernel_calls as kernel
 

@@ -12,7 +12,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from .. import system_calls
+from computemesh.sandbox import system_calls
+
 from ..processes import tree_of
 from .filters import filters_of
 from .house import House, externals

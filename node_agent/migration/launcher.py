@@ -16,8 +16,9 @@ from typing import NoReturn
 
 import msgspec
 
-from .. import system_calls
-from ..confinement import Confinement, limit, no_new_privileges
+from computemesh.sandbox import system_calls
+from computemesh.sandbox.confinement import Confinement, limit, no_new_privileges
+
 from ..processes import step_back
 from . import kernel_calls as kernel
 from .capsule_folder import LOG

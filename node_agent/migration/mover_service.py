@@ -24,9 +24,9 @@ from pathlib import Path
 import msgspec
 
 from computemesh import __version__
+from computemesh.sandbox.layers import SYSTEM
 
 from ..processes import adopt_orphans, children_of, end_children, kill_tree
-from ..sandbox import SYSTEM
 from . import CannotMove, criu, enabled, owned, reviving
 from . import kernel_calls as kernel
 from .guarded_mover import AGENT, GuardedMover

@@ -18,10 +18,11 @@ from importlib.metadata import distributions
 from importlib.util import find_spec
 from pathlib import Path
 
-from .. import scratch, system_calls
+from computemesh.sandbox import scratch, system_calls
+from computemesh.sandbox.scratch import size_below
+
 from ..accounting import own_share
 from ..processes import tree_of
-from ..scratch import size_below
 from . import CannotMove, criu, graphics
 from . import kernel_calls as kernel
 from .graphics import Graphics

@@ -15,11 +15,11 @@ from pathlib import Path
 
 from computemesh.config import value
 from computemesh.identity import write_private
+from computemesh.sandbox.layers import Layer, Sandbox
 
 from ..capsule_files import OUT
 from ..processes import LINUX
 from ..reins import state_of
-from ..sandbox import Layer, Sandbox
 from . import CannotMove, criu, enabled
 from .house import NOBODYS, House, house_of
 from .installing import place

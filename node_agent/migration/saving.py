@@ -18,8 +18,8 @@ from weakref import WeakValueDictionary
 
 from computemesh import protocol
 from computemesh.config import size
+from computemesh.sandbox.scratch import size_below
 
-from ..scratch import size_below
 from . import CannotMove, capsule_folder, courier, crossing, enabled, images_travel
 from .crossing import Offer
 from .images import Shelf, checked

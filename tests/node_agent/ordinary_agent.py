@@ -20,8 +20,6 @@ import dask
 import msgspec
 
 from computemesh import protocol
-from computemesh.node_agent import system_calls
-from computemesh.node_agent.confinement import no_new_privileges
 from computemesh.node_agent.frames import Kind, pack, unpack
 from computemesh.node_agent.migration import CannotMove, baggage, crossing, enabled, enabling
 from computemesh.node_agent.migration.courier import SERVICE
@@ -33,6 +31,8 @@ from computemesh.node_agent.migration.wire import Wire
 from computemesh.node_agent.movable import MovableCapsule
 from computemesh.node_agent.reins import state_of
 from computemesh.protocol import CapsuleEnded, MoveSaid
+from computemesh.sandbox import system_calls
+from computemesh.sandbox.confinement import no_new_privileges
 
 from . import hostile
 from .fake_driver import Authority

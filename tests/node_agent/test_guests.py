@@ -14,9 +14,11 @@ import psutil
 import pytest
 
 from computemesh import protocol
-from computemesh.node_agent import landlock, sandbox_choice, scratch
-from computemesh.node_agent.sandbox import Layer, Limits, Sandbox, python_places, work_folder
-from computemesh.node_agent.sandbox_choice import Means, candidates, choose
+from computemesh.node_agent import sandbox_choice
+from computemesh.node_agent.sandbox_choice import choose
+from computemesh.sandbox import landlock, scratch
+from computemesh.sandbox.layers import Layer, Limits, Sandbox, python_places, work_folder
+from computemesh.sandbox.selection import Means, candidates
 
 from . import hostile
 from .hostile import REFUSED

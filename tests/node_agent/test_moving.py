@@ -29,7 +29,7 @@ from computemesh.node_agent.migration.house import end_leftovers
 from computemesh.node_agent.migration.kernel_calls import mount
 from computemesh.node_agent.migration.mover_orders import Verb
 from computemesh.node_agent.reins import state_of
-from computemesh.node_agent.sandbox import Layer, Limits, Sandbox
+from computemesh.sandbox.layers import Layer, Limits, Sandbox
 
 from . import hostile
 from .travelling import CUT, MB, Node, adopts, cable, counts, departs, in_thread, kill_mover, right, two_nodes

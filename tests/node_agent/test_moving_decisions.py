@@ -22,7 +22,7 @@ from computemesh.node_agent.migration.preflight import Manifest, Opened, connect
 from computemesh.node_agent.migration.processor import Processor, processor_in, unfit
 from computemesh.node_agent.migration.proving import Ability
 from computemesh.node_agent.migration.wire import Wire, listen, port_of
-from computemesh.node_agent.sandbox import Layer, Limits, Sandbox
+from computemesh.sandbox.layers import Layer, Limits, Sandbox
 
 from .fake_driver import Authority
 

@@ -30,7 +30,7 @@ from computemesh.node_agent.migration.images import Shelf
 from computemesh.node_agent.migration.stock import Surroundings
 from computemesh.node_agent.movable import MovableCapsule, Movables
 from computemesh.node_agent.reins import state_of
-from computemesh.node_agent.sandbox import Layer, Limits, Sandbox, guest_user, python_places
+from computemesh.sandbox.layers import Layer, Limits, Sandbox, guest_user, python_places
 
 from .fake_driver import Authority
 from .waiting import eventually

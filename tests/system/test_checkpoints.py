@@ -15,7 +15,7 @@ import pytest
 from distributed import Client
 
 import computemesh as mesh_api
-from computemesh.node_agent import landlock
+from computemesh.sandbox import landlock
 from computemesh.testing import MeshHarness, run_cli, wait_for
 
 from .conftest import new_cluster

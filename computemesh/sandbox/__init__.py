@@ -1,0 +1,1 @@
+"""Process isolation with bubblewrap, Landlock and seccomp, for workers and the scheduler."""
