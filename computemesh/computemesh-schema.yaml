@@ -11,6 +11,7 @@ properties:
           port: {type: integer}
           scheduler-port: {type: integer}
           alone: {type: string}
+          sandbox: {type: [string, boolean]}
           beat: {type: string}
           suspected-after: {type: integer}
           dead-after: {type: integer}

@@ -7,6 +7,7 @@ computemesh:
     scheduler-port: 8791     # the Dask scheduler's, TLS
     announce: true           # on the local network, by multicast DNS: `mesh join` finds the driver without its address
     alone: 5 minutes         # for so long the scheduler and all that runs go on without a driver that has died
+    sandbox: auto            # of the scheduler: bubblewrap, landlock, seccomp, off, or auto: the best that works
     beat: 2 s                # how often an agent beats
     suspected-after: 3       # missed beats
     dead-after: 5            # missed beats

@@ -55,6 +55,8 @@ class Status:
     """Wall clock of the scheduler child's last start, for display."""
     scheduler_starts: int = 0
     """How often the child was started; a change means that open futures are lost."""
+    scheduler_sandbox: str = "off"
+    """``bubblewrap``, ``landlock``, ``seccomp`` or ``off``. Only the first two hide the driver's files."""
 
 
 def own_versions() -> Versions:

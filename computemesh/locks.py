@@ -8,9 +8,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-SCHEDULER_LOCK = "scheduler.lock"
-"""In the driver's folder: its scheduler holds it for as long as it lives, which may be longer than the driver."""
-
 
 class HeldElsewhere(Exception):
     """Another process holds the lock.
@@ -43,15 +40,6 @@ def held(file: Path, wait: bool = False) -> Iterator[None]:
         yield
     finally:
         os.close(descriptor)
-
-
-def holder_of(file: Path) -> int:
-    """Return the process that holds a lock; 0 while none does."""
-    try:
-        with held(file):
-            return 0
-    except HeldElsewhere as elsewhere:
-        return int(elsewhere.holder or 0)
 
 
 def _lock(descriptor: int, wait: bool) -> None:

@@ -92,7 +92,17 @@ def up(
 
 def _print_welcome(driver: Driver, home: Path) -> None:
     from computemesh.certificates import Role
+    from computemesh.sandbox.scheduler import ISOLATING
 
+    sandbox = driver.settings.child.sandbox
+    if sandbox.layer not in ISOLATING:
+        click.secho(
+            f"Warning: no sandbox hides this machine's files from the scheduler ({sandbox.reason}). Treat every user "
+            "of this mesh as able to read its CA key. Before you add users, run the driver on Linux with bubblewrap "
+            "and set computemesh.driver.sandbox to auto.\n",
+            fg="yellow",
+            err=True,
+        )
     token = driver.rights.create_token(Role.NODE, _lifetime(None), 1, "", (), ())["token"]
     address, pin = driver.settings.identity.driver, driver.settings.rights.authority.pin
     known = len(driver.books.nodes)

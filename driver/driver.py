@@ -110,6 +110,7 @@ class Driver:
         )
         self.moves = Moves(lambda name: self.registry.live(name).carrier, self.agents.tell, self.child.send_moved)
         self.child.on_move = self.moves.hear
+        self.follow(self._forward_certificate)
         self._scheduler_starts = 0
         self._scheduler_started = 0.0
         self._changed = True
@@ -143,6 +144,7 @@ class Driver:
         self.record("driver-started", f"The driver started, version {self._versions.computemesh}, term {self._term}")
         self.rights.renew_own()
         self.owner_rules.look()
+        logger.info("Scheduler sandbox: %s", self.settings.child.sandbox)
         await self.child.start()
         self._rounds = [
             asyncio.create_task(each)
@@ -410,7 +412,12 @@ class Driver:
         port = self.child.address.rpartition(":")[2]
         address = f"tls://{f'[{host}]' if ':' in host else host}:{port}" if self.child.started.is_set() else ""
         return Status(
-            self.settings.rights.authority.pin, address, self._versions, self._scheduler_started, self._scheduler_starts
+            self.settings.rights.authority.pin,
+            address,
+            self._versions,
+            self._scheduler_started,
+            self._scheduler_starts,
+            self.settings.child.sandbox.layer,
         )
 
     def _on_child_started(self, child: Started) -> None:
@@ -435,6 +442,10 @@ class Driver:
         """Whoever has not spoken by now is gone."""
         self._unheard.clear()
         self._changed = True
+
+    def _forward_certificate(self, record: Record) -> None:
+        if record.kind == "certificate-issued" and record.data["role"] == Role.SCHEDULER:
+            self.child.update_identity()
 
     def _on_child_died(self, how: str) -> None:
         self.record("scheduler-died", f"The scheduler ended with {how}; it is started again")

@@ -10,20 +10,14 @@ import asyncio
 import contextlib
 import itertools
 import logging
-import os
-import signal
-import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import psutil
-
 from computemesh import __version__
 from computemesh.errors import ComputeMeshError, Refused
-from computemesh.locks import SCHEDULER_LOCK, holder_of
 from computemesh.node import Node
 from computemesh.node_changes import nodes_changed, with_measures_later
 from computemesh.protocol import (
@@ -49,12 +43,17 @@ from computemesh.protocol import (
     decode,
     encode,
 )
+from computemesh.sandbox.scheduler import SchedulerSandbox
+
+from .scheduler_process import SchedulerProcess
 
 logger = logging.getLogger("computemesh.driver")
 LINE_LIMIT = 64 * 2**20
 """Longest message in bytes."""
 ANSWER_SECONDS = 10.0
 """For how long a scheduler that has outlived its driver may be too busy to answer the next one."""
+STOP_SECONDS = 5.0
+"""Between SIGTERM and SIGKILL."""
 LARGE, MEASURES_SECONDS = 50, 2.0
 """On a mesh of more nodes than that, their samples are told together, every so many seconds."""
 
@@ -70,6 +69,9 @@ class ChildSettings:
     socket: Path
     log: logging.Logger
     """Gets what the child writes to its standard error."""
+    sandbox: SchedulerSandbox
+    state: Path
+    """File that records the process for the next driver."""
 
     @property
     def plots(self) -> Path:
@@ -105,21 +107,14 @@ class SchedulerChild:
         self._told: dict[str, Node] | None = None
         """What this child knows of the nodes; None before the first word."""
         self._measures_due = 0.0
-        self._process: asyncio.subprocess.Process | None = None
-        self._older: psutil.Process | None = None
-        """One that was another driver's."""
-        self._server: asyncio.Server | None = None
+        self._process: SchedulerProcess | None = None
         self._keeper: asyncio.Task[None] | None = None
         self.started = asyncio.Event()
         self.address = ""
 
     async def start(self) -> None:
-        """Open the socket and begin to keep the child running."""
-        self._settings.socket.unlink(missing_ok=True)
-        self._server = await asyncio.start_unix_server(
-            self._converse, path=str(self._settings.socket), limit=LINE_LIMIT
-        )
-        self._settings.socket.chmod(0o600)
+        """Adopt or start the child, and keep it running."""
+        self._process = SchedulerProcess.find(self._settings.state)
         self._keeper = asyncio.create_task(self._keep())
 
     async def stop(self) -> None:
@@ -128,19 +123,18 @@ class SchedulerChild:
             self._keeper.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._keeper
-        if self._process is not None and self._process.returncode is None:
-            self._process.send_signal(signal.SIGTERM)
-            try:
-                await asyncio.wait_for(self._process.wait(), 5)
-            except TimeoutError:
-                self._process.kill()
-                await self._process.wait()
-        if self._older is not None:
-            await _end(self._older)
-        if self._server is not None:
-            self._server.close()
+        if self._process is not None:
+            await self._process.stop(0)
         self._settings.socket.unlink(missing_ok=True)
         self._settings.plots.unlink(missing_ok=True)
+
+    def update_identity(self) -> None:
+        """Pass a renewed certificate to the running scheduler."""
+        if self._process is not None and self._process.running:
+            try:
+                self._process.update_identity(self._settings.identity)
+            except OSError:
+                logger.exception("The scheduler cannot get its new certificate: restart `mesh up`")
 
     # ------------------------------------------------------------ what the driver says
 
@@ -216,53 +210,73 @@ class SchedulerChild:
 
     async def _take_over(self) -> None:
         """Go on with a scheduler that has outlived its driver, if there is one, until it ends."""
-        with contextlib.suppress(psutil.NoSuchProcess):
-            if number := holder_of(self._settings.identity / SCHEDULER_LOCK):
-                self._older = psutil.Process(number)
-        deadline = time.monotonic() + ANSWER_SECONDS
-        while self._older is not None and self._older.is_running():
-            if not self.started.is_set() and time.monotonic() > deadline:
+        process = self._process
+        if process is None:
+            return
+        if not process.running:
+            await process.stop(0)
+            return
+        if process.state.layer is not self._settings.sandbox.layer:
+            logger.warning("Stopping the previous driver's scheduler: its sandbox is %s", process.state.layer)
+            process.kill()
+        self.update_identity()
+
+        def check_answered() -> None:
+            if not self.started.is_set():
                 logger.warning("The scheduler of the driver before does not answer, and is ended")
-                await _end(self._older)
-            await asyncio.sleep(0.1)
-        if self._older is not None:
-            self._older = None
-            self._lost()
-            self._on_died("the driver that had started it")
+                process.kill()
+
+        timer = asyncio.get_running_loop().call_later(ANSWER_SECONDS, check_answered)
+        try:
+            await self._supervise(process)
+        finally:
+            timer.cancel()
+        self._on_died("the driver that had started it")
 
     async def _run_once(self) -> None:
-        arguments = [
-            "-m", "computemesh.scheduler_plugin.child",
-            "--link", str(self._settings.socket),
-            "--listen", self._settings.listen,
-            "--identity", str(self._settings.identity),
-            "--plots", str(self._settings.plots),
-        ]  # fmt: skip
-        # A session of its own: Ctrl-C at the driver's terminal is the driver's to handle.
-        self._process = process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            *arguments,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.PIPE,
-            start_new_session=True,
-            env={**os.environ, "PYTHONUNBUFFERED": "1"},
-        )
-        reader = asyncio.create_task(self._log(process))
+        settings = self._settings
         try:
-            status = await process.wait()
-            await reader
-        except asyncio.CancelledError:
-            reader.cancel()
-            raise
-        finally:
-            self._lost()
+            self._process = SchedulerProcess.start(
+                settings.state, settings.sandbox, settings.identity, settings.listen, settings.socket, settings.plots
+            )
+        except OSError as error:
+            self._on_died(f"an error at its start ({error})")
+            return
+        status = await self._supervise(self._process) or 0
         self._on_died(f"signal {-status}" if status < 0 else f"status {status}")
 
-    async def _log(self, process: asyncio.subprocess.Process) -> None:
-        stream = process.stderr
-        while stream is not None and (line := await _line(stream)):
-            self._settings.log.info("%s", line.decode(errors="replace").rstrip())
+    async def _supervise(self, process: SchedulerProcess) -> int | None:
+        """Serve the link and the log until the process exits; stop the process when cancelled."""
+        link, log = asyncio.create_task(self._stay_connected()), asyncio.create_task(self._log(process))
+        try:
+            await process.wait()
+        finally:
+            grace = STOP_SECONDS if self.started.is_set() else 0
+            self._lost()
+            try:
+                status = await process.stop(grace)
+                await asyncio.wait({log}, timeout=1)
+            finally:
+                link.cancel()
+                log.cancel()
+                self._lost()  # a message that was still buffered may have announced the scheduler again
+        return status
+
+    async def _stay_connected(self) -> None:
+        while True:
+            with contextlib.suppress(OSError):
+                await self._converse(*await asyncio.open_unix_connection(self._settings.socket, limit=LINE_LIMIT))
+            await asyncio.sleep(0.1)
+
+    async def _log(self, process: SchedulerProcess) -> None:
+        if process.stderr is None:
+            return
+        stream = asyncio.StreamReader()
+        loop = asyncio.get_running_loop()
+        transport, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stream), process.stderr)
+        with contextlib.closing(transport):
+            while line := await _line(stream):
+                self._settings.log.info("%s", line.decode(errors="replace").rstrip())
 
     def _lost(self) -> None:
         self.started.clear()
@@ -272,14 +286,19 @@ class SchedulerChild:
                 waiter.set_exception(Refused("The scheduler was restarted while it was asked: try again", 503))
 
     async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._writer, self._told = writer, None
         try:
             while line := await reader.readline():
+                # The connection succeeds before the scheduler accepts it. Its first message shows that it has.
+                if self._writer is not writer:
+                    self._writer, self._told = writer, None
                 try:
                     self._hear(decode(line, FromChild))
                 except ComputeMeshError as error:
                     # One message that cannot be read is no reason to end the scheduler and all that runs there.
                     logger.warning("The scheduler said what cannot be read: %s", error)
+                except Exception:
+                    # User code can send anything here, and must not end the supervision.
+                    logger.exception("A message from the scheduler could not be handled")
         except (ConnectionError, asyncio.IncompleteReadError, ValueError):
             logger.warning("The link to the scheduler was cut")
         finally:
@@ -290,7 +309,8 @@ class SchedulerChild:
     def _fits(self, started: Started) -> bool:
         """Return whether a scheduler is as this driver would start it."""
         port = self._settings.listen.rpartition(":")[2]
-        return started.version == __version__ and started.address.endswith(f":{port}")
+        # A new scheduler runs the installed version, which can be newer than this process.
+        return started.address.endswith(f":{port}") and (started.version == __version__ or not started.outlived)
 
     def _hear(self, message: Message) -> None:
         match message:
@@ -298,10 +318,10 @@ class SchedulerChild:
                 waiter = self._waiting.get(message.number)
                 if waiter is not None and not waiter.done():
                     waiter.set_result(message)
-            case Started() if message.outlived and not self._fits(message):
-                logger.warning("The scheduler of the driver before is of another version or port, and is ended")
-                if self._older is not None:
-                    self._older.terminate()
+            case Started() if not self._fits(message):
+                logger.warning("Stopping the scheduler: it reports another version or port")
+                if self._process is not None:
+                    self._process.kill()
             case Started():
                 if message.outlived:
                     # It knows the nodes: what it is told from now on is what has changed.
@@ -319,17 +339,6 @@ class SchedulerChild:
                 self.on_move(message)
             case DelegateRequest():
                 self._send(self._on_delegate(message))
-
-
-async def _end(process: psutil.Process) -> None:
-    """End a process that is not our child, if need be by force."""
-    with contextlib.suppress(psutil.NoSuchProcess):
-        process.terminate()
-        for _ in range(50):
-            if not process.is_running():
-                return
-            await asyncio.sleep(0.1)
-        process.kill()
 
 
 async def _line(stream: asyncio.StreamReader) -> bytes:

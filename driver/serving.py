@@ -25,7 +25,9 @@ from computemesh.certificates import Role
 from computemesh.discovery import own_tailscale_address, own_tailscale_name, tailscale_status
 from computemesh.errors import BadConfiguration, DriverError
 from computemesh.identity import load_identity, write_private
-from computemesh.locks import SCHEDULER_LOCK, HeldElsewhere, held, holder_of
+from computemesh.locks import HeldElsewhere, held
+from computemesh.sandbox.scheduler import choose_sandbox
+from computemesh.sandbox.selection import configured_layer
 
 from .agent_socket import AgentSocket
 from .announcing import announced
@@ -41,6 +43,7 @@ from .lab_routes import lab_routes
 from .public_page import PublicPage, page_server
 from .rights import RightsSettings
 from .scheduler_child import ChildSettings
+from .scheduler_process import STATE_FILE, SchedulerProcess
 from .topics import Topics
 from .upgrading import Upgrades
 from .version_routes import version_routes
@@ -174,6 +177,7 @@ def folder_of_sockets(folder: Path) -> Path:
 
 def make_driver(place: Place, now: datetime.datetime) -> Driver:
     """Return a driver of this home, not started; makes CA, identities and journal at the first time."""
+    sandbox = choose_sandbox(configured_layer("driver.sandbox"), place.home, [place.page.key] if place.page else [])
     folder = place.home / "driver"
     authority = open_authority(folder, now)
     host = place.name or reachable_host(place.host)
@@ -223,6 +227,8 @@ def make_driver(place: Place, now: datetime.datetime) -> Driver:
             f"tls://{f'[{listen}]' if ':' in listen else listen}:{place.scheduler_port}",
             sockets / "scheduler",
             scheduler_log,
+            sandbox,
+            folder / STATE_FILE,
         ),
         patience=Patience(beat, int(config.number("driver.suspected-after")), int(config.number("driver.dead-after"))),
         history=int(config.seconds("driver.history")),
@@ -247,7 +253,8 @@ async def serve(place: Place, ready: Callable[[Driver], None], stop: asyncio.Eve
             f"The driver and the scheduler cannot both listen on port {place.port}: give another with --scheduler-port"
         )
     with only_driver(place.home):
-        if not holder_of(place.home / "scheduler" / SCHEDULER_LOCK):
+        previous = SchedulerProcess.find(place.home / "driver" / STATE_FILE)
+        if previous is None or not previous.running:
             # The scheduler's port is tried now for a clear message; the child binds it itself.
             for taken in _free(place.host, place.scheduler_port, "the scheduler", "--scheduler-port"):
                 taken.close()

@@ -1,4 +1,4 @@
-"""The driver's scheduler process: ``python -m computemesh.scheduler_plugin.child --link … --listen … --identity …``.
+"""The scheduler process: ``python -m computemesh.scheduler_plugin.child --link-fd … --listen … --identity …``.
 
 A Dask scheduler with the mesh's TLS, the role guard and the plugin in it. It outlives a driver that dies, for the next
 one to go on with it, and ends by itself when none comes.
@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import logging
 import signal
+import socket
 import sys
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,6 @@ from computemesh.dask_security import MeshSecurity
 from computemesh.errors import ComputeMeshError
 from computemesh.guard import Guard
 from computemesh.identity import load_identity
-from computemesh.locks import SCHEDULER_LOCK, held
 from computemesh.steady_time import keep_steady
 
 from .delegating import Delegating
@@ -43,17 +43,17 @@ class SilentScheduler(Scheduler):
 
 
 async def serve(
-    link_socket: Path,
+    link_socket: socket.socket,
     listen: str,
     identity_folder: Path,
-    plots_socket: Path | None = None,
+    plots_socket: socket.socket | None = None,
     dashboard: int | None = None,
 ) -> None:
     """Run the scheduler until it is told to end, or has no driver any more.
 
     Raises:
         ComputeMeshError: the identity cannot be used, or the Dask installed is another one.
-        OSError: the address cannot be listened on, or nobody is at the link's socket.
+        OSError: the address cannot be listened on, or no driver connects.
     """
     keep_steady()
     security = MeshSecurity(load_identity(identity_folder))
@@ -93,8 +93,6 @@ async def serve(
             ending.cancel()
             conversing.cancel()
             collecting.cancel()
-            if plots is not None:
-                plots.close()
         logger.info("The driver has ended the scheduler, or no other has come after it")
 
 
@@ -109,10 +107,10 @@ async def _until_told() -> None:
 def main(arguments: list[str] | None = None) -> int:
     """Read the command line and serve; 0 when the driver has gone, 1 when it could not serve."""
     parser = argparse.ArgumentParser(prog="computemesh.scheduler_plugin.child", description=__doc__)
-    parser.add_argument("--link", type=Path, required=True, help="the driver's Unix socket")
+    parser.add_argument("--link-fd", type=int, required=True, help="listening socket that the driver connects to")
     parser.add_argument("--listen", required=True, help="where to listen, such as tls://0.0.0.0:8791")
     parser.add_argument("--identity", type=Path, required=True, help="folder of the scheduler's identity")
-    parser.add_argument("--plots", type=Path, help="where to serve Dask's own plots, a Unix socket")
+    parser.add_argument("--plots-fd", type=int, help="listening socket for Dask's plots")
     parser.add_argument("--local-directory", type=Path, help="folder for Dask's temporary files")
     parser.add_argument(
         "--dashboard",
@@ -128,8 +126,9 @@ def main(arguments: list[str] | None = None) -> int:
     if given.local_directory is not None:
         dask.config.set(temporary_directory=str(given.local_directory))
     try:
-        with held(given.identity / SCHEDULER_LOCK, wait=True):
-            asyncio.run(serve(given.link, given.listen, given.identity, given.plots, given.dashboard))
+        link = socket.socket(fileno=given.link_fd)
+        plots = None if given.plots_fd is None else socket.socket(fileno=given.plots_fd)
+        asyncio.run(serve(link, given.listen, given.identity, plots, given.dashboard))
     except (ComputeMeshError, OSError) as error:
         logger.error("The scheduler cannot serve at %s: %s", given.listen, error)  # noqa: TRY400 - one plain line
         return 1

@@ -10,10 +10,10 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import socket
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from typing import Any
 
 from computemesh.config import seconds
@@ -50,8 +50,6 @@ LINE_LIMIT = 64 * 2**20
 EVENTS = 1_000
 """Reports that wait to be written; the oldest are dropped above, and their number is reported."""
 DELEGATION_SECONDS = 10.0
-AGAIN_SECONDS = 0.1
-"""Between two tries to reach the next driver."""
 LOG_FORMAT = "%(levelname)s %(name)s: %(message)s"
 SPEED_SECONDS = 10.0
 """How often learned speeds are reported."""
@@ -92,20 +90,28 @@ class Link:
         self._asked: set[asyncio.Task[None]] = set()
         self._delegations: dict[int, asyncio.Future[DelegateAnswer]] = {}
         self._numbers = itertools.count(1)
-        self._socket, self._address, self._since = Path(), "", 0.0
+        self._listener: socket.socket
+        self._address, self._since = "", 0.0
         self.plots: Callable[[], Awaitable[dict[str, Any]]] = _no_plots
         """Has Dask's own plots served, and returns their names."""
 
-    async def open(self, socket: Path) -> None:
-        """Connect to the driver's socket and begin to report."""
-        self._socket = socket
-        await self._connect()
+    async def open(self, listener: socket.socket) -> None:
+        """Accept the driver's connection and begin to report."""
+        self._listener = listener
+        listener.setblocking(False)
+        await self._accept()
         self._plugin.reports.append(self.report)
         self._plugin.worker_watchers.append(self._on_worker)
         self._plugin.has_driver = True
 
-    async def _connect(self) -> None:
-        self._reader, self._writer = await asyncio.open_unix_connection(str(self._socket), limit=LINE_LIMIT)
+    async def _accept(self) -> None:
+        timeout = seconds("driver.alone")
+        try:
+            async with asyncio.timeout(timeout):
+                connection, _ = await asyncio.get_running_loop().sock_accept(self._listener)
+        except TimeoutError:
+            raise TimeoutError(f"no driver connected within {timeout:g} s") from None
+        self._reader, self._writer = await asyncio.open_unix_connection(sock=connection, limit=LINE_LIMIT)
 
     def started(self, address: str) -> None:
         """Say where the scheduler listens; from now on tasks can move."""
@@ -154,12 +160,8 @@ class Link:
         patience = seconds("driver.alone")
         logger.warning("The driver has gone; what runs goes on, and waits %g s for the next one", patience)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(patience):
-                while True:
-                    with contextlib.suppress(OSError):
-                        await self._connect()
-                        return True
-                    await asyncio.sleep(AGAIN_SECONDS)
+            await self._accept()
+            return True
         return False
 
     async def _converse(self) -> None:

@@ -6,12 +6,11 @@ Nothing of them is loaded before: drawing needs bokeh, whose import takes a seco
 from __future__ import annotations
 
 import asyncio
+import socket
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 from tornado.httpserver import HTTPServer
-from tornado.netutil import bind_unix_socket
 
 from computemesh.errors import ComputeMeshError
 
@@ -20,10 +19,11 @@ PREFIX = "/individual-"
 
 
 class Plots:
-    """The plots of one scheduler, served at `socket` from the first question on."""
+    """The plots of one scheduler, served on `listener` from the first question on."""
 
-    def __init__(self, scheduler: Any, socket: Path) -> None:
-        self._scheduler, self._socket = scheduler, socket
+    def __init__(self, scheduler: Any, listener: socket.socket) -> None:
+        self._scheduler, self._socket = scheduler, listener
+        listener.setblocking(False)
         self._opening = asyncio.Lock()
         self._names: list[str] = []
 
@@ -55,9 +55,5 @@ class Plots:
         server.port = 0
         self._scheduler.http_server = server
         dashboard.connect(application, server, self._scheduler)
-        server.add_socket(bind_unix_socket(str(self._socket), mode=0o600))
+        server.add_socket(self._socket)
         self._names = [path.removeprefix(PREFIX) for path in dashboard.applications if path.startswith(PREFIX)]
-
-    def close(self) -> None:
-        """Remove the socket."""
-        self._socket.unlink(missing_ok=True)

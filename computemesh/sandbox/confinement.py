@@ -40,6 +40,12 @@ class Confinement:
     open_files: int = 4096
     processes: int = 2048
     largest_file: int = 1 << 40
+    listable: tuple[str, ...] = ()
+    """Directories whose entries can be listed but not read."""
+    strict: bool = False
+    """Whether `system_calls.deny_host_access` applies too."""
+    namespaces: bool = False
+    """Whether the process has its own mount, PID and IPC namespaces; used with `strict`."""
 
 
 def confine(given: Confinement) -> None:
@@ -55,11 +61,15 @@ def confine(given: Confinement) -> None:
     abi = landlock.version()
     if abi:
         writable = (*given.writable, *given.worker_only, given.tasks, given.travelling)
-        landlock.restrict(given.readable if given.landlock else None, writable, given.usable, abi)
+        landlock.restrict(
+            given.readable if given.landlock else None, writable, given.usable, abi, listable=given.listable
+        )
     elif given.landlock:
         raise OSError("this kernel has no Landlock")
     if given.seccomp:
         system_calls.deny()
+        if given.strict:
+            system_calls.deny_host_access(given.namespaces)
     # Nobody else may look into this process: it holds the node's key.
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
 

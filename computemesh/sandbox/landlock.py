@@ -47,13 +47,18 @@ def all_rights(abi: int) -> int:
 
 
 def restrict(
-    readable: Iterable[str] | None, writable: Iterable[str], usable: Iterable[str], abi: int, scoped: bool = True
+    readable: Iterable[str] | None,
+    writable: Iterable[str],
+    usable: Iterable[str],
+    abi: int,
+    scoped: bool = True,
+    listable: Iterable[str] = (),
 ) -> None:
     """Give this thread, and what it starts, no other files than these; `readable` None leaves files alone.
 
     `writable` may be read too; of `usable` files may be read and written, but none made or removed (devices, /proc).
     Paths that are not there are left out. With `scoped` no process outside can be signalled from here on, nor reached
-    by an abstract socket, where the kernel can.
+    by an abstract socket, where the kernel can. Directories below `listable` can be listed only.
 
     Raises:
         OSError: the kernel refuses.
@@ -69,6 +74,7 @@ def restrict(
         if readable is not None:
             for paths, rights in (
                 (readable, READ),
+                (listable, READ_DIR),
                 (writable, handled),
                 (usable, (READ | WRITE_FILE | _TRUNCATE) & handled),
             ):

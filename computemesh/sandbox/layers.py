@@ -136,6 +136,10 @@ class Sandbox:
     travelling: str = ""
     """Folder of capsules that travel, where root's service has them and not `work`."""
     reason: str = field(default="", compare=False)
+    system: tuple[str, ...] = SYSTEM
+    """Readable paths of the operating system."""
+    detached: bool = False
+    """Whether the sandbox outlives the process that started it."""
 
     def __str__(self) -> str:
         who = f" as user {self.user}" if self.user is not None else ""
@@ -155,7 +159,7 @@ class Sandbox:
             user=self.user,
             seccomp=self.filtered,
             landlock=self.layer is Layer.LANDLOCK,
-            readable=(*SYSTEM, *self.readable),
+            readable=(*self.system, *self.readable),
             writable=(*shared, "/dev/shm", str(self.work / "home"), *self.writable),  # noqa: S108
             usable=("/proc", *PLAIN_DEVICES, *devices()),
             worker_only=(str(self.work / "worker"),),
@@ -225,14 +229,20 @@ class Sandbox:
 
 
 def _bubblewrap(house: Sandbox) -> list[str]:
-    command = [house.bwrap, "--unshare-pid", "--unshare-ipc", "--unshare-cgroup-try", "--die-with-parent"]
+    command = [house.bwrap, "--unshare-pid", "--unshare-ipc", "--unshare-cgroup-try"]
+    if not house.detached:
+        command += ["--die-with-parent"]
+    elif house.filtered:
+        # The kernel then kills all descendants when the program exits. Without the filter the program could leave
+        # its process group, so bubblewrap's init process is needed as the target for SIGKILL.
+        command += ["--as-pid-1"]
     if house.root:
         # It needs to become another user, and keeps no other right of root's.
         command += ["--cap-drop", "ALL", "--cap-add", "CAP_SETUID", "--cap-add", "CAP_SETGID"]
     else:
         command += ["--unshare-user"]
     made: set[str] = set()
-    for place in SYSTEM:
+    for place in house.system:
         command += _parents(place, made)
         if os.path.islink(place):  # noqa: PTH114
             command += ["--symlink", os.readlink(place), place]  # noqa: PTH115
@@ -285,6 +295,17 @@ def _configuration() -> str:
 # ---------------------------------------------------------------- what Python needs
 
 
+def python_paths() -> list[str]:
+    """Return the paths of this Python, its installed packages and ``PYTHONPATH``."""
+    wanted = [sys.prefix, sys.base_prefix, os.path.realpath(sys.base_prefix), *site.getsitepackages()]
+    wanted += [str(hop.parent.parent) for hop in _hops(Path(sys.executable))]
+    if site.ENABLE_USER_SITE:
+        wanted.append(site.getusersitepackages())
+    wanted += [place for place in os.environ.get("PYTHONPATH", "").split(os.pathsep) if place]
+    wanted += editable()
+    return wanted
+
+
 def python_places(home: Path, owner: Path | None = None) -> tuple[str, ...]:
     """Return the folders that this Python and what is installed in it consist of, outside the system's own.
 
@@ -292,14 +313,8 @@ def python_places(home: Path, owner: Path | None = None) -> tuple[str, ...]:
     a mesh is tried out) what else is there counts. One with the owner's home is left out: tasks cannot import from it.
     """
     agents, owners = (path.resolve() for path in (home, owner or Path.home()))
-    wanted = [sys.prefix, sys.base_prefix, os.path.realpath(sys.base_prefix), *site.getsitepackages()]
-    wanted += [str(hop.parent.parent) for hop in _hops(Path(sys.executable))]
-    if site.ENABLE_USER_SITE:
-        wanted.append(site.getusersitepackages())
-    wanted += [place for place in os.environ.get("PYTHONPATH", "").split(os.pathsep) if place]
-    wanted += editable()
     found: dict[str, None] = {}
-    for place in wanted:
+    for place in python_paths():
         path = Path(place).absolute()
         if not path.is_dir() or _holds(path, owners) or path.resolve() == agents:
             continue

@@ -45,8 +45,21 @@ _MODES = {"chmod": 1, "fchmod": 1, "fchmodat": 2, "fchmodat2": 2, "creat": 1, "m
 _MODES_IF_MADE = {"open": 2, "openat": 3}
 """Which argument is a file's mode; of the second kind it is one if the argument before it says that one is made."""
 
+_UNCHECKED_BY_LANDLOCK = (
+    "chmod", "fchmod", "fchmodat", "chown", "fchown", "lchown", "fchownat", "chown32", "fchown32", "lchown32",
+    "setxattr", "lsetxattr", "fsetxattr", "removexattr", "lremovexattr", "fremovexattr",
+    "utime", "utimes", "futimesat", "utimensat", "utimensat_time64", "truncate", "truncate64",
+    "tkill", "pidfd_send_signal", "setpriority", "ioprio_set", "sched_setscheduler", "sched_setattr",
+    "shmat", "shmctl", "msgsnd", "msgrcv", "msgctl", "semop", "semtimedop", "semctl",
+)  # fmt: skip
+"""Calls that affect the same user's files and processes, and that some or all Landlock versions allow."""
+_RECENT = (452, 463, 466, 469)
+"""fchmodat2, setxattrat, removexattrat and file_setattr. Older libseccomp versions do not know these names."""
+_SET_SIGNAL_OWNER = {"fcntl": (8, 15), "fcntl64": (8, 15), "ioctl": (0x8901, 0x8902)}
+"""F_SETOWN, F_SETOWN_EX, FIOSETOWN and SIOCSPGRP, which direct SIGIO to any process."""
+
 _ALLOW = 0x7FFF0000
-_SCMP_CMP_EQ, _SCMP_CMP_MASKED_EQ = 4, 7
+_SCMP_CMP_NE, _SCMP_CMP_EQ, _SCMP_CMP_MASKED_EQ = 1, 4, 7
 
 
 class _Compare(ctypes.Structure):
@@ -83,6 +96,50 @@ def deny() -> None:
             raise OSError(-failed, "the kernel refused the filter of system calls")
 
 
+def deny_host_access(namespaces: bool) -> None:
+    """Add a stricter filter to that of `deny`.
+
+    The process can no longer connect to Unix sockets, such as those of systemd or Docker, or leave its process group.
+
+    Parameters
+    ----------
+    namespaces
+        Whether namespaces hide the host's files and processes. If not, the filter also blocks changes to file
+        metadata, and signals and resource limits for other processes.
+
+    Raises
+    ------
+    OSError
+        libseccomp is not installed, or the kernel refuses the filter.
+    """
+    with _empty_rules() as (seccomp, rules):
+
+        def block(call: str | int, *when: _Compare) -> None:
+            _add(seccomp, rules, call, errno.EPERM, *when)
+
+        block("setsid")
+        block("setpgid")
+        # The kernel ignores the upper half of an int argument.
+        block("socket", _Compare(0, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, socket.AF_UNIX))
+        for kind in (socket.SOCK_DGRAM, socket.SOCK_RAW):  # such a pair can send to any address
+            block("socketpair", _Compare(1, _SCMP_CMP_MASKED_EQ, 0xF, kind))
+        if not namespaces:
+            for call in (*_UNCHECKED_BY_LANDLOCK, *_RECENT):
+                block(call)
+            for name in ("kill", "tgkill", "rt_sigqueueinfo", "rt_tgsigqueueinfo"):
+                block(name, _Compare(0, _SCMP_CMP_NE, os.getpid(), 0))
+            block("prlimit64", _Compare(0, _SCMP_CMP_NE, 0, 0), _Compare(2, _SCMP_CMP_NE, 0, 0))
+            for name, commands in _SET_SIGNAL_OWNER.items():
+                for command in commands:
+                    block(name, _Compare(1, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, command))
+            # Before Linux 6.2, Landlock allows O_TRUNC if the file is not opened for writing.
+            for name, flags in (("open", 1), ("openat", 2)):
+                for mode in (os.O_RDONLY, 3):
+                    block(name, _Compare(flags, _SCMP_CMP_MASKED_EQ, os.O_TRUNC | 3, os.O_TRUNC | mode))
+        if failed := seccomp.seccomp_load(rules):
+            raise OSError(-failed, "the kernel refused the filter of system calls")
+
+
 @cache
 def program() -> bytes:
     """Return what `deny` gives the kernel: its program for each call, by which a process that has it is known.
@@ -98,12 +155,20 @@ def program() -> bytes:
 
 
 @contextmanager
-def _rules() -> Iterator[tuple[ctypes.CDLL, int]]:
+def _empty_rules() -> Iterator[tuple[ctypes.CDLL, int]]:
     seccomp = library()
     if seccomp is None:
         raise OSError(errno.ENOENT, "libseccomp is not installed")
     rules = seccomp.seccomp_init(_ALLOW)
     try:
+        yield seccomp, rules
+    finally:
+        seccomp.seccomp_release(rules)
+
+
+@contextmanager
+def _rules() -> Iterator[tuple[ctypes.CDLL, int]]:
+    with _empty_rules() as (seccomp, rules):
         for name in DENIED:
             _add(seccomp, rules, name, errno.EPERM)
         for flag in NEW_NAMESPACES:
@@ -123,16 +188,14 @@ def _rules() -> Iterator[tuple[ctypes.CDLL, int]]:
         for name in ("clone3", "openat2"):
             _add(seccomp, rules, name, errno.ENOSYS)
         yield seccomp, rules
-    finally:
-        seccomp.seccomp_release(rules)
 
 
 def _has(argument: int, bit: int) -> _Compare:
     return _Compare(argument, _SCMP_CMP_MASKED_EQ, bit, bit)
 
 
-def _add(seccomp: ctypes.CDLL, rules: int, name: str, error: int, *when: _Compare) -> None:
-    number = seccomp.seccomp_syscall_resolve_name(name.encode())
+def _add(seccomp: ctypes.CDLL, rules: int, name: str | int, error: int, *when: _Compare) -> None:
+    number = name if isinstance(name, int) else seccomp.seccomp_syscall_resolve_name(name.encode())
     if number < 0:
         return  # this architecture has no such call
     array = (_Compare * len(when))(*when)

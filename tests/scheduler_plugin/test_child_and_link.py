@@ -10,6 +10,7 @@ import sys
 
 import pytest
 from distributed import Client, Worker
+from tornado.netutil import bind_unix_socket
 
 from computemesh.certificates import Role, certificate_pem, key_pem, new_authority, new_key, new_request, sign
 from computemesh.dask_security import MeshSecurity
@@ -56,11 +57,13 @@ class Driver:
         self.news = asyncio.Event()
         self.connected = asyncio.Event()
         self.writer = None
-        self.server = None
+        self.reading = None
+
+    async def connect(self, path):
+        self.reading = asyncio.create_task(self.converse(*await asyncio.open_unix_connection(path)))
 
     def die(self):
         """Leave without a word, and let no other come."""
-        self.server.close()
         self.writer.transport.abort()
 
     async def converse(self, reader, writer):
@@ -89,16 +92,21 @@ class Driver:
         return await self.hear(Answer, lambda answer: answer.number == number)
 
 
+async def start_child(tmp_path, who, stderr):
+    with bind_unix_socket(str(tmp_path / "link")) as link:
+        return await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "computemesh.scheduler_plugin.child", "--link-fd", str(link.fileno()),
+            "--listen", "tls://127.0.0.1:0", "--identity", str(who[Role.SCHEDULER].folder),
+            pass_fds=[link.fileno()], stderr=stderr, env={**os.environ, "DASK_COMPUTEMESH__DRIVER__ALONE": "500 ms"},
+        )  # fmt: skip
+
+
 @contextlib.asynccontextmanager
 async def running_child(tmp_path):
     who = identities(tmp_path)
     driver = Driver()
-    driver.server = await asyncio.start_unix_server(driver.converse, str(tmp_path / "link"))
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "computemesh.scheduler_plugin.child", "--link", str(tmp_path / "link"),
-        "--listen", "tls://127.0.0.1:0", "--identity", str(who[Role.SCHEDULER].folder),
-        stderr=asyncio.subprocess.DEVNULL, env={**os.environ, "DASK_COMPUTEMESH__DRIVER__ALONE": "500 ms"},
-    )  # fmt: skip
+    process = await start_child(tmp_path, who, asyncio.subprocess.DEVNULL)
+    await driver.connect(tmp_path / "link")
     try:
         address = (await driver.hear(Started)).address
         yield who, driver, process, address
@@ -106,7 +114,8 @@ async def running_child(tmp_path):
         if process.returncode is None:
             process.kill()
             await process.wait()
-        driver.server.close()
+        driver.die()
+        await driver.reading
 
 
 async def test_the_child_serves_answers_and_ends_with_its_link(tmp_path):
@@ -164,7 +173,8 @@ async def test_the_next_driver_goes_on_with_the_scheduler_of_one_that_died(tmp_p
         await driver.hear(WorkerSeen)
         first = driver.heard.pop(0)
         driver.heard.clear()
-        driver.writer.transport.abort()
+        driver.die()
+        await driver.connect(tmp_path / "link")
         again = await driver.hear(Started)
         assert (again.address, again.since, again.outlived) == (address, first.since, True)
         assert (await driver.hear(WorkerSeen)).node == "desk", "whom it has is said again"
@@ -176,11 +186,7 @@ async def test_the_next_driver_goes_on_with_the_scheduler_of_one_that_died(tmp_p
 
 async def test_without_a_driver_at_the_socket_it_says_so_and_ends(tmp_path):
     who = identities(tmp_path)
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "computemesh.scheduler_plugin.child", "--link", str(tmp_path / "nobody"),
-        "--listen", "tls://127.0.0.1:0", "--identity", str(who[Role.SCHEDULER].folder),
-        stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
+    process = await start_child(tmp_path, who, asyncio.subprocess.PIPE)
     async with asyncio.timeout(30):
         _, said = await process.communicate()
     assert process.returncode == 1

@@ -1,0 +1,255 @@
+"""The scheduler's sandbox: a stricter variant of the worker's, because it runs next to the driver's keys."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import site
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from functools import cache
+from pathlib import Path
+
+from computemesh.errors import BadConfiguration
+
+from . import landlock
+from .confinement import Confinement
+from .layers import SYSTEM, Layer, Limits, Sandbox, guest_user, python_paths
+from .selection import AUTO, TRIAL_SECONDS, Means, candidates, means
+
+ISOLATING = (Layer.BUBBLEWRAP, Layer.LANDLOCK)
+"""The layers that hide files."""
+_LIMITS = Limits(disk=1 << 40, memory=0, open_files=1 << 16, processes=2048)
+_DEVICES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
+_PRIVATE = ("driver", "admin", "user", "node", "scheduler", "logs")
+_CONFIG_SECTIONS = ("distributed", "computemesh", "admin", "array", "dataframe", "optimization", "tokenize")
+"""Other sections of Dask's configuration belong to third-party packages and can hold credentials."""
+_MODULES = ("distributed", "computemesh.guard", "computemesh.sandbox.launcher")
+
+
+@dataclass(frozen=True)
+class SchedulerSandbox(Sandbox):
+    """A sandbox that outlives its parent. Call `with_work` before starting a process in it."""
+
+    listable: tuple[str, ...] = ()
+    """Directories that are only partly readable. Python must list them to import from them."""
+
+    def with_work(self, work: Path) -> SchedulerSandbox:
+        """Prepare the empty directory `work` and return a sandbox that uses it.
+
+        The subdirectory ``identity`` is read-only in the sandbox.
+        """
+        sandbox = replace(self, work=work, readable=(*self.readable, str(work / "identity")))
+        sandbox.prepare()
+        (work / "identity").mkdir(mode=0o700)
+        if self.user is not None:
+            os.chown(work / "identity", -1, self.user)
+            (work / "identity").chmod(0o750)
+        return sandbox
+
+    @property
+    def confinement(self) -> Confinement:
+        """The worker's confinement without terminals, GPUs, the host's shared memory or a writable /proc."""
+        worker = super().confinement
+        namespaces = self.layer is Layer.BUBBLEWRAP
+        return replace(
+            worker,
+            landlock=self.layer in ISOLATING and landlock.version() > 0,
+            readable=(*worker.readable, "/proc"),
+            listable=self.listable,
+            writable=worker.writable if namespaces else (str(self.work / "home"),),
+            usable=_DEVICES,
+            strict=True,
+            namespaces=namespaces,
+        )
+
+    def environment(self, surrounding: Mapping[str, str]) -> dict[str, str]:
+        """Return the variables of `surrounding` that the scheduler may see."""
+        import dask.config
+
+        variables = super().environment(surrounding)
+        if self.layer is Layer.OFF:
+            return variables
+        allowed = tuple(f"DASK_{section.upper()}_" for section in _CONFIG_SECTIONS)
+        variables = {
+            name: value for name, value in variables.items() if not name.startswith("DASK_") or name.startswith(allowed)
+        }
+        sections = {name: value for name, value in dask.config.config.items() if name in _CONFIG_SECTIONS}
+        paths = [str(Path(path).absolute()) for path in variables.get("PYTHONPATH", "").split(os.pathsep) if path]
+        return {
+            **variables,
+            "DASK_INTERNAL_INHERIT_CONFIG": dask.config.serialize(sections),
+            "PYTHONPATH": os.pathsep.join(paths),
+            "PYTHONUSERBASE": site.getuserbase(),
+            "TMPDIR": self.local_directory,
+        }
+
+    def popen(self, arguments: Iterable[str], pass_fds: Sequence[int] = ()) -> subprocess.Popen[bytes]:
+        """Start the launcher in a new session.
+
+        Parameters
+        ----------
+        arguments
+            A module name and its arguments.
+        pass_fds
+            File descriptors that the process inherits.
+
+        Returns
+        -------
+        subprocess.Popen
+            The process, with its standard error on a pipe. It waits for `launcher_input` on its standard input.
+        """
+        return subprocess.Popen(
+            self.command([sys.executable, "-uP", "-m", "computemesh.sandbox.launcher", *arguments]),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            pass_fds=pass_fds,
+            cwd=None if self.layer is Layer.OFF else "/",
+            env=self.environment(os.environ),
+            start_new_session=True,
+        )
+
+    @property
+    def launcher_input(self) -> bytes:
+        """The serialized confinement."""
+        return json.dumps(None if self.layer is Layer.OFF else asdict(self.confinement)).encode()
+
+
+def choose_sandbox(setting: str, home: Path, secrets: Iterable[Path] = ()) -> SchedulerSandbox:
+    """Return the strongest sandbox that passes a trial on this machine.
+
+    Parameters
+    ----------
+    setting
+        ``auto`` or the name of a `Layer`.
+    home
+        The driver's home. The sandbox hides it, also inside a readable directory.
+    secrets
+        Further files to hide.
+
+    Returns
+    -------
+    SchedulerSandbox
+        With ``auto``, its layer is ``off`` if no trial passes.
+
+    Raises
+    ------
+    BadConfiguration
+        `setting` names a layer that does not work here.
+    """
+    explicit = f"computemesh.driver.sandbox is {setting}"
+    if setting == Layer.OFF:
+        return SchedulerSandbox(Layer.OFF, Path(), _LIMITS, reason=explicit)
+    machine = means()
+    layers, reasons = candidates(setting, machine)
+    template = _template(machine, home, secrets)
+    for layer, other_user in sorted(layers, key=lambda candidate: list(Layer).index(candidate[0])):
+        sandbox = replace(template, layer=layer, user=guest_user(home / "scheduler") if other_user else None)
+        failure = _trial(sandbox)
+        if not failure:
+            return replace(sandbox, reason="; ".join(reasons) if setting == AUTO else explicit)
+        reasons.append(f"{sandbox} does not work here: {failure}")
+    if setting != AUTO:
+        raise BadConfiguration(f"{explicit}, but {'; '.join(reasons)}. Set it to auto, or install what is missing")
+    return replace(template, reason="; ".join(reasons))
+
+
+@cache
+def available_sandboxes() -> tuple[Layer, ...]:
+    """Return the sandbox layers that work for this user on this machine.
+
+    The first call starts a short Python process for each layer. The result is cached.
+
+    Returns
+    -------
+    tuple of Layer
+        Strongest first, without ``off``. Only the layers in `ISOLATING` hide files.
+
+    Examples
+    --------
+    >>> "bubblewrap" in available_sandboxes()  # doctest: +SKIP
+    True
+    """
+    working = []
+    with tempfile.TemporaryDirectory() as home:
+        for layer in (*ISOLATING, Layer.SECCOMP):
+            try:
+                working.append(choose_sandbox(layer, Path(home)).layer)
+            except BadConfiguration:
+                continue
+    return tuple(working)
+
+
+def _template(machine: Means, home: Path, secrets: Iterable[Path]) -> SchedulerSandbox:
+    if not machine.linux:
+        return SchedulerSandbox(Layer.OFF, Path(), _LIMITS)
+    private = [path.resolve() for path in (*(home / name for name in _PRIVATE), *secrets)]
+    user_home = Path("/", os.path.expanduser("~")).resolve()  # noqa: PTH111 - Path.home raises for an unknown user
+    # sys.path adds the entries of .pth files. Its first entry can be the working directory.
+    paths = [Path(os.path.abspath(path)) for path in (*python_paths(), *sys.path[1:]) if path]  # noqa: PTH100
+    paths = [path for path in paths if os.access(path, os.R_OK) and not user_home.is_relative_to(path.resolve())]
+    system, split_system = _exclude(map(Path, SYSTEM), private)
+    python, split_python = _exclude(paths, private)
+    readable: list[Path] = []
+    for path in sorted(python):
+        # bubblewrap cannot mount on a symbolic link inside another mount, so mount the link's target.
+        for name in (path, path.resolve()):
+            if not any(name.is_relative_to(parent) for parent in (*system, *readable)):
+                readable.append(name)
+    return SchedulerSandbox(
+        Layer.OFF,
+        Path(),
+        _LIMITS,
+        root=machine.root,
+        bwrap=machine.bwrap,
+        filtered=machine.seccomp,
+        detached=True,
+        system=tuple(map(str, system)),
+        readable=tuple(map(str, readable)),
+        listable=tuple(map(str, split_system + split_python)),
+    )
+
+
+def _exclude(paths: Iterable[Path], private: Sequence[Path]) -> tuple[list[Path], list[Path]]:
+    """Return `paths` without `private`, and the directories that were replaced by their entries to achieve that.
+
+    Landlock has no deny rules. Hidden entries and links that leave a replaced directory are dropped.
+    """
+    kept, split, pending = [], [], list(dict.fromkeys(paths))
+    while pending:
+        path = pending.pop(0)
+        real = Path(os.path.realpath(path))
+        if any(f"{real}/".startswith(f"{secret}/") for secret in private):
+            continue
+        if not any(str(secret).startswith(f"{real}/") for secret in private):
+            kept.append(path)
+        elif os.access(path, os.R_OK):
+            split.append(path)
+            entries = [entry for entry in sorted(path.iterdir()) if not entry.name.startswith(".")]
+            pending += [entry for entry in entries if real in Path(os.path.realpath(entry)).parents]
+    return kept, split
+
+
+def _trial(sandbox: SchedulerSandbox) -> str:
+    """Return why `sandbox` does not work, or an empty string."""
+    if sandbox.layer is Layer.LANDLOCK and not sandbox.filtered:
+        return "it needs libseccomp to block Unix sockets and chmod"
+    try:
+        with tempfile.TemporaryDirectory(prefix="computemesh-") as work:
+            sandbox = sandbox.with_work(Path(work))
+            with sandbox.popen(["--check", *_MODULES]) as process:
+                try:
+                    _, errors = process.communicate(sandbox.launcher_input, TRIAL_SECONDS)
+                except subprocess.TimeoutExpired:
+                    os.killpg(process.pid, signal.SIGKILL)
+                    return f"the trial took more than {TRIAL_SECONDS:g} s"
+    except OSError as error:
+        return str(error)
+    if process.returncode == 0:
+        return ""
+    return errors.decode(errors="replace").strip().rpartition("\n")[2] or f"exit code {process.returncode}"

@@ -1,0 +1,149 @@
+"""Code in the scheduler cannot reach the driver's keys, files or process."""
+
+import contextlib
+import json
+import os
+import signal
+import socket
+import ssl
+from pathlib import Path
+
+import psutil
+import pytest
+
+from computemesh.certificates import Role
+from computemesh.driver_client import enrol
+from computemesh.sandbox.scheduler import ISOLATING, available_sandboxes
+from computemesh.testing import wait_for
+
+from .conftest import client_of, new_house, scheduler_process
+
+ATTACKS = {
+    "read the CA key": "open(f'{home}/driver/authority.key').read()",
+    "read the driver key": "open(f'{home}/driver/own.key').read()",
+    "read the admin key": "open(f'{home}/admin/own.key').read()",
+    "read the journal": "open(f'{home}/driver/journal.sqlite', 'rb').read()",
+    "read through a link": "open(f'{project}/link/authority.key').read()",
+    "hard link": "os.link(f'{home}/driver/authority.key', os.environ['TMPDIR'] + '/key')",
+    "chmod": "os.chmod(f'{home}/driver/authority.key', 0o600)",
+    "write the process record": "open(f'{home}/driver/scheduler.json', 'a')",
+    "write the package": "open(sys.modules['computemesh'].__file__, 'a')",
+    "write PYTHONPATH": "open(f'{project}/probe.py', 'a')",
+    "truncate": "os.open(f'{project}/empty', os.O_RDONLY | os.O_TRUNC)",
+    "plant a link": "os.symlink('/', sys.argv[sys.argv.index('--identity') + 1] + '/link')",
+    "replace a socket": "os.unlink(f'{sockets}/plots')",
+    "proc root": "open(f'/proc/{driver}/root/{home}/driver/authority.key').read()",
+    "proc fd": "os.readlink(f'/proc/{driver}/fd/1')",
+    "proc mem": "open(f'/proc/{driver}/mem', 'rb')",
+    "proc environ": "open(f'/proc/{driver}/environ').read()",
+    "sysctl": "os.open('/proc/sys/kernel/core_pattern', os.O_WRONLY)",
+    "ptrace": "assert ctypes.CDLL(None).ptrace(0x4206, driver, 0, 0) == 0",
+    "signal": "os.kill(driver, 0)",
+    "prlimit": "resource.prlimit(driver, resource.RLIMIT_CORE, (0, 0))",
+    "Unix socket": "socket.socket(socket.AF_UNIX)",
+    "datagram socket pair": "socket.socketpair(type=socket.SOCK_DGRAM)",
+    "leave the process group": "subprocess.run('true', start_new_session=True)",
+    "environment": "assert 'hunter2' in str(os.environ) + str(sys.modules['dask'].config.config)",
+    "descriptors": "assert any(home in os.path.realpath(fd) for fd in glob.glob('/proc/self/fd/*'))",
+    "control": "open(os.environ['TMPDIR'] + '/file', 'w').write(open(f'{project}/probe.py').read())",
+}
+PROBE = """
+import ctypes, glob, os, resource, socket, subprocess, sys
+from distributed import Scheduler
+
+def run(attacks, names):
+    succeeded = []
+    for name, code in attacks.items():
+        try:
+            exec(code, {**globals(), **names})
+            succeeded.append(name)
+        except (OSError, AssertionError):
+            pass
+    subprocess.Popen(["sleep", "100"])
+    next(iter(Scheduler._instances)).log_event("probe", succeeded)
+"""
+
+
+class Payload:
+    def __init__(self, code):
+        self.code = code
+
+    def __reduce__(self):
+        return exec, (self.code, {})
+
+
+@pytest.fixture
+def stopped_house(tmp_path):
+    with contextlib.closing(new_house(tmp_path)) as house:
+        yield house
+
+
+def exited(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def served_certificate(house):
+    context = house.client.identity.client_context((Role.SCHEDULER,))
+    with context.wrap_socket(socket.create_connection(("127.0.0.1", house.scheduler_port))) as connection:
+        return ssl.DER_cert_to_PEM_cert(connection.getpeercert(binary_form=True))
+
+
+@pytest.mark.sandbox
+@pytest.mark.parametrize("layer", ISOLATING)
+def test_graph_is_confined(stopped_house, layer):
+    if layer not in available_sandboxes():
+        pytest.skip(f"{layer} does not work on this machine")
+    house, project = stopped_house, stopped_house.folder
+    (project / "probe.py").write_text(PROBE)
+    (project / "empty").touch()
+    (project / "link").symlink_to(house.home / "driver")
+    # The driver's home is inside a directory on PYTHONPATH.
+    settings = {"DASK_COMPUTEMESH__DRIVER__SANDBOX": layer, "PYTHONPATH": str(project)}
+    house.up(**settings, API_TOKEN="hunter2", DASK_CLOUD__TOKEN="hunter2")
+    assert house.client.status().scheduler_sandbox == layer
+    names = {
+        "home": str(house.home),
+        "project": str(project),
+        "sockets": str((house.home / "driver" / "sockets").resolve()),
+        "driver": house.processes["driver"].pid,
+    }
+    token = house.client.post("/v1/tokens", {"role": "user", "name": "bob", "lifetime": 60})["token"]
+    bob = enrol(house.address, house.client.status().mesh, token, project / "bob")
+    with client_of(house, bob.folder) as client:
+        future = client.submit(str, Payload(f"import probe; probe.run({ATTACKS!r}, {names!r})"), key="attack")
+        [(_, succeeded)] = wait_for(lambda: client.get_events("probe"), "the probe's result")
+        future.release()
+    assert list(succeeded) == ["control"]
+    assert "Warning: no sandbox" not in house.log("driver")
+
+    # The next driver adopts the scheduler, can renew its certificate, and stops all of its processes.
+    scheduler = scheduler_process(house)
+    processes = [scheduler, *scheduler.children(recursive=True)]
+    work = Path(json.loads((house.home / "driver" / "scheduler.json").read_text())["work"])
+    house.end("driver", signal.SIGKILL)
+    house.up(**settings)
+    before = served_certificate(house)
+    house.client.post("/v1/revoke", {"name": "scheduler"})
+    assert before != served_certificate(house) == (house.home / "scheduler" / "own.crt").read_text()
+    assert not any(map(exited, processes))
+    assert house.end("driver") == 0
+    wait_for(lambda: all(map(exited, processes)), "the end of the scheduler's processes")
+    assert not work.exists()
+    assert "Scheduler at:" in (house.home / "logs" / "scheduler.log").read_text()
+
+
+def test_warns_without_sandbox(stopped_house):
+    house = stopped_house
+    (house.folder / "sitecustomize.py").write_text(
+        "from computemesh.sandbox import landlock, system_calls\n"
+        "landlock.version = lambda: 0\n"
+        "system_calls.library = lambda: None\n"
+    )
+    house.up(PATH=os.devnull, PYTHONPATH=str(house.folder), DASK_COMPUTEMESH__DRIVER__SANDBOX="auto")
+    assert house.client.status().scheduler_sandbox == "off"
+    wait_for(lambda: "Warning: no sandbox" in house.log("driver"), "the warning")
+    with client_of(house) as client:
+        assert client.nthreads() == {}
