@@ -29,6 +29,7 @@ from .books import Record
 from .driver import Driver
 from .http import host_asked
 from .peer_socket import PeerSocket
+from .reported_events import may_record
 
 logger = logging.getLogger("computemesh.driver")
 
@@ -67,6 +68,8 @@ class AgentSocket(PeerSocket):
                 self._driver.agent_beat(peer.name, message)
                 kept = self._driver.ledger.kept(peer.name)
                 self.tell(BeatReply(sequence=message.sequence, gates=self._driver.gates(peer.name), kept=kept))
+            case Report() if not may_record(message):
+                logger.warning("Dropped an event that %s may not report: %.80r", peer.name, message.kind)
             case Report():
                 self._driver.record(message.kind, f"{peer.name}: {message.text}", peer.name, **message.data)
                 if message.kind == WORKER_DIED:

@@ -64,6 +64,10 @@ class Enrolled:
     reliability_at: float = 0.0
 
 
+def _handler_name(kind: str) -> str:
+    return "_on_" + kind.replace("-", "_")
+
+
 class Books:
     """What the journal's records add up to."""
 
@@ -77,9 +81,14 @@ class Books:
 
     def apply(self, record: Record) -> None:
         """Take one record in; a kind that changes nothing is merely an event."""
-        change = getattr(self, "_on_" + record.kind.replace("-", "_"), None)
+        change = getattr(self, _handler_name(record.kind), None)
         if change is not None:
             change(record)
+
+    @classmethod
+    def is_changed_by(cls, kind: str) -> bool:
+        """Return whether records of this kind change the state."""
+        return hasattr(cls, _handler_name(kind))
 
     def holder_of(self, name: str, now: float) -> Role | None:
         """Return the role of whoever holds a certificate of this name that still counts."""

@@ -37,6 +37,7 @@ from .owner_rules import OwnerRules
 from .pools import pool_rows, pools_of, rules_of
 from .processes import Processes
 from .registry import HealthChange, Registry
+from .reported_events import may_record
 from .rights import LOCAL_ADMIN, Rights, RightsSettings
 from .savings import prices_of, summary
 from .scheduler_child import ChildSettings, SchedulerChild
@@ -451,6 +452,9 @@ class Driver:
         self.record("scheduler-died", f"The scheduler ended with {how}; it is started again")
 
     def _on_scheduler_event(self, event: SchedulerEvent) -> None:
+        if not may_record(event):
+            logger.warning("Dropped an event that the scheduler may not report: %.80r", event.kind)
+            return
         self.record(event.kind, event.text, event.node, **event.data)
 
     def _on_worker(self, seen: WorkerSeen) -> None:

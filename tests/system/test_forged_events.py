@@ -1,0 +1,59 @@
+"""Neither the scheduler nor a node can write the driver's own records to the journal."""
+
+import asyncio
+import time
+
+import pytest
+from tornado.httpclient import HTTPRequest
+from tornado.websocket import websocket_connect
+
+from computemesh.certificates import Role
+from computemesh.driver.tokens import new_token
+from computemesh.driver_client import enrol, own_versions
+from computemesh.errors import DriverError
+from computemesh.node import NodeFacts
+from computemesh.protocol import VERSION, Hello, Report, encode, plain
+from computemesh.testing import async_wait_for, wait_for
+
+from .conftest import client_of
+
+
+def send_from_scheduler(house, events):
+    def send(dask_scheduler):
+        [plugin] = [plugin for plugin in dask_scheduler.plugins.values() if hasattr(plugin, "reports")]
+        for kind, data in events:
+            plugin.report(kind, "forged", "", data)
+
+    with client_of(house) as client:
+        client.run_on_scheduler(send)
+    wait_for(lambda: house.events("checkpoint"), "the last event")
+
+
+def send_from_node(house, events):
+    token = house.client.post("/v1/tokens", {"lifetime": 60})["token"]
+    node = enrol(house.address, house.client.status().mesh, token, house.folder / "n1", "n1")
+    ours = own_versions()
+    facts = NodeFacts(name="n1", computemesh=ours.computemesh, distributed=ours.distributed, python=ours.python)
+
+    async def send():
+        request = HTTPRequest(f"wss://{house.address}/v1/agent", ssl_options=node.client_context((Role.DRIVER,)))
+        connection = await websocket_connect(request)
+        await connection.write_message(encode(Hello(version=VERSION, incarnation=1, facts=facts)))
+        for kind, data in events:
+            await connection.write_message(encode(Report(kind=kind, text="forged", data=data)))
+        await async_wait_for(lambda: house.events("checkpoint"), "the last event")
+        connection.close()
+        while await connection.read_message():
+            pass
+
+    asyncio.run(send())
+
+
+@pytest.mark.parametrize("send", [send_from_scheduler, send_from_node])
+def test_forged_token_is_dropped(house, send):
+    token, secret = new_token(Role.ADMIN, time.time() + 60, 1, "ghost", (), ())
+    events = [(kind, {"token": plain(token)}) for kind in ("token-created", "token_created", "certificate-issued")]
+    send(house, [*events, ("tasks-lost", {"kind": "x"}), ("checkpoint", {})])
+    assert [event["kind"] for event in house.events() if "forged" in event["text"]] == ["checkpoint"]
+    with pytest.raises(DriverError, match="token"):
+        enrol(house.address, house.client.status().mesh, secret, house.folder / "ghost")
