@@ -18,7 +18,7 @@ from computemesh.errors import BadConfiguration
 
 from . import landlock
 from .confinement import Confinement
-from .layers import SYSTEM, Layer, Limits, Sandbox, guest_user, python_paths
+from .layers import SYSTEM, Layer, Limits, Sandbox, editable, guest_user, python_paths
 from .selection import AUTO, TRIAL_SECONDS, Means, candidates, means
 
 ISOLATING = (Layer.BUBBLEWRAP, Layer.LANDLOCK)
@@ -80,6 +80,9 @@ class SchedulerSandbox(Sandbox):
         }
         sections = {name: value for name, value in dask.config.config.items() if name in _CONFIG_SECTIONS}
         paths = [str(Path(path).absolute()) for path in variables.get("PYTHONPATH", "").split(os.pathsep) if path]
+        # With `python -m` in a source tree, its modules are importable in the driver. The tree is readable anyway.
+        if sys.path[0] in editable():
+            paths.append(sys.path[0])
         return {
             **variables,
             "DASK_INTERNAL_INHERIT_CONFIG": dask.config.serialize(sections),
@@ -104,7 +107,15 @@ class SchedulerSandbox(Sandbox):
             The process, with its standard error on a pipe. It waits for `launcher_input` on its standard input.
         """
         return subprocess.Popen(
-            self.command([sys.executable, "-uP", "-m", "computemesh.sandbox.launcher", *arguments]),
+            self.command(
+                [
+                    sys.executable,
+                    "-u" if self.layer is Layer.OFF else "-uP",
+                    "-m",
+                    "computemesh.sandbox.launcher",
+                    *arguments,
+                ]
+            ),
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
