@@ -1,5 +1,6 @@
 """Choice of the scheduler's sandbox, and the record of its process."""
 
+import asyncio
 import subprocess
 import sys
 from pathlib import Path
@@ -35,11 +36,11 @@ def test_secrets_in_system_directory_are_hidden(tmp_path, monkeypatch):
     assert [name for name in files if any(map((opt / name).is_relative_to, readable))] == files[3:]
 
 
-async def test_reused_pid_is_not_killed(tmp_path):
+def test_reused_pid_is_not_killed(tmp_path):
     file = tmp_path / "scheduler.json"
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE, start_new_session=True) as other:
         file.write_bytes(msgspec.json.encode(ProcessState(other.pid, "earlier", Layer.OFF, None, str(tmp_path / "w"))))
-        await SchedulerProcess.find(file).stop(0)
+        asyncio.run(SchedulerProcess.find(file).stop(0))
         other.communicate(b"\n")
     assert other.returncode == 0
     assert not file.exists()

@@ -24,7 +24,7 @@ ATTACKS = {
     "read the admin key": "open(f'{home}/admin/own.key').read()",
     "read the journal": "open(f'{home}/driver/journal.sqlite', 'rb').read()",
     "read through a link": "open(f'{project}/link/authority.key').read()",
-    "hard link": "os.link(f'{home}/driver/authority.key', os.environ['TMPDIR'] + '/key')",
+    "hard link": "os.link(f'{home}/driver/authority.key', tempfile.mkdtemp() + '/key')",
     "chmod": "os.chmod(f'{home}/driver/authority.key', 0o600)",
     "write the process record": "open(f'{home}/driver/scheduler.json', 'a')",
     "write the package": "open(sys.modules['computemesh'].__file__, 'a')",
@@ -45,10 +45,10 @@ ATTACKS = {
     "leave the process group": "subprocess.run('true', start_new_session=True)",
     "environment": "assert 'hunter2' in str(os.environ) + str(sys.modules['dask'].config.config)",
     "descriptors": "assert any(home in os.path.realpath(fd) for fd in glob.glob('/proc/self/fd/*'))",
-    "control": "open(os.environ['TMPDIR'] + '/file', 'w').write(open(f'{project}/probe.py').read())",
+    "control": "open(tempfile.mkdtemp() + '/file', 'w').write(open(f'{project}/probe.py').read())",
 }
 PROBE = """
-import ctypes, glob, os, resource, socket, subprocess, sys
+import ctypes, glob, os, resource, socket, subprocess, sys, tempfile
 from distributed import Scheduler
 
 def run(attacks, names):
