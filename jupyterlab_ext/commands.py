@@ -26,7 +26,7 @@ def lab(home: Path | None, arguments: tuple[str, ...]) -> None:
     from computemesh.identity import HOME_VARIABLE, find_identity, home_folder
 
     if find_spec("jupyterlab") is None:
-        raise BadConfiguration("JupyterLab is not installed here: pip install 'computemesh[notebook]'")
+        raise BadConfiguration("JupyterLab is not installed here: pip install jupyterlab")
     folder = home_folder(home)
     identity = find_identity(folder)
     click.echo(f"JupyterLab on the mesh at {identity.driver}, as {identity.name}")

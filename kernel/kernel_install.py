@@ -52,7 +52,5 @@ def _kernels_folder(user: bool) -> Path:
     try:
         from jupyter_core.paths import jupyter_data_dir
     except ImportError:
-        raise BadConfiguration(
-            "--user needs Jupyter in this environment: pip install 'computemesh[notebook]'"
-        ) from None
+        raise BadConfiguration("--user needs Jupyter in this environment: pip install ipykernel") from None
     return Path(jupyter_data_dir()) / "kernels"

@@ -41,7 +41,7 @@ class Plots:
                 except ImportError as error:
                     raise ComputeMeshError(
                         f"Dask's plots need bokeh where the driver runs ({error}): "
-                        "pip install 'computemesh[plots]' there, and restart `mesh up`"
+                        "run `pip install bokeh` there, and restart `mesh up`"
                     ) from None
                 self._serve(dashboard)
         return {"plots": self._names}

@@ -111,7 +111,9 @@ def _runnable(workloads: Iterable[Workload], asked: str) -> tuple[Workload, ...]
     chosen = tuple(workloads)
     for each in chosen:
         if each.lacking:
-            text = f"The workload {each.name} needs {each.lacking}: pip install 'computemesh[demo]'"
+            text = (
+                f"The workload {each.name} needs {each.lacking}: run `pip install '.[demo]'` in the ComputeMesh clone"
+            )
             if asked:
                 raise BadConfiguration(text)
             click.secho(f"{text}. Left out.", fg="yellow", err=True)
