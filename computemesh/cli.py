@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -60,4 +61,7 @@ def mesh() -> None:
 
 def main() -> None:
     """Run the ``mesh`` command."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        # Redirected output on Windows uses a legacy code page, which lacks some characters of names and messages.
+        sys.stdout.reconfigure(errors="backslashreplace")
     mesh(prog_name="mesh")

@@ -77,7 +77,7 @@ def tailscale_status() -> dict[str, Any]:
     """
     try:
         command = [shutil.which("tailscale") or "tailscale", "status", "--json"]
-        ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=10)
+        ran = subprocess.run(command, capture_output=True, encoding="utf-8", check=False, timeout=10)
         status: dict[str, Any] = json.loads(ran.stdout)
     except FileNotFoundError:
         raise BadConfiguration("Tailscale is not installed here: install it, then `tailscale up`") from None

@@ -47,6 +47,10 @@ class Surroundings:
         """Return whether no thread and no child process has been left behind."""
         if _strangers() > self.threads:
             return False
+        if not hasattr(os, "waitid"):  # macOS before Python 3.13
+            import psutil
+
+            return not psutil.Process().children()
         try:
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:

@@ -64,6 +64,10 @@ def up(
     The first start makes the mesh's CA and an administrator's certificate. Everything that listens speaks TLS only.
     Prints one command that joins a machine. Ctrl-C stops the driver; nodes come back by themselves when it is up again.
     """
+    if sys.platform == "win32":
+        raise click.ClickException(
+            "The driver does not run on Windows. Run `mesh up` on Linux, then `mesh join` or `mesh login` here."
+        )
     from computemesh import config
     from computemesh.identity import home_folder
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import sys
 import sysconfig
@@ -17,7 +18,7 @@ import cloudpickle
 
 def _installed_folders() -> tuple[str, ...]:
     paths = {sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")}
-    return tuple(sorted(f"{Path(path).resolve()}/" for path in {*paths, sys.prefix, sys.base_prefix} if path))
+    return tuple(sorted(f"{Path(path).resolve()}{os.sep}" for path in {*paths, sys.prefix, sys.base_prefix} if path))
 
 
 _INSTALLED = _installed_folders()

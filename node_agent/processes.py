@@ -32,7 +32,8 @@ def die_with_parent(parent: int, number: int = KILL) -> None:
     """
     if LINUX:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
-    if os.getppid() != parent:
+    # In a virtual environment on Windows, the direct parent is the python.exe launcher.
+    if sys.platform != "win32" and os.getppid() != parent:
         os._exit(1)
 
 

@@ -51,7 +51,8 @@ class Service:
 def run(command: Sequence[str]) -> tuple[int, str]:
     """Run a command of the system."""
     try:
-        ran = subprocess.run(list(command), capture_output=True, text=True, check=False, timeout=60)
+        # schtasks writes in the console code page, which differs from the one that Python decodes with.
+        ran = subprocess.run(list(command), capture_output=True, text=True, errors="replace", check=False, timeout=60)
     except FileNotFoundError:
         return 127, f"{command[0]} is not on this machine"
     return ran.returncode, (ran.stdout + ran.stderr).strip()

@@ -70,6 +70,8 @@ class WorkerPlan:
         said = dict.fromkeys(THREAD_VARIABLES, str(self.share.threads))
         if self.gpus is not None:
             said["CUDA_VISIBLE_DEVICES"] = ",".join(str(index) for index in range(self.gpus))
+        # Text encoding must not depend on the node: Windows would use a legacy code page for pipes and files.
+        said |= {"PYTHONUTF8": "1", "PYTHONIOENCODING": "utf-8:surrogateescape"}
         return {**said, "PYTHONUNBUFFERED": "1", NODE: self.name}
 
     @property

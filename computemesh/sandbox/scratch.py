@@ -33,7 +33,7 @@ def size_below(folder: str) -> int:
         for entry in _entries(waiting.pop()):
             with contextlib.suppress(OSError):
                 about = entry.stat(follow_symlinks=False)
-                total += about.st_blocks * 512
+                total += about.st_blocks * 512 if hasattr(about, "st_blocks") else about.st_size
                 if stat.S_ISDIR(about.st_mode):
                     waiting.append(entry.path)
     return total
@@ -55,6 +55,8 @@ def _entries(folder: str) -> list[os.DirEntry[str]]:
 
 def _open_up(folder: str) -> bool:
     """Make a folder of guests readable again; never through a link."""
+    if not hasattr(os, "O_PATH"):
+        return False  # O_PATH and /proc exist only on Linux
     try:
         opened = os.open(folder, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY)
     except OSError:

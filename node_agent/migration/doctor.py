@@ -55,13 +55,19 @@ def _change(enable: bool, users: tuple[str, ...], key: str) -> None:
 
 
 def _prove(wanted: bool) -> None:
+    import sys
     import tempfile
     from pathlib import Path
 
     import psutil
 
+    from . import CannotMove
+
+    # The modules below import fcntl and other modules that Windows lacks.
+    if sys.platform != "linux":
+        raise CannotMove("only Linux can save running processes")
     from ..sandbox_choice import choose
-    from . import CannotMove, enabled, installing, pipes, proving
+    from . import enabled, installing, pipes, proving
 
     with tempfile.TemporaryDirectory(prefix="computemesh-doctor-") as home:
         sandbox = choose(Path(home), psutil.virtual_memory().total // 2)

@@ -1,0 +1,96 @@
+"""Windows and macOS behavior, simulated at the operating system's interface."""
+
+import ntpath
+import os
+import subprocess
+import sys
+from pathlib import PureWindowsPath
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from computemesh.kernel import local_modules
+from computemesh.node_agent import scratch, service
+from computemesh.node_agent.worker_plan import WorkerPlan
+
+
+def python(code, **environment):
+    command = [sys.executable, "-c", code]
+    return subprocess.run(command, env=os.environ | environment, capture_output=True, encoding="utf-8", timeout=90)
+
+
+def test_size_without_st_blocks(monkeypatch):
+    entry = SimpleNamespace(stat=lambda follow_symlinks: SimpleNamespace(st_size=123, st_mode=0o100644))
+    monkeypatch.setattr(scratch, "_entries", lambda folder: [entry])
+    assert scratch.size_below("work") == 123
+
+
+def test_unreadable_folder_without_o_path(monkeypatch):
+    monkeypatch.setattr(scratch, "os", SimpleNamespace(open=os.open, scandir=Mock(side_effect=PermissionError)))
+    assert scratch.size_below("work") == 0
+
+
+def test_worker_uses_utf8():
+    plan = WorkerPlan("node", "", Mock(threads=1), 1, Mock(), dedicated=True)
+    legacy = {"PYTHONIOENCODING": "cp1252", "PYTHONUTF8": "0", "LC_ALL": "C"}
+    done = python(r"import os; print('\u2713', open(os.devnull).encoding.lower())", **legacy | plan.environment)
+    assert done.stdout == "✓ utf-8\n", done.stderr
+
+
+def test_cli_with_legacy_encoding():
+    code = r"from computemesh import cli; cli.mesh = lambda **_: print('\u2713'); cli.main()"
+    assert python(code, PYTHONIOENCODING="cp1252").stdout == "\\u2713\n"
+
+
+def test_undecodable_service_output():
+    assert service.run([sys.executable, "-c", r"import os; os.write(1, b'\x81')"])[0] == 0
+
+
+@pytest.mark.parametrize(("command", "message"), [("doctor", "only Linux"), ("up", "does not run on Windows")])
+def test_unsupported_command_on_windows(command, message, tmp_path):
+    code = f"""
+import sys, psutil, tempfile
+from computemesh.cli import mesh
+mesh.list_commands(None)
+sys.platform = "win32"
+sys.modules.update(fcntl=None, pwd=None, resource=None)
+mesh([{command!r}])
+"""
+    done = python(code, COMPUTEMESH_HOME=str(tmp_path))
+    assert "Traceback" not in done.stderr
+    assert message in done.stdout + done.stderr
+    assert done.returncode == 1
+
+
+@pytest.mark.parametrize(("platform", "status"), [("win32", 0), ("linux", 1)])
+def test_worker_behind_launcher(platform, status):
+    code = f"from computemesh.node_agent.processes import *; sys.platform = {platform!r}; die_with_parent(-1)"
+    done = python(code)
+    assert (done.returncode, done.stderr) == (status, "")
+
+
+def test_children_without_waitid():
+    done = python("""
+import os, subprocess
+from computemesh.surroundings import Surroundings
+vars(os).pop("waitid", None)
+state = Surroundings()
+with subprocess.Popen("cat", stdin=subprocess.PIPE):
+    assert not state.clean()
+assert state.clean()
+""")
+    assert done.returncode == 0, done.stderr
+
+
+def test_windows_stdlib_is_not_local(monkeypatch):
+    class ResolvedPath(PureWindowsPath):
+        def resolve(self):
+            return self
+
+    monkeypatch.setattr(local_modules, "Path", ResolvedPath)
+    monkeypatch.setattr(local_modules, "os", ntpath, raising=False)
+    monkeypatch.setattr(local_modules, "sys", SimpleNamespace(prefix=r"C:\venv", base_prefix=r"C:\Python"))
+    monkeypatch.setattr(local_modules, "_INSTALLED", local_modules._installed_folders())
+    assert not local_modules.is_local("random", r"C:\Python\Lib\random.py")
+    assert local_modules.is_local("model", r"C:\Python projects\model.py")
