@@ -48,14 +48,21 @@ class Invitation(Handler):
         super().initialize(driver)
         self._signed_in, self._page = signed_in, page
 
+    def get(self) -> None:
+        """Return the dashboard's URL, without a secret."""
+        self.answer({"address": self._url()})
+
     def post(self) -> None:
         """Return an address that signs a browser in as them, once."""
         secret = self._signed_in.invite(self.peer)
         self.driver.record("browser-invited", f"{self.peer.name} asked for an address that signs a browser in")
+        self.answer({"address": f"{self._url()}#{secret}"})
+
+    def _url(self) -> str:
         address = self.driver.settings.rights.address
         if self._page is not None:
             address = self._page.address(address.rpartition(":")[0])
-        self.answer({"address": f"https://{address}/ui/#{secret}"})
+        return f"https://{address}/ui/"
 
 
 class ByBrowser(Handler):

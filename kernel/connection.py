@@ -16,6 +16,7 @@ from computemesh.delegation import ask_again, delegated_identity, in_task
 from computemesh.errors import BadConfiguration, BadRequirement, DriverError, DriverUnreachable, NoMesh, Refused
 from computemesh.identity import Identity, find_identity, home_folder
 
+from .dashboard import client_html, dashboard_url, sign_in_url
 from .local_modules import as_own_pickle
 from .node_list import NodeList, nodes_of_mesh, rows_from_dask, rows_from_plugin
 from .output_router import OutputRouter
@@ -38,6 +39,43 @@ class MeshClient(Client):
     """Dask's client, which remembers when its scheduler went away."""
 
     lost_at: float | None = None
+
+    def __init__(self, *args: Any, identity: Identity | None = None, **kwargs: Any) -> None:
+        self._mesh_identity = identity
+        super().__init__(*args, **kwargs)
+
+    @property
+    def dashboard_link(self) -> str | None:
+        """Link to the dashboard.
+
+        Returns
+        -------
+        str or None
+            On a mesh, a new link that signs one browser in as you, once and within ten minutes. On another Dask
+            cluster, the link to Dask's dashboard, or None if there is no dashboard.
+
+        Raises
+        ------
+        DriverError
+            If the driver is unreachable or rejects your certificate.
+
+        Examples
+        --------
+        >>> webbrowser.open(mesh.connect().client.dashboard_link)  # doctest: +SKIP
+        """
+        if self._mesh_identity is not None:
+            return sign_in_url(self._mesh_identity)
+        link: str | None = None
+        with suppress(KeyError):
+            link = super().dashboard_link
+        return link
+
+    def _repr_html_(self) -> str:
+        identity = self._mesh_identity
+        if identity is None:
+            return str(super()._repr_html_())
+        info = self.scheduler_info() if self.status == "running" else {}
+        return client_html(identity.name, self.status, dashboard_url(identity), info)
 
     def _graph_to_futures(self, expr: Any, *args: Any, **kwargs: Any) -> Any:
         return super()._graph_to_futures(as_own_pickle(expr), *args, **kwargs)
@@ -394,7 +432,7 @@ def _open(identity: Identity, wait: float) -> Any:
                 "not cross; use a kernel with the mesh's version"
             )
     try:
-        return _patient(MeshClient(status.scheduler, security=MeshSecurity(identity), timeout=wait))
+        return _patient(MeshClient(status.scheduler, identity=identity, security=MeshSecurity(identity), timeout=wait))
     except OSError as error:
         raise DriverUnreachable(
             f"The driver at {identity.driver} answers, but its scheduler at {status.scheduler} does not within "

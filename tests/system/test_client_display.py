@@ -1,0 +1,45 @@
+"""An ordinary user displays the Dask client and opens the dashboard."""
+
+import re
+from dataclasses import replace
+
+import pytest
+
+import computemesh
+from computemesh.kernel.connection import disconnect
+from computemesh.kernel.dashboard import sign_in_url
+
+from .lab import chromium, log_in, row
+
+
+@pytest.fixture
+def connection(shared_house):
+    home = shared_house.folder / "user-home"
+    log_in(shared_house, home)
+    yield computemesh.connect(home=home)
+    disconnect()
+
+
+def test_display_creates_no_secret(shared_house, connection):
+    client, url = connection.client, f"https://{shared_house.address}/ui/"
+    invitations = shared_house.events("browser-invited")
+    assert "threads=2" in repr(client)
+    assert re.search(r"Workers</th><td[^>]*>2<", client._repr_html_())
+    assert f'href="{url}"' in client._repr_html_()
+    assert "desk" in client.scheduler_info()._repr_html_()
+    assert sign_in_url(replace(connection.identity, delegated=True)) == url
+    client.close()
+    assert "closed" in client._repr_html_()
+    assert shared_house.events("browser-invited") == invitations
+
+
+def test_dashboard_link_signs_in_once(connection):
+    link = connection.client.dashboard_link
+    with chromium() as page:
+        for url in (link, link.partition("#")[0]):
+            page.goto(url)
+            row(page, "desk").first.wait_for()
+            page.goto("about:blank")
+        page.context.clear_cookies()
+        page.goto(link)
+        page.get_by_text("You are not signed in").wait_for()
