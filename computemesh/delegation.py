@@ -8,6 +8,7 @@ certificate cannot be renewed by itself: the task asks again, while it still run
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,6 +44,7 @@ Raises:
 
 _asker: Asker | None = None
 _identity: Identity | None = None
+_identity_pid = 0
 
 
 def install(asker: Asker | None) -> None:
@@ -63,9 +65,9 @@ def delegated_identity() -> Identity:
         NoMesh: this is no task's process.
         Refused: the scheduler or the driver says no.
     """
-    global _identity
-    if _identity is None:
-        _identity = ask_again(None)
+    global _identity, _identity_pid
+    if _identity is None or _identity_pid != os.getpid():
+        _identity, _identity_pid = ask_again(None), os.getpid()
     return _identity
 
 

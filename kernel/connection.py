@@ -112,6 +112,7 @@ class Mesh:
         self.local = local
         self._address = address
         self._owned = owned
+        self._pid = os.getpid()
         self._client = client
         self._lock = threading.Lock()
         self._renewal: Renewal | None = None
@@ -132,6 +133,9 @@ class Mesh:
         Raises:
             DriverError: the mesh cannot be reached any more.
         """
+        if self._pid != os.getpid():
+            # The client's event loop thread does not exist after a fork, so every call would hang.
+            raise Refused("A forked child process cannot use the mesh connection. Make this call in the parent.")
         with self._lock:
             deadline = time.monotonic() + RECONNECT_SECONDS
             # With a driver to ask, a new client is open before Dask's has waited for its old address long enough.

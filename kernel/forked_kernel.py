@@ -22,6 +22,8 @@ from typing import Any, NoReturn
 
 from jupyter_client.provisioning.local_provisioner import LocalProvisioner
 
+from computemesh import multiprocessing_pickle
+
 OWN_INTERPRETER = re.compile(r"python(3(\.\d+)?)?")
 """What a kernelspec may call the interpreter that runs it."""
 SETS_UP_TASKS = frozenset({"computemesh", "dask", "distributed"})
@@ -152,6 +154,7 @@ def _give_up_descriptors() -> None:
 
 def _forget_the_task() -> None:
     atexit._clear()
+    multiprocessing_pickle.uninstall()
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())

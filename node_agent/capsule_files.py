@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+from .descriptors import open_private
 from .frames import Buffer, Kind, write_frame
 
 IN, IN_BELL, OUT, OUT_BELL, HEARD = "in", "in.bell", "out", "out.bell", "heard"
@@ -64,9 +65,9 @@ class CapsuleEnd:
     def __init__(self, folder: Path) -> None:
         self._in = folder / IN
         # Read and written, so that it never ends and never fails, whoever is there.
-        self._bell = os.open(folder / IN_BELL, os.O_RDWR)
-        self._ring = os.open(folder / OUT_BELL, os.O_RDWR | os.O_NONBLOCK)
-        self._out = os.open(folder / OUT, os.O_WRONLY | os.O_APPEND)
+        self._bell = open_private(folder / IN_BELL, os.O_RDWR)
+        self._ring = open_private(folder / OUT_BELL, os.O_RDWR | os.O_NONBLOCK)
+        self._out = open_private(folder / OUT, os.O_WRONLY | os.O_APPEND)
         self._told: BinaryIO | None = None
 
     def recv_into(self, view: memoryview) -> int:
@@ -81,7 +82,7 @@ class CapsuleEnd:
 
     def _next(self) -> BinaryIO:
         while not (waiting := _waiting(self._in)):
-            os.read(self._bell, 4096)
+            os.read(self._bell.fileno(), 4096)
         return (self._in / min(waiting)).open("rb")
 
     def sendall(self, data: Buffer) -> None:
@@ -92,8 +93,8 @@ class CapsuleEnd:
         """
         view = memoryview(data).cast("B")
         while view:
-            view = view[os.write(self._out, view) :]
-        _wake(self._ring)
+            view = view[os.write(self._out.fileno(), view) :]
+        _wake(self._ring.fileno())
 
 
 class WorkerEnd:
@@ -113,9 +114,7 @@ class WorkerEnd:
         with contextlib.ExitStack() as opened:
 
             def open_(name: str, flags: int) -> int:
-                descriptor = os.open(folder / name, flags)
-                opened.callback(os.close, descriptor)
-                return descriptor
+                return opened.enter_context(open_private(folder / name, flags)).fileno()
 
             self._out = open_(OUT, os.O_RDONLY)
             self._bell = open_(OUT_BELL, os.O_RDWR)

@@ -95,6 +95,7 @@ def serve(channel: Channel) -> None:
 
     import computemesh.checkpointing
     import computemesh.delegation
+    import computemesh.multiprocessing_pickle
     import computemesh.output
     from computemesh.errors import Refused
     from computemesh.protocol import typed
@@ -103,14 +104,20 @@ def serve(channel: Channel) -> None:
     distributed.worker._worker_cvar = _NoWorker()
     keep_steady()
     _install_client()
+    computemesh.multiprocessing_pickle.install()
     sending = threading.Lock()
+    capsule_pid = os.getpid()
+
+    def reject_forked_child() -> None:
+        # A forked child has no channel, and its copies of the locks may be held forever.
+        if os.getpid() != capsule_pid:
+            raise Refused("A child process of a task cannot use the mesh. Make this call in the task itself.")
 
     def emit(topic: str, message: Mapping[str, Any]) -> None:
-        part = msgspec.msgpack.encode((topic, dict(message)))
-        with sending:
-            write_frame(channel, Kind.EMIT, [part])
+        send(Kind.EMIT, [msgspec.msgpack.encode((topic, dict(message)))])
 
     def send(kind: Kind, parts: Sequence[Buffer]) -> None:
+        reject_forked_child()
         with sending:
             write_frame(channel, kind, parts)
 
@@ -121,6 +128,7 @@ def serve(channel: Channel) -> None:
     numbers = itertools.count(1)
 
     def ask(request: bytes) -> computemesh.delegation.Delegated:
+        reject_forked_child()
         with asking:
             number = str(next(numbers)).encode()
             send(Kind.ASK, [number, request])

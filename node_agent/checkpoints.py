@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -40,6 +41,7 @@ class Checkpoints:
 
     def __init__(self, worker: Any, folder: str) -> None:
         self.worker = worker
+        self._pid = os.getpid()
         self.store, self.shared = _store(folder)
         self._running: dict[str, Running] = {}
         self._progress: dict[str, tuple[float, float, str]] = {}
@@ -78,6 +80,8 @@ class Checkpoints:
 
     def of_thread(self) -> Running | None:
         """Return the same for the task in the thread that calls; None where a task would block the worker's loop."""
+        if os.getpid() != self._pid:
+            return None  # a forked child has the task's thread ID, but no event loop to answer it
         key = self.worker.active_threads.get(threading.get_ident())
         return self.of(key) if key is not None else None
 

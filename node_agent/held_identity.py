@@ -6,12 +6,15 @@ to the process's own descriptor, which means nothing in any other process.
 
 from __future__ import annotations
 
+import io
 import os
 from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh.certificates import Role
 from computemesh.identity import Identity, write_private
+
+from .descriptors import close_on_fork
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +45,7 @@ class HeldIdentity:
     def __init__(self, folder: Path, given: Credentials) -> None:
         self.identity = Identity(folder, Role.NODE, given.name, given.driver)
         self._memory = os.memfd_create("key", os.MFD_CLOEXEC)
+        self._key_file = close_on_fork(io.FileIO(self._memory, closefd=False))
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.identity.key.unlink(missing_ok=True)
         self.identity.key.symlink_to(f"/proc/self/fd/{self._memory}")

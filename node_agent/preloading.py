@@ -16,7 +16,14 @@ from importlib.metadata import entry_points
 
 import computemesh
 
-FIRST = ("cloudpickle", "msgspec.msgpack", "distributed.worker", "numpy.random", "computemesh.output")
+FIRST = (
+    "cloudpickle",
+    "msgspec.msgpack",
+    "distributed.worker",
+    "numpy.random",
+    "computemesh.multiprocessing_pickle",
+    "computemesh.output",
+)
 CALLED = ("checkpoint", "progress", "restore", "resume")
 """Public names that tasks call: to find them takes reading what is installed."""
 FIRST_GROUP, LATER_GROUP = "computemesh.capsule_preload", "computemesh.capsule_preload_later"

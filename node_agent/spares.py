@@ -26,6 +26,7 @@ import msgspec
 from computemesh.errors import TaskDied
 from computemesh.sandbox.confinement import Confinement
 
+from .descriptors import close_on_fork
 from .frames import Buffer, Frame, Kind, read_frame, write_frame
 from .processes import LINUX, signal_group
 from .zygote import FORK, LATER
@@ -119,7 +120,7 @@ class Spares:
         self._capsules: dict[int, Capsule] = {}
         self._coming: socket.socket | None = None
         """The channel of a spare that has not said yet that it is there."""
-        self._wake_end, self._wake_start = socket.socketpair()
+        self._wake_end, self._wake_start = map(close_on_fork, socket.socketpair())
         self._wake_start.setblocking(False)
         self._keeper = threading.Thread(target=self._keep, name="capsule-spares", daemon=True)
         self._keeper.start()
@@ -210,7 +211,7 @@ class Spares:
 
     def _with_zygote(self) -> bool:
         """Serve until the zygote or the worker ends; return whether a spare came of it."""
-        control, theirs = socket.socketpair()
+        control, theirs = map(close_on_fork, socket.socketpair())
         command = [sys.executable, "-m", "computemesh.node_agent.zygote", str(theirs.fileno()), str(os.getpid())]
         if self._confinement is not None:
             command.append(msgspec.json.encode(self._confinement).decode())
@@ -252,7 +253,7 @@ class Spares:
 
     def _fork(self, control: socket.socket) -> None:
         began = time.monotonic()
-        ours, theirs = socket.socketpair()
+        ours, theirs = map(close_on_fork, socket.socketpair())
         for end in (ours, theirs):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
         try:

@@ -2,7 +2,8 @@
 
 ``python -m computemesh.node_agent.worker``: the first line on stdin holds `WorkerSettings`, each further one a
 `protocol.ToWorker`; `protocol.FromWorker` goes out on stdout, one a line. It ends with its agent, and with the
-scheduler: the agent knows better when and where to start again.
+scheduler: the agent knows better when and where to start again. Both pipes move to private descriptors at startup, so
+tasks cannot reach them through the standard streams.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -23,6 +23,7 @@ import msgspec
 from computemesh import protocol
 from computemesh.sandbox.confinement import Confinement, confine
 
+from .descriptors import close_network_on_fork, detach_control_pipes
 from .handing_back import go_on, hand_back, sent
 from .held_identity import Credentials, HeldIdentity
 from .processes import die_with_parent, step_back
@@ -77,16 +78,15 @@ class WorkerSettings:
 
 def main() -> None:
     """Serve until told to retire, or until the agent or the scheduler is gone."""
-    told = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)
-    settings = msgspec.json.decode(sys.stdin.buffer.readline(), type=WorkerSettings)
+    orders, told = detach_control_pipes()
+    settings = msgspec.json.decode(orders.readline(), type=WorkerSettings)
     step_back(settings.dedicated)
     if settings.confinement is not None:
         confine(settings.confinement)
         os.chdir(os.environ["HOME"])
     die_with_parent(settings.parent)
     logging.basicConfig(format="%(asctime)s %(name)s %(levelname)s %(message)s", level=logging.INFO)
-    asyncio.run(_serve_and_end(_Serving(settings, told)))
+    asyncio.run(_serve_and_end(_Serving(settings, orders, told)))
 
 
 async def _serve_and_end(serving: _Serving) -> None:
@@ -97,8 +97,9 @@ async def _serve_and_end(serving: _Serving) -> None:
 
 
 class _Serving:
-    def __init__(self, settings: WorkerSettings, told: BinaryIO) -> None:
+    def __init__(self, settings: WorkerSettings, orders: BinaryIO, told: BinaryIO) -> None:
         self._settings = settings
+        self._orders = orders
         self._told = told
         self._telling = threading.Lock()
         self._retire = asyncio.Event()
@@ -112,6 +113,7 @@ class _Serving:
         # Dask is imported here, after the process has stepped back.
         import dask.config
 
+        from computemesh import multiprocessing_pickle
         from computemesh.dask_security import MeshSecurity
         from computemesh.guard import Guard
         from computemesh.identity import HOME_VARIABLE, load_identity
@@ -124,6 +126,8 @@ class _Serving:
         from .printing import Printing
 
         keep_steady()
+        close_network_on_fork()
+        multiprocessing_pickle.install()
         when_shuffles_find_it_full(self._leave_full_disk)
         settings = self._settings
         # Whatever runs here runs for others: it must not find the identity of this machine's owner.
@@ -261,7 +265,7 @@ class _Serving:
                 case protocol.Retire():
                     self._retire.set()
 
-        thread = threading.Thread(target=_read_orders, args=(loop, obey), name="agent", daemon=True)
+        thread = threading.Thread(target=_read_orders, args=(self._orders, loop, obey), name="agent", daemon=True)
         thread.start()
 
     async def _say_held(self, worker: Any, count: int) -> None:
@@ -293,9 +297,9 @@ def notice_closing(worker: Any) -> asyncio.Event:
     return lost
 
 
-def _read_orders(loop: asyncio.AbstractEventLoop, obey: Callable[[bytes], None]) -> None:
+def _read_orders(orders: BinaryIO, loop: asyncio.AbstractEventLoop, obey: Callable[[bytes], None]) -> None:
     """Read what the agent says; the end of it is the agent's end, and ours."""
-    for line in sys.stdin.buffer:
+    for line in orders:
         loop.call_soon_threadsafe(obey, line)
     os._exit(1)
 

@@ -26,6 +26,7 @@ import msgspec
 from computemesh.sandbox.confinement import Confinement, confine_capsule
 
 from . import preloading
+from .descriptors import close_on_fork
 from .processes import adopt_orphans, children_of, die_with_parent, end_children, signal_group
 
 FORK, LATER = b"f", b"l"
@@ -124,7 +125,7 @@ def _be_capsule(zygote: int, channel: socket.socket, confinement: Confinement | 
             import numpy as np
 
             np.random.seed()
-        serve(channel)
+        serve(close_on_fork(channel))
         code = 0
     except BaseException:  # nothing may unwind into the zygote's own frames
         sys.excepthook(*sys.exc_info())
