@@ -24,7 +24,7 @@ async def main(link_socket: str) -> None:
         beside: list[asyncio.Task[None]] = []
         if link_socket:
             plugin = MeshPlugin(foreign_sampling=False)
-            link = Link(plugin, lambda serials: None)
+            link = Link(plugin, lambda update: None)
             await link.open(Path(link_socket))
             await scheduler.register_scheduler_plugin(plugin, idempotent=True)
             beside = [asyncio.create_task(link.run()), asyncio.create_task(collect_in_pauses())]

@@ -44,17 +44,34 @@ class Peer:
     role: Role
     name: str
     serial: int
+    digest: str = ""
+    """See `certificate_digest`. Empty if the encoded certificate was not available."""
 
 
-def peer_of(certificate: Mapping[str, Any] | None) -> Peer | None:
-    """Return whom a certificate as `ssl.SSLSocket.getpeercert` gives it names; None for no mesh certificate."""
+def certificate_digest(pem: bytes) -> str:
+    """Return the SHA-256 of the first certificate in `pem`, in hex.
+
+    A holder of the CA key can copy a serial number into another certificate, but not this digest.
+    """
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes
+
+    return x509.load_pem_x509_certificate(pem).fingerprint(hashes.SHA256()).hex()
+
+
+def peer_of(certificate: Mapping[str, Any] | None, der: bytes | None = None) -> Peer | None:
+    """Return whom a certificate as `ssl.SSLSocket.getpeercert` gives it names; None for no mesh certificate.
+
+    `der` is the same certificate in binary form. Without it, the peer has no digest and is on no allowlist.
+    """
     if not certificate:
         return None
     for kind, value in certificate.get("subjectAltName", ()):
         if kind == "URI" and value.startswith("mesh://"):
             role, _, name = value.removeprefix("mesh://").partition("/")
             if role in set(Role) and name:
-                return Peer(Role(role), name, int(certificate["serialNumber"], 16))
+                digest = hashlib.sha256(der).hexdigest() if der else ""
+                return Peer(Role(role), name, int(certificate["serialNumber"], 16), digest)
     return None
 
 

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from typing import Any
 
 from distributed.security import Security
 
+from .allowlist import Allowlist, AllowlistUpdate
 from .certificates import MeshContext, Role
+from .driver_client import DriverClient, Status
+from .errors import ComputeMeshError
 from .identity import Identity
+from .peer_verification import PeerVerifier
+
+STATUS_TIMEOUT = 2.0
+"""Seconds that a client's new connection waits for the driver before it uses the previous allowlist."""
 
 
 class MeshSecurity(Security):
@@ -16,9 +24,16 @@ class MeshSecurity(Security):
 
     A client's connections accept the driver's scheduler only; the scheduler and workers check the other end's role
     in the role guard, since they talk to both.
+
+    Parameters
+    ----------
+    identity : Identity
+        The certificate and key of this process.
+    verifier : PeerVerifier, optional
+        Checks each peer before the first read. The default has no allowlist, so it does not detect revocation.
     """
 
-    def __init__(self, identity: Identity) -> None:
+    def __init__(self, identity: Identity, verifier: PeerVerifier | None = None) -> None:
         super().__init__(
             require_encryption=True,
             tls_ca_file=str(identity.authority),
@@ -30,6 +45,7 @@ class MeshSecurity(Security):
             tls_scheduler_key=str(identity.key),
         )
         self.identity = identity
+        self.verifier = verifier or PeerVerifier(allowlist=None)
         self._contexts: dict[tuple[str, bool], MeshContext] = {}
 
     def _context(self, role: str, server: bool) -> ssl.SSLContext:
@@ -46,8 +62,44 @@ class MeshSecurity(Security):
             "ssl_context": self._context(role, server=False),
             "require_encryption": True,
             "extra_conn_args": {},
+            **self.verifier.connection_args(),
         }
 
     def get_listen_args(self, role: str) -> dict[str, Any]:
         """Return what Dask needs to listen as `role`."""
-        return {"ssl_context": self._context(role, server=True), "require_encryption": True}
+        return {
+            "ssl_context": self._context(role, server=True),
+            "require_encryption": True,
+            **self.verifier.connection_args(),
+        }
+
+
+def client_security(identity: Identity, status: Status) -> MeshSecurity:
+    """Return the security of a client that checks the scheduler's certificate with the driver.
+
+    Parameters
+    ----------
+    identity : Identity
+        The user's identity.
+    status : Status
+        A recent status of the driver. The last known status applies while the driver is unreachable.
+
+    Returns
+    -------
+    MeshSecurity
+    """
+    driver = DriverClient(identity, timeout=STATUS_TIMEOUT, search=False)
+
+    async def fetch() -> AllowlistUpdate | None:
+        try:
+            return _scheduler_allowlist(await asyncio.to_thread(driver.status))
+        except (ComputeMeshError, OSError, RuntimeError):  # RuntimeError: no thread starts during interpreter shutdown
+            return None
+
+    verifier = PeerVerifier(Allowlist(), fetch=fetch)
+    verifier.update(_scheduler_allowlist(status))
+    return MeshSecurity(identity, verifier)
+
+
+def _scheduler_allowlist(status: Status) -> AllowlistUpdate:
+    return AllowlistUpdate(valid=dict.fromkeys(status.scheduler_certificates, "scheduler"))

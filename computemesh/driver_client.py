@@ -57,6 +57,8 @@ class Status:
     """How often the child was started; a change means that open futures are lost."""
     scheduler_sandbox: str = "off"
     """``bubblewrap``, ``landlock``, ``seccomp`` or ``off``. Only the first two hide the driver's files."""
+    scheduler_certificates: tuple[str, ...] = ()
+    """Digests of the scheduler's valid certificates."""
 
 
 def own_versions() -> Versions:

@@ -1,21 +1,15 @@
-"""The role guard: what each role may say on a Dask connection, and whose pickles are never read.
+"""The role guard: what each role may say on a Dask connection.
 
 Dask has no roles: whoever holds a certificate of the mesh's CA could run code in the scheduler. The guard reads the
-role from the peer's certificate, lets each role say only what it needs, and refuses pickles from nodes before they
-are read. It is installed on one scheduler or worker object; no class of Dask is changed. The one function it
-wraps for the whole process, the unpickler of `distributed.protocol.core`, acts only while a guarded connection reads.
+role from the peer's certificate and lets each role say only what it needs. It is installed on one scheduler or worker
+object. `computemesh.peer_verification` has verified the certificate by then.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
-from dataclasses import dataclass, field
-from types import SimpleNamespace
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from .certificates import Peer, Role, peer_behind
 
@@ -61,10 +55,6 @@ NODE_TO_WORKER = PEER_TO_WORKER | {"mesh_checkpoint_piece"}
 """Operations that only a node may: no user reads another's checkpoints."""
 
 
-class RefusedPickle(Exception):
-    """A pickle came from a peer whose pickles are not read."""
-
-
 def may_open(side: str, role: Role, op: object) -> bool:
     """Return whether a peer of `role` may say `op` to a ``scheduler`` or ``worker``."""
     # "close" ends the peer's own connection and nothing else.
@@ -86,62 +76,6 @@ def may_stream(side: str, role: Role, op: object) -> bool:
     return op in NODE_STREAM if role is Role.NODE else op not in OF_WORKERS
 
 
-_refusing: ContextVar[bool] = ContextVar("computemesh_refusing_pickles", default=False)
-instead_of_unreadable: ContextVar[Callable[[Exception], Any] | None] = ContextVar(
-    "computemesh_instead_of_unreadable", default=None
-)
-"""Returns what stands for a pickle that cannot be read here, given why; None: the connection that it came by ends."""
-HALF_IMPORTED = "partially initialized module"
-"""So Python calls it in the errors that follow."""
-PAUSES = (0.01, 0.05, 0.25, 1.0)
-"""Seconds between attempts; a module that imports itself in a circle stays an error after them."""
-
-
-def once_imported(read: Callable[[], Any], sleep: Callable[[float], None] = time.sleep) -> Any:
-    """Return what `read` returns, and ask it again while another thread is importing what it needs.
-
-    Of two threads that import parts of one package, and wait for each other, Python shows one of them half a module.
-    """
-    for pause in PAUSES:
-        try:
-            return read()
-        except (ImportError, AttributeError) as error:
-            if HALF_IMPORTED not in str(error):
-                raise
-        sleep(pause)
-    return read()
-
-
-def _guard_unpickling() -> None:
-    import distributed.protocol.core as core
-
-    if getattr(core.pickle, "guarded", False):
-        return
-    stock = core.pickle
-
-    def loads(data: Any, *, buffers: Any = ()) -> Any:
-        if _refusing.get():
-            raise RefusedPickle("a pickle came from a node")
-        try:
-            return once_imported(lambda: stock.loads(data, buffers=buffers))
-        except Exception as error:  # whatever the user's objects raise on being read
-            instead = instead_of_unreadable.get()
-            if instead is None:
-                raise
-            return instead(error)
-
-    core.pickle = SimpleNamespace(loads=loads, dumps=stock.dumps, guarded=True)
-
-
-@contextmanager
-def _no_pickles() -> Iterator[None]:
-    token = _refusing.set(True)
-    try:
-        yield
-    finally:
-        _refusing.reset(token)
-
-
 @dataclass
 class Guard:
     """The guard of one Dask server.
@@ -151,71 +85,34 @@ class Guard:
 
     side: str
     report: Callable[[str, str, str], None]
-    denied: frozenset[int] = frozenset()
-    """Serial numbers of revoked certificates."""
     on_client: Callable[[str, Peer], None] = lambda client, peer: None
     """Called with each Dask client that registers, and whom its certificate names."""
-    _open: WeakKeyDictionary[Any, Peer] = field(default_factory=WeakKeyDictionary)
-    """Connections that exist, with whom they are; Dask says nowhere when one ends, so they are held weakly."""
 
     def install(self, server: Any) -> None:
         """Put the guard before `server.handle_comm`; call it before the server starts to listen."""
         from distributed.utils import NoOpAwaitable
 
-        _guard_unpickling()
         stock = server.handle_comm
 
         def guarded(comm: Any) -> Any:
-            peer = self._admitted(comm)
+            peer = peer_behind(comm)
             if peer is None:
                 comm.abort()
                 return NoOpAwaitable()
-            self._open[comm] = peer
             self._watch(comm, peer)
             return stock(comm)
 
         server.handle_comm = guarded
 
-    def deny(self, serials: frozenset[int]) -> None:
-        """Turn these certificates away from now on and cut what they have open."""
-        self.denied = serials
-        for comm, peer in list(self._open.items()):
-            if peer.serial in serials and not comm.closed():
-                self.report("refused-certificate", peer.name, "its certificate was revoked; connection cut")
-                comm.abort()
-
-    def _admitted(self, comm: Any) -> Peer | None:
-        peer = peer_behind(comm)
-        if peer is None:
-            self.report("refused-connection", str(comm.peer_address), "no certificate of a known role")
-            return None
-        if peer.serial in self.denied:
-            self.report("refused-certificate", peer.name, "its certificate was revoked")
-            return None
-        return peer
-
     def _watch(self, comm: Any, peer: Peer) -> None:
         from distributed.comm.core import CommClosedError
 
         stock_read = comm.read
-        trusted_pickles = peer.role is not Role.NODE or self.side == "worker"
-        if not trusted_pickles:
-            # Offloaded deserialisation would run in a thread that does not see the refusal.
-            comm.allow_offload = False
         opened = False
 
         async def read(*args: Any, **kwargs: Any) -> Any:
             nonlocal opened
-            try:
-                if trusted_pickles:
-                    message = await stock_read(*args, **kwargs)
-                else:
-                    with _no_pickles():
-                        message = await stock_read(*args, **kwargs)
-            except RefusedPickle:
-                self.report("refused-pickle", peer.name, "sent a pickle; connection cut")
-                comm.abort()
-                raise CommClosedError("a pickle from a node was refused") from None
+            message = await stock_read(*args, **kwargs)
             op = message.get("op") if isinstance(message, dict) else None
             if op is None and opened:
                 self._check_stream(comm, peer, message)

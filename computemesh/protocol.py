@@ -12,6 +12,7 @@ from typing import Any, cast, get_type_hints
 import msgspec
 
 from . import __version__
+from .allowlist import AllowlistUpdate as AllowlistUpdate
 from .image_messages import ImagesWanted as ImagesWanted
 from .image_messages import KeepImages as KeepImages
 from .image_messages import Save as Save
@@ -31,7 +32,6 @@ from .worker_messages import CapsuleSignal as CapsuleSignal
 from .worker_messages import CapsuleStarted as CapsuleStarted
 from .worker_messages import CapsuleWanted as CapsuleWanted
 from .worker_messages import Certified as Certified
-from .worker_messages import DeniedToWorker as DeniedToWorker
 from .worker_messages import GoOn as GoOn
 from .worker_messages import Held as Held
 from .worker_messages import Hold as Hold
@@ -152,7 +152,8 @@ class Welcome(Message, frozen=True, kw_only=True, tag="welcome"):
     """Address of the Dask scheduler, such as ``tls://10.0.0.1:8791``."""
     beat_seconds: float
     denied: tuple[int, ...] = ()
-    """Serial numbers of certificates that no longer count."""
+    """Revoked serial numbers, for older agents that do not read `allowlist`."""
+    allowlist: AllowlistUpdate = msgspec.field(default_factory=AllowlistUpdate)
     rules: dict[str, dict[str, Any]] = {}
     """The administrator's policy for owners, ``default`` and ``ceiling``, as written."""
 
@@ -174,7 +175,7 @@ class BeatReply(Message, frozen=True, kw_only=True, tag="beat-reply"):
 
 
 class Denied(Message, frozen=True, kw_only=True, tag="denied"):
-    """The list of certificates that no longer count has changed."""
+    """Revoked serial numbers, for older agents that do not read `AllowlistUpdate`."""
 
     serials: tuple[int, ...]
 
@@ -245,7 +246,17 @@ class MoveSettled(Message, frozen=True, kw_only=True, tag="move-settled"):
 AboutCapsules = Expect | Depart | MoveSettled | Save | KeepImages
 """Orders for who carries the node's capsules."""
 DriverOrder = (
-    Welcome | BeatReply | Denied | Rules | Wake | Leave | Upgrade | ChangeVersion | AboutCapsules | ProcessOrder
+    Welcome
+    | BeatReply
+    | AllowlistUpdate
+    | Denied
+    | Rules
+    | Wake
+    | Leave
+    | Upgrade
+    | ChangeVersion
+    | AboutCapsules
+    | ProcessOrder
 )
 
 # ---------------------------------------------------------------- driver ↔ scheduler child
@@ -285,12 +296,6 @@ class NodesChanged(Message, frozen=True, kw_only=True, tag="nodes-changed"):
     def __bool__(self) -> bool:
         """Whether anything is different."""
         return bool(self.nodes or self.states or self.gone)
-
-
-class DeniedSerials(Message, frozen=True, kw_only=True, tag="denied-serials"):
-    """Driver → child: certificates that the role guard turns away."""
-
-    serials: tuple[int, ...]
 
 
 class WorkerEnded(Message, frozen=True, kw_only=True, tag="worker-ended"):
@@ -415,7 +420,7 @@ class MoveHeard(Message, frozen=True, kw_only=True, tag="move-heard"):
     data: dict[str, Any] = {}
 
 
-ToChild = Nodes | NodesChanged | WorkerEnded | DeniedSerials | Ask | DelegateAnswer | MoveHeard
+ToChild = Nodes | NodesChanged | WorkerEnded | AllowlistUpdate | Ask | DelegateAnswer | MoveHeard
 AboutMoves = MoveWanted | MoveSettledFor | SaveWanted | ImagesWanted
 FromChild = Answer | Started | Logged | SchedulerEvent | WorkerSeen | DelegateRequest | AboutMoves
 
@@ -423,4 +428,4 @@ FromChild = Answer | Started | Logged | SchedulerEvent | WorkerSeen | DelegateRe
 
 AskedOfAgent = CapsuleWanted | CapsuleSignal | CapsuleAdopted
 FromWorker = WorkerReady | WorkerFailed | WorkerBusy | Held | Report | Places | AskedOfAgent
-ToWorker = DeniedToWorker | Hold | GoOn | Certified | KeepMovable | Retire | CapsuleStarted | CapsuleEnded | TellPlaces
+ToWorker = AllowlistUpdate | Hold | GoOn | Certified | KeepMovable | Retire | CapsuleStarted | CapsuleEnded | TellPlaces

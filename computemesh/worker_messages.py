@@ -49,12 +49,6 @@ class GoOn(Message, frozen=True, kw_only=True, tag="go-on"):
     """Agent → worker: it may take tasks again."""
 
 
-class DeniedToWorker(Message, frozen=True, kw_only=True, tag="denied-serials"):
-    """Agent → worker: certificates that its role guard turns away."""
-
-    serials: tuple[int, ...]
-
-
 class Certified(Message, frozen=True, kw_only=True, tag="certified"):
     """Agent → worker: its renewed certificate and the key to it, in PEM."""
 

@@ -57,7 +57,7 @@ class AgentSocket(PeerSocket):
             self.refuse(str(error))
 
     def _hear(self, message: Message | None) -> None:
-        peer = self._driver.rights.trusted(self._peer)
+        peer = self._driver.rights.not_revoked(self._peer)
         if isinstance(message, Hello):
             self._welcome(peer, message)
             return
@@ -96,10 +96,13 @@ class AgentSocket(PeerSocket):
             scheduler=self._driver.status(host_asked(self.request)).scheduler if self._fits else "",
             beat_seconds=self._driver.settings.patience.beat,
             denied=tuple(self._driver.books.denied),
+            allowlist=self._driver.books.allowlist(),
             rules=self._driver.rules_for_agents(),
         )
 
     def _on_record(self, record: Record) -> None:
+        if (update := self._driver.books.allowlist_update(record)) is not None:
+            self.tell(update)
         if record.kind == "certificates-denied":
             self.tell(Denied(serials=tuple(self._driver.books.denied)))
         elif record.kind == "policy-rules":

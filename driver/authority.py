@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 
 from computemesh.certificates import (
     Role,
+    certificate_digest,
     certificate_pem,
     fingerprint,
     key_pem,
@@ -41,6 +42,11 @@ class Granted:
     serial: int
     expires: float
     """Seconds since the epoch."""
+
+    @property
+    def digest(self) -> str:
+        """The certificate's entry in the allowlist."""
+        return certificate_digest(self.certificate)
 
 
 @dataclass(frozen=True)
@@ -111,16 +117,17 @@ def own_identity(
     driver: str,
     hosts: Iterable[str],
     now: datetime.datetime,
-    denied: frozenset[int] = frozenset(),
+    valid: frozenset[str] | None = None,
 ) -> tuple[Identity, Granted | None]:
-    """Return the driver's own identity of `role` in `folder`, signed anew at half of its life or when it is `denied`.
+    """Return the driver's own identity of `role` in `folder`, signed anew at half of its life.
 
+    If `valid` is given, a certificate whose digest is not in it is replaced too.
     The second value is what was granted, None when the stored certificate still serves.
     """
     if (folder / "identity.json").exists():
         identity = load_identity(folder)
-        stored = x509.load_pem_x509_certificate(identity.certificate.read_bytes())
-        current = identity.driver == driver and identity.role is role and stored.serial_number not in denied
+        listed = valid is None or certificate_digest(identity.certificate.read_bytes()) in valid
+        current = identity.driver == driver and identity.role is role and listed
         if current and not identity.renewal_due(now.timestamp()):
             return identity, None
     key = new_key()

@@ -11,7 +11,7 @@ from typing import Any
 
 from computemesh.certificates import Role
 from computemesh.node import LOANS_HALF_LIFE, NodeFacts, Reliability
-from computemesh.protocol import plain, typed
+from computemesh.protocol import AllowlistUpdate, plain, typed
 
 from .signed_in import Pass
 from .tokens import Token
@@ -43,6 +43,8 @@ class Issued:
     expires: float
     delegated: bool = False
     """It was lent to a task and cannot be renewed."""
+    digest: str = ""
+    """See `certificate_digest`. Empty in records of older versions, whose certificates are refused."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +107,24 @@ class Books:
             if issued.name == name and issued.expires > now and serial not in self.denied
         )
 
+    def allowlist(self, role: Role | None = None) -> AllowlistUpdate:
+        """Return the certificates that were issued and not revoked, optionally of one role. TLS checks expiry."""
+        valid = {
+            issued.digest: issued.name
+            for serial, issued in self.certificates.items()
+            if issued.digest and serial not in self.denied and role in (None, issued.role)
+        }
+        return AllowlistUpdate(valid=valid, revoked=tuple(self.denied))
+
+    def allowlist_update(self, record: Record) -> AllowlistUpdate | None:
+        """Return the change of the allowlist that an applied record caused, if any."""
+        if record.kind not in ("certificate-issued", "certificates-denied"):
+            return None
+        # The scheduler's certificate is renewed every few days. A complete list then drops the expired entries.
+        if record.kind == "certificates-denied" or record.data["role"] == Role.SCHEDULER:
+            return self.allowlist()
+        return AllowlistUpdate(valid={record.data["digest"]: record.data["name"]}, incremental=True)
+
     def snapshot(self) -> dict[str, Any]:
         """Return all of it as plain data."""
         return {
@@ -141,7 +161,11 @@ class Books:
 
     def _on_certificate_issued(self, record: Record) -> None:
         issued = Issued(
-            Role(record.data["role"]), record.data["name"], record.data["expires"], bool(record.data.get("delegated"))
+            Role(record.data["role"]),
+            record.data["name"],
+            record.data["expires"],
+            bool(record.data.get("delegated")),
+            record.data.get("digest", ""),
         )
         self.certificates = {serial: old for serial, old in self.certificates.items() if old.expires > record.time}
         self.certificates[int(record.data["serial"])] = issued

@@ -81,7 +81,7 @@ class Driver:
         self,
         settings: DriverSettings,
         journal: Journal,
-        renew_own: Callable[[datetime.datetime, frozenset[int]], list[tuple[Granted, Role, str]]],
+        renew_own: Callable[[datetime.datetime, frozenset[str]], list[tuple[Granted, Role, str]]],
         wall: Callable[[], float] = time.time,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -189,6 +189,8 @@ class Driver:
         """Write one record, take it into the books, and tell whoever follows the events."""
         record = self._journal.append(self._term, self._wall(), kind, text, node, data)
         self.books.apply(record)
+        if (update := self.books.allowlist_update(record)) is not None:
+            self.child.send_allowlist(update)
         for listener in tuple(self._listeners):
             listener(record)
         return record
@@ -215,7 +217,6 @@ class Driver:
         if name == by and name != LOCAL_ADMIN:
             raise Refused(f"You are {name}: revoking yourself would lock you out; ask another administrator", 409)
         serials = self.rights.deny(name, by)
-        self.child.send_denied(self.books.denied)
         if name in self.books.nodes:
             self._end_loan(name, kept=True)
             self.record("node-removed", f"{name} was removed from the mesh", name)
@@ -419,6 +420,7 @@ class Driver:
             self._scheduler_started,
             self._scheduler_starts,
             self.settings.child.sandbox.layer,
+            tuple(self.books.allowlist(Role.SCHEDULER).valid),
         )
 
     def _on_child_started(self, child: Started) -> None:
@@ -429,7 +431,7 @@ class Driver:
             asyncio.get_running_loop().call_later(RETURN_SECONDS, self._all_heard)
         else:
             self.moves.forget(self.books.nodes)
-        self.child.send_denied(self.books.denied)
+        self.child.send_allowlist(self.books.allowlist())
         self._tell_nodes()
         goes_on = ", and has outlived the driver before with all that runs" if child.outlived else ""
         self.record("scheduler-started", f"The scheduler listens at {self.child.address}{goes_on}")

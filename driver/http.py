@@ -31,7 +31,7 @@ DRAIN_SECONDS = 3600.0
 
 def peer_behind(request: Any) -> Peer | None:
     """Return whom a request's client certificate names; None without one."""
-    return peer_of(request.get_ssl_certificate())
+    return peer_of(request.get_ssl_certificate(), request.get_ssl_certificate(binary_form=True))
 
 
 def host_asked(request: Any) -> str:

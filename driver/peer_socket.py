@@ -63,7 +63,7 @@ class PeerSocket(websocket.WebSocketHandler):
         if record.kind != "certificates-denied":
             return
         try:
-            self._driver.rights.trusted(self._peer)
+            self._driver.rights.not_revoked(self._peer)
         except ComputeMeshError as error:
             self.refuse(str(error))
 

@@ -53,7 +53,7 @@ class Rights:
         settings: RightsSettings,
         books: Books,
         record: Callable[..., Record],
-        renew_own: Callable[[datetime.datetime, frozenset[int]], list[tuple[Granted, Role, str]]],
+        renew_own: Callable[[datetime.datetime, frozenset[str]], list[tuple[Granted, Role, str]]],
         wall: Callable[[], float] = time.time,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -83,7 +83,7 @@ class Rights:
         request = new_request(new_key(), "browser").decode()
         asked = Application(token, request, self._wall(), self._versions, roles=(Role.USER, Role.ADMIN))
         admission, granted = self._admit(lambda: asked, address)
-        return Peer(admission.role, admission.name, granted.serial), granted.expires - self._wall()
+        return Peer(admission.role, admission.name, granted.serial, granted.digest), granted.expires - self._wall()
 
     def _admit(self, read: Callable[[], Application], address: str) -> tuple[Admission, Granted]:
         if not self._limit.allows(address, self._clock()):
@@ -155,6 +155,7 @@ class Rights:
             text,
             name if role is Role.NODE else "",
             serial=str(granted.serial), role=role, name=name, expires=granted.expires, delegated=delegated,
+            digest=granted.digest,
         )  # fmt: skip
 
     def took_over(self, granted: Iterable[tuple[Granted, Role, str]]) -> None:
@@ -163,9 +164,9 @@ class Rights:
             self._issued(one, role, name, f"Certificate for {role} {name}, from this machine")
 
     def renew_own(self) -> None:
-        """Sign the driver's own certificates anew where that is due, or where they were denied."""
+        """Sign the driver's own certificates anew where that is due, or where they are not on the allowlist."""
         now = datetime.datetime.fromtimestamp(self._wall(), datetime.UTC)
-        self.took_over(self._renew_own(now, frozenset(self._books.denied)))
+        self.took_over(self._renew_own(now, frozenset(self._books.allowlist().valid)))
 
     def create_token(
         self, role: Role, lifetime: float, uses: int, name: str, networks: Iterable[str], pools: Iterable[str]
@@ -209,10 +210,34 @@ class Rights:
         """Return `peer` if its certificate counts.
 
         Raises:
-            NotTrusted: it has none, or it was revoked.
+            NotTrusted: it has none, the driver did not issue it, or it was revoked.
+        """
+        peer = self.not_revoked(peer)
+        issued = self._books.certificates.get(peer.serial)
+        if issued is None or not issued.digest or issued.digest != peer.digest:
+            raise _unlisted(peer)
+        return peer
+
+    def not_revoked(self, peer: Peer | None) -> Peer:
+        """Return `peer` if it may keep a connection that passed `trusted` earlier.
+
+        A connection can outlive its certificate. It stays open while the same name has a renewed certificate.
+
+        Raises
+        ------
+        NotTrusted
+            The certificate was revoked, or the name has no valid certificate.
         """
         if peer is None:
             raise NotTrusted("This needs a certificate of the mesh: join or log in first")
         if peer.serial in self._books.denied:
             raise NotTrusted(f"The certificate of {peer.name} was revoked: ask your administrator for a new token")
+        if peer.serial not in self._books.certificates and self._books.holder_of(peer.name, self._wall()) is None:
+            raise _unlisted(peer)
         return peer
+
+
+def _unlisted(peer: Peer) -> NotTrusted:
+    return NotTrusted(
+        f"The certificate of {peer.name} is not on the driver's list: ask your administrator for a new token"
+    )

@@ -22,11 +22,11 @@ from computemesh.node import Node
 from computemesh.node_changes import nodes_changed, with_measures_later
 from computemesh.protocol import (
     AboutMoves,
+    AllowlistUpdate,
     Answer,
     Ask,
     DelegateAnswer,
     DelegateRequest,
-    DeniedSerials,
     FromChild,
     ImagesWanted,
     Logged,
@@ -153,9 +153,9 @@ class SchedulerChild:
         if self._writer is not None:
             self._told = now
 
-    def send_denied(self, serials: Iterable[int]) -> None:
-        """Tell the child which certificates no longer count."""
-        self._send(DeniedSerials(serials=tuple(serials)))
+    def send_allowlist(self, update: AllowlistUpdate) -> None:
+        """Send a change of the valid certificates to the scheduler."""
+        self._send(update)
 
     def tell_end(self, node: str, about: Mapping[str, Any]) -> None:
         """Tell the child how the worker of `node` ended, as its agent reports it."""

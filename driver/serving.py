@@ -191,16 +191,16 @@ def make_driver(place: Place, now: datetime.datetime) -> Driver:
         (place.home / "scheduler", Role.SCHEDULER, "scheduler", address, ["scheduler.invalid"]),
     )
 
-    def renew_own(now: datetime.datetime, denied: frozenset[int]) -> list[tuple[Granted, Role, str]]:
-        """Sign the driver's own certificates anew where half of their life is over or they are denied."""
+    def renew_own(now: datetime.datetime, valid: frozenset[str] | None) -> list[tuple[Granted, Role, str]]:
+        """Sign the driver's own certificates anew where half of their life is over or they are not `valid`."""
         signed = []
         for place_of, role, name, reached, names in wanted:
-            _, granted = own_identity(authority, place_of, role, name, reached, names, now, denied)
+            _, granted = own_identity(authority, place_of, role, name, reached, names, now, valid)
             if granted is not None:
                 signed.append((granted, role, name))
         return signed
 
-    first = renew_own(now, frozenset())
+    first = renew_own(now, None)
     identity = load_identity(folder)
     beat = config.seconds("driver.beat")
     scheduler_log = logging.getLogger("computemesh.scheduler_log")

@@ -414,7 +414,7 @@ def _open_address(address: str, wait: float) -> Any:
 
 
 def _open(identity: Identity, wait: float) -> Any:
-    from computemesh.dask_security import MeshSecurity
+    from computemesh.dask_security import client_security
     from computemesh.driver_client import DriverClient, own_versions
 
     driver = DriverClient(identity, timeout=wait)
@@ -436,7 +436,8 @@ def _open(identity: Identity, wait: float) -> Any:
                 "not cross; use a kernel with the mesh's version"
             )
     try:
-        return _patient(MeshClient(status.scheduler, identity=identity, security=MeshSecurity(identity), timeout=wait))
+        security = client_security(driver.identity, status)
+        return _patient(MeshClient(status.scheduler, identity=identity, security=security, timeout=wait))
     except OSError as error:
         raise DriverUnreachable(
             f"The driver at {identity.driver} answers, but its scheduler at {status.scheduler} does not within "

@@ -365,15 +365,15 @@ class Agent:
             if self._reaching.welcomed():
                 self._probing = asyncio.create_task(self._probe_network(), name="throughput")
             self._supervisor.scheduler_is(order.scheduler)
-            self._supervisor.deny(order.denied)
+            self._supervisor.update_allowlist(order.allowlist)
             self._lending.rules_are(order.rules)
             self._supervisor.carrier.say_again()
             if self._plan.trial:
                 self._stop.set()
         elif isinstance(order, protocol.Rules):
             self._lending.rules_are(order.rules)
-        elif isinstance(order, protocol.Denied):
-            self._supervisor.deny(order.serials)
+        elif isinstance(order, protocol.AllowlistUpdate):
+            self._supervisor.update_allowlist(order)
         elif isinstance(order, protocol.AboutCapsules):
             self._supervisor.carrier.hear(order)
         elif isinstance(order, protocol.ProcessOrder):

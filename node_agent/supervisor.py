@@ -17,6 +17,7 @@ from typing import cast
 import msgspec
 
 from computemesh import protocol
+from computemesh.allowlist import Allowlist
 from computemesh.errors import DriverError
 from computemesh.identity import load_identity
 from computemesh.sandbox.layers import Layer
@@ -112,7 +113,7 @@ class Supervisor:
         self.starting = False
         """A child is there that will be the worker, and `pid` does not say so yet."""
         self._stopping = False
-        self._denied: tuple[int, ...] = ()
+        self._allowlist = Allowlist()
         self._keep_movable = False
         self.address = ""
         """The worker's Dask address; empty while it has none."""
@@ -145,11 +146,11 @@ class Supervisor:
             logger.info("the scheduler is at %s now; the worker starts anew", address)
             kill_tree(self._process.pid)
 
-    def deny(self, serials: tuple[int, ...]) -> None:
-        """Have the worker, and whoever takes tasks of other nodes, turn these certificates away."""
-        self._denied = serials
-        self.carrier.denied = frozenset(serials)
-        self._say(protocol.DeniedToWorker(serials=serials))
+    def update_allowlist(self, update: protocol.AllowlistUpdate) -> None:
+        """Forward a change of the valid certificates to the worker and to the migration listener."""
+        self._allowlist.apply(update)
+        self.carrier.denied = self._allowlist.revoked
+        self._say(update)
 
     def certified(self) -> None:
         """Hand the worker the certificate that was renewed, where it cannot read it itself."""
@@ -415,8 +416,7 @@ class Supervisor:
             # Read only now: what is renewed from here on reaches it behind this.
             settings = self._plan.settings(scheduler, self._host, seen_by_worker(self._house, house))
             self._write(msgspec.json.encode(settings))
-            if self._denied:
-                self._say(protocol.DeniedToWorker(serials=self._denied))
+            self._say(self._allowlist.snapshot())
             if self._keep_movable:
                 self._say(protocol.KeepMovable(every=True))
             code = self._code_of(await process.wait())

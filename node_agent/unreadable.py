@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from computemesh.guard import instead_of_unreadable
+from computemesh.unpickling import instead_of_unreadable
 
 
 class Unreadable:
@@ -32,7 +32,7 @@ def unreadable(error: Exception, node: str) -> Unreadable:
 
 
 def spare(worker: Any) -> None:
-    """Have a Dask worker outlive tasks that it cannot read; call it once its guard is installed."""
+    """Have a Dask worker outlive tasks that it cannot read; it must use a `MeshSecurity`."""
     from dask._task_spec import Task
 
     handle, compute = worker.handle_scheduler, worker.stream_handlers["compute-task"]

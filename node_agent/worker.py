@@ -29,6 +29,8 @@ from .held_identity import Credentials, HeldIdentity
 from .processes import die_with_parent, step_back
 
 if TYPE_CHECKING:
+    from computemesh.peer_verification import PeerVerifier
+
     from .capsule_plugin import CapsulePlugin
     from .movable import Movables
 
@@ -114,9 +116,11 @@ class _Serving:
         import dask.config
 
         from computemesh import multiprocessing_pickle
+        from computemesh.allowlist import Allowlist
         from computemesh.dask_security import MeshSecurity
         from computemesh.guard import Guard
         from computemesh.identity import HOME_VARIABLE, load_identity
+        from computemesh.peer_verification import PeerVerifier
         from computemesh.steady_time import keep_steady
 
         from .capsule_plugin import CapsulePlugin
@@ -138,7 +142,8 @@ class _Serving:
             dask.config.set({"distributed.worker.memory.max-spill": settings.spill})
         if settings.credentials is not None:
             self._held = HeldIdentity(Path(settings.local_directory, "identity"), settings.credentials)
-        security = MeshSecurity(self._held.identity if self._held else load_identity(Path(settings.identity)))
+        verifier = PeerVerifier(Allowlist(), self._refused)
+        security = MeshSecurity(self._held.identity if self._held else load_identity(Path(settings.identity)), verifier)
         guard = Guard("worker", self._refused)
         if settings.movable:
             self._movables = Movables(Path(settings.movable), self._tell)
@@ -150,7 +155,7 @@ class _Serving:
                 worker, lost = self._new_worker(security, guard, lasting, KEPT_SECONDS if kept.waits else START_SECONDS)
                 kept.give_to(worker)
                 if self._worker is None:
-                    self._listen_to_agent(guard)
+                    self._listen_to_agent(verifier)
                 self._worker = worker
                 await worker
             except Exception as error:
@@ -240,13 +245,13 @@ class _Serving:
         logger.warning("%s: %s: %s", kind, peer, text)
         self._tell(protocol.Report(kind=kind, text=f"{peer}: {text}", data={"peer": peer}))
 
-    def _listen_to_agent(self, guard: Any) -> None:
+    def _listen_to_agent(self, verifier: PeerVerifier) -> None:
         loop = asyncio.get_running_loop()
 
         def obey(line: bytes) -> None:
             match protocol.decode(line, protocol.ToWorker):
-                case protocol.DeniedToWorker(serials=serials):
-                    guard.deny(frozenset(serials))
+                case protocol.AllowlistUpdate() as update:
+                    verifier.update(update)
                 case protocol.Hold():
                     # At once: a worker that could not answer in time finds the next order right behind this one.
                     count = hand_back(self._worker)

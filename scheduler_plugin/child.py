@@ -18,10 +18,13 @@ from typing import Any
 import dask
 from distributed import Scheduler
 
+from computemesh.allowlist import Allowlist
+from computemesh.certificates import Role
 from computemesh.dask_security import MeshSecurity
 from computemesh.errors import ComputeMeshError
 from computemesh.guard import Guard
 from computemesh.identity import load_identity
+from computemesh.peer_verification import PeerVerifier
 from computemesh.steady_time import keep_steady
 
 from .delegating import Delegating
@@ -56,10 +59,11 @@ async def serve(
         OSError: the address cannot be listened on, or no driver connects.
     """
     keep_steady()
-    security = MeshSecurity(load_identity(identity_folder))
     plugin = MeshPlugin(foreign_sampling=False)
     guard = Guard("scheduler", lambda kind, node, text: link.report(kind, text, node, {}))
-    link = Link(plugin, guard.deny)
+    verifier = PeerVerifier(Allowlist(), guard.report, unpickle_from=(Role.USER, Role.ADMIN))
+    security = MeshSecurity(load_identity(identity_folder), verifier)
+    link = Link(plugin, verifier.update)
     await link.open(link_socket)
     protocol, _, where = listen.partition("://")
     host, _, port = where.rpartition(":")

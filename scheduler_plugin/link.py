@@ -20,11 +20,11 @@ from computemesh.config import seconds
 from computemesh.errors import ComputeMeshError
 from computemesh.node_changes import nodes_after
 from computemesh.protocol import (
+    AllowlistUpdate,
     Answer,
     Ask,
     DelegateAnswer,
     DelegateRequest,
-    DeniedSerials,
     Logged,
     Message,
     MoveHeard,
@@ -77,10 +77,10 @@ class _ToDriver(logging.Handler):
 
 
 class Link:
-    """Connects one plugin with the driver. `deny` is called with the serial numbers to turn away."""
+    """Connects one plugin with the driver. `update_allowlist` receives changes of the valid certificates."""
 
-    def __init__(self, plugin: MeshPlugin, deny: Callable[[frozenset[int]], None]) -> None:
-        self._plugin, self._deny = plugin, deny
+    def __init__(self, plugin: MeshPlugin, update_allowlist: Callable[[AllowlistUpdate], None]) -> None:
+        self._plugin, self._update_allowlist = plugin, update_allowlist
         self._reader: asyncio.StreamReader
         self._writer: asyncio.StreamWriter
         self._outgoing: deque[Message] = deque()
@@ -192,8 +192,8 @@ class Link:
                 self._plugin.change_nodes(nodes_after(self._plugin.roster.nodes, message), message.gone)
             case WorkerEnded():
                 self._plugin.blame.hear(message.node, message.address, message.how)
-            case DeniedSerials():
-                self._deny(frozenset(message.serials))
+            case AllowlistUpdate():
+                self._update_allowlist(message)
             case DelegateAnswer():
                 waiter = self._delegations.get(message.number)
                 if waiter is not None and not waiter.done():

@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from computemesh.certificates import Role
-from computemesh.guard import may_open, may_stream, once_imported
+from computemesh.guard import may_open, may_stream
+from computemesh.unpickling import once_imported
 
 
 @pytest.mark.parametrize(

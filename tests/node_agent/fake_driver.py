@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import json
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from tornado.websocket import WebSocketHandler
 from computemesh import protocol
 from computemesh.certificates import (
     Role,
+    certificate_digest,
     certificate_pem,
     fingerprint,
     key_pem,
@@ -36,6 +38,8 @@ class Authority:
 
     def __init__(self) -> None:
         self.authority = new_authority(datetime.datetime.now(datetime.UTC))
+        self.issued: dict[str, str] = {}
+        self.on_issue: Callable[[protocol.Message], None] = lambda update: None
 
     @property
     def pin(self) -> str:
@@ -45,7 +49,10 @@ class Authority:
         """Sign a certificate that began `age` seconds ago and lives for `life`."""
         began = datetime.datetime.now(datetime.UTC) - datetime.timedelta(seconds=age)
         lifetime = datetime.timedelta(seconds=life)
-        return certificate_pem(sign(self.authority, request, role, name, ["127.0.0.1"], began, lifetime))
+        pem = certificate_pem(sign(self.authority, request, role, name, ["127.0.0.1"], began, lifetime))
+        self.issued[certificate_digest(pem)] = name
+        self.on_issue(protocol.AllowlistUpdate(valid=self.issued, incremental=True))
+        return pem
 
     def identity(self, folder: Path, role: Role, name: str, driver: str, **times: float) -> Identity:
         key = new_key()
@@ -64,7 +71,6 @@ class FakeDriver:
     authority: Authority = field(default_factory=Authority)
     scheduler_address: str = ""
     beat_seconds: float = 0.1
-    denied: tuple[int, ...] = ()
     refuse: str = ""
     """Close connections with this reason instead of a welcome."""
     silent: bool = False
@@ -96,6 +102,7 @@ class FakeDriver:
         sockets = bind_sockets(self.port, "127.0.0.1")
         self.port = sockets[0].getsockname()[1]
         self.server.add_sockets(sockets)
+        self.authority.on_issue = self.tell
 
     @property
     def address(self) -> str:
@@ -121,10 +128,15 @@ class FakeDriver:
     def tell(self, message: protocol.Message) -> None:
         """Say something to every connected agent."""
         for handler in self.sockets:
-            handler.write_message(protocol.encode(message))
+            if handler.ws_connection is not None and not handler.ws_connection.is_closing():
+                handler.write_message(protocol.encode(message))
 
     def welcome(self) -> protocol.Welcome:
-        return protocol.Welcome(scheduler=self.scheduler_address, beat_seconds=self.beat_seconds, denied=self.denied)
+        return protocol.Welcome(
+            scheduler=self.scheduler_address,
+            beat_seconds=self.beat_seconds,
+            allowlist=protocol.AllowlistUpdate(valid=self.authority.issued),
+        )
 
 
 class AgentHandler(WebSocketHandler):

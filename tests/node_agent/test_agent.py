@@ -180,7 +180,7 @@ async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) ->
     async with rpc(address, connection_args=security.get_connection_args("worker")) as peer:
         assert (await peer.identity())["id"]
     serial = x509.load_pem_x509_certificate(other.certificate.read_bytes()).serial_number
-    mesh.driver.tell(protocol.Denied(serials=(serial,)))
+    mesh.driver.tell(protocol.AllowlistUpdate(revoked=(serial,), incremental=True))
 
     async def turned_away() -> bool:
         try:

@@ -12,13 +12,22 @@ import pytest
 from distributed import Client, Worker
 from tornado.netutil import bind_unix_socket
 
-from computemesh.certificates import Role, certificate_pem, key_pem, new_authority, new_key, new_request, sign
+from computemesh.certificates import (
+    Role,
+    certificate_digest,
+    certificate_pem,
+    key_pem,
+    new_authority,
+    new_key,
+    new_request,
+    sign,
+)
 from computemesh.dask_security import MeshSecurity
 from computemesh.identity import Identity, save_identity
 from computemesh.protocol import (
+    AllowlistUpdate,
     Answer,
     Ask,
-    DeniedSerials,
     FromChild,
     Logged,
     Nodes,
@@ -109,6 +118,8 @@ async def running_child(tmp_path):
     await driver.connect(tmp_path / "link")
     try:
         address = (await driver.hear(Started)).address
+        valid = {certificate_digest(each.certificate.read_bytes()): each.name for each in who.values()}
+        driver.say(AllowlistUpdate(valid=valid))
         yield who, driver, process, address
     finally:
         if process.returncode is None:
@@ -141,7 +152,6 @@ async def test_the_child_serves_answers_and_ends_with_its_link(tmp_path):
             driver.say(NodesChanged(states={"desk": NodeState()}))
             assert "knows no question" in (await driver.ask(3, "weather")).error
             assert (await driver.ask(4, "drain", "desk")).data["left"] == 1
-            driver.say(DeniedSerials(serials=()))
         assert (await driver.hear(WorkerSeen, lambda seen: seen.gone)).node == "desk"
         driver.die()
         async with asyncio.timeout(20):
