@@ -107,6 +107,10 @@ class Books:
             if issued.name == name and issued.expires > now and serial not in self.denied
         )
 
+    def tokens_of(self, name: str) -> tuple[str, ...]:
+        """Return the identifiers of the unused tokens that are bound to `name`."""
+        return tuple(key for key, token in self.tokens.items() if name and token.name == name and token.uses > 0)
+
     def allowlist(self, role: Role | None = None) -> AllowlistUpdate:
         """Return the certificates that were issued and not revoked, optionally of one role. TLS checks expiry."""
         valid = {

@@ -94,6 +94,31 @@ def up(
     run(place, lambda driver: _print_welcome(driver, place.home))
 
 
+@commands.command()
+@click.option("--revoke", "names", metavar="NAME", multiple=True, help="Revoke this node or user too. Repeatable.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@with_home
+def recover(names: tuple[str, ...], yes: bool, home: Path | None) -> None:
+    """Let the driver start after its journal was lost, damaged or restored from a backup.
+
+    Run it on the driver's machine while the driver is stopped. It lists the nodes and users that keep their access,
+    and asks for confirmation. All others need a new token.
+    """
+    from computemesh.identity import home_folder
+
+    from .recovery import apply_recovery, plan_recovery
+    from .serving import only_driver
+
+    folder = home_folder(home)
+    with only_driver(folder):
+        plan = plan_recovery(folder, names)
+        click.echo(plan.describe())
+        if not yes:
+            click.confirm("Continue?", abort=True)
+        apply_recovery(folder, plan)
+    click.echo("The journal is recovered. Start the driver with `mesh up`.")
+
+
 def _print_welcome(driver: Driver, home: Path) -> None:
     from computemesh.certificates import Role
     from computemesh.sandbox.scheduler import ISOLATING
@@ -255,7 +280,7 @@ def revoke(name: str, home: Path | None) -> None:
     """Turn a node's or person's certificates away at once, and forget the node."""
     answer = administer(home).post("/v1/revoke", {"name": name})
     count = answer["certificates"]
-    click.echo(f"{name} is revoked: {count} certificate{'s no longer count' if count > 1 else ' no longer counts'}.")
+    click.echo(f"{name} is revoked: {count} certificate{'s no longer count' if count != 1 else ' no longer counts'}.")
 
 
 # ---------------------------------------------------------------- questions

@@ -128,13 +128,7 @@ class Driver:
         self._seen = self.nodes()
 
     def _read_journal(self) -> None:
-        snapshot = self._journal.load_snapshot()
-        since = 0
-        if snapshot is not None:
-            since, books = snapshot
-            self.books.restore(books)
-        for record in self._journal.read(since):
-            self.books.apply(record)
+        self._journal.replay(self.books)
         for name in self.books.nodes:
             self.registry.live(name)
 

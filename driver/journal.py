@@ -7,14 +7,16 @@ record carries the term of the driver that wrote it.
 from __future__ import annotations
 
 import json
+import secrets
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from computemesh.errors import BadConfiguration
+from computemesh.errors import BadConfiguration, DriverError
+from computemesh.identity import write_private
 
-from .books import Record
+from .books import Books, Record
 
 KEPT = 100_000
 """Most records that are kept behind the newest snapshot."""
@@ -39,10 +41,23 @@ CREATE TABLE IF NOT EXISTS about (name TEXT PRIMARY KEY, value TEXT NOT NULL);
 """
 
 
-class Journal:
-    """The SQLite backend, for one driver."""
+def unusable(file: Path, reason: object) -> BadConfiguration:
+    """Return the error for a journal that the driver must not start with."""
+    return BadConfiguration(
+        f"The journal {file} cannot be used ({reason}). Starting with it could undo revocations. "
+        "Restore your newest backup if you have one, then run `mesh recover`"
+    )
 
-    def __init__(self, file: Path, kept: int = KEPT) -> None:
+
+class Journal:
+    """The SQLite backend, for one driver.
+
+    SQLite does not notice a truncated write-ahead log or an older copy of the database. The file `head`, if given,
+    therefore holds the journal's identifier and the sequence number of the last change of state.
+    """
+
+    def __init__(self, file: Path, kept: int = KEPT, head: Path | None = None) -> None:
+        self._file, self._head = file, head
         self._kept = kept
         self._since_snapshot = 0
         try:
@@ -53,11 +68,64 @@ class Journal:
             # FULL: a record that was acknowledged survives a power cut.
             self._base.execute("PRAGMA synchronous=FULL")
             self._base.executescript(_SCHEMA)
-        except (sqlite3.Error, OSError) as error:
-            raise BadConfiguration(
-                f"The journal {file} cannot be used ({error}): restore it from a backup, or move it away to start "
-                "with empty books"
-            ) from None
+        except (sqlite3.Error, OSError, UnicodeError) as error:
+            raise unusable(file, error) from None
+
+    def replay(self, books: Books) -> Books:
+        """Check the database, load the recorded state into `books`, and return them.
+
+        Raises
+        ------
+        BadConfiguration
+            The database is damaged.
+        """
+        try:
+            if self._base.execute("PRAGMA integrity_check(1)").fetchone()[0] != "ok":
+                raise unusable(self._file, "it fails SQLite's integrity check")
+            since = 0
+            if (snapshot := self.load_snapshot()) is not None:
+                since, state = snapshot
+                books.restore(state)
+            for record in self.read(since):
+                books.apply(record)
+        except (sqlite3.Error, ValueError, LookupError, TypeError, DriverError) as error:
+            raise unusable(self._file, f"it is damaged: {str(error)[:100]!r}") from None
+        return books
+
+    def check_head(self, head: Path) -> None:
+        """Check that the journal contains the last change of state that `head` names.
+
+        Raises
+        ------
+        BadConfiguration
+            Records are missing, or `head` cannot be read.
+        """
+        try:
+            identifier, number = head.read_text("ascii").split()
+            expected = int(number)
+        except (OSError, ValueError):
+            raise unusable(self._file, f"{head} is missing or unreadable, so the journal may be outdated") from None
+        if identifier != self._identifier():
+            raise unusable(self._file, "it is empty or was replaced")
+        if (last := self._last_sequence()) < expected:
+            raise unusable(self._file, f"it ends at record {last}, but record {expected} was written")
+
+    def reset_head(self, head: Path) -> None:
+        """Declare this journal current. All earlier copies then fail `check_head`."""
+        with self._base:
+            self._base.execute("INSERT OR REPLACE INTO about VALUES ('identifier', ?)", (secrets.token_hex(16),))
+        self._write_head(head)
+
+    def _write_head(self, head: Path) -> None:
+        write_private(head, f"{self._identifier()} {self._last_sequence()}\n".encode())
+
+    def _identifier(self) -> str:
+        row = self._base.execute("SELECT value FROM about WHERE name = 'identifier'").fetchone()
+        return str(row[0]) if row else ""
+
+    def _last_sequence(self) -> int:
+        row = self._base.execute("SELECT seq FROM sqlite_sequence WHERE name = 'records'").fetchone()
+        return int(row[0]) if row else 0
 
     def lead(self) -> int:
         """Begin a new term and return it. One driver a home is ensured by the lock on the home."""
@@ -74,6 +142,9 @@ class Journal:
                 "INSERT INTO records (term, time, kind, text, node, data) VALUES (?, ?, ?, ?, ?, ?)",
                 (term, time, kind, text, node, json.dumps(data)),
             )
+        # After the commit: a crash in between leaves the journal ahead of the head file, which is valid.
+        if self._head is not None and Books.is_changed_by(kind):
+            self._write_head(self._head)
         self._since_snapshot += 1
         assert cursor.lastrowid is not None  # noqa: S101 - an INSERT has one
         return Record(cursor.lastrowid, time, kind, text, node, data)

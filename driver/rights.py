@@ -194,14 +194,17 @@ class Rights:
         self._record("token-revoked", f"Token {identifier} was revoked", identifier=identifier)
 
     def deny(self, name: str, by: str) -> tuple[int, ...]:
-        """Turn all certificates of `name` away from now on and return their serial numbers.
+        """Revoke all certificates and unused tokens of `name`, and return the certificates' serial numbers.
 
         Raises:
-            Refused: nobody of that name holds a certificate that counts.
+            Refused: there is no valid certificate, unused token or node of that name.
         """
         serials = self._books.serials_of(name, self._wall())
-        if name == self._settings.name or not serials:
+        tokens = self._books.tokens_of(name)
+        if name == self._settings.name or not (serials or tokens or name in self._books.nodes):
             raise Refused(f"Nobody named {name!r} holds a certificate that counts: see `mesh nodes`", 404)
+        for identifier in tokens:
+            self.revoke_token(identifier)
         self._record("certificates-denied", f"{name} was revoked by {by}", serials=[str(serial) for serial in serials])
         self.renew_own()
         return serials

@@ -38,9 +38,9 @@ from .feed import Feed
 from .feed_socket import FeedSocket
 from .health import Patience
 from .http import LARGEST_BODY, Unknown, routes
-from .journal import Journal
 from .lab_routes import lab_routes
 from .public_page import PublicPage, page_server
+from .recovery import open_journal
 from .rights import RightsSettings
 from .scheduler_child import ChildSettings
 from .scheduler_process import STATE_FILE, SchedulerProcess
@@ -179,6 +179,7 @@ def make_driver(place: Place, now: datetime.datetime) -> Driver:
     """Return a driver of this home, not started; makes CA, identities and journal at the first time."""
     sandbox = choose_sandbox(configured_layer("driver.sandbox"), place.home, [place.page.key] if place.page else [])
     folder = place.home / "driver"
+    journal = open_journal(place.home)
     authority = open_authority(folder, now)
     host = place.name or reachable_host(place.host)
     address = f"[{host}]:{place.port}" if ":" in host else f"{host}:{place.port}"
@@ -237,7 +238,7 @@ def make_driver(place: Place, now: datetime.datetime) -> Driver:
     )
     # The scheduler reads it, where nobody would hear what is wrong.
     config.asked("placement.every-task")
-    driver = Driver(settings, Journal(folder / "journal.sqlite"), renew_own)
+    driver = Driver(settings, journal, renew_own)
     driver.rights.took_over(first)
     return driver
 
