@@ -17,8 +17,10 @@ from distributed.utils import NoOpAwaitable
 
 import computemesh
 
-from .dask_security import MeshSecurity
+from .dask_security import client_security
+from .driver_client import DriverClient
 from .errors import BadConfiguration
+from .sandbox.scheduler import ISOLATING
 from .testing import MeshHarness
 
 CONNECT_TIMEOUT = 30.0
@@ -95,8 +97,8 @@ class LocalMesh:
         atexit.register(self.close)
         try:
             self._harness.start_driver()
-            self.security = MeshSecurity(self._harness.login("local"))
-            self.scheduler_address = self._harness.api.status().scheduler
+            self._user, status = self._harness.login("local"), self._harness.api.status()
+            self.scheduler_address, self.security = status.scheduler, client_security(self._user, status)
             self.status = Status.running
             self.scale(n_nodes)
         except BaseException:
@@ -107,6 +109,12 @@ class LocalMesh:
     def nodes(self) -> list[str]:
         """Names of the nodes that have not been stopped or killed."""
         return list(self._nodes)
+
+    @property
+    def dashboard_link(self) -> str:
+        """A new link that signs one browser in to the dashboard, once and within ten minutes."""
+        self._check_open()
+        return str(DriverClient(self._user, search=False).post("/v1/browser")["address"])
 
     def get_client(self) -> Client:
         """Make this mesh the default for Dask, ``mesh.submit`` and ``%%mesh``.
@@ -201,8 +209,8 @@ class LocalMesh:
         summary = f"{self._harness.address}, {len(self._nodes)} node{'s' * (len(self._nodes) != 1)}"
         if self._nodes:
             sandbox = self._harness.node(self._nodes[0])["facts"]["sandbox"].partition(" ")[0]
-            # A system call filter alone does not hide any files.
-            summary += f", sandbox: {sandbox}" if sandbox in ("bubblewrap", "landlock") else ", unsandboxed"
+            isolated = sandbox in ISOLATING and self._harness.api.status().scheduler_sandbox in ISOLATING
+            summary += f", sandbox: {sandbox}" if isolated else ", unsandboxed"
         return f"<LocalMesh: {summary}>"
 
     def _repr_html_(self) -> str:

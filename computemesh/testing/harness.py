@@ -186,10 +186,11 @@ class MeshHarness(ProcessGroup):
         """Return a new Dask client with this identity, by default the administrator's."""
         from distributed import Client
 
-        from computemesh.dask_security import MeshSecurity
+        from computemesh.dask_security import client_security
 
-        address, security = self.api.status().scheduler, MeshSecurity(identity or self.api.identity)
-        return self.call_on(DRIVER, lambda: Client(address, security=security, timeout=30))
+        status = self.api.status()
+        security = client_security(identity or self.api.identity, status)
+        return self.call_on(DRIVER, lambda: Client(status.scheduler, security=security, timeout=30))
 
     def scheduler_process(self) -> psutil.Process:
         """Return the scheduler's outermost process, waiting for it if necessary."""

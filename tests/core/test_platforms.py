@@ -11,8 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from computemesh.kernel import local_modules
-from computemesh.node_agent import scratch, service
+from computemesh.node_agent import service
 from computemesh.node_agent.worker_plan import WorkerPlan
+from computemesh.sandbox import scratch
 
 
 def python(code, **environment):

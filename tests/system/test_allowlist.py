@@ -23,27 +23,25 @@ from computemesh.identity import Identity, load_identity, save_identity
 from computemesh.testing import async_wait_for
 from tests.core.test_peer_verification import Exploit
 
-from .conftest import client_of
+
+def issue(cluster, role, name):
+    token = cluster.api.post("/v1/tokens", {"role": role, "name": name, "lifetime": 600})["token"]
+    enrol(cluster.address, cluster.api.status().mesh, token, cluster.folder / name)
+    return load_identity(cluster.folder / name)
 
 
-def issue(house, role, name):
-    token = house.client.post("/v1/tokens", {"role": role, "name": name, "lifetime": 600})["token"]
-    enrol(house.address, house.client.status().mesh, token, house.folder / name)
-    return load_identity(house.folder / name)
-
-
-def forge(house, folder, role, name, serial=12345):
+def forge(cluster, folder, role, name, serial=12345):
     now, key = datetime.datetime.now(datetime.UTC), new_key()
-    authority = open_authority(house.home / "driver", now)
+    authority = open_authority(cluster.home / "driver", now)
     with mock.patch.object(x509, "random_serial_number", return_value=serial):
         granted = authority.grant(new_request(key, name), role, name, [], now, datetime.timedelta(days=1))
-    identity = Identity(folder, role, name, house.address)
+    identity = Identity(folder, role, name, cluster.address)
     save_identity(identity, authority.pem, granted.certificate, key_pem(key))
     return identity
 
 
-def dask_addresses(house):
-    return [house.client.status().scheduler, house.node("desk")["worker"]]
+def dask_addresses(cluster):
+    return [cluster.api.status().scheduler, cluster.node("desk")["worker"]]
 
 
 async def accepted(identity, addresses, **handshake):
@@ -56,60 +54,60 @@ async def accepted(identity, addresses, **handshake):
     return await asyncio.gather(*map(ping, addresses))
 
 
-async def test_forged_certificates_refused(shared_house, tmp_path):
-    serial = x509.load_pem_x509_certificate(issue(shared_house, "user", "bob").certificate.read_bytes()).serial_number
+async def test_forged_certificates_refused(shared_cluster, tmp_path):
+    serial = x509.load_pem_x509_certificate(issue(shared_cluster, "user", "bob").certificate.read_bytes()).serial_number
     forged = [
-        forge(shared_house, tmp_path / "serial", Role.ADMIN, "ghost"),
-        forge(shared_house, tmp_path / "key", Role.USER, "bob", serial),
-        forge(shared_house, tmp_path / "role", Role.ADMIN, "bob", serial),
+        forge(shared_cluster, tmp_path / "serial", Role.ADMIN, "ghost"),
+        forge(shared_cluster, tmp_path / "key", Role.USER, "bob", serial),
+        forge(shared_cluster, tmp_path / "role", Role.ADMIN, "bob", serial),
     ]
     for identity in forged:
         for path in ("/v1/status", "/v1/feed"):
             with pytest.raises(NotTrusted, match="not on the driver's list"):
                 DriverClient(identity).get(path)
-    addresses = dask_addresses(shared_house)
+    addresses = dask_addresses(shared_cluster)
     assert await asyncio.gather(*(accepted(identity, addresses) for identity in forged)) == [[False, False]] * 3
 
 
-async def test_client_refuses_forged_scheduler(shared_house, tmp_path):
-    forged = forge(shared_house, tmp_path, Role.SCHEDULER, "scheduler")
-    security = client_security(shared_house.client.identity, shared_house.client.status())
+async def test_client_refuses_forged_scheduler(shared_cluster, tmp_path):
+    forged = forge(shared_cluster, tmp_path, Role.SCHEDULER, "scheduler")
+    security = client_security(shared_cluster.api.identity, shared_cluster.api.status())
     async with listen("tls://127.0.0.1", lambda comm: comm.close(), ssl_context=forged.server_context()) as listener:
         with pytest.raises(CommClosedError, match="not on the driver's list"):
             await connect(listener.contact_address, **security.get_connection_args("client"))
 
 
-async def test_new_certificates_work_at_once(shared_house):
-    addresses = dask_addresses(shared_house)
-    identity = issue(shared_house, "user", "carol")
+async def test_new_certificates_work_at_once(shared_cluster):
+    addresses = dask_addresses(shared_cluster)
+    identity = issue(shared_cluster, "user", "carol")
     assert all(await accepted(identity, addresses))
     renew(identity)
     assert all(await accepted(identity, addresses))
 
 
 @pytest.mark.parametrize("role", ["node", "user"])
-async def test_handshake_runs_no_code(shared_house, role):
-    identity, addresses = issue(shared_house, role, f"hostile-{role}"), dask_addresses(shared_house)
-    exploit = Exploit(shared_house.folder / "unpickled")
+async def test_handshake_runs_no_code(shared_cluster, role):
+    identity, addresses = issue(shared_cluster, role, f"hostile-{role}"), dask_addresses(shared_cluster)
+    exploit = Exploit(shared_cluster.shared / "unpickled")
     assert not any(await accepted(identity, addresses, extra=ToPickle(exploit)))
-    shared_house.client.post("/v1/revoke", {"name": identity.name})
+    shared_cluster.api.post("/v1/revoke", {"name": identity.name})
     assert not any(await accepted(identity, addresses, extra=ToPickle(exploit)))
     assert not exploit.path.exists()
-    await async_wait_for(lambda: shared_house.events("refused-pickle"))
+    await async_wait_for(lambda: shared_cluster.events("refused-pickle"))
 
 
-def test_worker_reply_not_unpickled(shared_house):
+def test_worker_reply_not_unpickled(shared_cluster):
     def add_handler(dask_worker):
         dask_worker.handlers["hostile"] = lambda: ToPickle(1)
 
-    with client_of(shared_house) as client:
+    with shared_cluster.dask_client() as client:
         client.run(add_handler)
         with pytest.raises(OSError, match="sent a pickle"):
             client.sync(client.scheduler.broadcast, msg={"op": "hostile"})
 
 
-def test_ordinary_replies_pass(shared_house):
-    with client_of(shared_house) as client:
+def test_ordinary_replies_pass(shared_cluster):
+    with shared_cluster.dask_client() as client:
         assert list(client.run(lambda: range(3)).values()) == [range(3)] * 2
         with pytest.raises(ZeroDivisionError):
             client.run(lambda: 1 / 0)
@@ -119,25 +117,25 @@ def test_ordinary_replies_pass(shared_house):
         assert len(client.sync(client.scheduler.broadcast, msg={"op": "get_monitor_info"})) == 2
 
 
-async def test_scheduler_certificate_revoked(shared_house, tmp_path):
-    stolen = load_identity(shutil.copytree(shared_house.home / "scheduler", tmp_path / "stolen"))
-    status, joined = shared_house.client.status(), len(shared_house.events("worker-joined"))
-    security = client_security(shared_house.client.identity, status)
-    shared_house.client.post("/v1/revoke", {"name": "scheduler"})
-    await async_wait_for(lambda: len(shared_house.events("worker-joined")) >= joined + 2)
+async def test_scheduler_certificate_revoked(shared_cluster, tmp_path):
+    stolen = load_identity(shutil.copytree(shared_cluster.home / "scheduler", tmp_path / "stolen"))
+    status, joined = shared_cluster.api.status(), len(shared_cluster.events("worker-joined"))
+    security = client_security(shared_cluster.api.identity, status)
+    shared_cluster.api.post("/v1/revoke", {"name": "scheduler"})
+    await async_wait_for(lambda: len(shared_cluster.events("worker-joined")) >= joined + 2)
     async with Client(status.scheduler, security=security, asynchronous=True) as client:
         assert await client.submit(abs, -1) == 1
         assert await accepted(stolen, await client.nthreads()) == [False, False]
 
 
-def test_work_continues_without_driver(shared_house):
-    status = shared_house.client.status()
-    security = client_security(shared_house.client.identity, status)
-    shared_house.end("driver", signal.SIGKILL)
+def test_work_continues_without_driver(shared_cluster):
+    status = shared_cluster.api.status()
+    security = client_security(shared_cluster.api.identity, status)
+    shared_cluster.stop("driver", signal.SIGKILL)
     try:
         with Client(status.scheduler, security=security) as client:
             first = client.submit(abs, -3, workers=["desk"])
             assert client.submit(pow, first, 2, workers=["rack"]).result(60) == 9
     finally:
-        shared_house.up()
-        shared_house.lending("desk", "rack")
+        shared_cluster.start_driver()
+        shared_cluster.wait_for_nodes("desk", "rack")

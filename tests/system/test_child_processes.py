@@ -94,12 +94,12 @@ def notebook():
 
 
 @pytest.fixture
-def client(shared_house):
-    yield mesh.connect(home=shared_house.home).client
+def client(shared_cluster):
+    yield mesh.connect(home=shared_cluster.home, timeout=60).client
     disconnect()
 
 
-@pytest.fixture(params=["thread", "capsule", "migratable"])
+@pytest.fixture(params=["thread", "capsule", pytest.param("migratable", marks=pytest.mark.criu)])
 def run(request, client, notebook, tmp_path):
     options = {"executor": request.param}
     if request.param == "migratable":
@@ -141,10 +141,10 @@ def test_cell(client, notebook, definitions):
     assert eval(f"mesh.run({source!r})", notebook) == 42
 
 
-def test_papermill(shared_house, tmp_path):
+def test_papermill(shared_cluster, tmp_path):
     document = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(NOTEBOOK + "check_basics()")])
     document.cells.append(nbformat.v4.new_code_cell("assert os.environ['COMPUTEMESH_NODE']"))
     document.metadata["kernelspec"] = {"name": "python3", "display_name": "Python 3", "language": "python"}
     nbformat.write(document, tmp_path / "in.ipynb")
     command = [sys.executable, "-m", "papermill", "--engine", "mesh", "in.ipynb", "out.ipynb"]
-    subprocess.run(command, cwd=tmp_path, env=os.environ | {HOME_VARIABLE: str(shared_house.home)}, check=True)
+    subprocess.run(command, cwd=tmp_path, env=os.environ | {HOME_VARIABLE: str(shared_cluster.home)}, check=True)

@@ -8,21 +8,22 @@ import pytest
 import computemesh
 from computemesh.kernel.connection import disconnect
 from computemesh.kernel.dashboard import sign_in_url
+from computemesh.testing.browser import chromium
 
-from .lab import chromium, log_in, row
+from .lab import log_in, row
 
 
 @pytest.fixture
-def connection(shared_house):
-    home = shared_house.folder / "user-home"
-    log_in(shared_house, home)
-    yield computemesh.connect(home=home)
+def connection(shared_cluster):
+    home = shared_cluster.folder / "user-home"
+    log_in(shared_cluster, home)
+    yield computemesh.connect(home=home, timeout=60)
     disconnect()
 
 
-def test_display_creates_no_secret(shared_house, connection):
-    client, url = connection.client, f"https://{shared_house.address}/ui/"
-    invitations = shared_house.events("browser-invited")
+def test_display_creates_no_secret(shared_cluster, connection):
+    client, url = connection.client, f"https://{shared_cluster.address}/ui/"
+    invitations = shared_cluster.events("browser-invited")
     assert "threads=2" in repr(client)
     assert re.search(r"Workers</th><td[^>]*>2<", client._repr_html_())
     assert f'href="{url}"' in client._repr_html_()
@@ -30,9 +31,11 @@ def test_display_creates_no_secret(shared_house, connection):
     assert sign_in_url(replace(connection.identity, delegated=True)) == url
     client.close()
     assert "closed" in client._repr_html_()
-    assert shared_house.events("browser-invited") == invitations
+    assert shared_cluster.events("browser-invited") == invitations
 
 
+@pytest.mark.browser
+@pytest.mark.component
 def test_dashboard_link_signs_in_once(connection):
     link = connection.client.dashboard_link
     with chromium() as page:

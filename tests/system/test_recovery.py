@@ -8,29 +8,29 @@ import pytest
 
 from computemesh.driver_client import DriverClient, enrol
 from computemesh.errors import NotTrusted, Refused
+from computemesh.testing import run_cli
 
-from .conftest import client_of, mesh
 from .test_allowlist import issue
 
 
-def test_restore_and_recover(house, tmp_path):
-    bob, eve = issue(house, "user", "bob"), issue(house, "user", "eve")
-    spare = house.client.post("/v1/tokens", {"role": "user", "name": "eve", "lifetime": 600})["token"]
-    journal, backup = house.home / "driver" / "journal.sqlite", tmp_path / "backup.sqlite"
+def test_restore_and_recover(cluster, tmp_path):
+    bob, eve = issue(cluster, "user", "bob"), issue(cluster, "user", "eve")
+    spare = cluster.api.post("/v1/tokens", {"role": "user", "name": "eve", "lifetime": 600})["token"]
+    journal, backup = cluster.home / "driver" / "journal.sqlite", tmp_path / "backup.sqlite"
     with closing(sqlite3.connect(journal)) as source, closing(sqlite3.connect(backup)) as target:
         source.backup(target)
-    late = issue(house, "user", "late")
-    house.client.post("/v1/revoke", {"name": "eve"})
+    late = issue(cluster, "user", "late")
+    cluster.api.post("/v1/revoke", {"name": "eve"})
     with pytest.raises(Refused):
-        enrol(house.address, house.client.status().mesh, spare, tmp_path / "again")
+        enrol(cluster.address, cluster.api.status().mesh, spare, tmp_path / "again")
 
-    house.end("driver", signal.SIGKILL)
+    cluster.stop("driver", signal.SIGKILL)
     for file in list(journal.parent.glob("journal.sqlite*")):
         file.unlink()
     backup.rename(journal)
-    refused = mesh("up", "--home", str(house.home))
-    recovered = mesh("recover", "--revoke", "eve", "--yes", "--home", str(house.home))
-    house.up()
+    refused = run_cli("up", "--home", str(cluster.home))
+    recovered = run_cli("recover", "--revoke", "eve", "--yes", "--home", str(cluster.home))
+    cluster.start_driver()
 
     assert (refused.returncode, recovered.returncode) == (1, 0)
     assert "mesh recover" in refused.stderr
@@ -39,7 +39,7 @@ def test_restore_and_recover(house, tmp_path):
         with pytest.raises(NotTrusted):
             DriverClient(identity).status()
     with pytest.raises(Refused):
-        enrol(house.address, house.client.status().mesh, spare, tmp_path / "again")
-    with client_of(house, bob.folder) as client:
+        enrol(cluster.address, cluster.api.status().mesh, spare, tmp_path / "again")
+    with cluster.dask_client(bob) as client:
         assert client.nthreads() == {}
-    assert house.client.post("/v1/revoke", {"name": "bob"})["certificates"] == 1
+    assert cluster.api.post("/v1/revoke", {"name": "bob"})["certificates"] == 1

@@ -12,8 +12,8 @@ from computemesh.errors import NotTrusted, Refused
 from computemesh.identity import load_identity
 
 
-def test_api_refuses_scheduler(house):
-    identity = load_identity(house.home / "scheduler")
+def test_api_refuses_scheduler(cluster):
+    identity = load_identity(cluster.home / "scheduler")
     assert identity.role is Role.SCHEDULER
     for path in ("/v1/status", "/v1/nodes", "/v1/tokens", "/v1/events", "/v1/agent", "/v1/feed", "/metrics"):
         with pytest.raises(Refused, match="A scheduler certificate"):
@@ -21,11 +21,11 @@ def test_api_refuses_scheduler(house):
     with pytest.raises(Refused, match="A scheduler certificate"):
         renew(identity)
     with pytest.raises(Refused, match="A token is for a node, user or admin"):
-        house.client.post("/v1/tokens", {"role": "scheduler", "lifetime": 60})
+        cluster.api.post("/v1/tokens", {"role": "scheduler", "lifetime": 60})
 
 
-def test_scheduler_cannot_impersonate_driver(house, tmp_path):
-    identity = load_identity(house.home / "scheduler")
+def test_scheduler_cannot_impersonate_driver(cluster, tmp_path):
+    identity = load_identity(cluster.home / "scheduler")
     assert names_in(identity.certificate.read_bytes()) == ["scheduler.invalid"]
     with http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler) as server:
         server.socket = identity.server_context(optional=True).wrap_socket(server.socket, server_side=True)
@@ -33,8 +33,8 @@ def test_scheduler_cannot_impersonate_driver(house, tmp_path):
         address = f"127.0.0.1:{server.server_port}"
         try:
             with pytest.raises(NotTrusted, match="a scheduler named scheduler"):
-                enrol(address, house.client.status().mesh, "token", tmp_path / "user")
+                enrol(address, cluster.api.status().mesh, "token", tmp_path / "user")
             with pytest.raises(NotTrusted, match="a scheduler named scheduler"):
-                DriverClient(replace(house.client.identity, driver=address), search=False).status()
+                DriverClient(replace(cluster.api.identity, driver=address), search=False).status()
         finally:
             server.shutdown()

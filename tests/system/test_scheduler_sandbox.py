@@ -1,6 +1,5 @@
 """Code in the scheduler cannot reach the driver's keys, files or process."""
 
-import contextlib
 import json
 import os
 import signal
@@ -8,15 +7,13 @@ import socket
 import ssl
 from pathlib import Path
 
-import psutil
 import pytest
 
 from computemesh.certificates import Role
-from computemesh.driver_client import enrol
 from computemesh.sandbox.scheduler import ISOLATING, available_sandboxes
-from computemesh.testing import wait_for
+from computemesh.testing import is_alive, wait_for
 
-from .conftest import client_of, new_house, scheduler_process
+from .conftest import new_cluster
 
 ATTACKS = {
     "read the CA key": "open(f'{home}/driver/authority.key').read()",
@@ -73,77 +70,68 @@ class Payload:
 
 
 @pytest.fixture
-def stopped_house(tmp_path):
-    with contextlib.closing(new_house(tmp_path)) as house:
-        yield house
+def stopped_cluster(tmp_path):
+    with new_cluster(tmp_path) as cluster:
+        yield cluster
 
 
-def exited(process):
-    try:
-        return process.status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
-
-
-def served_certificate(house):
-    context = house.client.identity.client_context((Role.SCHEDULER,))
-    with context.wrap_socket(socket.create_connection(("127.0.0.1", house.scheduler_port))) as connection:
+def served_certificate(cluster):
+    context = cluster.api.identity.client_context((Role.SCHEDULER,))
+    with context.wrap_socket(socket.create_connection(("127.0.0.1", cluster.scheduler_port))) as connection:
         return ssl.DER_cert_to_PEM_cert(connection.getpeercert(binary_form=True))
 
 
 @pytest.mark.sandbox
 @pytest.mark.parametrize("layer", ISOLATING)
-def test_graph_is_confined(stopped_house, layer):
+def test_graph_is_confined(stopped_cluster, layer):
     if layer not in available_sandboxes():
         pytest.skip(f"{layer} does not work on this machine")
-    house, project = stopped_house, stopped_house.folder
+    cluster, project = stopped_cluster, stopped_cluster.folder
     (project / "probe.py").write_text(PROBE)
     (project / "empty").touch()
-    (project / "link").symlink_to(house.home / "driver")
+    (project / "link").symlink_to(cluster.home / "driver")
     # The driver's home is inside a directory on PYTHONPATH.
     settings = {"DASK_COMPUTEMESH__DRIVER__SANDBOX": layer, "PYTHONPATH": str(project)}
-    house.up(**settings, API_TOKEN="hunter2", DASK_CLOUD__TOKEN="hunter2")
-    assert house.client.status().scheduler_sandbox == layer
+    cluster.start_driver(**settings, API_TOKEN="hunter2", DASK_CLOUD__TOKEN="hunter2")
+    assert cluster.api.status().scheduler_sandbox == layer
     names = {
-        "home": str(house.home),
+        "home": str(cluster.home),
         "project": str(project),
-        "sockets": str((house.home / "driver" / "sockets").resolve()),
-        "driver": house.processes["driver"].pid,
+        "sockets": str((cluster.home / "driver" / "sockets").resolve()),
+        "driver": cluster.processes["driver"].pid,
     }
-    token = house.client.post("/v1/tokens", {"role": "user", "name": "bob", "lifetime": 60})["token"]
-    bob = enrol(house.address, house.client.status().mesh, token, project / "bob")
-    with client_of(house, bob.folder) as client:
+    with cluster.dask_client(cluster.login("bob")) as client:
         future = client.submit(str, Payload(f"import probe; probe.run({ATTACKS!r}, {names!r})"), key="attack")
         [(_, succeeded)] = wait_for(lambda: client.get_events("probe"), "the probe's result")
         future.release()
     assert list(succeeded) == ["control"]
-    assert "Warning: no sandbox" not in house.log("driver")
+    assert "Warning: no sandbox" not in cluster.log("driver")
 
     # The next driver adopts the scheduler, can renew its certificate, and stops all of its processes.
-    scheduler = scheduler_process(house)
+    scheduler = cluster.scheduler_process()
     processes = [scheduler, *scheduler.children(recursive=True)]
-    work = Path(json.loads((house.home / "driver" / "scheduler.json").read_text())["work"])
-    house.end("driver", signal.SIGKILL)
-    house.up(**settings)
-    before = served_certificate(house)
-    house.client.post("/v1/revoke", {"name": "scheduler"})
-    assert before != served_certificate(house) == (house.home / "scheduler" / "own.crt").read_text()
-    assert not any(map(exited, processes))
-    assert house.end("driver") == 0
-    wait_for(lambda: all(map(exited, processes)), "the end of the scheduler's processes")
+    work = Path(json.loads((cluster.home / "driver" / "scheduler.json").read_text())["work"])
+    cluster.stop("driver", signal.SIGKILL)
+    cluster.start_driver(**settings)
+    before = served_certificate(cluster)
+    cluster.api.post("/v1/revoke", {"name": "scheduler"})
+    assert before != served_certificate(cluster) == (cluster.home / "scheduler" / "own.crt").read_text()
+    assert all(map(is_alive, processes))
+    assert cluster.stop("driver") == 0
+    wait_for(lambda: not any(map(is_alive, processes)), "the end of the scheduler's processes")
     assert not work.exists()
-    assert "Scheduler at:" in (house.home / "logs" / "scheduler.log").read_text()
+    assert "Scheduler at:" in (cluster.home / "logs" / "scheduler.log").read_text()
 
 
-def test_warns_without_sandbox(stopped_house):
-    house = stopped_house
-    (house.folder / "sitecustomize.py").write_text(
+def test_warns_without_sandbox(stopped_cluster):
+    cluster = stopped_cluster
+    (cluster.folder / "sitecustomize.py").write_text(
         "from computemesh.sandbox import landlock, system_calls\n"
         "landlock.version = lambda: 0\n"
         "system_calls.library = lambda: None\n"
     )
-    house.up(PATH=os.devnull, PYTHONPATH=str(house.folder), DASK_COMPUTEMESH__DRIVER__SANDBOX="auto")
-    assert house.client.status().scheduler_sandbox == "off"
-    wait_for(lambda: "Warning: no sandbox" in house.log("driver"), "the warning")
-    with client_of(house) as client:
+    cluster.start_driver(PATH=os.devnull, PYTHONPATH=str(cluster.folder), DASK_COMPUTEMESH__DRIVER__SANDBOX="auto")
+    assert cluster.api.status().scheduler_sandbox == "off"
+    wait_for(lambda: "Warning: no sandbox" in cluster.log("driver"), "the warning")
+    with cluster.dask_client() as client:
         assert client.nthreads() == {}
