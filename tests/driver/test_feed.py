@@ -150,7 +150,7 @@ class Screen:
     async def next(self):
         return await asyncio.wait_for(self.heard.get(), 10)
 
-    async def until(self, true):
+    async def next_matching(self, true):
         while not true(message := await self.next()):
             pass
         return message
@@ -161,13 +161,13 @@ async def test_a_watcher_is_told_all_at_once_and_then_what_changes(quick):
     feed = Feed(mesh.look, LIMITS, mesh.ask, mesh.topic)
     screen = Screen(feed)
     assert isinstance(await screen.next(), FeedSnapshot)
-    counted = await screen.until(lambda message: message.headline and message.headline.running == 2)
+    counted = await screen.next_matching(lambda message: message.headline and message.headline.running == 2)
     assert isinstance(counted, FeedDelta)
     assert counted.headline.waiting == 1
     mesh.nodes = [node(), node("rack")]
-    assert (await screen.until(lambda message: message.nodes)).nodes[0].name == "rack"
+    assert (await screen.next_matching(lambda message: message.nodes)).nodes[0].name == "rack"
     mesh.nodes = [node("rack")]
-    assert (await screen.until(lambda message: message.gone)).gone == ("desk",)
+    assert (await screen.next_matching(lambda message: message.gone)).gone == ("desk",)
     feed.leave(screen.reader)
 
 
@@ -177,7 +177,7 @@ async def test_nothing_is_looked_at_while_nobody_watches(quick):
     await asyncio.sleep(0.1)
     assert (mesh.looks, mesh.asked) == (0, 0)
     one, other = Screen(feed), Screen(feed)
-    await one.until(lambda message: message.headline and message.headline.running == 2)
+    await one.next_matching(lambda message: message.headline and message.headline.running == 2)
     feed.leave(one.reader)
     assert feed.watched
     feed.leave(other.reader)
@@ -194,9 +194,9 @@ async def test_a_scheduler_that_is_away_leaves_counts_unknown_rather_than_old(qu
     mesh = Mesh()
     feed = Feed(mesh.look, LIMITS, mesh.ask, mesh.topic)
     screen = Screen(feed)
-    await screen.until(lambda message: message.headline and message.headline.running == 2)
+    await screen.next_matching(lambda message: message.headline and message.headline.running == 2)
     mesh.answer = None
-    lost = await screen.until(lambda message: message.headline and message.headline.running is None)
+    lost = await screen.next_matching(lambda message: message.headline and message.headline.running is None)
     assert lost.changes["desk"] == {"tasks": None}
     feed.stop()
 
@@ -205,10 +205,10 @@ async def test_only_what_is_looked_at_is_made_and_what_cannot_be_says_why(quick)
     mesh = Mesh()
     feed = Feed(mesh.look, LIMITS, mesh.ask, mesh.topic)
     screen = Screen(feed)
-    await screen.until(lambda message: isinstance(message, FeedDelta))
+    await screen.next_matching(lambda message: isinstance(message, FeedDelta))
     assert mesh.made == []
     feed.look(screen.reader, ["work", "node:gone"])
-    found = [await screen.until(lambda message: isinstance(message, FeedTopic)) for _ in range(3)]
+    found = [await screen.next_matching(lambda message: isinstance(message, FeedTopic)) for _ in range(3)]
     assert {each.topic for each in found} == {"work", "node:gone"}
     assert next(each for each in found if each.topic == "node:gone").error == "No node is named node:gone"
     feed.look(screen.reader, [])

@@ -9,6 +9,7 @@ import pytest
 from computemesh.driver.sites import Sites, rules_of, site_of
 from computemesh.errors import BadConfiguration
 from computemesh.node import NodeFacts
+from computemesh.testing import async_wait_for
 
 RULES = rules_of(
     {
@@ -56,9 +57,7 @@ async def test_tags_are_asked_of_tailscale():
     sites = Sites(RULES, lambda: {"Self": {"TailscaleIPs": ["100.64.0.1"]}, "Peer": peers})
     assert sites.placed(NodeFacts("n"), "100.64.0.9").site == "home"
     asking = asyncio.create_task(sites.follow_tags())
-    async with asyncio.timeout(30):
-        while sites.placed(NodeFacts("n"), "100.64.0.9").site == "home":  # noqa: ASYNC110 - it follows from outside
-            await asyncio.sleep(0.01)
+    await async_wait_for(lambda: sites.placed(NodeFacts("n"), "100.64.0.9").site != "home", "the tagged site")
     assert sites.placed(NodeFacts("n"), "fd7a::9").site == "berlin"
     asking.cancel()
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -19,6 +18,7 @@ from traitlets.config import Config
 
 from computemesh.kernel import connection
 from computemesh.kernel.extension import load_ipython_extension_into, unload_ipython_extension_from
+from computemesh.testing import wait_for
 
 
 @dataclass(frozen=True)
@@ -138,10 +138,7 @@ def capsule_cluster() -> Iterator[LocalCluster]:
     ):
         client.register_plugin(MeshPlugin(foreign_sampling=False))
         client.register_plugin(CapsulePlugin(1))
-        deadline = time.monotonic() + 30
-        while not all("capsule" in place["executors"] for place in client.sync(client.scheduler.mesh_nodes)):
-            assert time.monotonic() < deadline, "the workers never told of their capsules"
-            time.sleep(0.05)
+        wait_for(lambda: all("capsule" in place["executors"] for place in client.sync(client.scheduler.mesh_nodes)))
         yield made
 
 

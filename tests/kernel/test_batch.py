@@ -6,7 +6,6 @@ import json
 import signal
 import subprocess
 import sys
-import time
 
 import nbformat
 import pytest
@@ -18,6 +17,7 @@ from computemesh.kernel.batch_page import in_words, page, plain_rows
 from computemesh.kernel.batch_run import parameters_of, run_batch
 from computemesh.kernel.batch_screen import line
 from computemesh.kernel.commands import commands
+from computemesh.testing import wait_for
 
 from .test_papermill import written
 from .test_papermill_resume import next_cell
@@ -84,11 +84,8 @@ def test_a_signal_stops_all_saves_them_and_a_resumed_batch_ends_them(cluster, me
     )
     process = subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE, text=True)
     kept = [out / f"{name}.ipynb.mesh-state" for name in "ab"]
-    deadline = time.monotonic() + 60
-    while [next_cell(file) for file in kept] != [2, 2]:
-        assert time.monotonic() < deadline
-        assert process.poll() is None
-        time.sleep(0.05)
+    wait_for(lambda: process.poll() is not None or [next_cell(file) for file in kept] == [2, 2], "both checkpoints")
+    assert process.poll() is None
     process.send_signal(number)
     said, _ = process.communicate(timeout=60)
     assert process.returncode == code

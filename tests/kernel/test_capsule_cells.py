@@ -11,6 +11,7 @@ from distributed import Client
 
 from computemesh.errors import BadRequirement
 from computemesh.kernel import connection
+from computemesh.testing import wait_for
 
 
 def test_it_runs_in_a_process_of_its_own(capsules):
@@ -112,9 +113,8 @@ def test_kept_values_are_made_in_capsules_and_stay_on_the_mesh(capsules):
 
 def test_what_is_persisted_is_on_several_machines(capsules):
     capsules.value("import computemesh as mesh, dask.bag\nbag = mesh.persist(dask.bag.range(10, npartitions=3))")
-    client, deadline = connection.current().client, time.monotonic() + 30
-    while {len(where) for where in client.who_has(capsules.names["bag"]).values()} != {2}:
-        assert time.monotonic() < deadline, client.who_has(capsules.names["bag"])
+    client, bag = connection.current().client, capsules.names["bag"]
+    wait_for(lambda: {len(where) for where in client.who_has(bag).values()} == {2}, "two copies of each partition")
     assert capsules.value("bag.sum().compute()") == 45
     assert isinstance(capsules.cell("mesh.persist(bag, copies=0)").error, BadRequirement)
 
@@ -189,9 +189,8 @@ def when_copied(capsules, capsule_cluster, tmp_path):
 
     def watch() -> None:
         with Client(capsule_cluster, set_as_default=False) as client:
-            while not ended.wait(0.1) and not copied.exists():
-                if waits.exists() and client.run_on_scheduler(_on_both):
-                    copied.touch()
+            wait_for(lambda: ended.is_set() or (waits.exists() and client.run_on_scheduler(_on_both)))
+            copied.touch()
 
     watching = threading.Thread(target=watch)
     watching.start()

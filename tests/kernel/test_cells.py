@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 
 import pytest
 from distributed import KilledWorker, Status
@@ -12,6 +11,7 @@ from distributed.scheduler import WorkerState
 
 from computemesh.errors import CannotShip, Interrupted, MeshError, TaskDied
 from computemesh.kernel.failures import raised_from
+from computemesh.testing import wait_for
 
 
 def test_names_go_in_and_come_back(notebook):
@@ -286,10 +286,7 @@ def test_futures_arrive_as_their_values(notebook):
 def test_shared_names_are_sent_once_however_many_runs(notebook, mesh):
     notebook.value("data = 'x' * 200_000")
     assert notebook.value("%%mesh for i in range(6)\nlen(data)") == [200_000] * 6
-    deadline = time.monotonic() + 10
-    while mesh.client.who_has() and time.monotonic() < deadline:
-        time.sleep(0.02)
-    assert not mesh.client.who_has(), "and forgotten when the cell is done"
+    wait_for(lambda: not mesh.client.who_has(), "the shared names to be released")
 
 
 def test_the_scheduler_forgets_the_output_it_need_not_keep(notebook, mesh):

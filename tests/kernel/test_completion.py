@@ -8,6 +8,7 @@ import threading
 import time
 
 from computemesh.kernel.completion import Known, MeshWords, completions
+from computemesh.testing import wait_for
 
 KNOWN = Known(("big", "gpu"), ("anna", "bert"), ("berlin",))
 
@@ -56,9 +57,7 @@ def test_a_mesh_that_does_not_answer_holds_nobody_up():
     assert words.now() == Known()
     assert time.monotonic() - start < 5
     answer.set()
-    deadline = time.monotonic() + 10
-    while words.now() != KNOWN:
-        assert time.monotonic() < deadline
+    wait_for(lambda: words.now() == KNOWN, "the answer")
 
 
 def test_no_mesh_means_no_words():

@@ -20,6 +20,7 @@ from computemesh.kernel.execution_report import executions
 from computemesh.kernel.futures import scheduler_gone
 from computemesh.kernel.renewal import Renewal
 from computemesh.ports import free_ports
+from computemesh.testing import wait_for
 
 
 @contextlib.contextmanager
@@ -41,21 +42,11 @@ def worker(port: int):
     return process("dask_worker", f"tcp://127.0.0.1:{port}", "--nthreads", "1", "--no-nanny", "--no-dashboard")
 
 
-def eventually_connected(address: str):
-    deadline = time.monotonic() + 30
-    while True:
-        try:
-            return connect(address)
-        except DriverUnreachable:
-            if time.monotonic() > deadline:
-                raise
-
-
 def test_a_restarted_scheduler_fails_open_futures_with_one_clear_error_and_new_work_runs():
     (port,) = free_ports(1)
     address = f"tcp://127.0.0.1:{port}"
     with scheduler(port) as first, worker(port):
-        found = eventually_connected(address)
+        found = wait_for(lambda: connect(address), "the scheduler to listen")
         started = mesh.submit(pow, 2, 3)
         assert started.result() == 8
         futures = mesh.map(time.sleep, [60, 60])

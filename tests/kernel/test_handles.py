@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import threading
-import time
 
 import pytest
 
 from computemesh.errors import Interrupted
 from computemesh.kernel.job_handle import MeshJob
+from computemesh.testing import wait_for
 
 
 def test_the_handle_comes_at_once_and_binds_when_asked(notebook, tmp_path):
@@ -56,10 +56,7 @@ def test_a_failure_is_raised_where_the_result_is_asked_for(notebook):
 
 def test_cancel_stops_what_runs(notebook):
     job = notebook.value("%%mesh for i in range(5) --no-wait\nimport time\nfor _ in range(3000): time.sleep(0.01)")
-    deadline = time.monotonic() + 30
-    while job.status != "running":
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    wait_for(lambda: job.status == "running")
     job.cancel()
     with pytest.raises(Interrupted, match="was cancelled"):
         job.result(timeout=60)
@@ -136,8 +133,7 @@ def test_mesh_run_prefers_the_local_name_and_leaves_the_global(notebook):
 def test_a_waiting_cell_can_be_cancelled_from_elsewhere(notebook):
     def cancel() -> None:
         job = notebook.names["_mesh"]
-        while job.status != "running":
-            time.sleep(0.01)
+        wait_for(lambda: job.status == "running")
         job.cancel()
 
     notebook.value("%%mesh\n1")

@@ -15,6 +15,7 @@ from computemesh.job_notes import KeptRecord, record_from
 from computemesh.kernel import jobs, kept_jobs
 from computemesh.kernel.connection import connect
 from computemesh.kernel.kept_jobs import split_expired
+from computemesh.testing import wait_for
 
 
 @pytest.fixture(autouse=True)
@@ -23,13 +24,6 @@ def no_jobs(mesh, cluster):
     yield
     with connect(cluster.scheduler_address) as again:
         kept_jobs.delete(again.client, kept_jobs.records(again.client))
-
-
-def eventually(true, seconds=20):
-    deadline = time.monotonic() + seconds
-    while not true():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 SCRIPT = """
@@ -59,7 +53,7 @@ def test_a_job_outlives_its_notebook_and_is_picked_up_elsewhere(mesh, cluster):
     found.forget()
     with pytest.raises(NoSuchJob, match=r"no job 'overnight'.*ttl"):
         face.job("overnight")
-    eventually(lambda: not any("slow" in str(key) for keys in mesh.client.has_what().values() for key in keys))
+    wait_for(lambda: not any("slow" in str(key) for keys in mesh.client.has_what().values() for key in keys))
 
 
 def test_this_process_own_jobs_are_listed_by_number(mesh):
@@ -75,7 +69,7 @@ def test_this_process_own_jobs_are_listed_by_number(mesh):
     assert face.job(int(listed[0].id)).result() == 8
     del futures, one
     del listed
-    eventually(lambda: len(face.jobs()) == 0)
+    wait_for(lambda: len(face.jobs()) == 0)
     assert repr(face.jobs()) == "No jobs."
 
 
@@ -84,7 +78,7 @@ def test_a_job_can_be_cancelled_and_says_so(mesh):
     job = face.job("naps")
     assert job.status in {"running", "waiting"}
     job.cancel()
-    eventually(lambda: face.jobs() == ())
+    wait_for(lambda: face.jobs() == ())
     with pytest.raises((Interrupted, NoSuchJob), match="cancelled"):
         job.result()
     assert futures[-1].cancelled()
@@ -117,7 +111,7 @@ def test_futures_of_any_origin_can_be_kept(mesh, cluster):
 
 def test_what_is_over_its_time_is_let_go(mesh):
     face.submit(pow, 2, 3, job="brief", ttl="100 ms")
-    eventually(lambda: not [job for job in face.jobs() if job.id == "brief"])
+    wait_for(lambda: not [job for job in face.jobs() if job.id == "brief"])
     assert kept_jobs.records(mesh.client) == []
 
 

@@ -6,7 +6,6 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from queue import Empty
 from typing import Any
 
 import nbformat
@@ -15,6 +14,7 @@ from jupyter_client.manager import KernelManager, start_new_kernel
 from nbclient import NotebookClient
 
 from computemesh.kernel.kernel_install import install_kernelspec, spec_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 REPOSITORY = Path(__file__).parents[2]
 
@@ -28,13 +28,9 @@ class Kernel:
     def start(self, code: str) -> str:
         return self.client.execute(code)
 
-    def messages(self, parent: str, until: str = "idle", seconds: float = 60) -> Iterator[dict[str, Any]]:
-        deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline:
-            try:
-                message = self.client.get_iopub_msg(timeout=1)
-            except Empty:
-                continue
+    def messages(self, parent: str, until: str = "idle") -> Iterator[dict[str, Any]]:
+        while True:
+            message = self.client.get_iopub_msg(timeout=DEFAULT_TIMEOUT)
             if message["parent_header"].get("msg_id") != parent:
                 # Output under another cell than the one that made it is what must never happen.
                 assert message["msg_type"] in {"status", "execute_input", "comm_open", "iopub_welcome"}
@@ -42,7 +38,6 @@ class Kernel:
             yield message
             if message["msg_type"] == "status" and message["content"]["execution_state"] == until:
                 return
-        raise TimeoutError("the kernel did not become idle")
 
     def run(self, code: str) -> list[dict[str, Any]]:
         return list(self.messages(self.start(code)))

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
-from queue import Empty
 from typing import Any
 
 import nbformat
 import pytest
 from nbclient import NotebookClient
+
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 from .test_kernel import Kernel, shown, started, stop, text_of
 
@@ -21,16 +21,11 @@ def kernel(cluster) -> Iterator[Kernel]:
     stop(made)
 
 
-def by_parent(kernel: Kernel, until: Any, seconds: float = 60) -> dict[str, list[dict[str, Any]]]:
+def by_parent(kernel: Kernel, until: Any) -> dict[str, list[dict[str, Any]]]:
     """Collect messages by the cell that they are for, until what has come suffices."""
     found: dict[str, list[dict[str, Any]]] = {}
-    deadline = time.monotonic() + seconds
     while not until(found):
-        assert time.monotonic() < deadline, found
-        try:
-            message = kernel.client.get_iopub_msg(timeout=0.5)
-        except Empty:
-            continue
+        message = kernel.client.get_iopub_msg(timeout=DEFAULT_TIMEOUT)
         found.setdefault(message["parent_header"].get("msg_id", ""), []).append(message)
     return found
 
@@ -119,10 +114,8 @@ def test_help_in_a_cell_of_its_own(kernel):
 def test_completion_over_the_wire(kernel):
     code = "%%mesh --pro"
     kernel.client.complete(code, len(code))
-    deadline = time.monotonic() + 30
     while True:
-        assert time.monotonic() < deadline
-        reply = kernel.client.get_shell_msg(timeout=30)
+        reply = kernel.client.get_shell_msg(timeout=DEFAULT_TIMEOUT)
         if reply["msg_type"] == "complete_reply":
             break
     assert "--progress-after" in reply["content"]["matches"]

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 
 import nbformat
 import papermill
@@ -17,6 +16,7 @@ from nbformat.v4 import new_code_cell, new_notebook
 
 from computemesh.job_notes import sender_of
 from computemesh.kernel.connection import connect
+from computemesh.testing import wait_for
 
 
 def written(path, *cells: str):
@@ -62,20 +62,14 @@ def test_cells_are_saved_as_they_finish_and_an_interrupt_leaves_no_kernel(cluste
     with connect(cluster.scheduler_address) as watch:
         workers = [psutil.Process(pid) for pid in watch.client.run(os.getpid).values()]
         process = subprocess.Popen([sys.executable, "-c", code], stderr=subprocess.PIPE, text=True)
-        deadline = time.monotonic() + 60
-        while "first" not in saved_text(target):
-            assert time.monotonic() < deadline
-            assert process.poll() is None, process.stderr.read()
-            time.sleep(0.1)
+        wait_for(lambda: process.poll() is not None or "first" in saved_text(target), "the first cell's output")
+        assert process.poll() is None, process.stderr.read()
         assert kernels_of(workers)
         process.send_signal(signal.SIGINT)
         _, said = process.communicate(timeout=60)
         assert process.returncode != 0
         assert "KeyboardInterrupt" in said
-        deadline = time.monotonic() + 20
-        while kernels_of(workers) and time.monotonic() < deadline:
-            time.sleep(0.1)
-        assert not kernels_of(workers)
+        wait_for(lambda: not kernels_of(workers), "the kernel to exit")
 
 
 def saved_text(path) -> str:

@@ -21,6 +21,7 @@ from nbclient.exceptions import DeadKernelError
 from computemesh.errors import BadConfiguration
 from computemesh.kernel import notebook_follow
 from computemesh.kernel.notebook_keep import Kept, keep, read_kept
+from computemesh.testing import wait_for
 
 from .test_papermill import written
 
@@ -105,9 +106,12 @@ def test_after_its_kernel_died_it_goes_on_and_a_cell_that_always_kills_it_ends_i
 
 def test_after_this_process_was_killed_the_same_command_goes_on(cluster, mesh, tmp_path):
     log, target = tmp_path / "log", tmp_path / "out.ipynb"
-    source = written(tmp_path / "in.ipynb", runs_once(log, "first"), _wait_for(tmp_path / "go"), "print('whole')")
+    source = written(
+        tmp_path / "in.ipynb", runs_once(log, "first"), _cell_blocked_on(tmp_path / "go"), "print('whole')"
+    )
     process = _command(cluster, source, target)
-    _until(lambda: next_cell(tmp_path / "out.ipynb.mesh-state") == 2, process)
+    wait_for(lambda: process.poll() is not None or (next_cell(tmp_path / "out.ipynb.mesh-state") == 2))
+    assert process.poll() is None
     process.kill()
     process.wait()
     (tmp_path / "go").touch()
@@ -120,15 +124,16 @@ def test_sigterm_stops_the_notebook_and_saves_what_its_cell_had_shown(cluster, m
     """nteract/papermill#508: SIGTERM is not passed on to the kernel."""
     target, said = tmp_path / "out.ipynb", tmp_path / "said"
     shows = f"print('shown', flush=True)\nopen({str(said)!r}, 'w').close()\n"
-    source = written(tmp_path / "in.ipynb", shows + _wait_for(tmp_path / "never"))
+    source = written(tmp_path / "in.ipynb", shows + _cell_blocked_on(tmp_path / "never"))
     process = _command(cluster, source, target)
     workers = [psutil.Process(pid) for pid in mesh.client.run(os.getpid).values()]
-    _until(lambda: said.exists() and "running" in target.read_text(), process)
+    wait_for(lambda: process.poll() is not None or (said.exists() and "running" in target.read_text()))
+    assert process.poll() is None
     time.sleep(1.0)  # from the kernel's socket into the notebook in its runner's memory, of which nothing tells
     process.send_signal(signal.SIGTERM)
     assert process.wait(60) == 128 + signal.SIGTERM
     assert "shown" in str(nbformat.read(target, as_version=4).cells[1].outputs)
-    _until(lambda: not _kernels(workers), process, running=False)
+    wait_for(lambda: not _kernels(workers), "the kernel to exit")
 
 
 def test_a_name_that_cannot_be_saved_is_told_and_its_cells_run_again(mesh, tmp_path, caplog):
@@ -149,7 +154,7 @@ def test_a_name_that_cannot_be_saved_is_told_and_its_cells_run_again(mesh, tmp_p
 
 def test_one_that_is_stopped_by_its_owner_ends_at_once(mesh, tmp_path):
     stop = threading.Event()
-    source = written(tmp_path / "in.ipynb", _wait_for(tmp_path / "never"))
+    source = written(tmp_path / "in.ipynb", _cell_blocked_on(tmp_path / "never"))
 
     def watch(message):
         if message["kind"] == "cell-start" and message["cell"] == 1:
@@ -181,7 +186,7 @@ def _draws():
     return random.random(), random.random()
 
 
-def _wait_for(file):
+def _cell_blocked_on(file):
     return f"import os, time\nwhile not os.path.exists({str(file)!r}):\n    time.sleep(0.05)"
 
 
@@ -207,14 +212,6 @@ def nobody_left():
         process = started.pop()
         process.kill()
         process.wait()
-
-
-def _until(condition, process, bound=60, running=True):
-    deadline = time.monotonic() + bound
-    while not condition():
-        assert time.monotonic() < deadline
-        assert not running or process.poll() is None
-        time.sleep(0.05)
 
 
 def _kernels(workers):

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import time
-
 from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.kernel.cell_tasks import LONGEST_STRETCH, stretch_sizes
+from computemesh.testing import wait_for
 
 
 @given(st.integers(1, 5000), st.integers(1, 300))
@@ -34,10 +33,7 @@ n
 """
     job = capsules.value(code)
     try:
-        deadline = time.monotonic() + 60
-        while 1 not in job._run.progress().running and time.monotonic() < deadline:
-            time.sleep(0.02)
-        assert 1 in job._run.progress().running
+        wait_for(lambda: 1 in job._run.progress().running, "the long run to show as running")
     finally:
         gate.touch()
     assert job.result() == list(range(64))

@@ -17,10 +17,11 @@ from computemesh.certificates import Role
 from computemesh.dask_security import MeshSecurity
 from computemesh.node_agent.capsule_plugin import CapsulePlugin
 from computemesh.node_agent.capsules import CapsuleExecutor
+from computemesh.testing import async_wait_for
 
 from .fake_driver import tls_scheduler
 from .real_agent import Mesh
-from .waiting import BOUND, eventually, needed
+from .waiting import BOUND, needed
 
 
 @dataclass
@@ -39,8 +40,8 @@ class Cluster:
 
     async def running(self, key: str) -> int:
         """Wait until `key` runs in a capsule and return that one's process id."""
-        run = await eventually(lambda: self.capsules.running.get(key), f"{key} runs")
-        capsule = await eventually(lambda: run._capsule, f"{key} has a capsule")
+        run = await async_wait_for(lambda: self.capsules.running.get(key), f"{key} runs")
+        capsule = await async_wait_for(lambda: run._capsule, f"{key} has a capsule")
         return int(capsule.pid)
 
 

@@ -33,6 +33,7 @@ from computemesh.node_agent.reins import state_of
 from computemesh.protocol import CapsuleEnded, MoveSaid
 from computemesh.sandbox import system_calls
 from computemesh.sandbox.confinement import no_new_privileges
+from computemesh.testing import async_wait_for
 
 from . import hostile
 from .fake_driver import Authority
@@ -52,7 +53,6 @@ from .travelling import (
     shelf_of,
     shelves_of,
 )
-from .waiting import eventually
 
 
 def computes(megabytes: int = 8) -> dict[str, Any]:
@@ -81,7 +81,7 @@ async def begins(node: Node, function: Callable[..., object], *arguments: object
     capsule: MovableCapsule = await in_thread(node.movables.start)
     head = json.dumps({"path": sys.path, "again": False}).encode()
     capsule.send(Kind.RUN, [head, *pack((function, arguments))])
-    await eventually((SHARED / "begun").exists, "the first step")
+    await async_wait_for((SHARED / "begun").exists, "the first step")
     return capsule
 
 
@@ -103,12 +103,12 @@ async def moves(home: Path) -> dict[str, Any]:
     # With its memory along: that is long enough to be cut off.
     dask.config.set({"computemesh.agent.follow": False})
     here.carrier.freeze()
-    await eventually(lambda: state_of(here.process_of(capsule.name)) == "T", "a frozen capsule")
+    await async_wait_for(lambda: state_of(here.process_of(capsule.name)) == "T", "a frozen capsule")
     here.carrier.thaw()
     async with cable(there.carrier.address, 20 << 20, lambda: CUT) as by:
         departs(here, there, capsule.name, by)
         failed = await here.says("failed")
-    await eventually(lambda: state_of(here.process_of(capsule.name)) != "T", "one that goes on")
+    await async_wait_for(lambda: state_of(here.process_of(capsule.name)) != "T", "one that goes on")
     await there.has_nothing_of(capsule.name)
     departs(here, there, capsule.name)
     await there.says("arrived")
@@ -142,7 +142,7 @@ async def follows(home: Path) -> dict[str, Any]:
     await there.has_nothing_of(name)
     ended["altered"] = why_ended(there)
     here.carrier.hear(protocol.MoveSettled(ticket=name, stays=True))
-    await eventually(lambda: not left.ticket and state_of(left.pid) not in "Tt", "the copy that goes on")
+    await async_wait_for(lambda: not left.ticket and state_of(left.pid) not in "Tt", "the copy that goes on")
     crossing.follow, left.heavy = honest, False
     departs(here, there, name, follows=True)
     followed = (await there.says("arrived")).data["follows"]
@@ -242,13 +242,13 @@ async def mixes(home: Path) -> dict[str, Any]:
         departs(source, target, name)
         await target.says("arrived")
         capsule = await in_thread(target.movables.adopt, name)
-        await eventually(lambda target=target: not target.said[-1].data["follows"], "all of its memory")
+        await async_wait_for(lambda target=target: not target.said[-1].data["follows"], "all of its memory")
         source.carrier.hear(protocol.MoveSettled(ticket=name, stays=False))
         await source.has_nothing_of(name)
     others, _ = await saved(there, here, name)
     process = there.process_of(name)
     os.kill(there.carrier.stock.mover().pid, signal.SIGKILL)
-    await eventually(lambda: state_of(process) in "ZX", "the end of what a killed mover left")
+    await async_wait_for(lambda: state_of(process) in "ZX", "the end of what a killed mover left")
     await in_thread(capsule.ended.wait)
     shelf = next(each for each in shelves_of(here, name) if others in each.images())
     refused = await revived(here, name, (altered(shelf, others, next(TICKETS)),))

@@ -10,7 +10,6 @@ import signal
 import stat
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ import pytest
 
 from computemesh.node_agent.migration import CannotMove, criu, enabled, enabling
 from computemesh.node_agent.migration.kernel_calls import BIND, READ_ONLY, RECURSIVE, REMOUNT, mount
+from computemesh.testing import wait_for
 from computemesh.testing.network import lacking, own_mounts
 
 SHARED = Path("/home/shared")
@@ -63,9 +63,9 @@ def started(folder: Path, user: int, *key: str) -> Iterator[Machine]:
         process = subprocess.Popen(program, stdout=log, stderr=log, cwd=REPOSITORY)
     machine = Machine(process, folder / "log")
     try:
-        while not Path(f"/proc/{process.pid}/root{enabled.SOCKET}").exists():
-            assert process.poll() is None, machine.log.read_text()
-            time.sleep(0.01)
+        service = Path(f"/proc/{process.pid}/root{enabled.SOCKET}")
+        wait_for(lambda: process.poll() is not None or service.exists(), "the migration service's socket")
+        assert process.poll() is None, machine.log.read_text()
         yield machine
         process.terminate()
         # A test may have taken it its power.

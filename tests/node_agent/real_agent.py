@@ -14,9 +14,10 @@ import psutil
 from distributed import Client, Scheduler
 
 from computemesh import protocol
+from computemesh.testing import async_wait_for
 
 from .fake_driver import FakeDriver
-from .waiting import BOUND, eventually
+from .waiting import BOUND
 
 REPOSITORY = Path(__file__).parents[2]
 JOIN = """
@@ -106,9 +107,9 @@ class Mesh:
 
     async def worker_of(self, agent: Joined) -> psutil.Process:
         """Wait until the agent's worker is registered and its capsules are warm."""
-        await eventually(lambda: any(beat.worker for beat in self.driver.of(protocol.Beat)), "a worker in a beat")
-        await eventually(lambda: self.scheduler.workers, "a registered worker")
-        await eventually(lambda: len(agent.see()) >= 3, "worker, zygote and a spare")
+        await async_wait_for(lambda: any(beat.worker for beat in self.driver.of(protocol.Beat)), "a worker in a beat")
+        await async_wait_for(lambda: self.scheduler.workers, "a registered worker")
+        await async_wait_for(lambda: len(agent.see()) >= 3, "worker, zygote and a spare")
         found = psutil.Process(agent.process.pid).children()[0]
         while found.name() == "bwrap":
             found = found.children()[0]

@@ -15,10 +15,11 @@ from computemesh.certificates import Role, lifetime_of
 from computemesh.dask_security import MeshSecurity
 from computemesh.errors import Interrupted, TaskDied
 from computemesh.node import Harvest
+from computemesh.testing import async_wait_for
 
 from .fake_driver import FakeDriver, tls_scheduler
 from .real_agent import Mesh
-from .waiting import BOUND, eventually
+from .waiting import BOUND
 
 
 def square(value: int) -> int:
@@ -40,7 +41,7 @@ async def test_joined_node_lends_a_worker_and_leaves_in_order(mesh: Mesh) -> Non
 
     assert await mesh.submit(square, 7) == 49
     assert await mesh.submit(square, 8, executor="default") == 64
-    beat = await eventually(lambda: [beat for beat in mesh.driver.of(protocol.Beat) if beat.network.throughput])
+    beat = await async_wait_for(lambda: [beat for beat in mesh.driver.of(protocol.Beat) if beat.network.throughput])
     assert beat[-1].harvest is Harvest.LENDING
     assert 0 < beat[-1].network.round_trip < BOUND
     assert mesh.driver.probes == ["POST 2000000", "GET"]
@@ -54,19 +55,19 @@ async def test_joined_node_lends_a_worker_and_leaves_in_order(mesh: Mesh) -> Non
     assert code == 0, errors
     assert [leaving.reason for leaving in mesh.driver.of(protocol.Leaving)] == ["the agent was stopped"]
     assert not any(process.is_running() for process in tree)
-    await eventually(lambda: not mesh.scheduler.workers)
+    await async_wait_for(lambda: not mesh.scheduler.workers)
 
 
 async def test_killed_agent_takes_everything_with_it(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--service", "--dedicated")
     await mesh.worker_of(agent)
     future = mesh.submit(_spin_with_child)
-    await eventually(lambda: _sleeping(agent.see()) == 2)
+    await async_wait_for(lambda: _sleeping(agent.see()) == 2)
     tree = agent.tree
     agent.process.kill()
     await agent.ends()
     for process in tree:
-        await eventually(lambda one=process: not one.is_running(), str(process))
+        await async_wait_for(lambda one=process: not one.is_running(), str(process))
     await future.cancel()
 
 
@@ -91,14 +92,14 @@ async def test_killed_worker_is_started_again_and_reported(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--service", "--dedicated")
     worker = await mesh.worker_of(agent)
     future = mesh.submit(_spin_with_child)
-    await eventually(lambda: _sleeping(agent.see()) == 2)
+    await async_wait_for(lambda: _sleeping(agent.see()) == 2)
     tree = agent.tree
     await future.cancel()
     worker.kill()
-    reports = await eventually(lambda: mesh.driver.of(protocol.Report))
+    reports = await async_wait_for(lambda: mesh.driver.of(protocol.Report))
     assert (reports[0].kind, reports[0].text) == ("worker-died", "the worker was killed by SIGKILL")
     for process in tree:
-        await eventually(lambda one=process: not one.is_running(), str(process))
+        await async_wait_for(lambda one=process: not one.is_running(), str(process))
     assert await mesh.submit(square, 3) == 9
 
 
@@ -106,9 +107,9 @@ async def test_interrupt_reaches_a_node(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--service", "--dedicated")
     await mesh.worker_of(agent)
     future = mesh.submit(_spin)
-    await eventually(lambda: any(ws.processing for ws in mesh.scheduler.workers.values()))
+    await async_wait_for(lambda: any(ws.processing for ws in mesh.scheduler.workers.values()))
     (address,) = mesh.scheduler.workers
-    await eventually(lambda: mesh.scheduler.workers[address].metrics.get("mesh", {}).get("capsules") == 1)
+    await async_wait_for(lambda: mesh.scheduler.workers[address].metrics.get("mesh", {}).get("capsules") == 1)
     order = {"op": "mesh-capsule-signal", "key": future.key, "how": "interrupt", "stimulus_id": "test"}
     mesh.scheduler.worker_send(address, order)
     with pytest.raises(Interrupted, match="Interrupted on n1"):
@@ -128,9 +129,9 @@ async def test_driver_away_leaves_the_worker_running_and_loses_no_sample(mesh: M
     assert await mesh.submit(square, 5) == 25
     await asyncio.sleep(2.5)  # samples must pile up meanwhile; there is nothing to wait for
     mesh.driver.open()
-    hellos = await eventually(lambda: len(found := mesh.driver.of(protocol.Hello)) == 2 and found)
+    hellos = await async_wait_for(lambda: len(found := mesh.driver.of(protocol.Hello)) == 2 and found)
     assert hellos[0].incarnation == hellos[1].incarnation
-    await eventually(
+    await async_wait_for(
         lambda: any(isinstance(m, protocol.Beat) and len(m.samples) >= 2 for m in list(mesh.driver.heard)[before:])
     )
     assert worker.is_running()
@@ -138,9 +139,9 @@ async def test_driver_away_leaves_the_worker_running_and_loses_no_sample(mesh: M
 
 async def test_silent_driver_is_left_and_tried_again(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--service", "--dedicated")
-    await eventually(lambda: mesh.driver.connections == 1)
+    await async_wait_for(lambda: mesh.driver.connections == 1)
     mesh.driver.silent = True
-    await eventually(lambda: mesh.driver.connections >= 2)
+    await async_wait_for(lambda: mesh.driver.connections >= 2)
     assert "has stopped answering" in agent.log()
 
 
@@ -150,8 +151,8 @@ async def test_new_scheduler_gets_the_worker(mesh: Mesh) -> None:
     async with tls_scheduler(mesh.driver) as second:
         mesh.driver.scheduler_address = second.address
         mesh.driver.tell(mesh.driver.welcome())
-        await eventually(lambda: second.workers)
-        await eventually(lambda: not worker.is_running())
+        await async_wait_for(lambda: second.workers)
+        await async_wait_for(lambda: not worker.is_running())
 
 
 async def test_lost_scheduler_ends_the_worker_which_comes_back(mesh: Mesh) -> None:
@@ -160,11 +161,11 @@ async def test_lost_scheduler_ends_the_worker_which_comes_back(mesh: Mesh) -> No
     mesh.driver.scheduler_address = ""
     mesh.driver.tell(mesh.driver.welcome())
     await mesh.scheduler.close()
-    await eventually(lambda: "lost the connection to its scheduler" in agent.log())
+    await async_wait_for(lambda: "lost the connection to its scheduler" in agent.log())
     async with tls_scheduler(mesh.driver) as second:
         mesh.driver.scheduler_address = second.address
         mesh.driver.tell(mesh.driver.welcome())
-        await eventually(lambda: second.workers)
+        await async_wait_for(lambda: second.workers)
     assert not mesh.driver.of(protocol.Report)
 
 
@@ -190,10 +191,8 @@ async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) ->
             return True
         return False
 
-    async with asyncio.timeout(BOUND):
-        while not await turned_away():  # noqa: ASYNC110 - the worker's own doing has no event here
-            await asyncio.sleep(0.05)
-    reports = await eventually(lambda: mesh.driver.of(protocol.Report))
+    await async_wait_for(turned_away, "the worker to reject the certificate")
+    reports = await async_wait_for(lambda: mesh.driver.of(protocol.Report))
     assert [report.kind for report in reports] == ["refused-certificate"] * len(reports), reports
 
 
@@ -201,8 +200,8 @@ async def test_certificate_is_renewed_at_half_its_life(mesh: Mesh) -> None:
     identity = mesh.driver.node(mesh.folder / "n1", "n1", age=2000, life=3600)
     before = lifetime_of(identity.certificate.read_bytes())
     await mesh.join("n1", "--service", "--dedicated")
-    await eventually(lambda: mesh.driver.renewals == 1)
-    await eventually(lambda: lifetime_of(identity.certificate.read_bytes()) > before)
+    await async_wait_for(lambda: mesh.driver.renewals == 1)
+    await async_wait_for(lambda: lifetime_of(identity.certificate.read_bytes()) > before)
 
 
 async def test_too_much_memory_ends_the_capsule_and_not_the_worker(mesh: Mesh) -> None:
@@ -210,7 +209,7 @@ async def test_too_much_memory_ends_the_capsule_and_not_the_worker(mesh: Mesh) -
     worker = await mesh.worker_of(agent)
     with pytest.raises(TaskDied, match="killed by SIGKILL"):
         await mesh.submit(_hoard)
-    reports = await eventually(lambda: mesh.driver.of(protocol.Report))
+    reports = await async_wait_for(lambda: mesh.driver.of(protocol.Report))
     assert reports[0].kind == "memory-exceeded"
     assert "the largest task was ended" in reports[0].text
     assert worker.is_running()
@@ -298,11 +297,11 @@ async def test_first_join_enrols_and_the_second_needs_no_token(mesh: Mesh) -> No
     mesh.driver.tokens.add("id.secret")
     ask = [mesh.driver.address, "--token", "id.secret", "--ca", mesh.driver.authority.pin, "--name", "desk-1"]
     agent = await mesh.join("n1", "--service", "--dedicated", *ask, enrolled=False)
-    await eventually(lambda: mesh.driver.of(protocol.Hello))
+    await async_wait_for(lambda: mesh.driver.of(protocol.Hello))
     agent.process.send_signal(signal.SIGINT)
     assert (await agent.ends())[0] == 0
     again = await mesh.join("n1", "--service", "--dedicated", enrolled=False)
-    await eventually(lambda: len(mesh.driver.of(protocol.Hello)) == 2)
+    await async_wait_for(lambda: len(mesh.driver.of(protocol.Hello)) == 2)
     first, second = mesh.driver.of(protocol.Hello)
     assert first.facts.name == second.facts.name == "desk-1"
     assert second.incarnation == first.incarnation + 1
@@ -316,7 +315,7 @@ async def test_the_same_join_command_a_second_time_goes_on(mesh: Mesh) -> None:
     ask = [mesh.driver.address, "--token", "id.secret", "--ca", mesh.driver.authority.pin, "--name", "desk-1"]
     for start in (1, 2):
         agent = await mesh.join("n1", "--service", "--dedicated", *ask, enrolled=False)
-        await eventually(lambda expected=start: len(mesh.driver.of(protocol.Hello)) == expected)
+        await async_wait_for(lambda expected=start: len(mesh.driver.of(protocol.Hello)) == expected)
         agent.process.send_signal(signal.SIGTERM)
         code, errors = await agent.ends()
         assert code == 0
@@ -394,7 +393,7 @@ async def test_certificate_of_another_mesh_is_turned_away(mesh: Mesh) -> None:
 
 async def test_second_agent_of_one_home_is_refused(mesh: Mesh) -> None:
     first = await mesh.join("n1", "--service", "--dedicated")
-    await eventually(lambda: mesh.driver.of(protocol.Hello))
+    await async_wait_for(lambda: mesh.driver.of(protocol.Hello))
     second = await mesh.join("n1", "--service", "--dedicated")
     code, errors = await second.ends()
     assert code == 1

@@ -10,10 +10,10 @@ from typing import Any
 import cloudpickle
 
 from computemesh.node_agent.agreeing import AgreePlugin
+from computemesh.testing import async_wait_for
 from computemesh.usage import TOPIC, heard
 
 from .conftest import Cluster
-from .waiting import eventually
 
 
 async def compared(cluster: Cluster, agree: Callable[[Any, Any], Any], seconds: float = 30.0) -> dict[str, Any]:
@@ -41,7 +41,7 @@ async def test_a_comparison_without_end_is_ended(cluster: Cluster) -> None:
             pass
 
     assert await compared(cluster, endless, 1.0) == {"error": "it took more than 1 s"}
-    await eventually(lambda: not cluster.capsules.running, "its capsule has ended")
+    await async_wait_for(lambda: not cluster.capsules.running, "its capsule has ended")
 
 
 async def test_a_result_that_is_gone_is_no_error(cluster: Cluster) -> None:
@@ -61,6 +61,6 @@ async def test_the_scheduler_is_told_what_a_task_has_used(cluster: Cluster) -> N
     future = cluster.submit(work)
     await future
     run = cluster.scheduler.tasks[future.key].run_id
-    await eventually(lambda: cluster.scheduler.get_events(TOPIC), "its usage")
+    await async_wait_for(lambda: cluster.scheduler.get_events(TOPIC), "its usage")
     [used] = [each for _, message in cluster.scheduler.get_events(TOPIC) for each in heard(message)]
     assert (used.run, used.cpu > 0.05, used.peak > 0) == (run, True, True)

@@ -26,9 +26,10 @@ from computemesh.errors import Interrupted, Refused, TaskDied
 from computemesh.node_agent.frames import Kind, read_frame
 from computemesh.node_agent.spares import Spares
 from computemesh.protocol import CAPSULE_SIGNAL
+from computemesh.testing import async_wait_for
 
 from .conftest import Cluster
-from .waiting import BOUND, eventually
+from .waiting import BOUND
 
 
 def increment(value: int) -> int:
@@ -83,7 +84,7 @@ async def test_a_spare_that_is_killed_is_replaced(cluster: Cluster) -> None:
     assert await asyncio.to_thread(spares.wait_ready, BOUND)
     victim = spares._ready[0].pid
     os.kill(victim, signal.SIGKILL)
-    await eventually(lambda: spares._ready and spares._ready[0].pid != victim)
+    await async_wait_for(lambda: spares._ready and spares._ready[0].pid != victim)
     assert await cluster.submit(increment, 1) == 2
 
 
@@ -97,7 +98,7 @@ async def test_a_zygote_that_is_killed_is_replaced(cluster: Cluster) -> None:
     zygote.kill()
     with pytest.raises(TaskDied, match="SIGKILL"):
         await future
-    await eventually(lambda: not psutil.pid_exists(capsule))
+    await async_wait_for(lambda: not psutil.pid_exists(capsule))
     assert await cluster.submit(increment, 1) == 2
 
 
@@ -193,7 +194,7 @@ async def test_cancel_ends_the_process_and_frees_the_slot(cluster: Cluster) -> N
     capsules = [await cluster.running(future.key) for future in futures]
     await cluster.client.cancel(futures)
     for capsule in capsules:
-        await eventually(lambda pid=capsule: not psutil.pid_exists(pid))
+        await async_wait_for(lambda pid=capsule: not psutil.pid_exists(pid))
     assert await cluster.submit(increment, 1) == 2
     for future in futures:
         with pytest.raises(CancelledError):
@@ -215,7 +216,7 @@ async def test_cancelled_and_asked_again_runs_again(cluster: Cluster, tmp_path: 
 
     with dask.annotate(executor="capsule"):
         future = cluster.client.submit(first_long, started, key="again")
-    await eventually(lambda: started.exists() and started.read_text() == "x")
+    await async_wait_for(lambda: started.exists() and started.read_text() == "x")
     await cluster.client.cancel(future)
     async with Client(cluster.scheduler.address, asynchronous=True) as other:
         with dask.annotate(executor="capsule"):
@@ -252,7 +253,7 @@ async def test_interrupted_task_may_answer_with_a_value(cluster: Cluster, tmp_pa
         return "never"
 
     future = cluster.submit(careful)
-    await eventually(started.exists)
+    await async_wait_for(started.exists)
     send(cluster, future.key, "interrupt")
     assert await future == "kept"
 
@@ -272,7 +273,7 @@ async def test_task_that_ignores_the_interrupt_is_ended_and_says_what_is_lost(cl
 
     cluster.capsules.grace = 0.3
     future = cluster.submit(stubborn)
-    await eventually(started.exists)
+    await async_wait_for(started.exists)
     send(cluster, future.key, "interrupt")
     with pytest.raises(Interrupted, match=r"did not stop within 0\.3 s and was ended: what it had bound is lost"):
         await future
@@ -293,9 +294,9 @@ async def test_interrupt_before_the_start_keeps_it_from_starting(cluster: Cluste
     zygote = psutil.Process(spares._ready[0].pid).parent()
     assert zygote is not None
     zygote.kill()
-    await eventually(lambda: not spares._ready)
+    await async_wait_for(lambda: not spares._ready)
     future = cluster.submit((tmp_path / "ran").touch)
-    await eventually(lambda: future.key in cluster.capsules.running)
+    await async_wait_for(lambda: future.key in cluster.capsules.running)
     cluster.capsules.signal(future.key)
     with pytest.raises(Interrupted, match="before it had started"):
         await future
@@ -339,7 +340,7 @@ async def test_nothing_that_a_task_starts_survives_it(cluster: Cluster) -> None:
 
     left = await cluster.submit(leave_daemons)
     for process in left:
-        await eventually(lambda pid=process: not psutil.pid_exists(pid), f"{process} of {left} ends")
+        await async_wait_for(lambda pid=process: not psutil.pid_exists(pid), f"{process} of {left} ends")
 
 
 async def test_messages_arrive_in_order_and_before_the_result(cluster: Cluster) -> None:
@@ -350,12 +351,12 @@ async def test_messages_arrive_in_order_and_before_the_result(cluster: Cluster) 
 
     heard: list[int] = []
     cluster.client.subscribe_topic("talk", lambda event: heard.append(event[1]["number"]))
-    await eventually(lambda: cluster.scheduler._broker._topics["talk"].subscribers)
+    await async_wait_for(lambda: cluster.scheduler._broker._topics["talk"].subscribers)
     assert await cluster.submit(talk) == "done"
     events = [message["number"] for _, message in cluster.scheduler.get_events("talk")]
     assert events == list(range(3000))[-len(events) :]
     assert events[-1] == 2999
-    await eventually(lambda: len(heard) == 3000)
+    await async_wait_for(lambda: len(heard) == 3000)
     assert heard == list(range(3000))
 
 
@@ -407,7 +408,7 @@ async def test_running_capsules_are_in_the_workers_metrics(cluster: Cluster) -> 
     assert metrics["executors"] == ["capsule"]
     assert metrics["capsules"] == 1
     assert metrics["memory"] > 1e6
-    await eventually(
+    await async_wait_for(
         lambda: cluster.scheduler.workers[cluster.worker.address].metrics.get("mesh", {}).get("capsules") == 1
     )
     send(cluster, future.key, "kill")
@@ -421,7 +422,7 @@ async def test_closing_a_worker_with_running_capsules_leaves_none(cluster: Clust
     zygote = psutil.Process(capsule).ppid()
     await cluster.worker.close()
     for process in (capsule, zygote):
-        await eventually(lambda pid=process: not psutil.pid_exists(pid))
+        await async_wait_for(lambda pid=process: not psutil.pid_exists(pid))
     await future.cancel()
 
 
@@ -450,7 +451,7 @@ async def test_no_orphan_after_the_worker_is_killed(cluster: Cluster) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", textwrap.dedent(WORKER), cluster.scheduler.address
     )
-    await eventually(lambda: len(cluster.scheduler.workers) == 2)
+    await async_wait_for(lambda: len(cluster.scheduler.workers) == 2)
     address = next(a for a, ws in cluster.scheduler.workers.items() if ws.name == "victim")
     closed = asyncio.Event()
 
@@ -473,7 +474,7 @@ async def test_no_orphan_after_the_worker_is_killed(cluster: Cluster) -> None:
         await process.wait()
         await closed.wait()
     for child in tree:
-        await eventually(lambda one=child: not one.is_running())
+        await async_wait_for(lambda one=child: not one.is_running())
     server.close()
     await future.cancel()
 
@@ -508,7 +509,7 @@ def test_zygote_ends_in_order_when_its_worker_dies_with_a_report_unread() -> Non
 
 async def test_closing_does_not_wait_for_a_spare_that_is_still_being_started() -> None:
     spares = Spares(1)
-    (zygote,) = await eventually(psutil.Process().children)
+    (zygote,) = await async_wait_for(psutil.Process().children)
     zygote.suspend()  # it would never be ready
     began = time.monotonic()
     await asyncio.to_thread(spares.close)
@@ -527,6 +528,8 @@ async def test_what_few_tasks_need_is_imported_for_capsules_to_come_once_one_has
 
     assert not await cluster.submit(imported, False)
     assert not await cluster.submit(imported, True)
-    deadline = time.monotonic() + BOUND
-    while not await cluster.submit(imported, False):
-        assert time.monotonic() < deadline
+
+    async def preloaded() -> bool:
+        return await cluster.submit(imported, False)
+
+    await async_wait_for(preloaded, "the fork server to import the module")

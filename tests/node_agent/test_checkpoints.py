@@ -19,6 +19,7 @@ import computemesh as mesh_api
 from computemesh.checkpointing import EXTENSION
 from computemesh.node_agent.checkpoint_store import NoRoom, Store, Unusable
 from computemesh.node_agent.checkpoints import Checkpoints
+from computemesh.testing import async_wait_for
 
 from ..scheduler_plugin.real_mesh import LATCHES, Mesh, latch, mesh, node
 
@@ -152,10 +153,10 @@ def books(found: Mesh) -> dict[Any, Any]:
 
 async def held_at(found: Mesh, future: Any, item: int, name: str = "task") -> tuple[str, str]:
     """Wait until a task is at an item and its newest checkpoint on two nodes; return its own, and the other."""
-    await found.until(lambda: (name, item) in BEGAN)
+    await async_wait_for(lambda: (name, item) in BEGAN)
     book = books(found)[future.key]
     names = {worker.address: node for node, worker in found.workers.items()}
-    await found.until(lambda: book.saved and len(book.saved[0].holders) == 2 and not book.copying[1])
+    await async_wait_for(lambda: book.saved and len(book.saved[0].holders) == 2 and not book.copying[1])
     runner = runner_of(found, future)
     (buddy,) = {names[holder] for holder in book.saved[0].holders} - {runner}
     return runner, buddy
@@ -198,7 +199,7 @@ async def test_another_task_under_the_same_key_finds_nothing(three: Mesh):
     word = books(three)["mine"].task
     LATCHES["latch"].set()
     future.release()
-    await three.until(lambda: "mine" not in three.scheduler.tasks and "mine" not in books(three))
+    await async_wait_for(lambda: "mine" not in three.scheduler.tasks and "mine" not in books(three))
     future = three.client.submit(counts, "second", -1, key="mine")
     assert await future == sum(range(10))
     assert [item for name, item in BEGAN if name == "second"] == [*range(10)]
@@ -213,7 +214,7 @@ async def test_all_is_gone_once_the_result_is_there(three: Mesh, tmp_path: Path)
     LATCHES["latch"].set()
     await future
     assert not books(three)
-    await three.until(lambda: not files(tmp_path))
+    await async_wait_for(lambda: not files(tmp_path))
 
 
 async def test_when_the_node_with_the_copy_leaves_another_gets_one(three: Mesh):
@@ -234,7 +235,7 @@ async def test_when_the_tasks_own_node_leaves_the_copy_is_copied_again(three: Me
     runner, _ = await held_at(three, future, 6)
     newest = books(three)[future.key].saved[0]
     await leaves(three, runner)
-    await three.until(lambda: len(newest.holders) == 2)
+    await async_wait_for(lambda: len(newest.holders) == 2)
     assert books(three)[future.key].saved[0] is newest
     LATCHES["latch"].set()
     assert await future == sum(range(10))
@@ -250,7 +251,7 @@ async def test_a_task_that_has_saved_nothing_does_not_ask_before_it_begins(three
     three.scheduler.handlers["mesh_checkpoints"] = asks
     latch("early")
     begins = three.client.submit(counts, "early", -1, early=0, pure=False)
-    await three.until(lambda: ("early", 0) in BEGAN)
+    await async_wait_for(lambda: ("early", 0) in BEGAN)
     assert not asked
     LATCHES["early"].set()
     assert await begins == sum(range(10))
@@ -263,7 +264,7 @@ async def test_a_node_that_comes_later_takes_the_copy_that_nobody_could(tmp_path
     async with mesh() as found:
         await found.join("a", plugins=[Keeps(tmp_path)])
         future = found.client.submit(counts, "task", 6, pure=False)
-        await found.until(lambda: ("task", 6) in BEGAN and books(found)[future.key].saved)
+        await async_wait_for(lambda: ("task", 6) in BEGAN and books(found)[future.key].saved)
         await found.join("b", plugins=[Keeps(tmp_path)])
         assert await held_at(found, future, 6) == ("a", "b")
         LATCHES["latch"].set()
@@ -283,7 +284,7 @@ def cannot_be_saved() -> None:
 @pytest.mark.filterwarnings("ignore:.*cannot be saved:RuntimeWarning")
 async def test_why_a_task_has_no_checkpoints_is_said_where_its_progress_is(three: Mesh):
     future = three.client.submit(cannot_be_saved, pure=False)
-    await three.until(lambda: "`stream` cannot be saved" in three.why(future)["sentence"])
+    await async_wait_for(lambda: "`stream` cannot be saved" in three.why(future)["sentence"])
     LATCHES["latch"].set()
     await future
 
@@ -293,7 +294,7 @@ async def test_a_shadow_goes_on_from_the_checkpoint_too(three: Mesh):
     future = three.client.submit(counts, "task", 6, pure=False)
     await held_at(three, future, 6)
     assert three.plugin.shadows.add(three.scheduler.tasks[future.key])
-    await three.until(lambda: BEGAN.count(("task", 6)) == 2)
+    await async_wait_for(lambda: BEGAN.count(("task", 6)) == 2)
     LATCHES["latch"].set()
     assert await future == sum(range(10))
     assert BEGAN.count(("task", 5)) == 1
@@ -322,11 +323,11 @@ async def test_what_cannot_move_goes_on_elsewhere_once_it_has_saved_where_it_is(
             )  # fmt: skip
         with dask.annotate(mesh={"checkpoint": True}):
             future = found.client.submit(counts_at_first, 4, pure=False)
-        await found.until(lambda: BEGAN[4:])
+        await async_wait_for(lambda: BEGAN[4:])
         first = BEGAN[0][0]
         drain = asyncio.create_task(found.plugin.draining.drain(first))
         # What it saved just before may arrive after the drain's beginning, and that may be its end as well.
-        await found.until(lambda: found.plugin.roster.forced or drain.done())
+        await async_wait_for(lambda: found.plugin.roster.forced or drain.done())
         gates[0].set()
         assert await future != first
         assert (await drain)["running"] == 0
@@ -354,13 +355,13 @@ async def test_in_a_shared_store_they_need_no_copy(tmp_path: Path):
         for name in ("a", "b"):
             await found.join(name, plugins=[Keeps(tmp_path)])
         future = found.client.submit(counts, "task", 6, pure=False)
-        await found.until(lambda: ("task", 6) in BEGAN and len(books(found)[future.key].saved) == 2)
+        await async_wait_for(lambda: ("task", 6) in BEGAN and len(books(found)[future.key].saved) == 2)
         runner = runner_of(found, future)
         await leaves(found, runner)
         LATCHES["latch"].set()
         assert await future == sum(range(10))
         assert BEGAN.count(("task", 3)) == 1
-        await found.until(lambda: not files(shared))
+        await async_wait_for(lambda: not files(shared))
         assert not any((tmp_path / name).exists() for name in ("a", "b"))
 
 

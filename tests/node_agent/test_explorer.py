@@ -17,10 +17,10 @@ from computemesh.node_agent.accounting import Member
 from computemesh.node_agent.explorer import Look, rows
 from computemesh.node_agent.processes import ProcessTimes
 from computemesh.process_messages import Obeyed, OwnerSays, PaceTask, Process, ProcessesSeen, WatchProcesses
+from computemesh.testing import async_wait_for
 
 from .real_agent import Joined, Mesh
 from .test_owner import below, harvest, said
-from .waiting import eventually
 
 NUMBERS = itertools.count(1)
 
@@ -48,7 +48,7 @@ async def ordered(mesh: Mesh, make: Any, **about: Any) -> str:
         mesh.driver.tell(make(number=number, **about))
         return [each for each in mesh.driver.of(Obeyed) if each.number == number]
 
-    return str((await eventually(answered, f"an answer to {make.__name__}"))[0].error)
+    return str((await async_wait_for(answered, f"an answer to {make.__name__}"))[0].error)
 
 
 def stopped(process: int) -> bool:
@@ -62,19 +62,21 @@ async def test_a_tasks_processes_are_shown_while_somebody_looks_and_stand_still_
     agent = await mesh.join("n1", "--service", "--dedicated", "--threads", "2")
     await mesh.worker_of(agent)
     task = mesh.submit(counts_up, str(tmp_path / "count"))
-    await eventually((tmp_path / "count").exists, "it counts")
+    await async_wait_for((tmp_path / "count").exists, "it counts")
     assert mesh.driver.of(ProcessesSeen) == [], "nobody looks"
 
     mesh.driver.tell(WatchProcesses(seconds=60))
-    mine = await eventually(lambda: [each for each in seen(mesh) if each.task == task.key and each.cpu], "it is shown")
+    mine = await async_wait_for(
+        lambda: [each for each in seen(mesh) if each.task == task.key and each.cpu], "it is shown"
+    )
     assert (mine[0].role, mine[0].part, mine[0].memory > 10**6) == ("task", 1.0, True)
     assert [each.role for each in seen(mesh)].count("worker") == 1
     assert {each.pid for each in seen(mesh)} <= set(below(agent))
 
     process = mine[0].pid
     assert await ordered(mesh, PaceTask, key=task.key, part=0.0) == ""
-    await eventually(lambda: stopped(process), "it stands still")
-    await eventually(lambda: any(each.part == 0 for each in seen(mesh)), "that is shown")
+    await async_wait_for(lambda: stopped(process), "it stands still")
+    await async_wait_for(lambda: any(each.part == 0 for each in seen(mesh)), "that is shown")
     await one_that_may_travel_is_paused_too(mesh, tmp_path)
     await an_owners_pause_by_the_driver(mesh, agent)
     assert await ordered(mesh, PaceTask, key="gone", part=0.0) == "gone does not run here any more"
@@ -83,19 +85,19 @@ async def test_a_tasks_processes_are_shown_while_somebody_looks_and_stand_still_
 async def one_that_may_travel_is_paused_too(mesh: Mesh, tmp_path: Path) -> None:
     mesh.scheduler.stream_handlers[protocol.CAPSULE_AT] = lambda **_: None  # the plugin's, which is not here
     task = mesh.submit(counts_up, str(tmp_path / "other"), migrate=True)
-    (first, *_) = await eventually(lambda: [each for each in seen(mesh) if each.task == task.key], "it is shown")
-    await eventually((tmp_path / "other").exists, "it counts")
+    (first, *_) = await async_wait_for(lambda: [each for each in seen(mesh) if each.task == task.key], "it is shown")
+    await async_wait_for((tmp_path / "other").exists, "it counts")
     assert await ordered(mesh, PaceTask, key=task.key, part=0.0) == ""
-    await eventually(lambda: stopped(first.pid), "it stands still")
+    await async_wait_for(lambda: stopped(first.pid), "it stands still")
     assert await ordered(mesh, PaceTask, key=task.key, part=1.0) == ""
-    await eventually(lambda: not stopped(first.pid), "it goes on")
+    await async_wait_for(lambda: not stopped(first.pid), "it goes on")
 
 
 async def an_owners_pause_by_the_driver(mesh: Mesh, agent: Joined) -> None:
     assert await ordered(mesh, OwnerSays, pause=True) == ""
-    await eventually(lambda: harvest(mesh) is Harvest.IDLE and not below(agent), "all is given back")
+    await async_wait_for(lambda: harvest(mesh) is Harvest.IDLE and not below(agent), "all is given back")
     assert await ordered(mesh, OwnerSays, pause=False) == ""
-    await eventually(lambda: harvest(mesh) is Harvest.LENDING, "it is lent again")
+    await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING, "it is lent again")
     await said(agent.home, "pause")
     assert "only `mesh resume` there" in await ordered(mesh, OwnerSays, pause=False)
     assert "paused" in mesh.driver.of(protocol.Beat)[-1].reason

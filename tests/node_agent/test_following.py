@@ -17,9 +17,9 @@ import pytest_asyncio
 from computemesh import protocol
 from computemesh.node_agent.migration import crossing, memory_later, pager, pipes
 from computemesh.node_agent.reins import state_of
+from computemesh.testing import async_wait_for
 
 from .travelling import MB, Node, adopts, cable, counts, departs, in_thread, kill_mover, right, two_nodes
-from .waiting import eventually
 from .workloads import ENOUGH
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -73,14 +73,14 @@ async def test_a_task_runs_elsewhere_before_its_memory_is_there(nodes: Pair) -> 
         after = await in_thread(there.movables.adopt, capsule.name)
         steps = there.home(capsule.name) / "steps"
         size = steps.stat().st_size
-        await eventually(lambda: steps.stat().st_size > size, "steps there")
+        await async_wait_for(lambda: steps.stat().st_size > size, "steps there")
         assert there.said[-1] == said, "and its memory is still on its way"
     finally:
         here.rate = inf
-    await eventually(lambda: there.said[-1] != said, "all of its memory")
+    await async_wait_for(lambda: there.said[-1] != said, "all of its memory")
     assert (await there.says("arrived")).data["follows"] is False
     left = here.process_of(capsule.name)
-    await eventually(lambda: state_of(left) == "T", "CRIU's end, after which it stands still by itself")
+    await async_wait_for(lambda: state_of(left) == "T", "CRIU's end, after which it stands still by itself")
     here.carrier.hear(protocol.MoveSettled(ticket=capsule.name, stays=False))
     right(await there.result(after))
     await here.has_nothing_of(capsule.name)
@@ -152,7 +152,7 @@ async def test_a_task_may_change_its_memory_before_that_is_there(nodes: Pair) ->
         assert memory_below(there), "it is on its way"
     finally:
         here.rate = inf
-    await eventually(lambda: not there.arrived().get("follows"), "all of its memory")
+    await async_wait_for(lambda: not there.arrived().get("follows"), "all of its memory")
     here.carrier.hear(protocol.MoveSettled(ticket=capsule.name, stays=False))
     found = await there.result(after)
     assert all(found.values()), found
@@ -179,10 +179,10 @@ async def test_without_its_memory_a_task_ends_and_goes_on_where_that_is(nodes: P
     ended = [each for each in there.told if isinstance(each, protocol.CapsuleEnded) and each.name == capsule.name]
     assert ended[-1].text, "no task is to blame"
     process = here.process_of(capsule.name)
-    await eventually(lambda: state_of(process) in "Tt", "a copy that only the scheduler lets go on")
+    await async_wait_for(lambda: state_of(process) in "Tt", "a copy that only the scheduler lets go on")
     here.carrier.hear(protocol.MoveSettled(ticket=capsule.name, stays=True))
     left = here.carrier.stock.capsules[capsule.name]
-    await eventually(lambda: not left.ticket and state_of(process) not in "Tt", "the copy that goes on")
+    await async_wait_for(lambda: not left.ticket and state_of(process) not in "Tt", "the copy that goes on")
     departs(here, there, capsule.name, follows=True)
     assert not (await there.says("arrived")).data["follows"], "it takes no chance twice"
     right(await there.result(await adopts(here, there, capsule.name)))

@@ -19,11 +19,12 @@ from computemesh.node_agent.sandbox_choice import choose
 from computemesh.sandbox import landlock, scratch
 from computemesh.sandbox.layers import Layer, Limits, Sandbox, python_places, work_folder
 from computemesh.sandbox.selection import Means, candidates
+from computemesh.testing import async_wait_for
 
 from . import hostile
 from .hostile import REFUSED
 from .real_agent import REPOSITORY, Joined, Mesh
-from .waiting import eventually, needed
+from .waiting import needed
 
 SECRET = "a-token-that-is-the-owners-alone"
 LAYERS = [Layer.BUBBLEWRAP, Layer.LANDLOCK, Layer.SECCOMP]
@@ -153,8 +154,8 @@ async def test_nothing_outlives_its_loan(mesh: Mesh, layer: Layer) -> None:
     for executor in EXECUTORS:
         await mesh.submit(hostile.escapes, marker, executor=executor)
     worker.kill()
-    await eventually(lambda: not psutil.pid_exists(worker.pid) or not worker.is_running(), "the worker's end")
-    await eventually(lambda: not _with(marker), "the end of what it had hidden")
+    await async_wait_for(lambda: not psutil.pid_exists(worker.pid) or not worker.is_running(), "the worker's end")
+    await async_wait_for(lambda: not _with(marker), "the end of what it had hidden")
 
 
 def _with(marker: str) -> list[psutil.Process]:
@@ -198,12 +199,14 @@ async def test_the_task_that_fills_the_disk_is_ended(mesh: Mesh) -> None:
     worker = await mesh.worker_of(agent)
     with pytest.raises(Exception, match="its process was|ended|died|killed"):
         await mesh.submit(hostile.fills_slowly, 40, retries=0)
-    reports = await eventually(
+    reports = await async_wait_for(
         lambda: [each for each in mesh.driver.of(protocol.Report) if each.kind == "disk-exceeded"], "it is told"
     )
     assert "the one with most was ended" in reports[0].text
     assert worker.is_running()
-    await eventually(lambda: sum(scratch.usage(agent.home / "work").values()) < 50_000_000, "the room is free again")
+    await async_wait_for(
+        lambda: sum(scratch.usage(agent.home / "work").values()) < 50_000_000, "the room is free again"
+    )
 
 
 async def test_a_certain_sandbox_that_is_not_there_is_no_lesser_one(mesh: Mesh) -> None:
@@ -218,10 +221,10 @@ async def test_a_renewed_certificate_reaches_a_worker_that_sees_no_files(mesh: M
     mesh.driver.node(mesh.folder / "n1", "n1", age=3000.0, life=5000.0)  # half of its life is over
     agent, _ = await join(mesh, Layer.BUBBLEWRAP)
     await mesh.worker_of(agent)
-    await eventually(lambda: mesh.driver.renewals, "it is renewed")
+    await async_wait_for(lambda: mesh.driver.renewals, "it is renewed")
     certificate = (agent.home / "node" / "own.crt").read_bytes
     held = agent.home / "work" / "worker" / "identity"
-    await eventually(lambda: (held / "own.crt").read_bytes() == certificate(), "the worker has it")
+    await async_wait_for(lambda: (held / "own.crt").read_bytes() == certificate(), "the worker has it")
     assert (held / "own.key").is_symlink()
     assert await mesh.submit(lambda: 7) == 7
 

@@ -20,9 +20,9 @@ from computemesh.node_agent.migration.baggage import FILE_PIECE
 from computemesh.node_agent.migration.images import BLOCK, BLOCKS, Shelf, joined, packed, without
 from computemesh.node_agent.migration.saving_program import Tape
 from computemesh.node_agent.reins import state_of
+from computemesh.testing import async_wait_for
 
 from .travelling import ENOUGH, TICKETS, Node, in_thread, interrupted, revived, saved, says, shelf_of, two_nodes
-from .waiting import eventually
 
 MB = 1 << 20
 runs = st.lists(st.tuples(st.integers(0, 60), st.integers(1, 9)), max_size=12).map(joined)
@@ -124,7 +124,7 @@ async def test_a_task_goes_on_from_its_newest_whole_image_when_its_machine_is_go
     first, figures = await saved(here, there, name)
     assert figures["kept"] > 40 * MB
     reached = steps.stat().st_size
-    await eventually(lambda: steps.stat().st_size > reached + 20, "more steps")
+    await async_wait_for(lambda: steps.stat().st_size > reached + 20, "more steps")
     second, figures = await saved(here, there, name)
     assert figures["kept"] < 10 * MB
     assert 0 < figures["frozen"] < 5
@@ -148,7 +148,9 @@ async def test_a_task_goes_on_from_its_newest_whole_image_when_its_machine_is_go
     assert reached + 20 < count < between + 2000
     for node in nodes:
         node.carrier.hear(protocol.KeepImages(name=name, keep=()))
-        await eventually(lambda one=node: not (one.folder / one.name / "node" / "images" / name).exists(), "no image")
+        await async_wait_for(
+            lambda one=node: not (one.folder / one.name / "node" / "images" / name).exists(), "no image"
+        )
 
 
 @pytest.mark.asyncio(loop_scope="module")

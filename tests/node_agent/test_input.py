@@ -8,7 +8,6 @@ import socket
 import struct
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,6 +19,7 @@ from hypothesis import strategies as st
 from computemesh.errors import BadConfiguration
 from computemesh.node_agent.displays import Displays, X11Source, cookies_of, displays_from, displays_here
 from computemesh.node_agent.input_devices import ABSOLUTE, EVENT, KEY, RELATIVE, InputDevices, bits, is_use, kinds_of
+from computemesh.testing import wait_for
 
 from .waiting import BOUND, needed
 
@@ -47,10 +47,7 @@ def server(*options: str) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
 
 def age_of(displays: Displays) -> float:
     """Wait until they know an age."""
-    deadline = time.monotonic() + BOUND
-    while (age := displays()) is None:
-        assert time.monotonic() < deadline, "no display answers"
-        time.sleep(0.01)
+    (age,) = wait_for(lambda: None if (found := displays()) is None else [found], "a display to answer")
     return age
 
 
@@ -75,10 +72,12 @@ def test_a_display_that_starts_later_is_found_and_one_that_ends_is_let_go(monkey
         assert name in {source.name for source in displays.sources}
         subprocess.run(["xdotool", "key", "a"], env={**os.environ, "DISPLAY": name}, check=True)
         assert age_of(displays) < BOUND
-    deadline = time.monotonic() + BOUND
-    while any(source.name == name for source in displays.sources):
-        assert time.monotonic() < deadline, "it is asked no more"
+
+    def dropped() -> bool:
         displays()
+        return all(source.name != name for source in displays.sources)
+
+    wait_for(dropped, "the display to be dropped")
 
 
 def test_a_socket_that_a_server_left_behind_is_no_display(tmp_path: Path) -> None:

@@ -20,10 +20,10 @@ from computemesh.node_agent.capsule_plugin import CapsulePlugin
 from computemesh.node_agent.frames import Kind, read_frame, write_frame
 from computemesh.node_agent.movable import Movables
 from computemesh.protocol import ADOPT, CAPSULE_AT, CapsuleEnded
+from computemesh.testing import async_wait_for
 
 from .conftest import Cluster
 from .plain_carrier import PlainCarrier
-from .waiting import eventually
 
 
 class Travelling(Cluster):
@@ -60,7 +60,7 @@ async def travelling(tmp_path: Path) -> AsyncIterator[Travelling]:
 
 async def where(cluster: Travelling) -> str:
     """Return the capsule that the scheduler was told of last."""
-    await eventually(lambda: cluster.said, "the scheduler knows of a capsule")
+    await async_wait_for(lambda: cluster.said, "the scheduler knows of a capsule")
     return str(cluster.said[-1]["name"])
 
 
@@ -78,7 +78,7 @@ async def test_it_runs_a_task_as_any_capsule_does(travelling: Travelling) -> Non
         {"key": future.key, "run_id": travelling.said[0]["run_id"], "name": travelling.said[0]["name"],
          "worker": travelling.worker.address}
     ]  # fmt: skip
-    await eventually(lambda: len(travelling.scheduler.get_events("talk")) == 1000, "the newest thousand are kept")
+    await async_wait_for(lambda: len(travelling.scheduler.get_events("talk")) == 1000, "the newest thousand are kept")
     events = [message for _, message in travelling.scheduler.get_events("talk")]
     assert [message["count"] for message in events] == list(range(1000, 2000))
     assert [message["place"][1] for message in events] == sorted({message["place"][1] for message in events})
@@ -86,7 +86,7 @@ async def test_it_runs_a_task_as_any_capsule_does(travelling: Travelling) -> Non
     assert float((await large).sum()) == 3_000_000
     with pytest.raises(TaskDied, match=r"ended with exit code 3"):
         await died
-    await eventually(lambda: not list(travelling.carrier.folder.iterdir()), "nothing is left of them")
+    await async_wait_for(lambda: not list(travelling.carrier.folder.iterdir()), "nothing is left of them")
     assert not travelling.capsules.running
 
 
@@ -102,14 +102,14 @@ async def test_it_stops_when_it_is_told_to(travelling: Travelling) -> None:
     stuck = travelling.moving(stubborn)
     with pytest.raises(Interrupted, match=r"Ran out of its time on n1: stopped after 0\.2 s"):
         await timed
-    await eventually(lambda: len(travelling.said) == 2)
+    await async_wait_for(lambda: len(travelling.said) == 2)
     travelling.capsules.signal(stuck.key)
     with pytest.raises(Interrupted, match=r"did not stop within 0\.3 s and was ended"):
         await stuck
     cancelled = travelling.moving(time.sleep, 600)
-    await eventually(lambda: len(travelling.said) == 3)
+    await async_wait_for(lambda: len(travelling.said) == 3)
     await cancelled.cancel()
-    await eventually(lambda: all(process.poll() is not None for process in travelling.carrier.processes.values()))
+    await async_wait_for(lambda: all(process.poll() is not None for process in travelling.carrier.processes.values()))
 
 
 async def test_where_none_can_be_started_the_task_runs_in_an_ordinary_one(travelling: Travelling) -> None:
@@ -137,7 +137,7 @@ async def test_another_worker_goes_on_with_it_and_nothing_that_it_said_is_lost(
     carrier, scheduler = travelling.carrier, travelling.scheduler
     future = travelling.moving(count, 40, str(gate), timeout=600)
     name = await where(travelling)
-    await eventually(lambda: len(scheduler.get_events("count") or ()) == 20, "half of it is said")
+    await async_wait_for(lambda: len(scheduler.get_events("count") or ()) == 20, "half of it is said")
     carrier.stop(name)
     gate.touch()
     carrier.arrived.add(name)
@@ -152,7 +152,7 @@ async def test_another_worker_goes_on_with_it_and_nothing_that_it_said_is_lost(
         ts.processing_on = after
         after.add_to_processing(ts)
         carrier.here[name].hear(CapsuleEnded(name=name, code=-9, text="moved"))
-        await eventually(lambda: not travelling.capsules.running, "its first worker lets go of it")
+        await async_wait_for(lambda: not travelling.capsules.running, "its first worker lets go of it")
         scheduler.worker_send(other.address, message)
         assert await future == list(range(40))
         assert travelling.said[-1]["worker"] == other.address

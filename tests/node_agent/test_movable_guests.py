@@ -13,10 +13,10 @@ import psutil
 from computemesh import protocol
 from computemesh.node_agent.reins import stands_still
 from computemesh.protocol import CAPSULE_AT
+from computemesh.testing import async_wait_for
 
 from .real_agent import Joined, Mesh
 from .test_owner import said
-from .waiting import eventually
 
 
 def waits(folder: str) -> tuple[int, str]:
@@ -42,19 +42,19 @@ async def test_a_task_that_may_travel_is_frozen_for_the_owner_and_gone_with_the_
     mesh.scheduler.stream_handlers[CAPSULE_AT] = lambda **_about: None
     agent = await mesh.join("n1", "--service", "--dedicated", "--threads", "1")
     await mesh.worker_of(agent)
-    await eventually(lambda: any(beat.carrier for beat in mesh.driver.of(protocol.Beat)), "an address for capsules")
+    await async_wait_for(lambda: any(beat.carrier for beat in mesh.driver.of(protocol.Beat)), "an address for capsules")
     module = mesh.folder / "uploaded_for_all.py"
     module.touch()
     await mesh.client.upload_file(str(module))
     module.unlink()
     task = mesh.submit(waits, str(mesh.folder), migrate=True)
-    await eventually((mesh.folder / "begun").exists, "the task's start")
+    await async_wait_for((mesh.folder / "begun").exists, "the task's start")
     await said(agent.home, "pause")
-    await eventually(lambda: all(stands_still(each.pid) for each in capsules(agent)), "frozen capsules")
-    await eventually(lambda: not mesh.driver.of(protocol.Beat)[-1].carrier, "who is frozen takes none")
+    await async_wait_for(lambda: all(stands_still(each.pid) for each in capsules(agent)), "frozen capsules")
+    await async_wait_for(lambda: not mesh.driver.of(protocol.Beat)[-1].carrier, "who is frozen takes none")
     await said(agent.home, "resume")
     (mesh.folder / "enough").touch()
     assert await task == (2, "/task/home")
-    left = await eventually(lambda: capsules(agent), "one that is ready for the next task")
+    left = await async_wait_for(lambda: capsules(agent), "one that is ready for the next task")
     agent.process.kill()
-    await eventually(lambda: not any(each.is_running() for each in left), "the end of all with its agent")
+    await async_wait_for(lambda: not any(each.is_running() for each in left), "the end of all with its agent")

@@ -30,10 +30,10 @@ from computemesh.node_agent.migration.kernel_calls import mount
 from computemesh.node_agent.migration.mover_orders import Verb
 from computemesh.node_agent.reins import state_of
 from computemesh.sandbox.layers import Layer, Limits, Sandbox
+from computemesh.testing import async_wait_for
 
 from . import hostile
 from .travelling import CUT, MB, Node, adopts, cable, counts, departs, in_thread, kill_mover, right, two_nodes
-from .waiting import eventually
 from .workloads import ENOUGH
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -183,7 +183,7 @@ async def test_without_a_driver_no_move_ends_and_the_task_goes_on_where_it_was(n
 
     async with cable(there.carrier.address, 20 * MB, driver_dies) as by:
         departs(here, there, capsule.name, by)
-        await eventually(lambda: not here.heard, "a driver that dies")
+        await async_wait_for(lambda: not here.heard, "a driver that dies")
         await there.has_nothing_of(capsule.name)
     right(await here.result(capsule))
     here.heard = there.heard = True
@@ -237,7 +237,7 @@ async def test_what_the_owner_froze_moves_and_goes_on_elsewhere(nodes: Pair) -> 
     here, there = nodes
     capsule = await here.runs(counts)
     here.carrier.freeze()
-    await eventually(lambda: state_of(here.process_of(capsule.name)) == "T", "a frozen capsule")
+    await async_wait_for(lambda: state_of(here.process_of(capsule.name)) == "T", "a frozen capsule")
     departs(here, there, capsule.name)
     await there.says("arrived")
     right(await there.result(await adopts(here, there, capsule.name)))
@@ -317,11 +317,13 @@ async def test_a_killed_criu_leaves_its_task_running_or_without_blame(nodes: Pai
         capsule = await here.runs(counts, 40)
         process = here.process_of(capsule.name)
         departs(here, there, capsule.name)
-        criu = await eventually(lambda one=process: tracer_of(one), "CRIU at work")
+        criu = await async_wait_for(lambda one=process: tracer_of(one), "CRIU at work")
         await asyncio.sleep(moment)
         with suppress(ProcessLookupError):
             os.kill(criu, signal.SIGKILL)
-        said = await eventually(lambda: {each.what for each in (*here.said, *there.said)} - {"begun", "sent"}, "an end")
+        said = await async_wait_for(
+            lambda: {each.what for each in (*here.said, *there.said)} - {"begun", "sent"}, "an end"
+        )
         if said == {"failed"}:
             try:
                 right(await here.result(capsule))

@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 from computemesh import protocol
 from computemesh.node import Harvest
 from computemesh.node_agent.reins import cores_for, stands_still
+from computemesh.testing import async_wait_for
 
 from .real_agent import Joined, Mesh
-from .waiting import eventually
 
 
 def press(display: str) -> None:
@@ -98,14 +98,14 @@ async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
     await mesh.worker_of(agent)
     task = mesh.submit(counts, str(tmp_path), 300)
     held = mesh.submit(holds_the_gil, str(tmp_path), 1.5, executor="default")
-    await eventually(lambda: number_in(tmp_path / "count") > 5, "the task counts")
-    await eventually((tmp_path / "holding").exists, "the thread computes")
+    await async_wait_for(lambda: number_in(tmp_path / "count") > 5, "the task counts")
+    await async_wait_for((tmp_path / "holding").exists, "the thread computes")
     (worker,) = mesh.scheduler.workers.values()
 
     press(display)
-    await eventually(lambda: all_frozen(agent), "all is frozen")
+    await async_wait_for(lambda: all_frozen(agent), "all is frozen")
     assert len(below(agent)) >= 4
-    await eventually(lambda: harvest(mesh) is Harvest.SUSPENDED, "the driver knows")
+    await async_wait_for(lambda: harvest(mesh) is Harvest.SUSPENDED, "the driver knows")
     frozen_at = number_in(tmp_path / "count")
     assert number_in(tmp_path / "count") == frozen_at
 
@@ -113,7 +113,7 @@ async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
     assert value == 300
     assert (tmp_path / "starts").read_text() == "s", "it went on where it was"
     assert await held >= 1
-    await eventually(lambda: harvest(mesh) is Harvest.LENDING, "the driver knows")
+    await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING, "the driver knows")
     assert mesh.scheduler.workers == {worker.address: worker}
     assert await mesh.submit(lambda: 7) == 7
 
@@ -124,13 +124,13 @@ async def test_what_had_not_begun_runs_elsewhere_at_once_and_once(mesh: Mesh, di
     agent = await mesh.join("n1", "--service", "--threads", "1", DISPLAY=display)
     await mesh.worker_of(agent)
     first = mesh.submit(waits, str(tmp_path))
-    await eventually((tmp_path / "starts").exists, "the first runs")
+    await async_wait_for((tmp_path / "starts").exists, "the first runs")
     queued = [mesh.submit(notes, str(tmp_path), number, executor="default") for number in range(5)]
     (home,) = mesh.scheduler.workers.values()
-    await eventually(lambda: len(home.processing) == 6, "all are sent there")
+    await async_wait_for(lambda: len(home.processing) == 6, "all are sent there")
     await mesh.scheduler.extensions["stealing"].stop()
     await mesh.join("n2", "--service", "--dedicated")
-    await eventually(lambda: len(mesh.scheduler.workers) == 2, "another node")
+    await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "another node")
 
     press(display)
     assert await mesh.client.gather(queued) == list(range(5))
@@ -147,13 +147,13 @@ async def test_an_owner_who_stays_has_the_machine_back_and_the_work_is_done_else
     agent = await mesh.join("n1", "--service", "--threads", "1", DISPLAY=display)
     await mesh.worker_of(agent)
     task = mesh.submit(waits, str(tmp_path))
-    await eventually((tmp_path / "starts").exists, "it runs")
+    await async_wait_for((tmp_path / "starts").exists, "it runs")
     tree = agent.see()
     await mesh.join("n2", "--service", "--dedicated")
-    await eventually(lambda: len(mesh.scheduler.workers) == 2, "another node")
+    await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "another node")
 
     press(display)
-    await eventually(lambda: not any(process.is_running() for process in tree), "all of it is gone")
+    await async_wait_for(lambda: not any(process.is_running() for process in tree), "all of it is gone")
     (tmp_path / "gate").touch()
     assert await task == "n2"
     assert (tmp_path / "starts").read_text() == "ss"
@@ -161,8 +161,8 @@ async def test_an_owner_who_stays_has_the_machine_back_and_the_work_is_done_else
     assert told
     assert told[-1].worker == "", "the driver was told before the end"
     # Nobody has touched it for longer than its owner's second: it is lent again, with a new worker.
-    await eventually(lambda: harvest(mesh) is Harvest.LENDING, "lent again")
-    await eventually(lambda: len(mesh.scheduler.workers) == 2, "a new worker")
+    await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING, "lent again")
+    await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "a new worker")
 
 
 async def test_the_owner_is_obeyed_while_the_driver_is_away(mesh: Mesh, display: str, tmp_path: Path) -> None:
@@ -170,15 +170,15 @@ async def test_the_owner_is_obeyed_while_the_driver_is_away(mesh: Mesh, display:
     agent = await mesh.join("n1", "--service", DISPLAY=display)
     await mesh.worker_of(agent)
     task = mesh.submit(counts, str(tmp_path), 10**6)
-    await eventually(lambda: number_in(tmp_path / "count") > 5, "the task counts")
+    await async_wait_for(lambda: number_in(tmp_path / "count") > 5, "the task counts")
     await mesh.driver.close()
     press(display)
-    await eventually(lambda: all_frozen(agent), "all is frozen")
+    await async_wait_for(lambda: all_frozen(agent), "all is frozen")
 
     tree = agent.see()
     agent.process.kill()
     await agent.ends()
-    await eventually(lambda: not any(process.is_running() for process in tree), "nothing frozen is left behind")
+    await async_wait_for(lambda: not any(process.is_running() for process in tree), "nothing frozen is left behind")
     mesh.driver.open()
     task.release()
 
@@ -207,10 +207,12 @@ async def test_a_core_stays_free_while_the_owner_is_present_for_each_worker_anew
     process = await mesh.worker_of(agent)
     (worker,) = mesh.scheduler.workers
     held = {everywhere - {max(everywhere)}}
-    await eventually(lambda: cores_of(below(agent)) == held, "a core is free")
+    await async_wait_for(lambda: cores_of(below(agent)) == held, "a core is free")
     process.kill()
-    await eventually(lambda: mesh.scheduler.workers and worker not in mesh.scheduler.workers, "there is another worker")
-    await eventually(lambda: cores_of(below(agent)) == held, "a core is free of it too")
+    await async_wait_for(
+        lambda: mesh.scheduler.workers and worker not in mesh.scheduler.workers, "there is another worker"
+    )
+    await async_wait_for(lambda: cores_of(below(agent)) == held, "a core is free of it too")
 
 
 async def test_a_worker_that_dies_while_its_owner_is_there_is_not_started_again(mesh: Mesh, display: str) -> None:
@@ -218,14 +220,14 @@ async def test_a_worker_that_dies_while_its_owner_is_there_is_not_started_again(
     agent = await mesh.join("n1", "--service", DISPLAY=display)
     await mesh.worker_of(agent)
     press(display)
-    await eventually(lambda: all_frozen(agent), "all is frozen")
+    await async_wait_for(lambda: all_frozen(agent), "all is frozen")
     # The first of its processes: below one that is frozen nobody would notice an end.
     psutil.Process(agent.process.pid).children()[0].kill()
-    await eventually(lambda: not below(agent), "nothing of it is left")
+    await async_wait_for(lambda: not below(agent), "nothing of it is left")
     before = len(mesh.driver.of(protocol.Beat))
-    await eventually(lambda: len(mesh.driver.of(protocol.Beat)) > before + 15 or below(agent), "some beats")
+    await async_wait_for(lambda: len(mesh.driver.of(protocol.Beat)) > before + 15 or below(agent), "some beats")
     assert harvest(mesh) is not Harvest.SUSPENDED or not below(agent)
-    await eventually(lambda: harvest(mesh) is Harvest.LENDING and below(agent), "lent again, with a new worker")
+    await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING and below(agent), "lent again, with a new worker")
 
 
 # ---------------------------------------------------------------- the owner's word
@@ -251,14 +253,14 @@ async def test_a_pause_is_obeyed_at_once_kept_over_a_restart_and_ended_by_the_ow
     await mesh.worker_of(agent)
     await mesh.driver.close()
     assert (await said(agent.home, "pause")).endswith("paused by its owner until `mesh resume`.")
-    await eventually(lambda: not below(agent), "all is given back")
+    await async_wait_for(lambda: not below(agent), "all is given back")
     assert "Not lent: paused by its owner" in await said(agent.home, "status")
     agent.process.terminate()
     await agent.ends()
 
     mesh.driver.open()
     again = await mesh.join("n1", "--service")
-    await eventually(lambda: harvest(mesh) is Harvest.IDLE, "the driver knows")
+    await async_wait_for(lambda: harvest(mesh) is Harvest.IDLE, "the driver knows")
     assert "paused" in mesh.driver.of(protocol.Beat)[-1].reason
     assert below(again) == []
     await said(agent.home, "resume")
@@ -279,12 +281,12 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     agent = await mesh.join("n1", "--service")
     await mesh.worker_of(agent)
     assert await said(agent.home, "policy", "set", "calendar", "never") == "calendar is never now."
-    await eventually(lambda: harvest(mesh) in (Harvest.EVICTING, Harvest.IDLE), "it is not lent")
+    await async_wait_for(lambda: harvest(mesh) in (Harvest.EVICTING, Harvest.IDLE), "it is not lent")
     assert "its calendar lends it never" in await said(agent.home, "policy", "explain")
 
     file = agent.home / "policy.toml"
     file.write_text(file.read_text() + '\nbatery = "50 %"\n')
-    wrong = await eventually(
+    wrong = await async_wait_for(
         lambda: [report for report in mesh.driver.of(protocol.Report) if report.kind == "policy-refused"], "a report"
     )
     assert "line 7: there is no field 'batery'" in wrong[0].text
@@ -294,13 +296,15 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     agent.process.terminate()
     await agent.ends()
     agent = await mesh.join("n1", "--service")
-    text = await eventually(lambda: mesh_command(agent.home, "status")[1].count("lends it never"), "the last good one")
+    text = await async_wait_for(
+        lambda: mesh_command(agent.home, "status")[1].count("lends it never"), "the last good one"
+    )
     assert below(agent) == [], "over a restart too"
 
     mesh.policy("n1", idle="0 s")
-    await eventually(lambda: harvest(mesh) is Harvest.LENDING, "lent again")
+    await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING, "lent again")
     mesh.driver.tell(protocol.Rules(rules={"default": {"evict": "9 s"}, "ceiling": {"calendar": "never"}}))
-    await eventually(lambda: harvest(mesh) is not Harvest.LENDING, "the ceiling counts")
+    await async_wait_for(lambda: harvest(mesh) is not Harvest.LENDING, "the ceiling counts")
     shown: dict[str, Any] = {
         line.split()[0]: line for line in (await said(agent.home, "policy", "show")).splitlines() if line.strip()
     }
@@ -317,8 +321,8 @@ async def test_a_smaller_share_counts_from_the_next_loan(mesh: Mesh) -> None:
     total = psutil.virtual_memory().total
     await said(agent.home, "policy", "set", "ram", f"{100e9 / total:.3f} %")
     await said(agent.home, "pause")
-    await eventually(lambda: not mesh.scheduler.workers, "the worker has gone")
+    await async_wait_for(lambda: not mesh.scheduler.workers, "the worker has gone")
     await said(agent.home, "resume")
-    (worker,) = await eventually(lambda: list(mesh.scheduler.workers.values()), "a new worker")
+    (worker,) = await async_wait_for(lambda: list(mesh.scheduler.workers.values()), "a new worker")
     assert worker.memory_limit <= 1.001e9
-    await eventually(lambda: mesh.driver.of(protocol.Hello)[-1].facts.ram <= 1.001e9, "the driver knows")
+    await async_wait_for(lambda: mesh.driver.of(protocol.Hello)[-1].facts.ram <= 1.001e9, "the driver knows")

@@ -7,11 +7,11 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from itertools import count
 
 from computemesh.node_agent.connections import Connection
 from computemesh.node_agent.owners_traffic import LEAST_BYTES, OwnersTraffic, _ways_out
+from computemesh.testing import wait_for
 from tests.system.hosts import Host, wired
 from tests.system.test_networks import swallow
 
@@ -71,11 +71,8 @@ def test_what_the_owners_programs_send_is_known_and_what_tasks_send_is_not_taken
             late = Program(host, there, 1_000_000)
             late.goes_on()
             late.hears("sent")
-            deadline = time.monotonic() + BOUND
             # The one that came later had its first packet, which counts as a byte, after the first look.
-            while known() < 6_000_000:
-                assert time.monotonic() < deadline, f"only {owners.known} bytes are known to be the owner's"
-                time.sleep(0.05)
+            wait_for(lambda: known() >= 6_000_000, "the owner's traffic to be counted")
             assert owners.known <= 6_000_001
             for program in (agent, browser, late):
                 program.goes_on()

@@ -10,7 +10,6 @@ import shutil
 import subprocess
 import sys
 import textwrap
-import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -36,8 +35,9 @@ from computemesh.node_agent.processes import children_of, kill_tree, peak_memory
 from computemesh.node_agent.sampler import Sampler
 from computemesh.node_agent.share import share_of
 from computemesh.node_agent.temperature import hottest
+from computemesh.testing import async_wait_for, wait_for
 
-from .waiting import BOUND, eventually, needed
+from .waiting import BOUND, needed
 
 # ---------------------------------------------------------------- samples
 
@@ -49,12 +49,9 @@ def test_samples_hold_what_the_machine_did(tmp_path: Path) -> None:
         accounting.follow(child.pid)
         sampler = Sampler(accounting, Gpus(None), [lambda: 5.0, lambda: None, lambda: 3.0], tmp_path)
         first = sampler.sample()
-        began = time.monotonic()
         used = times_of(child.pid)
         assert used is not None
-        while (now := times_of(child.pid)) is not None and now.cpu - used.cpu < 0.5:
-            time.sleep(0.05)
-            assert time.monotonic() - began < BOUND
+        wait_for(lambda: times_of(child.pid).cpu - used.cpu >= 0.5, "the child to use CPU time")
         sample = sampler.sample()
         assert {member.pid for member in sampler.members} == {child.pid}
     finally:
@@ -74,9 +71,8 @@ def test_samples_hold_what_the_machine_did(tmp_path: Path) -> None:
 def test_process_figures_are_the_systems_own() -> None:
     child = subprocess.Popen([sys.executable, "-c", "x = bytearray(50_000_000); input()"], stdin=subprocess.PIPE)
     try:
-        deadline = time.monotonic() + BOUND
-        while (seen := times_of(child.pid)) is None or seen.memory < 50_000_000:
-            assert time.monotonic() < deadline
+        wait_for(lambda: times_of(child.pid).memory >= 50_000_000, "the child to allocate memory")
+        seen = times_of(child.pid)
         assert seen.memory == pytest.approx(psutil.Process(child.pid).memory_info().rss, rel=0.1)
         assert seen.group == os.getpgid(child.pid)
         assert peak_memory(child.pid) >= 50_000_000
@@ -241,10 +237,8 @@ def test_x11_input_is_seen(display: str) -> None:
     press()
     age = source()
     assert age is not None
-    deadline = time.monotonic() + BOUND
-    while (age := source()) is not None and age < 1.5:
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    wait_for(lambda: source() >= 1.5, "the input to age")
+    age = source()
     assert age is not None
     press()
     fresh = source()
@@ -423,12 +417,12 @@ async def test_turns_leave_everybody_running() -> None:
     try:
         turns = asyncio.create_task(take_turns(child.pid, share_of(4, "5%", 1).thread_speed))
         process = psutil.Process(child.pid)
-        await eventually(lambda: process.status() == psutil.STATUS_STOPPED)
+        await async_wait_for(lambda: process.status() == psutil.STATUS_STOPPED)
         turns.cancel()
         await asyncio.gather(turns, return_exceptions=True)
-        await eventually(lambda: process.status() == psutil.STATUS_RUNNING)
+        await async_wait_for(lambda: process.status() == psutil.STATUS_RUNNING)
         turns = asyncio.create_task(take_turns(child.pid, 0.1, frozen=lambda: True))
-        await eventually(lambda: process.status() == psutil.STATUS_STOPPED)
+        await async_wait_for(lambda: process.status() == psutil.STATUS_STOPPED)
         turns.cancel()
         await asyncio.gather(turns, return_exceptions=True)
         assert process.status() == psutil.STATUS_STOPPED, "its owner's freeze counts over its turn"

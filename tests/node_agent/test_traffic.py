@@ -9,6 +9,7 @@ from pathlib import Path
 
 from computemesh.node_agent.pacing import take_turns
 from computemesh.node_agent.traffic import CROWDED_SECONDS, Budget, Traffic
+from computemesh.testing import async_wait_for
 from tests.system.hosts import wired
 
 FLOOD = """
@@ -74,8 +75,7 @@ async def test_a_process_that_floods_the_network_is_held_to_the_rate():
         turns = asyncio.create_task(take_turns(flood.pid, 1.0, traffic.too_much))
         try:
             await asyncio.sleep(4)
-            while traffic.too_much():  # noqa: ASYNC110 - a count of the kernel's
-                await asyncio.sleep(0.01)
+            await async_wait_for(lambda: not traffic.too_much(), "the traffic to be within its budget")
             sent, took = 8 * (host.sent() - before), time.monotonic() - began
         finally:
             turns.cancel()

@@ -8,8 +8,9 @@ from types import ModuleType
 
 import pytest
 
+from computemesh.testing import async_wait_for
+
 from .real_agent import Mesh
-from .waiting import eventually
 
 
 def waits(folder: str) -> str:
@@ -27,7 +28,7 @@ async def test_a_function_of_a_package_that_a_node_lacks_fails_alone(mesh: Mesh,
     agent = await mesh.join("n1", "--service", "--dedicated", "--threads", "2")
     await mesh.worker_of(agent)
     others = mesh.submit(waits, str(tmp_path), executor=executor)
-    await eventually((tmp_path / "started").exists, "somebody else's task runs")
+    await async_wait_for((tmp_path / "started").exists, "somebody else's task runs")
     (worker,) = mesh.scheduler.workers
 
     lonely = sys.modules["lonely"] = ModuleType("lonely")

@@ -10,10 +10,11 @@ import pytest
 
 from computemesh import protocol
 from computemesh.node import Card
+from computemesh.testing import async_wait_for
 from computemesh.wake_on_lan import PORT, magic_packet
 
 from .real_agent import Mesh
-from .waiting import BOUND, eventually
+from .waiting import BOUND
 
 NEIGHBOUR = Card("52:54:00:12:34:56", "127.0.0.0/8")
 
@@ -23,7 +24,7 @@ async def test_a_node_tells_its_cards_only_while_it_may_be_woken_and_wakes_other
         pytest.skip("only root may listen where the packet goes")
     file = mesh.policy("n1", wake="yes", calendar="daily 00:00-24:00")
     await mesh.join("n1", "--service", "--dedicated")
-    (first,) = await eventually(lambda: mesh.driver.of(protocol.Hello), "a hello")
+    (first,) = await async_wait_for(lambda: mesh.driver.of(protocol.Hello), "a hello")
     if first.facts.waking is not None:  # a machine without any network has no card to tell
         assert first.facts.waking.cards[0].mac.count(":") == 5
         assert first.facts.waking.calendar.words == "daily 00:00-24:00"
@@ -33,4 +34,4 @@ async def test_a_node_tells_its_cards_only_while_it_may_be_woken_and_wakes_other
         mesh.driver.tell(protocol.Wake(card=NEIGHBOUR))
         assert await asyncio.to_thread(card.recv, 200) == magic_packet(NEIGHBOUR.mac)
     file.write_text(file.read_text().replace('wake = "yes"', 'wake = "no"'))
-    await eventually(lambda: mesh.driver.of(protocol.Hello)[-1].facts.waking is None, "a hello without it")
+    await async_wait_for(lambda: mesh.driver.of(protocol.Hello)[-1].facts.waking is None, "a hello without it")

@@ -12,10 +12,10 @@ import pytest
 
 from computemesh import protocol
 from computemesh.node_agent.waking import Clocks, Wakefulness, slept
+from computemesh.testing import async_wait_for
 from computemesh.testing.clock import Clock
 
 from .real_agent import Mesh
-from .waiting import eventually
 
 
 @pytest.mark.parametrize(
@@ -51,8 +51,8 @@ async def test_a_stopped_machine_is_back_at_once_when_it_goes_on(mesh: Mesh) -> 
     before = len(mesh.driver.of(protocol.Beat))
     for process in processes:
         os.kill(process, signal.SIGCONT)
-    await eventually(lambda: mesh.driver.connections > connections, "it connects anew")
-    await eventually(lambda: len(mesh.driver.of(protocol.Beat)) > before + 3, "it beats")
+    await async_wait_for(lambda: mesh.driver.connections > connections, "it connects anew")
+    await async_wait_for(lambda: len(mesh.driver.of(protocol.Beat)) > before + 3, "it beats")
     assert await mesh.submit(lambda: 7) == 7
     assert "slept for" in agent.log()
 
@@ -63,9 +63,9 @@ async def test_how_long_a_task_ran_is_right_though_the_clock_is_set_meanwhile(
 ) -> None:
     clock = Clock(tmp_path / "clock")
     await mesh.join("n1", "--service", "--dedicated", **clock.environment)
-    await eventually(lambda: mesh.scheduler.workers, "a worker")
+    await async_wait_for(lambda: mesh.scheduler.workers, "a worker")
     task = mesh.submit(takes, str(tmp_path), executor=executor)
-    await eventually((tmp_path / "runs").exists, "it runs")
+    await async_wait_for((tmp_path / "runs").exists, "it runs")
     clock.set(3600)
     (tmp_path / "go").touch()
     assert await task > 3000, "the clock was set where it ran"
@@ -78,7 +78,7 @@ async def test_how_long_a_task_ran_is_right_though_the_clock_is_set_meanwhile(
     heard = worker.last_seen
     async with asyncio.timeout(60):
         assert await mesh.submit(lambda: 7, executor=executor) == 7
-    await eventually(lambda: worker.last_seen > heard + 2, "the worker's word, as ever")
+    await async_wait_for(lambda: worker.last_seen > heard + 2, "the worker's word, as ever")
 
 
 def takes(folder: str) -> float:

@@ -12,9 +12,9 @@ import dask
 import pytest_asyncio
 
 from computemesh.node_agent.migration import pipes
+from computemesh.testing import async_wait_for
 
 from .travelling import Node, adopts, departs, two_nodes
-from .waiting import eventually
 from .workloads import MOVING, STAYING, take_turns
 
 PAGE = Path(__file__).parents[2] / "docs" / "what-moves.md"
@@ -34,7 +34,7 @@ async def becomes(here: Node, there: Node, wanted: Sequence[str], follows: bool 
     name = capsule.name
     departs(here, there, name, follows=follows)
     said = (here.said, there.said)
-    (end,) = await eventually(
+    (end,) = await async_wait_for(
         lambda: {each.what for one in said for each in one} - {"begun", "sent"}, f"{wanted} there"
     )
     if end == "failed":

@@ -31,9 +31,9 @@ from computemesh.node_agent.migration.stock import Surroundings
 from computemesh.node_agent.movable import MovableCapsule, Movables
 from computemesh.node_agent.reins import state_of
 from computemesh.sandbox.layers import Layer, Limits, Sandbox, guest_user, python_places
+from computemesh.testing import async_wait_for
 
 from .fake_driver import Authority
-from .waiting import eventually
 from .workloads import ENOUGH
 
 MB = 1 << 20
@@ -107,7 +107,7 @@ class Node:
         head = json.dumps({"path": sys.path, "again": False}).encode()
         capsule.send(Kind.RUN, [head, *pack((function, arguments))])
         steps = self.home(capsule.name) / "steps"
-        await eventually(lambda: steps.exists() and steps.stat().st_size, f"the first step of {capsule.name}")
+        await async_wait_for(lambda: steps.exists() and steps.stat().st_size, f"the first step of {capsule.name}")
         return capsule
 
     def home(self, name: str) -> Path:
@@ -121,7 +121,7 @@ class Node:
 
     async def says(self, what: str) -> protocol.MoveSaid:
         """Wait until the driver is told how a move went."""
-        await eventually(lambda: self.said and self.said[-1].what != "begun", f"{what} from {self.name}")
+        await async_wait_for(lambda: self.said and self.said[-1].what != "begun", f"{what} from {self.name}")
         said = self.said[-1]
         assert isinstance(said, protocol.MoveSaid)
         assert said.what == what, said
@@ -134,7 +134,9 @@ class Node:
     async def has_nothing_of(self, name: str) -> None:
         """Wait until nothing is left of a capsule."""
         capsules, folder = self.carrier.stock.capsules, self.home(name).parent
-        await eventually(lambda: not folder.exists() and name not in capsules, f"nothing left of {name} on {self.name}")
+        await async_wait_for(
+            lambda: not folder.exists() and name not in capsules, f"nothing left of {name} on {self.name}"
+        )
 
     async def result(self, capsule: MovableCapsule) -> Any:
         """Let a task end, and wait for what it returns."""
@@ -220,7 +222,7 @@ def departs(source: Node, target: Node, name: str, by: str = "", follows: bool =
 async def adopts(source: Node, target: Node, name: str) -> MovableCapsule:
     """Have a task go on at its target, as the scheduler and the worker there do: its memory may still follow it."""
     capsule: MovableCapsule = await in_thread(target.movables.adopt, name)
-    await eventually(lambda: not target.arrived().get("follows"), f"all memory of {name}")
+    await async_wait_for(lambda: not target.arrived().get("follows"), f"all memory of {name}")
     source.carrier.hear(protocol.MoveSettled(ticket=name, stays=False))
     return capsule
 
@@ -284,7 +286,7 @@ async def says(node: Node, ticket: str, *what: str) -> protocol.MoveSaid:
     def heard() -> list[protocol.MoveSaid]:
         return [each for each in said_of(node, ticket) if each.what in what]
 
-    return (await eventually(heard, f"{what} from {node.name}"))[0]
+    return (await async_wait_for(heard, f"{what} from {node.name}"))[0]
 
 
 async def saved(source: Node, target: Node, name: str) -> tuple[str, dict[str, Any]]:
@@ -305,7 +307,9 @@ async def interrupted(node: Node, name: str) -> tuple[str, str]:
         node.carrier.hear(protocol.Save(ticket=ticket, name=name, to=""))
         # A busy machine may have been too slow to see it stand still.
         told = partial(said_of, node, ticket)
-        await eventually(lambda told=told: state_of(node.process_of(name)) in "Tt" or told(), "a task that is saved")
+        await async_wait_for(
+            lambda told=told: state_of(node.process_of(name)) in "Tt" or told(), "a task that is saved"
+        )
         node.carrier.freeze()
         said, state = await says(node, ticket, "saved", "failed"), state_of(node.process_of(name))
         node.carrier.thaw()

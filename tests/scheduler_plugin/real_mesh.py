@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from random import Random
 from typing import Any
@@ -72,13 +71,6 @@ class Mesh:
 
     def why(self, future: Any) -> dict[str, Any]:
         return self.plugin.answers.why(future.key)
-
-    async def until(self, condition: Callable[[], Any], seconds: float = 20.0) -> None:
-        """Wait for what no event announces."""
-        deadline = asyncio.get_running_loop().time() + seconds
-        while not condition():
-            assert asyncio.get_running_loop().time() < deadline, "the condition did not come true"
-            await asyncio.sleep(0.01)
 
 
 @asynccontextmanager

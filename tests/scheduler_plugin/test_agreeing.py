@@ -13,6 +13,7 @@ from computemesh.agreement import Agree, agreement_from
 from computemesh.errors import BadRequirement, CannotShip, NoAgreement
 from computemesh.node_agent.agreeing import AgreePlugin, judged
 from computemesh.node_agent.digests import DigestPlugin
+from computemesh.testing import async_wait_for
 
 from .real_mesh import Mesh, held, latch, mesh, node
 from .test_shadows import RUNS, submitted
@@ -69,7 +70,7 @@ async def test_disagreement_goes_to_a_third_node_and_names_the_odd_one():
     async with mesh("a", "b", nodes=(node("a"), node("b"), node("c"))) as m:
         heard = await quorate(m)
         future = await submitted(m, measured, "b", quorum=2, agree=close)
-        await m.until(lambda: RUNS == {"a": 1, "b": 1})
+        await async_wait_for(lambda: RUNS == {"a": 1, "b": 1})
         await m.join("c")
         assert close(await future, 1.0)
         assert RUNS == {"a": 1, "b": 1, "c": 1}
@@ -99,7 +100,7 @@ async def test_a_node_that_dies_during_the_comparison_is_replaced():
     async with mesh("a", "b", nodes=(node("a"), node("b"), node("c"))) as m:
         heard = await quorate(m)
         future = await submitted(m, measured, quorum=2, agree=patient)
-        await m.until(lambda: RUNS["comparing"] == 1)
+        await async_wait_for(lambda: RUNS["comparing"] == 1)
         official = m.scheduler.tasks[future.key].processing_on
         await m.scheduler.remove_worker(official.address, stimulus_id="test")
         await m.join("c")

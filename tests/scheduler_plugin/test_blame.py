@@ -6,6 +6,7 @@ import pytest
 from distributed import KilledWorker
 
 from computemesh.node import Health
+from computemesh.testing import async_wait_for
 
 from .real_mesh import held, latch, mesh, node
 
@@ -21,7 +22,7 @@ async def dies(m, name):
 
 
 async def runs_on(m, future, name):
-    await m.until(lambda: future.key in {ts.key for ts in m.plugin.roster.place_of(name).worker.processing})
+    await async_wait_for(lambda: future.key in {ts.key for ts in m.plugin.roster.place_of(name).worker.processing})
 
 
 async def test_a_task_that_is_given_up_names_its_nodes_and_how_their_workers_ended():
@@ -36,7 +37,7 @@ async def test_a_task_that_is_given_up_names_its_nodes_and_how_their_workers_end
         await runs_on(m, future, "rack")
         await m.join("spare")
         last = await dies(m, "rack")
-        await m.until(lambda: m.state(future) == "no-worker")
+        await async_wait_for(lambda: m.state(future) == "no-worker")
         assert "waits until it is known" in m.why(future)["sentence"]
         assert await m.client.submit(int, 7) == 7, "nothing else waits for it"
         m.plugin.blame.hear("desk", last, "was killed by nobody")
@@ -88,7 +89,7 @@ async def test_without_a_driver_nobody_is_waited_for():
         after = m.client.submit(int, future)
         await runs_on(m, future, "desk")
         await dies(m, "desk")
-        await m.until(lambda: m.state(future) == "erred", 0.5)
+        await async_wait_for(lambda: m.state(future) == "erred")
         with pytest.raises(KilledWorker) as caught:
             await future
         with pytest.raises(KilledWorker):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dask
 
 from computemesh.protocol import SHARED
+from computemesh.testing import async_wait_for
 
 from .real_mesh import mesh, node
 
@@ -15,6 +16,6 @@ async def test_what_is_shared_stays_where_it_is_and_other_copies_go():
             shared = m.client.submit(list, range(5), pure=False)
         plain = m.client.submit(list, range(5), pure=False)
         await m.client.replicate([shared, plain])
-        await m.until(lambda: m.ran([plain]) != {"a": 1, "b": 1})
+        await async_wait_for(lambda: m.ran([plain]) != {"a": 1, "b": 1})
         m.scheduler.extensions["amm"].run_once()
         assert m.ran([shared]) == {"a": 1, "b": 1}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from computemesh.testing import async_wait_for
+
 from .real_mesh import mesh, node
 
 
@@ -37,5 +39,5 @@ async def test_a_result_that_is_merely_late_moves_nothing(monkeypatch):
         m.scheduler.stream_handlers["request-refresh-who-has"](
             keys=[data.key], worker=m.workers["laptop"].address, stimulus_id="find-missing-1"
         )
-        await m.until(lambda: not m.plugin.cut_off.waits)
+        await async_wait_for(lambda: not m.plugin.cut_off.waits)
         assert not moved

@@ -8,6 +8,7 @@ import dask
 import pytest
 
 from computemesh.node import Harvest
+from computemesh.testing import async_wait_for
 
 from .real_mesh import held, latch, mesh, node
 
@@ -25,10 +26,10 @@ async def test_a_drain_moves_queued_work_lets_running_work_end_and_leaves_no_res
         old = m.scheduler.workers[m.workers["old"].address]
         with dask.annotate(mesh={"cpu": 1}):
             dependents = m.client.map(held, kept, name="go")
-        await m.until(lambda: m.workers["old"].state.executing)
+        await async_wait_for(lambda: m.workers["old"].state.executing)
         await m.join("new", 2)
         drain = asyncio.create_task(m.plugin.draining.drain("old"))
-        await m.until(lambda: len(old.processing) == 1)
+        await async_wait_for(lambda: len(old.processing) == 1)
         assert not drain.done()
         assert old.status.name == "paused"
         go.set()
@@ -54,7 +55,7 @@ async def test_a_drain_ends_in_time_and_says_what_is_left():
         done = m.client.submit(len, "four", key="done")
         await done
         running = m.client.submit(held, 1, key="running")
-        await m.until(lambda: m.workers["old"].state.executing_count == 1)
+        await async_wait_for(lambda: m.workers["old"].state.executing_count == 1)
         drain = asyncio.create_task(m.plugin.draining.drain("old", 0.2))
         await asyncio.sleep(0)
         left = m.plugin.draining.left_at("old")
@@ -98,7 +99,7 @@ async def test_why_reads_a_tuple_key_as_a_person_types_it():
 
     async with mesh("a", nodes=(node("a"),)) as m:
         array = m.client.persist(da.ones(4, chunks=2))
-        await m.until(lambda: any(isinstance(key, tuple) for key in m.plugin.placements))
+        await async_wait_for(lambda: any(isinstance(key, tuple) for key in m.plugin.placements))
         key = next(key for key in m.plugin.placements if isinstance(key, tuple))
         assert (await m.client.scheduler.mesh_why(key=str(key)))["chosen"]["node"] == "a"
         del array
@@ -114,7 +115,7 @@ async def test_signals_go_only_to_workers_with_capsules():
     async with mesh(("thread", 1), nodes=(node("thread"), node("capsules"))) as m:
         go = latch("go")
         future = m.client.submit(held, 1, name="go")
-        await m.until(lambda: m.state(future) == "processing")
+        await async_wait_for(lambda: m.state(future) == "processing")
         assert not await m.client.scheduler.mesh_capsule_signal(keys=[future.key], how="kill")
         go.set()
         await future
@@ -133,13 +134,13 @@ async def test_a_capsule_task_runs_where_capsules_are_and_gets_signals_there():
         go = latch("go")
         with dask.annotate(mesh={"executor": "capsule", "timeout": "1 min"}):
             future = m.client.submit(held, 1, name="go")
-        await m.until(lambda: m.state(future) == "processing")
+        await async_wait_for(lambda: m.state(future) == "processing")
         ts = m.scheduler.tasks[future.key]
         assert ts.processing_on.name == "capsules"
         assert ts.annotations["executor"] == "capsule"
         assert ts.annotations["mesh"]["timeout"] == 60
         assert list(await m.client.scheduler.mesh_capsule_signal(keys=[future.key], how="interrupt")) == [future.key]
-        await m.until(lambda: heard)
+        await async_wait_for(lambda: heard)
         assert heard == [(future.key, "interrupt")]
         go.set()
         assert await future == 1

@@ -11,6 +11,7 @@ import pytest
 from distributed import get_worker
 
 from computemesh.errors import BadConfiguration
+from computemesh.testing import async_wait_for
 
 from .real_mesh import Mesh, mesh
 
@@ -43,7 +44,7 @@ async def begun(m: Mesh) -> Capsules:
     worker.executors["capsule"] = capsules
     worker.metrics["mesh"] = lambda _worker: {"executors": ["capsule"]}
     await worker.heartbeat()
-    await m.until(lambda: m.plugin.roster.place_of("a").executors)
+    await async_wait_for(lambda: m.plugin.roster.place_of("a").executors)
     return capsules
 
 

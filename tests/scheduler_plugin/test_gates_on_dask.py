@@ -10,6 +10,7 @@ import pandas as pd
 import pytest
 
 from computemesh.node import Harvest, Health
+from computemesh.testing import async_wait_for
 
 from .real_mesh import held, latch, mesh, node
 
@@ -81,7 +82,7 @@ def _at(m, key):
 async def test_each_gate_holds_and_opens(reason):
     async with mesh("laptop", nodes=(GATED[reason],)) as m:
         future = m.client.submit(double, 1)
-        await m.until(lambda: m.state(future) == "no-worker")
+        await async_wait_for(lambda: m.state(future) == "no-worker")
         assert m.why(future)["excluded"][0]["node"] == "laptop"
         m.plugin.set_nodes([node("laptop")])
         assert await future == 2
@@ -91,9 +92,9 @@ async def test_a_worker_that_reports_running_does_not_open_its_gate():
     async with mesh("desk", "laptop", nodes=(OPEN, GATED["owner"])) as m:
         laptop = m.scheduler.workers[m.workers["laptop"].address]
         m.workers["laptop"].status = type(laptop.status).paused
-        await m.until(lambda: m.plugin.roster.places[laptop.address].reported == "paused")
+        await async_wait_for(lambda: m.plugin.roster.places[laptop.address].reported == "paused")
         m.workers["laptop"].status = type(laptop.status).running
-        await m.until(lambda: m.plugin.roster.places[laptop.address].reported == "running")
+        await async_wait_for(lambda: m.plugin.roster.places[laptop.address].reported == "running")
         assert laptop.status.name == "paused"
         assert laptop not in m.scheduler.running
 
@@ -102,11 +103,11 @@ async def test_opening_a_gate_does_not_wake_a_worker_that_paused_itself():
     async with mesh("desk", "laptop", nodes=(OPEN, GATED["owner"])) as m:
         laptop = m.scheduler.workers[m.workers["laptop"].address]
         m.workers["laptop"].status = type(laptop.status).paused
-        await m.until(lambda: m.plugin.roster.places[laptop.address].reported == "paused")
+        await async_wait_for(lambda: m.plugin.roster.places[laptop.address].reported == "paused")
         m.plugin.set_nodes([OPEN, node("laptop")])
         assert laptop.status.name == "paused"
         m.workers["laptop"].status = type(laptop.status).running
-        await m.until(lambda: laptop.status.name == "running")
+        await async_wait_for(lambda: laptop.status.name == "running")
 
 
 async def test_stealing_takes_nothing_to_a_gated_node():
@@ -114,7 +115,7 @@ async def test_stealing_takes_nothing_to_a_gated_node():
         go = latch("go")
         desk = m.workers["desk"].address
         futures = m.client.map(held, range(30), name="go", workers=[desk], allow_other_workers=True)
-        await m.until(lambda: len(m.scheduler.workers[desk].processing) == 30)
+        await async_wait_for(lambda: len(m.scheduler.workers[desk].processing) == 30)
         m.scheduler.extensions["stealing"].balance()
         assert not m.scheduler.extensions["stealing"].in_flight
         go.set()
@@ -140,10 +141,10 @@ async def test_what_queues_on_a_node_moves_when_its_owner_returns(stealing):
         laptop = m.scheduler.workers[m.workers["laptop"].address]
         m.plugin.set_nodes([node("desk", harvest=Harvest.OWNER), node("laptop")])
         futures = m.client.map(held, range(10), name="go", workers=["desk", "laptop"])
-        await m.until(lambda: len(m.workers["laptop"].state.executing) == 1 and len(laptop.processing) == 10)
+        await async_wait_for(lambda: len(m.workers["laptop"].state.executing) == 1 and len(laptop.processing) == 10)
         m.plugin.set_nodes([OPEN, node("laptop")])
         m.plugin.set_nodes([OPEN, node("laptop", harvest=Harvest.OWNER)])
-        await m.until(lambda: len(laptop.processing) == 1)
+        await async_wait_for(lambda: len(laptop.processing) == 1)
         go.set()
         assert await m.client.gather(futures) == list(range(10))
         assert m.ran(futures) == {"desk": 9, "laptop": 1}

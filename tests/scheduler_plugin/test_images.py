@@ -15,6 +15,7 @@ from computemesh.node import LOANS_HALF_LIFE, Reliability
 from computemesh.protocol import CAPSULE_AT, ImagesWanted, MoveHeard, MoveWanted, SaveWanted
 from computemesh.scheduler_plugin.image_times import DEAREST, LONGEST, SHORTEST, between_losses, interval
 from computemesh.task_spec import TaskSpec, fused, task_spec_from
+from computemesh.testing import async_wait_for
 
 from .real_mesh import Mesh, held, latch
 from .test_moving import Capsules, Carriers, begun, both
@@ -97,7 +98,7 @@ async def lost_with_an_image(m: Mesh) -> tuple[Any, Carriers, tuple[str, ...], M
     kept = {each.node: each.keep for each in carriers.told if isinstance(each, ImagesWanted)}
     assert kept == {"a": names, "b": names}, "the newest, and one in case that is damaged"
     await m.scheduler.remove_worker(m.workers["a"].address, stimulus_id="test")
-    await m.until(lambda: last(carriers, MoveWanted))
+    await async_wait_for(lambda: last(carriers, MoveWanted))
     wanted = last(carriers, MoveWanted)
     assert (wanted.source, wanted.target, wanted.images) == ("b", "b", names)
     return future, carriers, names, wanted
@@ -110,7 +111,7 @@ async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
         said = MoveHeard(ticket=wanted.ticket, node="b", what="arrived", data={"image": names[1]})
         m.plugin.moving.hear(said)
         m.plugin.moving.hear(said)
-        await m.until(lambda: [text for kind, text, _ in carriers.events if kind == "checkpoint"])
+        await async_wait_for(lambda: [text for kind, text, _ in carriers.events if kind == "checkpoint"])
         (text,) = (text for kind, text, _ in carriers.events if kind == "checkpoint")
         assert "goes on from an image of its process on b" in text
         rows = m.plugin.records.task(future.key)["executions"]
@@ -119,7 +120,7 @@ async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
         assert carriers.settled(wanted.ticket) == {}, "heard twice, it ends nothing"
         gate.set()
         assert await future == "b: m-1"
-        await m.until(lambda: not m.plugin.moving.images.of)
+        await async_wait_for(lambda: not m.plugin.moving.images.of)
         assert {each.node: each.keep for each in carriers.told if isinstance(each, ImagesWanted)} == {"a": (), "b": ()}
         m.plugin.moving.hear(MoveHeard(ticket="", node="c", what="has", data={"name": "m-1"}))
         assert last(carriers, ImagesWanted) == ImagesWanted(node="c", name="m-1", keep=()), "it was away"
@@ -130,7 +131,7 @@ async def test_where_no_image_can_be_used_it_begins_anew_and_says_why():
     async with both() as m:
         future, carriers, _, wanted = await lost_with_an_image(m)
         m.plugin.moving.hear(MoveHeard(ticket=wanted.ticket, node="b", what="failed", text="an image of it is damaged"))
-        await m.until(lambda: last(carriers, MoveWanted).source == "a")
+        await async_wait_for(lambda: last(carriers, MoveWanted).source == "a")
         other = last(carriers, MoveWanted).ticket
         m.plugin.moving.hear(MoveHeard(ticket=other, node="a", what="failed", text="a is not connected"))
         gate.set()

@@ -11,6 +11,7 @@ from distributed import wait
 
 from computemesh.errors import BadRequirement
 from computemesh.scheduler_plugin.keeping import Worth
+from computemesh.testing import async_wait_for
 
 from .real_mesh import Mesh, mesh, node
 
@@ -58,23 +59,23 @@ async def test_small_results_survive_a_machine_without_running_again():
     async with mesh("a", "b", "c", nodes=NODES, **PROMPT) as m:
         futures = m.client.map(slow, range(12))
         await wait(futures)
-        await m.until(lambda: all(len(homes(m, future)) == 2 for future in futures))
+        await async_wait_for(lambda: all(len(homes(m, future)) == 2 for future in futures))
         for _ in range(5):
             m.scheduler.extensions["amm"].run_once()
         await lose(m, "a")
         assert await m.client.gather(futures) == [bytes(10)] * 12
         assert set(RUNS.values()) == {1}
-        await m.until(lambda: all(homes(m, future) == {"b", "c"} for future in futures))
+        await async_wait_for(lambda: all(homes(m, future) == {"b", "c"} for future in futures))
 
 
 async def test_nothing_is_copied_of_what_is_large_or_quick_and_nothing_remembered_of_what_is_gone():
     async with mesh("a", "b", nodes=NODES[:2], **PROMPT) as m:
         futures = [m.client.submit(slow, 1), m.client.submit(slow, 2, 2_000_000), m.client.submit(quick, 3)]
         await wait(futures)
-        await m.until(lambda: len(homes(m, futures[0])) == 2)
+        await async_wait_for(lambda: len(homes(m, futures[0])) == 2)
         assert [len(homes(m, future)) for future in futures] == [2, 1, 1]
         futures.clear()
-        await m.until(lambda: not m.scheduler.tasks)
+        await async_wait_for(lambda: not m.scheduler.tasks)
         assert not m.plugin.keeping.wanted
 
 
@@ -83,7 +84,7 @@ async def test_what_somebody_asked_for_is_kept_whatever_its_size_also_when_it_is
         future = m.client.submit(quick, "x", pure=False)
         assert m.plugin.keeping.keep([future.key], 2) == 1, "the task may still be under way"
         await future
-        await m.until(lambda: len(homes(m, future)) == 2)
+        await async_wait_for(lambda: len(homes(m, future)) == 2)
         for name in homes(m, future):
             await lose(m, name)
         assert await future == "x"
@@ -98,5 +99,5 @@ async def test_copies_go_to_another_machine_and_to_another_site_first():
     async with mesh("a", "b", "c", nodes=there, **PROMPT) as m:
         future = m.client.submit(slow, 1, workers=["a"])
         await future
-        await m.until(lambda: len(homes(m, future)) == 2)
+        await async_wait_for(lambda: len(homes(m, future)) == 2)
         assert homes(m, future) == {"a", "c"}

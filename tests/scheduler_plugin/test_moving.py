@@ -28,6 +28,7 @@ from computemesh.output import topic_of
 from computemesh.protocol import ADOPT, CAPSULE_AT, Message, MoveHeard, MoveSettledFor, MoveWanted
 from computemesh.scheduler_plugin.executions import Executions
 from computemesh.scheduler_plugin.move_steps import Act, Event, Phase, may_follow, step, why_leave
+from computemesh.testing import async_wait_for
 
 from .real_mesh import Mesh, held, latch, mesh, node
 
@@ -277,10 +278,10 @@ async def begun(
         worker.metrics["mesh"] = lambda _worker: {"executors": ["capsule", "movable"]}
         await worker.heartbeat()
         if name == "a":
-            await m.until(lambda: "movable" in m.plugin.roster.place_of("a").executors)
+            await async_wait_for(lambda: "movable" in m.plugin.roster.place_of("a").executors)
             with nullcontext() if plain else dask.annotate(mesh=asked or {"migrate": True}):
                 future = m.client.submit(anything, pure=False)
-            await m.until(lambda: m.plugin.moving.of)
+            await async_wait_for(lambda: m.plugin.moving.of)
     return future, carriers
 
 
@@ -298,12 +299,12 @@ async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
     async with both() as m:
         future, carriers = await begun(m)
         m.plugin.set_nodes((carrying("b"), carrying("a", harvest=Harvest.SUSPENDED)))
-        await m.until(carriers.wanted)
+        await async_wait_for(carriers.wanted)
         wanted = carriers.wanted()
         assert (wanted.name, wanted.source, wanted.target) == ("m-1", "a", "b")
         assert m.plugin.shadows.of == {}, "nothing runs twice meanwhile"
         carriers.say("b", "arrived", frozen=0.25)
-        await m.until(lambda: carriers.settled(wanted.ticket))
+        await async_wait_for(lambda: carriers.settled(wanted.ticket))
         assert carriers.settled(wanted.ticket) == {"a": False}
         ((kind, text, data),) = [event for event in carriers.events if event[0].startswith(("task-m", "move"))]
         assert kind == "task-moved"
@@ -330,16 +331,16 @@ async def test_a_plain_task_on_a_node_that_wants_all_to_leave_does_and_holds_no_
         every.install(m.workers["a"])
         every.movable = True
         future, carriers = await begun(m, plain=True)
-        await m.until(lambda: (row := m.plugin.work.one(future.key)) and row["own_process"])
+        await async_wait_for(lambda: (row := m.plugin.work.one(future.key)) and row["own_process"])
         m.plugin.set_nodes((carrying("b"), carrying("a", harvest=Harvest.SUSPENDED)))
-        await m.until(carriers.wanted)
+        await async_wait_for(carriers.wanted)
         carriers.say("b", "arrived", frozen=0.25)
-        await m.until(lambda: carriers.settled(carriers.wanted().ticket))
+        await async_wait_for(lambda: carriers.settled(carriers.wanted().ticket))
         left.set()
         gate.set()
         assert await future == "b"
         assert m.plugin.moving.of == m.plugin.moving.going == {}
-        await m.until(lambda: all(place.shadows == 0 for place in m.plugin.roster.places.values()))
+        await async_wait_for(lambda: all(place.shadows == 0 for place in m.plugin.roster.places.values()))
 
 
 @pytest.mark.parametrize(("seconds", "goes"), [(0.1, True), (60.0, False), (-1.0, False)])
@@ -350,7 +351,7 @@ async def test_on_a_busy_mesh_it_takes_the_next_slot_of_short_tasks_and_waits_fo
     async with both() as m:
         future, carriers = await begun(m)
         others = m.client.map(held, range(3), workers=["b"], pure=False)
-        await m.until(lambda: len(m.scheduler.workers[m.workers["b"].address].processing) == 3)
+        await async_wait_for(lambda: len(m.scheduler.workers[m.workers["b"].address].processing) == 3)
         m.scheduler.tasks[others[0].key].prefix.duration_average = seconds
         m.plugin.set_nodes((carrying("b"), carrying("a", harvest=Harvest.SUSPENDED)))
         m.plugin.moving.look()
@@ -358,7 +359,7 @@ async def test_on_a_busy_mesh_it_takes_the_next_slot_of_short_tasks_and_waits_fo
         if goes:
             carriers.say("b", "arrived", frozen=0.25)
             busy.set()
-            await m.until(lambda: carriers.settled(carriers.wanted().ticket))
+            await async_wait_for(lambda: carriers.settled(carriers.wanted().ticket))
         for each in (busy, home, gate):
             each.set()
         assert await future == ("b" if goes else "a")
@@ -383,7 +384,7 @@ async def test_a_target_that_cannot_go_on_with_it_gives_it_back():
     async with both() as m:
         future, carriers = await begun(m, refuses=True)
         asked = asyncio.create_task(m.plugin.moving.migrate(future.key))
-        await m.until(carriers.wanted)
+        await async_wait_for(carriers.wanted)
         carriers.say("b", "arrived")
         with pytest.raises(ComputeMeshError, match="goes on at a: b could not go on with it"):
             await asked
@@ -400,10 +401,10 @@ async def test_who_cannot_take_it_is_followed_by_the_next_and_who_uses_it_hears_
         m.client.subscribe_topic(topic_of(m.client.id), lambda event: heard.append(event[1]["text"]))
         future, carriers = await begun(m, names=("a", "b", "c"))
         m.plugin.set_nodes((carrying("a", draining=True), carrying("b"), carrying("c")))
-        await m.until(carriers.wanted)
+        await async_wait_for(carriers.wanted)
         first = carriers.wanted()
         carriers.say("a", "failed", "its numpy is another", fault="target")
-        await m.until(lambda: carriers.wanted() is not first)
+        await async_wait_for(lambda: carriers.wanted() is not first)
         assert {first.target, carriers.wanted().target} == {"b", "c"}
         for _ in range(2):
             carriers.say("a", "failed", "it has a socket", fault="task")
@@ -412,7 +413,7 @@ async def test_who_cannot_take_it_is_followed_by_the_next_and_who_uses_it_hears_
             capsule = m.plugin.moving.of[future.key]
             capsule.again, capsule.avoid = 0.0, {}
             m.plugin.moving.look()
-        await m.until(lambda: heard)
+        await async_wait_for(lambda: heard)
         for gate in gates:
             gate.set()
         await future
@@ -424,7 +425,7 @@ async def test_a_lost_machine_at_either_end_costs_nothing_that_the_other_has():
     async with both() as m:
         future, carriers = await begun(m)
         asked = asyncio.create_task(m.plugin.moving.migrate(future.key, "b"))
-        await m.until(carriers.wanted)
+        await async_wait_for(carriers.wanted)
         await m.scheduler.remove_worker(m.workers["b"].address, stimulus_id="test")
         with pytest.raises(ComputeMeshError, match="b has left"):
             await asked
@@ -439,12 +440,12 @@ async def test_until_its_memory_has_followed_a_task_can_go_on_where_it_was(end: 
     async with both() as m:
         future, carriers = await begun(m)
         asked = asyncio.create_task(m.plugin.moving.migrate(future.key, "b"))
-        await m.until(carriers.wanted)
+        await async_wait_for(carriers.wanted)
         assert carriers.wanted().follows
         move = m.plugin.moving.going[future.key]
         for _ in range(2):  # it may be said again
             carriers.say("b", "arrived", follows=True)
-        await m.until(lambda: move.runs)
+        await async_wait_for(lambda: move.runs)
         assert carriers.settled("") == {}
         assert m.scheduler.tasks[future.key].processing_on.name == "b"
         if end == "its machine is lost":
@@ -471,7 +472,7 @@ async def test_what_arrives_too_late_ends_there():
     async with both() as m:
         future, carriers = await begun(m)
         asked = asyncio.create_task(m.plugin.moving.migrate(future.key, "b"))
-        await m.until(carriers.wanted)
+        await async_wait_for(carriers.wanted)
         gate.set()
         assert await future == "a", "it ended on its way"
         assert (await asked)["moved"] is False
@@ -487,7 +488,7 @@ async def test_what_was_sent_and_does_not_arrive_goes_on_where_it_was(monkeypatc
     async with both() as m:
         future, carriers = await begun(m)
         asked = asyncio.create_task(m.plugin.moving.migrate(future.key, "b"))
-        await m.until(carriers.wanted)
+        await async_wait_for(carriers.wanted)
         carriers.say("a", "sent")
         with pytest.raises(ComputeMeshError, match="it did not arrive in time"):
             await asked

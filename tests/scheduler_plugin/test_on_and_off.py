@@ -15,6 +15,7 @@ from distributed import Client, Scheduler, Worker
 from computemesh.node import Harvest
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.scheduler_plugin.overrides import UnsupportedDask
+from computemesh.testing import async_wait_for
 
 from .real_mesh import CHECKED, LATCHES, held, latch, mesh, node
 
@@ -50,15 +51,8 @@ async def plain_cluster(names=("a", "b")):
         client = await stack.enter_async_context(Client(scheduler.address, asynchronous=True))
         for name in names:
             await stack.enter_async_context(Worker(scheduler.address, name=name, nthreads=1))
-        await until(lambda: len(scheduler.running) == len(names))
+        await async_wait_for(lambda: len(scheduler.running) == len(names))
         yield scheduler, client
-
-
-async def until(condition, seconds=20.0):
-    deadline = asyncio.get_running_loop().time() + seconds
-    while not condition():
-        assert asyncio.get_running_loop().time() < deadline, "the condition did not come true"
-        await asyncio.sleep(0.01)
 
 
 @pytest.mark.parametrize("sampling", [False, True])
@@ -71,7 +65,7 @@ async def test_it_comes_off_without_trace(sampling):
         assert await client.gather(client.map(plain, range(20))) == [2 * i for i in range(20)]
         with dask.annotate(mesh={"pool": "nowhere"}):
             waiting = client.submit(plain, 3)
-        await until(lambda: scheduler.unrunnable)
+        await async_wait_for(lambda: scheduler.unrunnable)
         assert waiting.status == "pending"
         await client.unregister_scheduler_plugin(MeshPlugin.name)
         assert traces(scheduler) == before
@@ -92,7 +86,7 @@ async def test_without_nodes_workers_are_sent_as_many_tasks_as_dask_sends_them(s
     latch("latch")
     async with mesh(("wide", 4), ("narrow", 1), distributed__scheduler__worker_saturation=saturation) as m:
         waiting = m.client.map(held, range(20))
-        await m.until(lambda: len(m.scheduler.tasks) == 20)
+        await async_wait_for(lambda: len(m.scheduler.tasks) == 20)
         sent = {ws.nthreads: len(ws.processing) for ws in m.scheduler.workers.values()}
         assert sent == {threads: max(math.ceil(saturation * threads), 1) for threads in (4, 1)}
         LATCHES["latch"].set()
@@ -133,7 +127,7 @@ async def test_it_attaches_to_a_running_computation():
     async with plain_cluster() as (scheduler, client):
         go = latch("go")
         futures = client.map(held, range(20), name="go")
-        await until(lambda: scheduler.queued)
+        await async_wait_for(lambda: scheduler.queued)
         await client.register_plugin(MeshPlugin([node("a"), node("b")], foreign_sampling=False))
         plugin = scheduler.plugins[MeshPlugin.name]
         assert plugin.decisions.queued_work() > 0
@@ -146,7 +140,7 @@ async def test_a_foreign_clusters_workers_are_sampled():
     async with plain_cluster() as (scheduler, client):
         await client.register_plugin(MeshPlugin(foreign_sampling=True))
         plugin = scheduler.plugins[MeshPlugin.name]
-        await until(lambda: len(plugin.roster.nodes) == 2)
+        await async_wait_for(lambda: len(plugin.roster.nodes) == 2)
         about = plugin.roster.nodes["a"]
         assert about.facts.cores == 1
         assert about.facts.ram > 0
@@ -195,16 +189,12 @@ def test_preloaded_into_a_scheduler_with_workers_that_know_nothing_of_us(tmp_pat
 
 
 async def _use_preloaded(info):
-    deadline = asyncio.get_running_loop().time() + 30
-    while not info.exists():
-        assert asyncio.get_running_loop().time() < deadline
-        await asyncio.sleep(0.05)
+    await async_wait_for(info.exists, "the scheduler file")
     async with Client(scheduler_file=str(info), asynchronous=True) as client:
-        await client.wait_for_workers(1, timeout=30)
-        answer: list = []
-        while not (answer and answer[0]["known"]):
-            assert asyncio.get_running_loop().time() < deadline
-            answer = await client.scheduler.mesh_nodes()
-            await asyncio.sleep(0.05)
+
+        async def known_nodes():
+            return [each for each in await client.scheduler.mesh_nodes() if each["known"]]
+
+        answer = await async_wait_for(known_nodes, "the worker's first sample")
         assert answer[0]["node"] == "foreign"
         assert await client.submit(sum, [1, 2]) == 3

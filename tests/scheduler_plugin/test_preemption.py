@@ -13,6 +13,7 @@ from computemesh.node_agent.handing_back import go_on, hand_back
 from computemesh.scheduler_plugin import blame
 from computemesh.scheduler_plugin.blame import expected_to_go
 from computemesh.scheduler_plugin.preemption import given_back, is_gone
+from computemesh.testing import async_wait_for
 
 from .real_mesh import held, latch, mesh, node
 
@@ -46,11 +47,11 @@ async def test_what_ran_on_a_machine_that_is_given_back_runs_elsewhere_and_is_no
         # More often than a task may see its worker die.
         for _ in range(5):
             future = m.client.submit(held, 5, pure=False, key="work")
-            await m.until(lambda future=future: m.state(future) == "processing")
+            await async_wait_for(lambda future=future: m.state(future) == "processing")
             address = m.workers["laptop"].address
             m.plugin.set_nodes((node("laptop", worker=address), node("desk")))
             m.plugin.set_nodes((node("laptop", harvest=Harvest.EVICTING), node("desk")))
-            await m.until(lambda address=address: address not in m.scheduler.workers)
+            await async_wait_for(lambda address=address: address not in m.scheduler.workers)
             assert m.scheduler.tasks["work"].suspicious == 0
             await m.workers["laptop"].close(timeout=0, executor_wait=False)
             m.plugin.set_nodes((node("laptop"), node("desk")))
@@ -70,12 +71,12 @@ async def test_the_end_of_a_whole_machine_or_loan_blames_no_task_once_it_shows(a
     gate = latch("latch")
     async with mesh("laptop", "desk", nodes=(node("laptop"), node("desk"))) as m:
         future = m.client.submit(held, 5, pure=False, workers=["laptop"], allow_other_workers=True)
-        await m.until(lambda: m.state(future) == "processing")
+        await async_wait_for(lambda: m.state(future) == "processing")
         await m.scheduler.remove_worker(m.workers["laptop"].address, stimulus_id="test")
         ts = m.scheduler.tasks[future.key]
         assert ts.suspicious == 1, "so far its worker alone is gone"
         m.plugin.set_nodes((*after, node("desk")))
-        await m.until(lambda: ts.suspicious == 0)
+        await async_wait_for(lambda: ts.suspicious == 0)
         gate.set()
         assert await future == 5
 
@@ -85,7 +86,7 @@ async def test_a_task_whose_worker_dies_on_a_machine_that_is_well_stays_blamed(m
     gate = latch("latch")
     async with mesh("laptop", "desk", nodes=(node("laptop"), node("desk"))) as m:
         future = m.client.submit(held, 5, pure=False, workers=["laptop"], allow_other_workers=True)
-        await m.until(lambda: m.state(future) == "processing")
+        await async_wait_for(lambda: m.state(future) == "processing")
         await m.scheduler.remove_worker(m.workers["laptop"].address, stimulus_id="test")
         m.plugin.blame.look()
         m.plugin.set_nodes((node("laptop", health=Health.DEAD), node("desk")))
@@ -99,11 +100,11 @@ async def test_a_frozen_worker_whose_connection_breaks_blames_no_task():
     latch("latch")
     async with mesh("laptop", nodes=(node("laptop"),)) as m:
         future = m.client.submit(held, 5, pure=False)
-        await m.until(lambda: m.state(future) == "processing")
+        await async_wait_for(lambda: m.state(future) == "processing")
         m.plugin.set_nodes((node("laptop", harvest=Harvest.SUSPENDED),))
         worker = m.workers["laptop"]
         worker.batched_stream.comm.abort()
-        await m.until(lambda: worker.address not in m.scheduler.workers)
+        await async_wait_for(lambda: worker.address not in m.scheduler.workers)
         assert m.scheduler.tasks[future.key].suspicious == 0
 
 
@@ -114,11 +115,11 @@ async def test_what_a_worker_had_queued_that_was_frozen_in_the_middle_of_a_word_
     ) as m:
         frozen = m.workers["laptop"]
         running = m.client.submit(held, 5, pure=False)
-        await m.until(lambda: frozen.state.executing)
-        await m.until(lambda: m.scheduler.workers[frozen.address].executing)
+        await async_wait_for(lambda: frozen.state.executing)
+        await async_wait_for(lambda: m.scheduler.workers[frozen.address].executing)
         queued = m.client.map(increment, range(5), pure=False)
         once = m.client.submit(increment, 5, pure=False)
-        await m.until(lambda: len(m.scheduler.workers[frozen.address].processing) == 7)
+        await async_wait_for(lambda: len(m.scheduler.workers[frozen.address].processing) == 7)
         # It answers nothing any more.
         frozen.stream_handlers["steal-request"] = frozen.stream_handlers["free-keys"] = lambda **_: None
         m.plugin.set_nodes((node("laptop", harvest=Harvest.SUSPENDED), node("desk")))
@@ -134,7 +135,7 @@ async def test_silence_that_was_announced_is_no_end():
     async with mesh("laptop", nodes=(node("laptop", harvest=Harvest.SUSPENDED),)) as m:
         (ws,) = m.scheduler.workers.values()
         ws.last_seen = 0.0
-        await m.until(lambda: time.time() - ws.last_seen < 60)
+        await async_wait_for(lambda: time.time() - ws.last_seen < 60)
         assert ws.address in m.scheduler.workers
 
 
@@ -156,16 +157,16 @@ async def test_what_ran_on_a_machine_that_is_gone_runs_elsewhere_though_its_conn
     gate = latch("latch")
     async with mesh("laptop", nodes=(node("laptop"), node("desk"))) as m:
         future = m.client.submit(held, 5, pure=False)
-        await m.until(lambda: m.state(future) == "processing")
+        await async_wait_for(lambda: m.state(future) == "processing")
         m.workers["laptop"].periodic_callbacks["heartbeat"].stop()
         (ws,) = m.scheduler.workers.values()
         await m.join("desk")
         m.plugin.set_nodes((node("laptop", health=Health.DEAD), node("desk")))
         ws.last_seen -= 60
-        await m.until(lambda: ws.address not in m.scheduler.workers)
+        await async_wait_for(lambda: ws.address not in m.scheduler.workers)
         assert m.scheduler.tasks[future.key].suspicious == 0
         # Should it only have slept, it hears at once that it has to begin anew.
-        await m.until(lambda: m.workers["laptop"].status is not Status.running)
+        await async_wait_for(lambda: m.workers["laptop"].status is not Status.running)
         gate.set()
         assert await future == 5
 
@@ -177,17 +178,17 @@ async def test_a_worker_that_is_held_hands_back_what_it_has_not_begun():
         behind = [m.client.submit(increment, number, pure=False) for number in range(5)]
         waiting = m.client.submit(sum, behind)
         (ws,) = m.scheduler.workers.values()
-        await m.until(lambda: len(ws.processing) == 7)
+        await async_wait_for(lambda: len(ws.processing) == 7)
         worker = m.workers["laptop"]
-        await m.until(lambda: len(worker.state.tasks) == 7)
+        await async_wait_for(lambda: len(worker.state.tasks) == 7)
         assert hand_back(worker) == 5
         assert hand_back(worker) == 0, "it is held already"
-        await m.until(lambda: len(ws.processing) == 2)
+        await async_wait_for(lambda: len(ws.processing) == 2)
         await m.join("desk")
         m.plugin.set_nodes((node("laptop"), node("desk")))
         assert await waiting == sum(range(1, 6))
         gate.set()
         assert await m.client.gather(running) == [0, 1], "what ran ends where it is"
         go_on(worker)
-        await m.until(lambda: ws.status.name == "running")
+        await async_wait_for(lambda: ws.status.name == "running")
         worker.validate_state()

@@ -17,6 +17,7 @@ from computemesh.node_agent.printing import Printing, forgettable
 from computemesh.node_agent.telling import Tail
 from computemesh.printed import CHARACTERS, heard, told
 from computemesh.scheduler_plugin.printed import EARLIER, Part, State, page_of, plain
+from computemesh.testing import async_wait_for
 
 from .real_mesh import held, latch, mesh, node
 
@@ -122,11 +123,13 @@ async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_th
             return (await m.plugin.pages.task(key, who))["log"]
 
         one, two = (m.client.submit(talk, name, key=("talk", name)) for name in ("one", "two"))
-        async with asyncio.timeout(20):
-            for future, name in ((one, "one"), (two, "two")):
-                while "logged" not in (live := await log(future.key)):  # noqa: ASYNC110 - as a page asks
-                    await asyncio.sleep(0.01)
-                assert live == f"printed {name}\nlogged {name}\n"
+
+        async def both_logged() -> bool:
+            return "logged" in await log(one.key) and "logged" in await log(two.key)
+
+        await async_wait_for(both_logged, "the output of both tasks")
+        for future, name in ((one, "one"), (two, "two")):
+            assert await log(future.key) == f"printed {name}\nlogged {name}\n"
         gate.set()
         assert await m.client.gather([one, two]) == [True, True]
         assert (await log(one.key)).endswith("ended one\n")
@@ -138,7 +141,7 @@ async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_th
 
         lazy = dask.delayed(print)("short", dask_key_name="print-1")
         await m.client.compute(lazy)
-        await m.until(lambda: "print-1" not in m.scheduler.tasks)
+        await async_wait_for(lambda: "print-1" not in m.scheduler.tasks)
         page = await m.plugin.pages.task("print-1", "ada")
         assert (page["log"], page["yours"]) == ("short\n", True), "its result is gone, what it printed is there"
 
@@ -155,10 +158,10 @@ async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_th
         assert await log("fails-1", "eve") == "before it failed\n", "and nothing of what Dask says about it"
         with pytest.raises(ValueError, match="no"):
             await m.client.submit(fails, key="fails-2")
-        await m.until(lambda: "before it failed\n" in list(m.plugin.pages.printed._shown.values())[-1:])
+        await async_wait_for(lambda: "before it failed\n" in list(m.plugin.pages.printed._shown.values())[-1:])
 
         await desk.close()
-        await m.until(lambda: not m.scheduler.workers)
+        await async_wait_for(lambda: not m.scheduler.workers)
         assert await log("print-1", "ada") == "short\n[What else it printed went with the worker of desk]\n"
         assert (await log("fails-2", "eve")).startswith("before it failed\n"), "though nobody had looked"
     out, err = capfd.readouterr()

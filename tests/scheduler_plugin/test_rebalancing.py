@@ -16,6 +16,7 @@ from computemesh.requirement import Requirement
 from computemesh.scheduler_plugin import moving, rebalancing
 from computemesh.scheduler_plugin.capacity import Hold, capacity_of, fitting
 from computemesh.scheduler_plugin.rebalancing import gain, in_the_way
+from computemesh.testing import async_wait_for
 
 from .real_mesh import GB, latch, mesh
 from .test_moving import begun, both, carrying
@@ -78,7 +79,7 @@ async def test_a_small_task_makes_room_for_a_large_one_that_waits(monkeypatch: p
         future, carriers = await begun(m, migrate=True, ram="2GB")
         with dask.annotate(mesh={"ram": "15GB"}):
             large = m.client.submit(str, "large", pure=False)
-        await m.until(carriers.wanted)
+        await async_wait_for(carriers.wanted)
         assert (carriers.wanted().source, carriers.wanted().target) == ("a", "b")
         carriers.say("b", "arrived")
         assert await large == "large", "it runs while the other one does"
@@ -95,7 +96,7 @@ async def test_a_long_task_goes_to_an_idle_machine_that_is_much_faster(monkeypat
     home, there = latch("home"), latch("b")
     async with mesh("a", nodes=(carrying("a", speed=1.0), carrying("b", speed=4.0))) as m:
         future, carriers = await begun(m)
-        await m.until(carriers.wanted)
+        await async_wait_for(carriers.wanted)
         carriers.say("b", "arrived")
         there.set()
         assert await future == "b"
@@ -134,7 +135,7 @@ async def test_a_running_task_leaves_a_machine_that_fell_silent_and_is_doubled_o
             m.plugin.moving.look()
             assert m.plugin.moving.going
             carriers.say("a", "failed", "a is not connected")
-        await m.until(lambda: m.plugin.shadows.of)
+        await async_wait_for(lambda: m.plugin.shadows.of)
         home.set()
         there.set()
         await future

@@ -13,6 +13,7 @@ from dask._task_spec import Alias
 
 from computemesh.errors import BadRequirement
 from computemesh.node import Harvest
+from computemesh.testing import async_wait_for
 
 from .real_mesh import GB, held, latch, mesh, node
 
@@ -152,7 +153,7 @@ async def test_one_gpu_is_held_by_one_task_and_halves_by_two(saturation):
         lab = m.scheduler.workers[m.workers["lab"].address]
         with dask.annotate(mesh={"gpu": 0.5}):
             halves = m.client.map(held, range(5), name="go")
-        await m.until(lambda: len(lab.processing) == 2)
+        await async_wait_for(lambda: len(lab.processing) == 2)
         assert [m.state(future) for future in halves].count("no-worker") == 3
         assert "taken" in m.why(halves[-1])["excluded"][0]["reasons"][0]
         go.set()
@@ -166,10 +167,10 @@ async def test_vram_is_counted_on_one_gpu_not_on_their_sum():
         lab = m.scheduler.workers[m.workers["lab"].address]
         with dask.annotate(mesh={"vram": "10GB"}):
             futures = m.client.map(held, range(3), name="go")
-        await m.until(lambda: len(lab.processing) == 2)
+        await async_wait_for(lambda: len(lab.processing) == 2)
         with dask.annotate(mesh={"vram": "20GB"}):
             never = m.client.submit(held, 9, name="go")
-        await m.until(lambda: m.state(never) == "no-worker")
+        await async_wait_for(lambda: m.state(never) == "no-worker")
         assert "20 GB" in m.why(never)["sentence"]
         go.set()
         assert await m.client.gather(futures) == [0, 1, 2]
@@ -181,10 +182,10 @@ async def test_waiting_tasks_start_in_order_of_priority():
         started = []
         with dask.annotate(mesh={"gpu": 1}):
             first = m.client.submit(held, 0, name="go")
-            await m.until(lambda: m.state(first) == "processing")
+            await async_wait_for(lambda: m.state(first) == "processing")
             low = m.client.submit(plain, 1, priority=-10)
             high = m.client.submit(plain, 2, priority=10)
-        await m.until(lambda: m.state(low) == m.state(high) == "no-worker")
+        await async_wait_for(lambda: m.state(low) == m.state(high) == "no-worker")
         go.set()
         await m.client.gather([low, high])
         started = [step.key for step in m.scheduler.transition_log if step.finish == "processing"]
@@ -197,9 +198,9 @@ async def test_cores_of_a_large_task_take_the_slots_of_small_ones():
         desk = m.scheduler.workers[m.workers["desk"].address]
         with dask.annotate(mesh={"cpu": 3}):
             large = m.client.submit(held, 0, name="go")
-        await m.until(lambda: m.state(large) == "processing")
+        await async_wait_for(lambda: m.state(large) == "processing")
         small = m.client.map(held, range(20), name="go")
-        await m.until(lambda: len(m.scheduler.queued) > 0)
+        await async_wait_for(lambda: len(m.scheduler.queued) > 0)
         # Dask's saturation of 1.1 gives 4 threads 5 slots, of which the large task takes 3.
         assert len(desk.processing) == 3
         go.set()
@@ -212,7 +213,7 @@ async def test_memory_is_counted():
         desk = m.scheduler.workers[m.workers["desk"].address]
         with dask.annotate(mesh={"ram": "6GB"}):
             futures = m.client.map(held, range(5), name="go")
-        await m.until(lambda: len(desk.processing) == 2)
+        await async_wait_for(lambda: len(desk.processing) == 2)
         go.set()
         assert await m.client.gather(futures) == list(range(5))
 
@@ -224,10 +225,10 @@ async def test_tasks_that_wait_for_room_start_also_when_a_later_graph_names_them
             go = latch("go")
             with dask.annotate(mesh={"ram": "6GB"}):
                 first = m.client.map(held, range(5), name="go")
-                await m.until(lambda: sum(m.state(future) == "no-worker" for future in first) == 3)
+                await async_wait_for(lambda: sum(m.state(future) == "no-worker" for future in first) == 3)
                 second = m.client.map(plain, first)
                 third = m.client.map(plain, second)
-                await m.until(lambda: all(future.key in m.scheduler.tasks for future in third))
+                await async_wait_for(lambda: all(future.key in m.scheduler.tasks for future in third))
             go.set()
             assert await m.client.gather(third) == [4 * n for n in range(5)]
 
@@ -238,7 +239,7 @@ async def test_an_impossible_task_says_what_is_missing_and_starts_when_a_node_jo
         m.plugin.reports.append(lambda kind, text, node, data: events.append((kind, text)))
         with dask.annotate(mesh={"gpu": 2, "vram": "24GB"}):
             futures = m.client.map(plain, range(3))
-        await m.until(lambda: m.state(futures[0]) == "no-worker")
+        await async_wait_for(lambda: m.state(futures[0]) == "no-worker")
         words = "needs 2 GPUs with 24 GB; the best node has 1 with 16 GB"
         assert words in m.why(futures[0])["sentence"]
         assert [kind for kind, text in events if words in text] == ["unschedulable"]
@@ -255,7 +256,7 @@ async def test_an_impossible_task_starts_when_a_node_changes():
     async with mesh("desk", nodes=(PLAIN,)) as m:
         with dask.annotate(mesh={"pool": "night"}):
             future = m.client.submit(plain, 4)
-        await m.until(lambda: m.state(future) == "no-worker")
+        await async_wait_for(lambda: m.state(future) == "no-worker")
         m.plugin.set_nodes([node("desk", pools=("night",))])
         assert await future == 8
 
@@ -264,7 +265,7 @@ async def test_what_nobody_knows_is_not_met_and_says_so():
     async with mesh("desk") as m:
         with dask.annotate(mesh={"ram": "1GB"}):
             future = m.client.submit(plain, 4)
-        await m.until(lambda: m.state(future) == "no-worker")
+        await async_wait_for(lambda: m.state(future) == "no-worker")
         assert "nothing is known of any node" in m.why(future)["sentence"]
         assert await m.client.submit(plain, 5) == 10
 
@@ -273,7 +274,7 @@ async def test_a_fitting_node_behind_a_gate_is_waited_for_not_given_up():
     async with mesh("lab", nodes=(node("lab", gpus=(24,), harvest=Harvest.OWNER),)) as m:
         with dask.annotate(mesh={"gpu": 1}):
             future = m.client.submit(plain, 4)
-        await m.until(lambda: m.state(future) == "no-worker")
+        await async_wait_for(lambda: m.state(future) == "no-worker")
         assert "unschedulable" not in m.why(future)["sentence"]
         assert m.why(future)["excluded"][0]["reasons"] == ["is in use by its owner"]
         m.plugin.set_nodes([GPU])
@@ -293,9 +294,9 @@ async def test_a_dying_worker_gives_back_what_its_tasks_held():
         go = latch("go")
         with dask.annotate(mesh={"gpu": 1}):
             future = m.client.submit(held, 7, name="go")
-        await m.until(lambda: m.state(future) == "processing")
+        await async_wait_for(lambda: m.state(future) == "processing")
         await m.scheduler.remove_worker(m.workers["lab"].address, stimulus_id="test", expected=True)
-        await m.until(lambda: m.state(future) == "no-worker")
+        await async_wait_for(lambda: m.state(future) == "no-worker")
         assert not m.plugin.needs.holding()
         await m.join("other")
         go.set()
@@ -308,7 +309,7 @@ async def test_forgotten_tasks_leave_no_books():
             futures = m.client.map(plain, range(30))
         await m.client.gather(futures)
         del futures
-        await m.until(lambda: not m.scheduler.tasks)
+        await async_wait_for(lambda: not m.scheduler.tasks)
         assert not m.plugin.needs.of
         assert not list(m.plugin.needs.kinds())
         assert not m.plugin.needs.waiting

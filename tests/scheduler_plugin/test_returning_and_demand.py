@@ -6,6 +6,7 @@ import dask
 
 from computemesh.scheduler_plugin.overrides import Overrides
 from computemesh.scheduler_plugin.returning import Returning
+from computemesh.testing import async_wait_for
 
 from .real_mesh import held, latch, mesh, node
 
@@ -15,7 +16,7 @@ async def test_a_nodes_new_worker_takes_the_place_of_one_whose_end_nobody_heard(
     async with mesh("laptop", nodes=(node("laptop"),)) as m:
         Returning(m.scheduler, m.plugin.taking_up.wants).install(Overrides())
         task = m.client.submit(held, 7, key="work")
-        await m.until(lambda: m.state(task) == "processing")
+        await async_wait_for(lambda: m.state(task) == "processing")
         earlier = m.workers["laptop"]
         later = await m.join("laptop")
         assert list(m.scheduler.workers) == [later.address] != [earlier.address]
@@ -31,7 +32,7 @@ async def test_what_waits_is_summed_up_by_what_it_asks(saturation):
         busy = m.client.map(held, range(10))
         with dask.annotate(mesh={"gpu": 1}):
             impossible = m.client.map(held, range(3), pure=False)
-        await m.until(lambda: m.state(impossible[2]) == "no-worker" and m.state(busy[9]) != "waiting")
+        await async_wait_for(lambda: m.state(impossible[2]) == "no-worker" and m.state(busy[9]) != "waiting")
         kinds = {str(kind["requirement"]): kind["tasks"] for kind in m.plugin.answers.demand()}
         assert kinds == {"{'gpu': 1.0}": 3, "{}": 8}
         go.set()

@@ -6,6 +6,7 @@ import dask
 import pytest
 
 from computemesh.node import Reliability
+from computemesh.testing import async_wait_for
 
 from .real_mesh import held, latch, mesh, node
 
@@ -35,7 +36,7 @@ async def test_free_threads_come_before_scores(saturation):
     ) as m:
         go = latch("go")
         futures = [m.client.submit(held, number, name="go", pure=False) for number in range(4)]
-        await m.until(lambda: all(m.state(future) == "processing" for future in futures))
+        await async_wait_for(lambda: all(m.state(future) == "processing" for future in futures))
         busy = {ws.name: len(ws.processing) for ws in m.scheduler.workers.values()}
         assert busy == {"poor": 2, "good": 2}
         go.set()
@@ -77,9 +78,9 @@ async def test_stealing_brings_waiting_work_to_a_fast_node_that_joins():
         go = latch("go")
         futures = m.client.map(held, range(40), name="go")
         slow = m.scheduler.workers[m.workers["slow"].address]
-        await m.until(lambda: len(slow.processing) == 40)
+        await async_wait_for(lambda: len(slow.processing) == 40)
         await m.join("fast", 1)
-        await m.until(lambda: len(slow.processing) <= 32)
+        await async_wait_for(lambda: len(slow.processing) <= 32)
         go.set()
         assert await m.client.gather(futures) == list(range(40))
 
@@ -91,7 +92,7 @@ async def test_stealing_leaves_a_slow_node_alone_when_the_fast_one_is_done_soone
     ) as m:  # fmt: skip
         go = latch("go")
         futures = m.client.map(held, range(3), name="go", workers=["fast"], allow_other_workers=True)
-        await m.until(lambda: len(m.scheduler.workers[m.workers["fast"].address].processing) == 3)
+        await async_wait_for(lambda: len(m.scheduler.workers[m.workers["fast"].address].processing) == 3)
         for future in futures:
             m.scheduler.tasks[future.key].worker_restrictions = None
         stealing = m.scheduler.extensions["stealing"]
@@ -110,9 +111,9 @@ async def test_constrained_tasks_are_stolen_only_by_who_may_run_them():
         with dask.annotate(mesh={"gpu": 0.1}):
             futures = [m.client.submit(held, number, "go", first, pure=False) for number in range(9)]
         lab = m.scheduler.workers[m.workers["lab"].address]
-        await m.until(lambda: len(lab.processing) == 9)
+        await async_wait_for(lambda: len(lab.processing) == 9)
         await m.join("late", 1)
-        await m.until(lambda: len(lab.processing) < 9)
+        await async_wait_for(lambda: len(lab.processing) < 9)
         assert not m.scheduler.workers[m.workers["desk"].address].processing
         held_here = sum(len(place.holds) for place in m.plugin.roster.places.values())
         go.set()
@@ -144,7 +145,7 @@ async def test_a_lone_free_node_always_gets_queued_work(speeds):
     async with mesh(("one", 1), ("two", 1), nodes=open_nodes) as m:
         go = latch("go")
         futures = m.client.map(held, range(20), name="go")
-        await m.until(lambda: m.scheduler.queued)
+        await async_wait_for(lambda: m.scheduler.queued)
         m.plugin.set_nodes([open_nodes[0], node("two", second, harvest=Harvest.OWNER)])
         go.set()
         assert await m.client.gather(futures) == list(range(20))
@@ -157,7 +158,7 @@ async def test_known_long_tasks_are_not_put_behind_others_and_a_slow_node_is_lef
         futures = m.client.map(held, range(6), name="go")
         fast = m.scheduler.workers[m.workers["fast"].address]
         slow = m.scheduler.workers[m.workers["slow"].address]
-        await m.until(lambda: len(fast.processing) == 1)
+        await async_wait_for(lambda: len(fast.processing) == 1)
         assert not slow.processing
         assert len(m.scheduler.queued) == 5
         go.set()

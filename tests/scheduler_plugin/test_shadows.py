@@ -14,6 +14,7 @@ from computemesh.node import Health
 from computemesh.node_agent.digests import DigestPlugin
 from computemesh.scheduler_plugin.quorum import Verdict, verdict
 from computemesh.scheduler_plugin.replication import Patience, is_straggler
+from computemesh.testing import async_wait_for
 
 from .real_mesh import Mesh, held, latch, mesh, node
 
@@ -59,7 +60,7 @@ async def test_the_first_replica_counts_and_the_other_leaves_no_trace():
     gates = {name: latch(name) for name in ("a", "b")}
     async with mesh("a", "b", nodes=(node("a"), node("b"))) as m:
         future = await submitted(m, named, replicas=2)
-        await m.until(lambda: RUNS["a"] == RUNS["b"] == 1)
+        await async_wait_for(lambda: RUNS["a"] == RUNS["b"] == 1)
         official = m.scheduler.tasks[future.key].processing_on.name
         other = "b" if official == "a" else "a"
         gates[other].set()
@@ -69,7 +70,7 @@ async def test_the_first_replica_counts_and_the_other_leaves_no_trace():
         slow = m.plugin.roster.place_of(official)
         assert slow.shadows == 1, "a thread that nobody can stop takes its slot until it ends"
         gates[official].set()
-        await m.until(lambda: slow.shadows == 0)
+        await async_wait_for(lambda: slow.shadows == 0)
         assert sorted(await m.client.gather(m.client.map(lambda x: x + 1, range(20)))) == list(range(1, 21))
         del future
 
@@ -78,7 +79,7 @@ async def test_a_task_that_has_shadows_is_not_stolen():
     gates = {name: latch(name) for name in ("a", "b")}
     async with mesh("a", "b", nodes=(node("a"), node("b"))) as m:
         future = await submitted(m, named, replicas=2)
-        await m.until(lambda: RUNS["a"] == RUNS["b"] == 1)
+        await async_wait_for(lambda: RUNS["a"] == RUNS["b"] == 1)
         ts, stealing = m.scheduler.tasks[future.key], m.scheduler.extensions["stealing"]
         (shadow,) = m.plugin.shadows.of[future.key]
         assert stealing.move_task_request(ts, ts.processing_on, m.scheduler.workers[shadow]) == "in-flight"
@@ -93,7 +94,7 @@ async def test_a_worker_that_dies_costs_a_replicated_task_nothing():
     gates = {name: latch(name) for name in ("a", "b", "c")}
     async with mesh("a", "b", "c", nodes=(node("a"), node("b"), node("c"))) as m:
         future = await submitted(m, named, replicas=2)
-        await m.until(lambda: RUNS.total() == 2)
+        await async_wait_for(lambda: RUNS.total() == 2)
         ts = m.scheduler.tasks[future.key]
         dying = ts.processing_on
         (shadow,) = (name for name in RUNS if name != dying.name)
@@ -101,7 +102,7 @@ async def test_a_worker_that_dies_costs_a_replicated_task_nothing():
         assert ts.state == "processing"
         assert ts.processing_on.name == shadow
         assert ts.suspicious == 0
-        await m.until(lambda: RUNS.total() == 3)  # there are two of it again
+        await async_wait_for(lambda: RUNS.total() == 3)  # there are two of it again
         gates[shadow].set()
         assert await future == shadow
         assert RUNS[shadow] == 1, "it went on where it was"
@@ -118,8 +119,8 @@ async def test_only_the_last_execution_that_lives_may_fail_the_task():
     gate = latch("latch")
     async with mesh("a", "b", nodes=(node("a"), node("b"))) as m:
         future = await submitted(m, fails_on, "a", replicas=2)
-        await m.until(lambda: RUNS["a"] >= 1 and RUNS["b"] == 1)
-        await m.until(lambda: m.scheduler.tasks[future.key].processing_on.name == "b")
+        await async_wait_for(lambda: RUNS["a"] >= 1 and RUNS["b"] == 1)
+        await async_wait_for(lambda: m.scheduler.tasks[future.key].processing_on.name == "b")
         gate.set()
         assert await future == "b"
         with pytest.raises(ZeroDivisionError):
@@ -131,7 +132,7 @@ async def test_what_runs_on_a_machine_that_fell_silent_runs_elsewhere_too_at_onc
     latch("b").set()
     async with mesh("a", nodes=(node("a"), node("b"))) as m:
         future = m.client.submit(named, pure=False)
-        await m.until(lambda: RUNS["a"] == 1)
+        await async_wait_for(lambda: RUNS["a"] == 1)
         await m.join("b")
         m.plugin.set_nodes((node("a", health=Health.SUSPECTED), node("b")))
         assert await future == "b"
@@ -143,9 +144,9 @@ async def test_a_cancelled_task_takes_its_shadows_along():
     latch("a"), latch("b")
     async with mesh("a", "b", nodes=(node("a"), node("b"))) as m:
         future = await submitted(m, named, replicas=2)
-        await m.until(lambda: RUNS.total() == 2)
+        await async_wait_for(lambda: RUNS.total() == 2)
         await future.cancel()
-        await m.until(lambda: not m.scheduler.tasks)
+        await async_wait_for(lambda: not m.scheduler.tasks)
         assert m.plugin.shadows.of == {}
 
 
@@ -182,13 +183,13 @@ async def test_a_straggler_of_ours_gets_a_shadow_on_an_idle_machine(ours):
         async with mesh("a", nodes=(node("a"), node("b")), computemesh__speculation__least="200 ms") as m:
             await m.client.gather(m.client.map(brief, [""] * 3, pure=False, key="brief"))
             late = m.client.submit(brief, "late", pure=False, key=("brief", "late"))
-            await m.until(lambda: RUNS["a"] == 4)
+            await async_wait_for(lambda: RUNS["a"] == 4)
             await m.join("b")
             if ours:
                 assert await late == "b"
             else:
                 (ws,) = (ws for ws in m.scheduler.workers.values() if ws.name == "a")
-                await m.until(lambda: max(ws.executing.values(), default=0) > 1.0)
+                await async_wait_for(lambda: max(ws.executing.values(), default=0) > 1.0)
                 m.plugin.replication.look()
                 assert m.plugin.shadows.of == {}, "unchanged Dask tasks run once"
             gate.set()
@@ -225,7 +226,7 @@ async def test_a_result_counts_once_two_machines_agree_and_both_keep_it():
         future = await submitted(m, told, [1, 2.5, "x"], quorum=2)
         assert await future == [1, 2.5, "x"]
         assert RUNS == {"a": 1, "b": 1}
-        await m.until(lambda: m.ran([future]) == {"a": 1, "b": 1})
+        await async_wait_for(lambda: m.ran([future]) == {"a": 1, "b": 1})
 
 
 async def test_a_machine_that_disagrees_is_named_and_its_result_dropped():
@@ -250,7 +251,7 @@ async def test_a_quorum_without_enough_machines_waits_for_one_more():
     async with mesh("a", nodes=(node("a"), node("b"))) as m:
         await quorate(m)
         future = await submitted(m, told, 7, quorum=2)
-        await m.until(lambda: m.plugin.quorum._votes.get(future.key))
+        await async_wait_for(lambda: m.plugin.quorum._votes.get(future.key))
         other = await submitted(m, told, 8)
         assert await other == 8, "a result that waits holds nobody up"
         assert m.state(future) == "processing"

@@ -10,6 +10,8 @@ import pytest
 from distributed import Worker
 from distributed.shuffle._core import barrier_key
 
+from computemesh.testing import async_wait_for
+
 from .real_mesh import Mesh, mesh
 
 ROWS = 60
@@ -56,7 +58,7 @@ async def test_a_shuffle_whose_worker_leaves_at_the_barrier_begins_anew() -> Non
 
         async def leave(worker: Worker, barrier: Any) -> None:
             """Leave once the barrier's end has been heard, whatever it was."""
-            await found.until(lambda: barrier.state != "processing")
+            await async_wait_for(lambda: barrier.state != "processing")
             del worker.plugins["shuffle"]  # it is closed already
             await worker.close()
 

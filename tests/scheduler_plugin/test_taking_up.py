@@ -10,6 +10,7 @@ from computemesh.node_agent.kept_runs import KeptRuns
 from computemesh.node_agent.worker import notice_closing
 from computemesh.scheduler_plugin.overrides import Overrides
 from computemesh.scheduler_plugin.returning import Returning
+from computemesh.testing import async_wait_for
 
 from .real_mesh import Mesh, held, latch, mesh, node
 
@@ -29,7 +30,7 @@ def fails(name):
 async def falls_asleep(m: Mesh) -> None:
     """Let the scheduler give the laptop up while it is in the middle of all that it has."""
     worker = m.workers["laptop"]
-    await m.until(lambda: worker.state.executing and not worker.state.ready)
+    await async_wait_for(lambda: worker.state.executing and not worker.state.ready)
     notice_closing(worker)
     await m.scheduler.remove_worker(worker.address, stimulus_id="test", expected=True, close=False)
 
@@ -50,9 +51,9 @@ async def test_a_run_that_went_on_counts_though_its_task_has_begun_elsewhere():
     async with mesh("laptop", "desk", nodes=NODES) as m:
         task = m.client.submit(held_here, 5, **THERE)
         await falls_asleep(m)
-        await m.until(lambda: m.workers["desk"].state.executing)
+        await async_wait_for(lambda: m.workers["desk"].state.executing)
         await wakes(m)
-        await m.until(lambda: task.key in m.plugin.shadows.of)
+        await async_wait_for(lambda: task.key in m.plugin.shadows.of)
         first.set()
         assert await task == 5
         assert m.ran([task]) == {"laptop": 1}
@@ -67,12 +68,12 @@ async def test_a_run_that_went_on_is_joined_when_its_task_has_begun_nowhere():
     async with mesh("laptop", nodes=NODES) as m:
         task = m.client.submit(held, 5)
         begun = m.client.submit(held, 6)
-        await m.until(lambda: len(m.workers["laptop"].active_threads) == 2)
+        await async_wait_for(lambda: len(m.workers["laptop"].active_threads) == 2)
         threads = dict(m.workers["laptop"].active_threads)
         await falls_asleep(m)
         assert m.state(task) in ("no-worker", "queued")
         await wakes(m)
-        await m.until(lambda: len(m.workers["laptop"].active_keys) == 2)
+        await async_wait_for(lambda: len(m.workers["laptop"].active_keys) == 2)
         assert m.workers["laptop"].active_threads == threads, "the same runs"
         gate.set()
         assert await m.client.gather([task, begun]) == [5, 6]
@@ -86,7 +87,7 @@ async def test_what_had_just_ended_counts_too():
         worker = m.workers["laptop"]
         worker.batched_stream.send = lambda *_: None
         gate.set()
-        await m.until(lambda: task.key in worker.data)
+        await async_wait_for(lambda: task.key in worker.data)
         latch("latch")  # another run would wait
         await wakes(m)
         assert await task == 5
@@ -101,10 +102,10 @@ async def test_a_run_that_fails_after_the_connection_was_gone_blames_nobody():
         task = m.client.submit(fails, "first")
         await falls_asleep(m)
         await wakes(m)
-        await m.until(lambda: m.workers["laptop"].active_keys)
+        await async_wait_for(lambda: m.workers["laptop"].active_keys)
         second = latch("first")
         first.set()
-        await m.until(lambda: m.workers["laptop"].active_threads and not task.done())
+        await async_wait_for(lambda: m.workers["laptop"].active_threads and not task.done())
         second.set()
         with pytest.raises(OSError, match="is gone"):
             await task
@@ -116,7 +117,7 @@ async def test_another_task_of_the_same_key_is_another_task():
         old = m.client.submit(held, "old", "first", key="work")
         await falls_asleep(m)
         old.release()
-        await m.until(lambda: "work" not in m.scheduler.tasks)
+        await async_wait_for(lambda: "work" not in m.scheduler.tasks)
         latch("second").set()
         new = m.client.submit(held, "new", "second", key="work")
         ended: list[str] = []
@@ -134,7 +135,7 @@ async def test_a_worker_with_a_run_that_nobody_can_stop_and_must_not_go_on_is_tu
             once = m.client.submit(held, 5, "first", **THERE)
         twice = m.client.submit(held, 6, "first", **THERE)
         await falls_asleep(m)
-        await m.until(lambda: len(m.workers["desk"].state.executing) == 2)
+        await async_wait_for(lambda: len(m.workers["desk"].state.executing) == 2)
         assert not await KeptRuns(lambda _: None).take_from(m.workers["laptop"]), "it is told so when it asks"
         with pytest.raises(RuntimeError, match="failed to start"):
             await wakes(m, [])

@@ -12,6 +12,7 @@ from computemesh.certificates import Peer, Role
 from computemesh.errors import ComputeMeshError
 from computemesh.scheduler_plugin.executions import kind_of
 from computemesh.scheduler_plugin.task_records import beginning_alike
+from computemesh.testing import async_wait_for
 from computemesh.usage import TOPIC, Used, heard, told
 
 from .real_mesh import Mesh, held, latch, mesh, node
@@ -26,13 +27,13 @@ async def test_a_task_is_on_record_while_it_waits_runs_is_done_and_long_after():
     gate = latch("latch")
     async with mesh(("desk", 1), nodes=(node("desk"),)) as m:
         future = m.client.submit(held, 1, key="work-1")
-        await m.until(lambda: m.workers["desk"].state.executing_count == 1)
+        await async_wait_for(lambda: m.workers["desk"].state.executing_count == 1)
         [row] = m.plugin.records.task("work-1")["executions"]
         assert (row["node"], row["end"]) in {("desk", "given"), ("desk", "running")}
-        await m.until(lambda: m.plugin.records.task("work-1")["executions"][0]["end"] == "running")
+        await async_wait_for(lambda: m.plugin.records.task("work-1")["executions"][0]["end"] == "running")
         with dask.annotate(mesh={"gpu": 1}):
             waiting = m.client.submit(held, 2, key="work-2")
-        await m.until(lambda: m.state(waiting) == "no-worker")
+        await async_wait_for(lambda: m.state(waiting) == "no-worker")
         assert m.plugin.records.task("work-2")["executions"] == []
         began = time.time()
         gate.set()
@@ -43,7 +44,7 @@ async def test_a_task_is_on_record_while_it_waits_runs_is_done_and_long_after():
         # Dask corrects a worker's clock by what the scheduler answers it, which is not right to the millisecond.
         assert row["began"] < began < row["began"] + row["seconds"] + 0.1 < time.time() + 0.2
         future.release()
-        await m.until(lambda: "work-1" not in m.scheduler.tasks)
+        await async_wait_for(lambda: "work-1" not in m.scheduler.tasks)
         assert m.plugin.records.task("work-1")["executions"] == [row]
 
 
@@ -117,7 +118,7 @@ async def test_what_a_task_raised_is_for_its_user_alone_also_when_its_future_is_
         for released in (False, True):
             if released:
                 future.release()
-                await m.until(lambda: "bad-1" not in m.scheduler.tasks)
+                await async_wait_for(lambda: "bad-1" not in m.scheduler.tasks)
             for who, reads in (("", True), ("ada", True), ("eve", False)):
                 found = await m.plugin.pages.task("bad-1", who)
                 assert [row["end"] for row in found["executions"]] == ["lost", "erred"]
@@ -147,10 +148,10 @@ async def test_the_race_of_replicas_is_on_record_and_a_dead_one_has_lost_no_time
     async with mesh(*"abc", nodes=tuple(map(node, "abc"))) as m:
         with dask.annotate(mesh={"replicas": 2}):
             future = m.client.submit(named, pure=False, key="race-1")
-        await m.until(lambda: RUNS.total() == 2)
+        await async_wait_for(lambda: RUNS.total() == 2)
         first = m.scheduler.tasks["race-1"].processing_on
         await m.scheduler.remove_worker(first.address, stimulus_id="test")
-        await m.until(lambda: RUNS.total() == 3)
+        await async_wait_for(lambda: RUNS.total() == 3)
         winner = m.scheduler.tasks["race-1"].processing_on.name
         [loser] = {"a", "b", "c"} - {winner, first.name}
         gates[winner].set()
@@ -167,10 +168,10 @@ async def test_what_was_called_off_is_on_record():
     gate = latch("latch")
     async with mesh("desk", nodes=(node("desk"),)) as m:
         future = m.client.submit(held, 1, key="work-1")
-        await m.until(lambda: m.plugin.records.task("work-1")["executions"][-1:] != [])
-        await m.until(lambda: m.plugin.records.task("work-1")["executions"][0]["end"] == "running")
+        await async_wait_for(lambda: m.plugin.records.task("work-1")["executions"][-1:] != [])
+        await async_wait_for(lambda: m.plugin.records.task("work-1")["executions"][0]["end"] == "running")
         await future.cancel()
-        await m.until(lambda: "work-1" not in m.scheduler.tasks)
+        await async_wait_for(lambda: "work-1" not in m.scheduler.tasks)
         assert ends(m, "work-1") == [("desk", "called off")]
         gate.set()
 
@@ -179,8 +180,8 @@ async def test_time_lost_is_what_has_to_be_run_again_less_what_a_checkpoint_kept
     gate = latch("latch")
     async with mesh(("laptop", 1), ("desk", 1), nodes=(node("laptop"), node("desk"))) as m:
         future = m.client.submit(held, 1, key="work-1", workers=["laptop"], allow_other_workers=True)
-        await m.until(lambda: m.plugin.records.task("work-1")["executions"][-1:] != [])
-        await m.until(lambda: m.plugin.records.task("work-1")["executions"][0]["end"] == "running")
+        await async_wait_for(lambda: m.plugin.records.task("work-1")["executions"][-1:] != [])
+        await async_wait_for(lambda: m.plugin.records.task("work-1")["executions"][0]["end"] == "running")
         address = m.workers["laptop"].address
         await m.scheduler.remove_worker(address, stimulus_id="test")
         [loss] = m.plugin.losses.of("work-1")

@@ -14,6 +14,7 @@ from computemesh.certificates import Peer, Role
 from computemesh.gates import against_terms
 from computemesh.node import ANY_TASK, Terms
 from computemesh.scheduler_plugin.people import People
+from computemesh.testing import async_wait_for
 
 from .real_mesh import Mesh, held, latch, mesh, node
 
@@ -75,7 +76,7 @@ async def test_only_the_named_persons_tasks_run_there():
             await is_of(m, other, "eve")
             hers = m.client.map(held, range(8), pure=False)
             theirs = other.map(held, range(100, 108), pure=False)
-            await m.until(lambda: sum(len(ws.processing) for ws in m.scheduler.workers.values()) >= 4)
+            await async_wait_for(lambda: sum(len(ws.processing) for ws in m.scheduler.workers.values()) >= 4)
             (choosy,) = (ws for ws in m.scheduler.workers.values() if ws.name == "choosy")
             assert {ts.key for ts in choosy.processing} <= {future.key for future in hers}
             assert choosy.processing
@@ -91,7 +92,7 @@ async def test_what_waited_before_its_owner_was_named_runs_there():
         await is_of(m, m.client, "ada")
         roots = m.client.map(increment, range(5))
         total = m.client.submit(sum, roots)
-        await m.until(lambda: m.state(roots[0]) in ("no-worker", "queued"))
+        await async_wait_for(lambda: m.state(roots[0]) in ("no-worker", "queued"))
         answer = m.why(roots[0])
         assert "its owner lets only tasks of grace run there" in str(answer["excluded"])
         assert not answer["eligible"]
@@ -103,7 +104,7 @@ async def test_terms_that_are_lifted_let_everything_in():
     async with mesh("choosy", nodes=(node("choosy", terms=CAPSULES),)) as m:
         roots = m.client.map(increment, range(5))
         total = m.client.submit(sum, roots)
-        await m.until(lambda: m.state(roots[0]) in ("no-worker", "queued"))
+        await async_wait_for(lambda: m.state(roots[0]) in ("no-worker", "queued"))
         m.plugin.change_nodes([node("choosy")])
         assert await asyncio.wait_for(total, 20) == 15
 
@@ -113,11 +114,11 @@ async def test_an_actor_waits_for_terms_to_be_lifted():
     terms = (node("choosy", terms=CAPSULES),)
     async with mesh("choosy", nodes=terms, distributed__scheduler__validate=False) as m:
         actor = m.client.submit(dict, actor=True)
-        await m.until(lambda: m.state(actor) == "no-worker")
+        await async_wait_for(lambda: m.state(actor) == "no-worker")
         m.plugin.change_nodes([node("choosy")])
         await asyncio.wait_for(actor, 20)
         await m.client.cancel([actor])
-        await m.until(lambda: m.state(actor) == "unknown")
+        await async_wait_for(lambda: m.state(actor) == "unknown")
 
 
 async def test_terms_that_come_while_tasks_run_move_what_has_not_begun():
@@ -126,10 +127,10 @@ async def test_terms_that_come_while_tasks_run_move_what_has_not_begun():
     async with mesh("choosy", nodes=nodes, distributed__scheduler__worker_saturation="inf") as m:
         futures = m.client.map(held, range(10), pure=False)
         (ws,) = m.scheduler.workers.values()
-        await m.until(lambda: len(ws.processing) == 10)
+        await async_wait_for(lambda: len(ws.processing) == 10)
         await m.join("open")
         m.plugin.change_nodes([replace(nodes[0], terms=NIGHT)])
-        await m.until(lambda: len(ws.processing) <= 2)
+        await async_wait_for(lambda: len(ws.processing) <= 2)
         gate.set()
         assert await m.client.gather(futures) == list(range(10))
         assert m.ran(futures)["open"] >= 8
@@ -138,7 +139,7 @@ async def test_terms_that_come_while_tasks_run_move_what_has_not_begun():
 async def test_the_plugin_taken_off_forgets_terms():
     async with mesh("choosy", nodes=(node("choosy", terms=NIGHT),)) as m:
         future = m.client.submit(increment, 1)
-        await m.until(lambda: m.state(future) in ("no-worker", "queued"))
+        await async_wait_for(lambda: m.state(future) in ("no-worker", "queued"))
         await m.scheduler.unregister_scheduler_plugin(m.plugin.name)
         await m.join("stock")
         assert await asyncio.wait_for(future, 20) == 2

@@ -16,6 +16,7 @@ from computemesh.errors import ComputeMeshError
 from computemesh.job_notes import CELL, KeptRecord, sender_of
 from computemesh.scheduler_plugin import jobs
 from computemesh.scheduler_plugin.stages import counts, in_order
+from computemesh.testing import async_wait_for
 
 from .real_mesh import Mesh, held, latch, mesh, node
 
@@ -86,10 +87,10 @@ async def test_cells_of_two_people_that_run_the_same_function_are_jobs_of_their_
         first = m.client.map(held, range(3), key=[f"held-a{number}" for number in range(3)])
         after = m.client.submit(sum, first, key="sum-1")
         hers = other.map(held, range(9), key=[f"held-b{number}" for number in range(9)])
-        await m.until(lambda: "held-b8" in m.scheduler.tasks and "sum-1" in m.scheduler.tasks)
+        await async_wait_for(lambda: "held-b8" in m.scheduler.tasks and "sum-1" in m.scheduler.tasks)
         sends_from(m.client, "2", "next cell")
         failed = m.client.map(fails, range(2), key=["fails-1", "fails-2"])
-        await m.until(lambda: "fails-2" in m.scheduler.tasks)
+        await async_wait_for(lambda: "fails-2" in m.scheduler.tasks)
         found = await jobs_of(m)
         assert {title: job["user"] for title, job in found.items()} == {
             "password = 'x'": "ada", "hers": "eve", "next cell": "ada",
@@ -109,10 +110,10 @@ async def test_cells_of_two_people_that_run_the_same_function_are_jobs_of_their_
         assert (await jobs_of(m))["hers"]["tasks"]["done"] == 9
 
         # As after a cell: nobody holds its futures when it has failed.
-        await m.until(lambda: all(future.status == "error" for future in failed))
+        await async_wait_for(lambda: all(future.status == "error" for future in failed))
         for future in (*failed, *hers):
             future.release()
-        await m.until(lambda: not {"fails-1", "fails-2", "held-b0"} & set(m.scheduler.tasks))
+        await async_wait_for(lambda: not {"fails-1", "fails-2", "held-b0"} & set(m.scheduler.tasks))
         job = (await jobs_of(m))["next cell"]
         assert job["tasks"] == {"waiting": 0, "running": 0, "done": 0, "failed": 2, "dropped": 0}
         page = m.plugin.pages.stage(f"{job['id']} fails")
@@ -132,10 +133,10 @@ async def test_what_was_called_off_is_not_done_and_a_kept_job_is_its_users_when_
             record = KeptRecord("fit", "ada", "submit", "held", 1, 0.0, 5e9)
             await client.publish_dataset(kept, name=record.dataset)
             await client.cancel(dropped)
-            await m.until(lambda: list(m.scheduler.tasks) == ["held-kept"])
-            await m.until(lambda: m.plugin.work.running()["tasks"])
+            await async_wait_for(lambda: list(m.scheduler.tasks) == ["held-kept"])
+            await async_wait_for(lambda: m.plugin.work.running()["tasks"])
             del kept
-        await m.until(lambda: client.id not in m.scheduler.clients)
+        await async_wait_for(lambda: client.id not in m.scheduler.clients)
         (job,) = (await m.plugin.stages.work())["jobs"]
         assert job["tasks"] == {"waiting": 0, "running": 1, "done": 0, "failed": 0, "dropped": 5}
         assert (job["until"], m.plugin.jobs.titles("ada")) == (5e9, {job["id"]: "fit: held"})
@@ -157,7 +158,7 @@ async def test_of_many_stages_those_that_run_are_shown_and_inner_tasks_are_their
         await m.client.gather(done)
         inner = dask.delayed(held)(3, dask_key_name="inner-1")
         future = m.client.compute(dask.delayed(sum)([inner], dask_key_name="outer-1"))
-        await m.until(lambda: m.plugin.work.running()["tasks"])
+        await async_wait_for(lambda: m.plugin.work.running()["tasks"])
         (job,) = (await m.plugin.stages.work())["jobs"]
         names = [stage["name"] for stage in job["stages"]]
         assert (len(names), job["more"]) == (200, 12)
@@ -183,6 +184,6 @@ async def test_a_stage_whose_tasks_come_one_by_one_is_one():
         sends_from(m.client, "1", "for number in range(5):")
         for number in range(5):
             await m.client.submit(int, number, key=f"int-{number}")
-            await m.until(lambda: not m.scheduler.tasks)
+            await async_wait_for(lambda: not m.scheduler.tasks)
         (job,) = (await m.plugin.stages.work())["jobs"]
         assert [(stage["name"], stage["tasks"]["done"]) for stage in job["stages"]] == [("int", 5)]
