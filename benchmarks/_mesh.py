@@ -3,34 +3,29 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from computemesh.testing import wait_for
+
 
 @contextlib.contextmanager
 def mesh_cluster(workers: int, threads: int = 1) -> Iterator[tuple[Any, Any]]:
-    """Give a cluster and its client, once all workers have told of their capsules, or after half a minute."""
-    from distributed import Client, LocalCluster
+    """Give a cluster and its client, once all workers have told of their capsules."""
+    from distributed import Client
 
     from computemesh.node_agent.capsule_plugin import CapsulePlugin
     from computemesh.scheduler_plugin import MeshPlugin
+    from computemesh.testing.dask_cluster import process_cluster
 
     with (
-        LocalCluster(
-            n_workers=workers,
-            threads_per_worker=threads,
-            protocol="tcp",
-            host="127.0.0.1",
-            dashboard_address="127.0.0.1:0",
-        ) as cluster,
+        process_cluster(workers, threads, plugins=[CapsulePlugin(), MeshPlugin()], config={}) as cluster,
         Client(cluster) as client,
     ):
-        client.register_plugin(CapsulePlugin())
-        client.register_plugin(MeshPlugin())
-        deadline = time.monotonic() + 30
-        while not with_capsules(client) and time.monotonic() < deadline:
-            time.sleep(0.1)
+        if hasattr(os, "fork"):
+            wait_for(lambda: with_capsules(client), "all workers to offer capsules")
         yield cluster, client
 
 

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from random import Random
 from typing import Any
 
-import dask
-from distributed import Client, Scheduler, Worker
-
 from computemesh.node import Node, NodeFacts, Sample
 from computemesh.scheduler_plugin import MeshPlugin
+from computemesh.testing.dask_cluster import in_process_cluster
 
 GB = 10**9
 
@@ -40,15 +38,6 @@ async def simulated(
         "distributed.scheduler.default-task-durations": {name: f"{mean}s" for name, mean in durations.items()},
         "distributed.admin.tick.limit": "60s",
     }
-    async with AsyncExitStack() as stack:
-        stack.enter_context(dask.config.set(settings))
-        scheduler = await stack.enter_async_context(
-            Scheduler(host="127.0.0.1", port=0, dashboard=False, dashboard_address="127.0.0.1:0")
-        )
-        if mesh:
-            await scheduler.register_scheduler_plugin(
-                MeshPlugin(nodes(speeds), foreign_sampling=False, random=Random(0)), idempotent=True
-            )
-        for name in speeds:
-            await stack.enter_async_context(Worker(scheduler.address, name=name, nthreads=1, host="127.0.0.1"))
-        yield scheduler, await stack.enter_async_context(Client(scheduler.address, asynchronous=True))
+    plugins = [MeshPlugin(nodes(speeds), foreign_sampling=False, random=Random(0))] if mesh else []
+    async with in_process_cluster(dict.fromkeys(speeds, 1), plugins=plugins, config=settings) as cluster:
+        yield cluster.scheduler, cluster.client

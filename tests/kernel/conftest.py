@@ -9,9 +9,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-import dask
 import pytest
-from distributed import Client, LocalCluster
+from distributed import LocalCluster
 from IPython.core.interactiveshell import InteractiveShell
 from IPython.utils.capture import capture_output
 from traitlets.config import Config
@@ -19,6 +18,7 @@ from traitlets.config import Config
 from computemesh.kernel import connection
 from computemesh.kernel.extension import load_ipython_extension_into, unload_ipython_extension_from
 from computemesh.testing import wait_for
+from computemesh.testing.dask_cluster import process_cluster
 
 
 @dataclass(frozen=True)
@@ -62,24 +62,9 @@ def no_home(tmp_path, monkeypatch):
     connection.disconnect()
 
 
-def two_workers(threads: int) -> LocalCluster:
-    return LocalCluster(
-        n_workers=2,
-        threads_per_worker=threads,
-        processes=True,
-        protocol="tcp",
-        host="127.0.0.1",
-        dashboard_address="127.0.0.1:0",
-        silence_logs=50,
-    )
-
-
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[LocalCluster]:
-    with (
-        dask.config.set({"distributed.scheduler.validate": True, "distributed.worker.validate": True}),
-        two_workers(threads=1) as made,
-    ):
+    with process_cluster(2) as made:
         yield made
 
 
@@ -109,6 +94,8 @@ def local(shell) -> Notebook:
 @pytest.fixture
 def mesh(cluster) -> Iterator[connection.Mesh]:
     with connection.connect(cluster.scheduler_address) as made:
+        # An earlier test may have killed a worker.
+        wait_for(lambda: len(cluster.scheduler.running) == 2, "two workers")
         yield made
 
 
@@ -116,6 +103,11 @@ def mesh(cluster) -> Iterator[connection.Mesh]:
 def mesh_with_plugin(capsule_cluster) -> Iterator[connection.Mesh]:
     """A connection to the cluster whose scheduler has the mesh's plugin."""
     with connection.connect(capsule_cluster.scheduler_address) as made:
+        # An earlier test may have killed a worker.
+        wait_for(
+            lambda: sum("capsule" in node["executors"] for node in made.ask("mesh_nodes")) == 2,
+            "two workers with capsules",
+        )
         yield made
 
 
@@ -131,14 +123,7 @@ def capsule_cluster() -> Iterator[LocalCluster]:
     from computemesh.node_agent.capsule_plugin import CapsulePlugin
     from computemesh.scheduler_plugin import MeshPlugin
 
-    with (
-        dask.config.set({"distributed.worker.memory.pause": False}),
-        two_workers(threads=2) as made,
-        Client(made, set_as_default=False) as client,
-    ):
-        client.register_plugin(MeshPlugin(foreign_sampling=False))
-        client.register_plugin(CapsulePlugin(1))
-        wait_for(lambda: all("capsule" in place["executors"] for place in client.sync(client.scheduler.mesh_nodes)))
+    with process_cluster(2, 2, plugins=[MeshPlugin(foreign_sampling=False), CapsulePlugin(1)]) as made:
         yield made
 
 

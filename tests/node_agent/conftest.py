@@ -1,10 +1,11 @@
-"""Real Dask clusters in one process, and bounded waiting."""
+"""Fixtures of the node agent's tests."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,14 +14,12 @@ import dask
 import pytest
 from distributed import Client, Scheduler, Worker
 
-from computemesh.certificates import Role
-from computemesh.dask_security import MeshSecurity
 from computemesh.node_agent.capsule_plugin import CapsulePlugin
 from computemesh.node_agent.capsules import CapsuleExecutor
 from computemesh.testing import async_wait_for
+from computemesh.testing.dask_cluster import in_process_cluster
 
-from .fake_driver import tls_scheduler
-from .real_agent import Mesh
+from .real_agent import Mesh, running_mesh
 from .waiting import BOUND, needed
 
 
@@ -45,45 +44,26 @@ class Cluster:
         return int(capsule.pid)
 
 
+@asynccontextmanager
+async def capsule_cluster(plugin: CapsulePlugin) -> AsyncIterator[Cluster]:
+    """Run an in-process cluster with one worker that has `plugin`."""
+    async with in_process_cluster() as made:
+        worker = await made.add_worker("n1", plugins=[plugin])
+        assert plugin.executor is not None
+        yield Cluster(made.scheduler, worker, made.client, plugin.executor)
+        worker.validate_state()
+
+
 @pytest.fixture
 async def cluster() -> AsyncIterator[Cluster]:
-    settings = {
-        "distributed.scheduler.validate": True,
-        "distributed.worker.validate": True,
-        "distributed.admin.log-format": "%(message)s",
-        "distributed.worker.memory.pause": False,
-    }
-    with dask.config.set(settings):
-        async with (
-            Scheduler(host="127.0.0.1", port=0, dashboard_address=":0", validate=True) as scheduler,
-            Worker(scheduler.address, nthreads=2, name="n1", host="127.0.0.1", validate=True) as worker,
-        ):
-            plugin = CapsulePlugin()
-            await worker.plugin_add(plugin)
-            assert plugin.executor is not None
-            async with Client(scheduler.address, asynchronous=True) as client:
-                yield Cluster(scheduler, worker, client, plugin.executor)
-            worker.validate_state()
+    async with capsule_cluster(CapsulePlugin()) as made:
+        yield made
 
 
 @pytest.fixture
 async def mesh(tmp_path: Path) -> AsyncIterator[Mesh]:
-    made = Mesh(tmp_path)
-    made.driver.open()
-    async with tls_scheduler(made.driver) as scheduler:
-        made.scheduler = scheduler
-        made.driver.scheduler_address = scheduler.address
-        user = made.driver.authority.identity(tmp_path / "user", Role.USER, "ada", made.driver.address)
-        async with Client(scheduler.address, security=MeshSecurity(user), asynchronous=True) as client:
-            made.client = client
-            try:
-                yield made
-            finally:
-                for agent in made.agents:
-                    if agent.process.returncode is None:
-                        agent.process.kill()
-                        await agent.ends()
-    await made.driver.close()
+    async with running_mesh(tmp_path) as made:
+        yield made
 
 
 @pytest.fixture

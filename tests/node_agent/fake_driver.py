@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from distributed import Scheduler
 from tornado.httpserver import HTTPServer
 from tornado.netutil import bind_sockets
 from tornado.web import Application, RequestHandler
@@ -209,14 +208,7 @@ class Enrolment(Route):
         self.finish({"role": "node", "name": asked["name"], "certificate": certificate.decode()})
 
 
-def tls_scheduler(driver: FakeDriver) -> Scheduler:
-    """Return a scheduler, not yet started, that holds a scheduler certificate."""
+def scheduler_security(driver: FakeDriver) -> MeshSecurity:
+    """Return the TLS credentials of the driver's scheduler."""
     identity = driver.authority.identity(driver.folder / "scheduler", Role.SCHEDULER, "scheduler", driver.address)
-    return Scheduler(
-        host="127.0.0.1",
-        port=0,
-        protocol="tls",
-        security=MeshSecurity(identity),
-        dashboard_address=":0",
-        validate=True,
-    )
+    return MeshSecurity(identity)

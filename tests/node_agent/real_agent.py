@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -14,9 +15,12 @@ import psutil
 from distributed import Client, Scheduler
 
 from computemesh import protocol
+from computemesh.certificates import Role
+from computemesh.dask_security import MeshSecurity
 from computemesh.testing import async_wait_for
+from computemesh.testing.dask_cluster import InProcessCluster, in_process_cluster
 
-from .fake_driver import FakeDriver
+from .fake_driver import FakeDriver, scheduler_security
 from .waiting import BOUND
 
 REPOSITORY = Path(__file__).parents[2]
@@ -118,3 +122,31 @@ class Mesh:
     def submit(self, function: object, *arguments: object, executor: str = "capsule", **mesh: object) -> object:
         with dask.annotate(executor=executor, mesh=mesh):
             return self.client.submit(function, *arguments, pure=False)
+
+
+@asynccontextmanager
+async def tls_cluster(driver: FakeDriver) -> AsyncIterator[InProcessCluster]:
+    """Run a scheduler and a user's client. The driver's next welcome names this scheduler."""
+    user = driver.authority.identity(driver.folder.parent / "user", Role.USER, "ada", driver.address)
+    async with in_process_cluster(
+        security=scheduler_security(driver), client_security=MeshSecurity(user), set_as_default=False
+    ) as cluster:
+        driver.scheduler_address = cluster.scheduler.address
+        yield cluster
+
+
+@asynccontextmanager
+async def running_mesh(folder: Path) -> AsyncIterator[Mesh]:
+    """Run a fake driver and its scheduler. Kill the remaining agents at the end."""
+    mesh = Mesh(folder)
+    mesh.driver.open()
+    async with tls_cluster(mesh.driver) as cluster:
+        mesh.scheduler, mesh.client = cluster.scheduler, cluster.client
+        try:
+            yield mesh
+        finally:
+            for agent in mesh.agents:
+                if agent.process.returncode is None:
+                    agent.process.kill()
+                    await agent.ends()
+            await mesh.driver.close()

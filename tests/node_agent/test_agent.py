@@ -17,8 +17,8 @@ from computemesh.errors import Interrupted, TaskDied
 from computemesh.node import Harvest
 from computemesh.testing import async_wait_for
 
-from .fake_driver import FakeDriver, tls_scheduler
-from .real_agent import Mesh
+from .fake_driver import FakeDriver
+from .real_agent import Mesh, tls_cluster
 from .waiting import BOUND
 
 
@@ -148,10 +148,9 @@ async def test_silent_driver_is_left_and_tried_again(mesh: Mesh) -> None:
 async def test_new_scheduler_gets_the_worker(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--service", "--dedicated")
     worker = await mesh.worker_of(agent)
-    async with tls_scheduler(mesh.driver) as second:
-        mesh.driver.scheduler_address = second.address
+    async with tls_cluster(mesh.driver) as second:
         mesh.driver.tell(mesh.driver.welcome())
-        await async_wait_for(lambda: second.workers)
+        await async_wait_for(lambda: second.scheduler.workers)
         await async_wait_for(lambda: not worker.is_running())
 
 
@@ -162,10 +161,9 @@ async def test_lost_scheduler_ends_the_worker_which_comes_back(mesh: Mesh) -> No
     mesh.driver.tell(mesh.driver.welcome())
     await mesh.scheduler.close()
     await async_wait_for(lambda: "lost the connection to its scheduler" in agent.log())
-    async with tls_scheduler(mesh.driver) as second:
-        mesh.driver.scheduler_address = second.address
+    async with tls_cluster(mesh.driver) as second:
         mesh.driver.tell(mesh.driver.welcome())
-        await async_wait_for(lambda: second.workers)
+        await async_wait_for(lambda: second.scheduler.workers)
     assert not mesh.driver.of(protocol.Report)
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import dask
 import numpy as np
 import pytest
-from distributed import Client, Scheduler, Worker
+from distributed import Worker
 
 import computemesh.output
 from computemesh.errors import Interrupted, TaskDied
@@ -22,7 +22,7 @@ from computemesh.node_agent.movable import Movables
 from computemesh.protocol import ADOPT, CAPSULE_AT, CapsuleEnded
 from computemesh.testing import async_wait_for
 
-from .conftest import Cluster
+from .conftest import Cluster, capsule_cluster
 from .plain_carrier import PlainCarrier
 
 
@@ -40,22 +40,12 @@ class Travelling(Cluster):
 @pytest.fixture
 async def travelling(tmp_path: Path) -> AsyncIterator[Travelling]:
     carrier = PlainCarrier(tmp_path)
-    settings = {"distributed.scheduler.validate": True, "distributed.worker.validate": True}
-    with dask.config.set(settings):
-        async with (
-            Scheduler(host="127.0.0.1", port=0, dashboard_address=":0", validate=True) as scheduler,
-            Worker(scheduler.address, nthreads=2, name="n1", host="127.0.0.1", validate=True) as worker,
-        ):
-            said: list[dict[str, object]] = []
-            scheduler.stream_handlers[CAPSULE_AT] = lambda **about: said.append(about)
-            plugin = CapsulePlugin(spares=0, movables=carrier.movables())
-            await worker.plugin_add(plugin)
-            assert plugin.executor is not None
-            async with Client(scheduler.address, asynchronous=True) as client:
-                made = Travelling(scheduler, worker, client, plugin.executor)
-                made.carrier, made.said = carrier, said
-                yield made
-            carrier.end()
+    async with capsule_cluster(CapsulePlugin(spares=0, movables=carrier.movables())) as cluster:
+        made = Travelling(**vars(cluster))
+        made.carrier, made.said = carrier, []
+        made.scheduler.stream_handlers[CAPSULE_AT] = lambda **about: made.said.append(about)
+        yield made
+        carrier.end()
 
 
 async def where(cluster: Travelling) -> str:

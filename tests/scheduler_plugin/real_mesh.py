@@ -4,25 +4,17 @@ from __future__ import annotations
 
 import threading
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from random import Random
 from typing import Any
 
-import dask
-from distributed import Client, Scheduler, Worker
-
 from computemesh.node import GpuFacts, Node, NodeFacts, Sample
 from computemesh.scheduler_plugin import MeshPlugin
+from computemesh.testing.dask_cluster import TEST_CONFIG, InProcessCluster, in_process_cluster
 
 GB = 10**9
 CHECKED = {
-    "distributed.scheduler.validate": True,
-    "distributed.worker.validate": True,
-    "distributed.admin.tick.limit": "60s",
-    "distributed.worker.memory.target": False,
-    "distributed.worker.memory.spill": False,
-    "distributed.worker.memory.pause": False,
-    "distributed.worker.memory.terminate": False,
+    **TEST_CONFIG,
     "distributed.scheduler.active-memory-manager.interval": "100ms",
     "distributed.scheduler.work-stealing-interval": "50ms",
     # Tests tell by the results' places where tasks ran.
@@ -46,15 +38,10 @@ def node(name: str, speed: float = 1.0, gpus: tuple[int, ...] = (), **about: Any
 class Mesh:
     """A scheduler, its workers, a client and the plugin."""
 
-    def __init__(self, scheduler: Scheduler, client: Client, plugin: MeshPlugin, stack: AsyncExitStack) -> None:
-        self.scheduler, self.client, self.plugin = scheduler, client, plugin
-        self._stack = stack
-        self.workers: dict[str, Worker] = {}
-
-    async def join(self, name: str, nthreads: int = 2, **settings: Any) -> Worker:
-        worker = Worker(self.scheduler.address, name=name, nthreads=nthreads, **settings)
-        self.workers[name] = await self._stack.enter_async_context(worker)
-        return self.workers[name]
+    def __init__(self, cluster: InProcessCluster, plugin: MeshPlugin) -> None:
+        self.cluster, self.plugin = cluster, plugin
+        self.scheduler, self.client, self.workers = cluster.scheduler, cluster.client, cluster.workers
+        self.join = cluster.add_worker
 
     def ran(self, futures: Any) -> dict[str, int]:
         """Return how many of the finished tasks each node has the result of."""
@@ -82,24 +69,14 @@ async def mesh(
 ) -> AsyncIterator[Mesh]:
     """Start a mesh; a worker is a name or (name, threads)."""
     settings = {**CHECKED, **{name.replace("__", ".").replace("_", "-"): value for name, value in config.items()}}
-    async with AsyncExitStack() as stack:
-        stack.enter_context(dask.config.set(settings))
-        scheduler = await stack.enter_async_context(
-            Scheduler(dashboard=False, dashboard_address=":0", host="127.0.0.1", port=0)
-        )
-        made = plugin or MeshPlugin(nodes, foreign_sampling=False, random=Random(1))
-        await scheduler.register_scheduler_plugin(made, idempotent=False)
-        client = await stack.enter_async_context(Client(scheduler.address, asynchronous=True))
-        found = Mesh(scheduler, client, made, stack)
-        for worker in workers:
-            name, nthreads = (worker, 2) if isinstance(worker, str) else worker
-            await found.join(name, nthreads)
+    plugin = plugin or MeshPlugin(nodes, foreign_sampling=False, random=Random(1))
+    threads = dict((worker, 2) if isinstance(worker, str) else worker for worker in workers)
+    async with in_process_cluster(threads, plugins=[plugin], config=settings) as cluster:
         try:
-            yield found
+            yield Mesh(cluster, plugin)
         finally:
             for waited_for in LATCHES.values():
                 waited_for.set()
-        scheduler.validate_state()
 
 
 LATCHES: dict[str, threading.Event] = {}

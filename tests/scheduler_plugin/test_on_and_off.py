@@ -10,12 +10,13 @@ import sys
 
 import dask
 import pytest
-from distributed import Client, Scheduler, Worker
+from distributed import Client, Scheduler
 
 from computemesh.node import Harvest
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.scheduler_plugin.overrides import UnsupportedDask
 from computemesh.testing import async_wait_for
+from computemesh.testing.dask_cluster import in_process_cluster
 
 from .real_mesh import CHECKED, LATCHES, held, latch, mesh, node
 
@@ -44,15 +45,9 @@ def traces(scheduler):
 
 @contextlib.asynccontextmanager
 async def plain_cluster(names=("a", "b")):
-    async with contextlib.AsyncExitStack() as stack:
-        stack.enter_context(dask.config.set(CHECKED))
-        made = Scheduler(dashboard=False, dashboard_address=":0", host="127.0.0.1", port=0)
-        scheduler = await stack.enter_async_context(made)
-        client = await stack.enter_async_context(Client(scheduler.address, asynchronous=True))
-        for name in names:
-            await stack.enter_async_context(Worker(scheduler.address, name=name, nthreads=1))
-        await async_wait_for(lambda: len(scheduler.running) == len(names))
-        yield scheduler, client
+    async with in_process_cluster(dict.fromkeys(names, 1), config=CHECKED) as cluster:
+        await async_wait_for(lambda: len(cluster.scheduler.running) == len(names))
+        yield cluster.scheduler, cluster.client
 
 
 @pytest.mark.parametrize("sampling", [False, True])

@@ -43,7 +43,7 @@ async def wakes(m: Mesh, ended: list[str] | None = None) -> None:
     assert await kept.take_from(m.workers["laptop"])
     worker = Worker(m.scheduler.address, name="laptop", nthreads=2)
     kept.give_to(worker)
-    m.workers["laptop"] = await m._stack.enter_async_context(worker)
+    await m.cluster.start_worker(worker)
 
 
 async def test_a_run_that_went_on_counts_though_its_task_has_begun_elsewhere():
