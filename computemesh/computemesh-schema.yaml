@@ -94,6 +94,7 @@ properties:
           capsule-spares: {type: integer}
           migration: {type: boolean}
           follow: {type: boolean}
+          lower-priority: {type: boolean}
           control-groups: {type: boolean}
           upgrade: {type: boolean}
           sandbox: {type: [string, boolean]}

@@ -62,6 +62,7 @@ computemesh:
     capsule-spares: 1        # warm processes waiting for a capsule task
     migration: true          # let running tasks move to and from this machine, where that works (`mesh doctor`)
     follow: true             # let a large task that leaves run on before its memory has followed; false: it takes it along
+    lower-priority: true     # run the worker and its tasks at low CPU and I/O priority; false: at the agent's priority
     control-groups: true     # keep tasks from the owner's way with a control group where one can be made
     upgrade: true            # let the driver change this agent's version (`mesh upgrade`)
     sandbox: auto            # how tasks are confined: bubblewrap, landlock, seccomp, off, or auto: the best that works

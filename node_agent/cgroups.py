@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh.config import value
+from computemesh.errors import BadConfiguration
 
 from .processes import KILL, LINUX, tree_of
 
@@ -42,6 +43,22 @@ class Wanted:
     memory: int
     """Bytes above which the kernel takes memory back from the group first."""
     processes: int
+    lower_priority: bool = True
+    """Whether to lower the CPU and I/O weights. The limits apply either way."""
+
+
+def lowers_priority() -> bool:
+    """Return the setting ``computemesh.agent.lower-priority``.
+
+    Raises
+    ------
+    BadConfiguration
+        If the value is not a boolean.
+    """
+    found = value("agent.lower-priority")
+    if not isinstance(found, bool):
+        raise BadConfiguration(f"computemesh.agent.lower-priority is {found!r}: set it to true or false")
+    return found
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,10 +140,11 @@ def group_name(process: int) -> str:
 
 def make_group(name: str, wanted: Wanted, root: Path = ROOT, own: Path = OWN) -> tuple[Group | None, Mechanism]:
     """Make the best group that this process may make, removing those of agents that were killed."""
+    priority = "low priority" if wanted.lower_priority else "normal priority"
     if not LINUX:
-        return None, Mechanism("low priority", "this system has no control groups")
+        return None, Mechanism(priority, "this system has no control groups")
     if not value("agent.control-groups"):
-        return None, Mechanism("low priority of each process", "computemesh.agent.control-groups is off")
+        return None, Mechanism(f"{priority} of each process", "computemesh.agent.control-groups is off")
     why: list[str] = []
     for place in places(root, own, why):
         remove_stale(place.folder)
@@ -139,8 +157,9 @@ def make_group(name: str, wanted: Wanted, root: Path = ROOT, own: Path = OWN) ->
             continue
         if made is not None:
             words = "a weight" if wanted.dedicated else "idle CPU time alone"
+            words = words if wanted.lower_priority else priority
             return made, Mechanism(f"a control group (version {version}, {words})", "; ".join(why))
-    return None, Mechanism("low priority of each process", "; ".join(why) or "no control group that we may use")
+    return None, Mechanism(f"{priority} of each process", "; ".join(why) or "no control group that we may use")
 
 
 def mechanism(wanted: Wanted, root: Path = ROOT, own: Path = OWN) -> Mechanism:
@@ -199,9 +218,13 @@ def _make_2(name: str, wanted: Wanted, candidates: Iterable[Place]) -> Group | N
         folder = place.folder / name
         folder.mkdir(exist_ok=True)
         try:
-            _write(folder, "cpu.weight", str(DEDICATED_WEIGHT if wanted.dedicated else 1))
-            if not wanted.dedicated:
-                _write(folder, "cpu.idle", "1")
+            if wanted.lower_priority:
+                weight = DEDICATED_WEIGHT if wanted.dedicated else 1
+                _write(folder, "cpu.weight", str(weight))
+                if not wanted.dedicated:
+                    _write(folder, "cpu.idle", "1")
+                with contextlib.suppress(OSError):  # the io controller is optional
+                    _write(folder, "io.weight", f"default {weight}")
             if wanted.quota is not None:
                 period = int(PERIOD_SECONDS * 1e6)
                 _write(folder, "cpu.max", f"{max(1000, round(wanted.quota * period))} {period}")
@@ -210,7 +233,6 @@ def _make_2(name: str, wanted: Wanted, candidates: Iterable[Place]) -> Group | N
             raise
         for file, text in (
             ("memory.high", str(wanted.memory)),
-            ("io.weight", f"default {DEDICATED_WEIGHT if wanted.dedicated else 1}"),
             ("pids.max", str(wanted.processes)),
         ):
             # Good to have: without the controller the file is not there.
@@ -260,8 +282,9 @@ def _make_1(name: str, wanted: Wanted, candidates: Iterable[Place]) -> Group | N
             folder.mkdir(exist_ok=True)
             if "cpu" in place.controllers:
                 # Shares first: an idle group has no say in them.
-                _write(folder, "cpu.shares", "512" if wanted.dedicated else "2")
-                if not wanted.dedicated:
+                if wanted.lower_priority:
+                    _write(folder, "cpu.shares", "512" if wanted.dedicated else "2")
+                if wanted.lower_priority and not wanted.dedicated:
                     with contextlib.suppress(OSError):  # Linux 5.15 and later
                         _write(folder, "cpu.idle", "1")
                 if wanted.quota is not None:
@@ -269,11 +292,10 @@ def _make_1(name: str, wanted: Wanted, candidates: Iterable[Place]) -> Group | N
                     _write(folder, "cpu.cfs_period_us", str(period))
                     _write(folder, "cpu.cfs_quota_us", str(max(1000, round(wanted.quota * period))))
                     paces = True
-            for file, text in (
-                ("memory.soft_limit_in_bytes", str(wanted.memory)),
-                ("blkio.bfq.weight", str(DEDICATED_WEIGHT * 10 if wanted.dedicated else 1)),
-                ("pids.max", str(wanted.processes)),
-            ):
+            optional = {"memory.soft_limit_in_bytes": str(wanted.memory), "pids.max": str(wanted.processes)}
+            if wanted.lower_priority:
+                optional["blkio.bfq.weight"] = str(DEDICATED_WEIGHT * 10 if wanted.dedicated else 1)
+            for file, text in optional.items():
                 if (folder / file).exists():
                     with contextlib.suppress(OSError):
                         _write(folder, file, text)

@@ -26,7 +26,7 @@ from computemesh.requirement import requirement_from
 from .agent import Agent
 from .agent_plan import AgentPlan
 from .benchmark import core_speed
-from .cgroups import Wanted, mechanism
+from .cgroups import Wanted, lowers_priority, mechanism
 from .displays import displays_from
 from .facts import cpu_model, node_facts
 from .gpu import find_gpus
@@ -170,6 +170,7 @@ def _run(given: Asked, folder: Path) -> Path | None:
 
     if given.trial:
         die_with_parent(os.getppid())
+    lower_priority = lowers_priority()
     asked = kept_wishes(given, folder / "node" / "lending.json")
     portion = portion_of(asked)
     share, memory = portion.share, portion.memory
@@ -181,7 +182,7 @@ def _run(given: Asked, folder: Path) -> Path | None:
     dedicated = bool(asked.dedicated)
     house = choose(folder, memory)
     quota = share.lent if share.paced else None
-    priority = mechanism(Wanted(dedicated, quota, memory, house.limits.processes))
+    priority = mechanism(Wanted(dedicated, quota, memory, house.limits.processes, lower_priority))
     logger.info("kept from the owner's way by %s", priority)
     facts = node_facts(
         identity.name, share, memory, speed, gpus, asked.site, portion.pools, dedicated, str(priority), str(house)

@@ -25,7 +25,7 @@ from computemesh.sandbox.layers import Layer
 from .accounting import Accounting, Member, used_below
 from .backoff import BackOff
 from .caps import Caps
-from .cgroups import Group, group_name, make_group
+from .cgroups import Group, group_name, lowers_priority, make_group
 from .full_disk import is_full
 from .held_identity import credentials_of
 from .log_files import OutputLog
@@ -391,7 +391,9 @@ class Supervisor:
         self._host = self._own_address(scheduler)
         if await self._can_move():
             place = Path(self._plan.identity) / "carrier"
-            made = house_of(house, place, self.carrier.user, os.environ, self._plan.dedicated, CAPSULE)
+            made = house_of(
+                house, place, self.carrier.user, os.environ, self._plan.dedicated, CAPSULE, lowers_priority()
+            )
             self._house = replace(made, environment={**made.environment, **self._plan.environment})
         self.starting = True
         try:

@@ -68,6 +68,7 @@ class WorkerSettings:
     host: str
     """Address to listen on; it is also what peers are told."""
     dedicated: bool = False
+    lower_priority: bool = True
     confinement: Confinement | None = None
     """What it gives up before it runs a task; None: nothing."""
     credentials: Credentials | None = None
@@ -82,7 +83,8 @@ def main() -> None:
     """Serve until told to retire, or until the agent or the scheduler is gone."""
     orders, told = detach_control_pipes()
     settings = msgspec.json.decode(orders.readline(), type=WorkerSettings)
-    step_back(settings.dedicated)
+    if settings.lower_priority:
+        step_back(settings.dedicated)
     if settings.confinement is not None:
         confine(settings.confinement)
         os.chdir(os.environ["HOME"])

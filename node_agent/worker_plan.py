@@ -10,7 +10,7 @@ from pathlib import Path
 from computemesh.identity import load_identity
 from computemesh.sandbox.layers import Layer, Sandbox
 
-from .cgroups import Wanted
+from .cgroups import Wanted, lowers_priority
 from .held_identity import credentials_of
 from .processes import children_of
 from .share import Share
@@ -58,6 +58,7 @@ class WorkerPlan:
             local_directory=house.local_directory,
             host=host,
             dedicated=self.dedicated,
+            lower_priority=lowers_priority(),
             confinement=house.confinement if held else None,
             credentials=credentials_of(load_identity(Path(self.identity))) if held else None,
             spill=house.limits.disk // 2 if held else 0,
@@ -78,7 +79,7 @@ class WorkerPlan:
     def wanted(self) -> Wanted:
         """What a control group for it is to do."""
         quota = self.share.lent if self.share.paced else None
-        return Wanted(self.dedicated, quota, self.memory, self.sandbox.limits.processes)
+        return Wanted(self.dedicated, quota, self.memory, self.sandbox.limits.processes, lowers_priority())
 
 
 def own_processes(worker: int, layer: Layer) -> frozenset[int]:

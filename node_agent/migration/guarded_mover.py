@@ -188,7 +188,7 @@ class GuardedMover(Mover):
                 self._save(order.name)
                 send_files(sealed, self._folder(order.name))
                 wire.say()
-                if not self._house.dedicated:
+                if self._house.lower_priority and not self._house.dedicated:
                     # Of this thread alone. The task waits no more: the rest is in nobody's way.
                     os.setpriority(os.PRIO_PROCESS, 0, 19)
                 send_images(sealed, images)

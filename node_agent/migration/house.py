@@ -103,10 +103,17 @@ class House:
     filtered: bool = True
     """System calls are taken away, as from other guests."""
     dedicated: bool = False
+    lower_priority: bool = True
 
 
 def house_of(
-    sandbox: Sandbox, place: Path, user: int, surrounding: Mapping[str, str], dedicated: bool, program: tuple[str, ...]
+    sandbox: Sandbox,
+    place: Path,
+    user: int,
+    surrounding: Mapping[str, str],
+    dedicated: bool,
+    program: tuple[str, ...],
+    lower_priority: bool = True,
 ) -> House:
     """Return the house for the capsules of a worker that lives in `sandbox`."""
     limits = sandbox.limits
@@ -126,6 +133,7 @@ def house_of(
         largest_file=limits.disk,
         filtered=sandbox.filtered,
         dedicated=dedicated,
+        lower_priority=lower_priority,
     )
 
 

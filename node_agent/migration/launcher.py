@@ -46,7 +46,8 @@ def main() -> None:
 def _become_capsule(house: House, name: str, trouble: int) -> NoReturn:
     try:
         os.setsid()
-        step_back(house.dedicated)
+        if house.lower_priority:
+            step_back(house.dedicated)
         # Found before the machine's folders are out of sight: what is seen then may be anybody's.
         system_calls.library()
         import_module("resource")

@@ -256,7 +256,7 @@ class Mover:
             raise
         self._later[process] = later
         threading.Thread(target=self._complete, args=(process, later), daemon=True).start()
-        if not self._house.dedicated:
+        if self._house.lower_priority and not self._house.dedicated:
             # Of its own session's making, and so without the low priority of the one before.
             with contextlib.suppress(OSError):
                 Path(f"/proc/{process}/autogroup").write_text(STEPPED_BACK, "ascii")
@@ -333,7 +333,7 @@ def main() -> None:
     wire = socket.socket(fileno=int(sys.argv[1]))
     wire.set_inheritable(False)
     start = msgspec.json.decode(wire.recv(LONGEST), type=Start)
-    if not start.house.dedicated:
+    if start.house.lower_priority and not start.house.dedicated:
         # What it does for those who leave is in the way of the owner who came.
         os.setpriority(os.PRIO_PROCESS, 0, 10)
     try:

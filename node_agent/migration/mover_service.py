@@ -245,7 +245,7 @@ def serve_agent(wire: socket.socket, others: int) -> None:
             given = hold((bind for bind in asked.binds if bind.target not in OWN_SYSTEM), caller)
             memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
             house = house_for(asked, tasks, settings.users[caller.user], caller.group, own + given, memory)
-            if not house.dedicated:
+            if house.lower_priority and not house.dedicated:
                 os.setpriority(os.PRIO_PROCESS, 0, 10)
             build(house)
             wire.send(msgspec.json.encode(ready(house, program)))

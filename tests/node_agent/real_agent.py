@@ -89,6 +89,8 @@ class Mesh:
         # Keys that another test presses are none of this one's owner's.
         watched = repr([display] if (display := environment.get("DISPLAY")) else [])
         environment = {"DASK_COMPUTEMESH__AGENT__DISPLAYS": watched, **environment}
+        # Concurrent tests would starve a low-priority worker.
+        environment.setdefault("DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY", "False")
         process = await asyncio.create_subprocess_exec(
             *under, sys.executable, "-c", JOIN, "join", "--home", str(home), *options,
             stdin=asyncio.subprocess.DEVNULL,

@@ -320,14 +320,43 @@ async def test_the_same_join_command_a_second_time_goes_on(mesh: Mesh) -> None:
     assert "this machine is enrolled as desk-1 already" in errors
 
 
-async def test_worker_and_capsules_step_back_for_an_owner(mesh: Mesh) -> None:
+def _priority(process: int = 0) -> tuple[int, int]:
+    return os.sched_getscheduler(process), os.getpriority(os.PRIO_PROCESS, process)
+
+
+async def test_worker_lowers_priority(mesh: Mesh) -> None:
     mesh.policy("n1", idle="0 s")
-    agent = await mesh.join("n1", "--service")
+    # The worker is observed from outside and without an idle cgroup: on a busy machine it may never finish starting.
+    agent = await mesh.join(
+        "n1",
+        "--service",
+        DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY="True",
+        DASK_COMPUTEMESH__AGENT__CONTROL_GROUPS="False",
+    )
+
+    def worker_is_idle_class() -> bool:
+        with contextlib.suppress(psutil.Error, ProcessLookupError):
+            workers = [each for each in agent.see() if "computemesh.node_agent.worker" in each.cmdline()]
+            return any(_priority(each.pid) == (os.SCHED_IDLE, 19) for each in workers)
+        return False
+
+    await async_wait_for(worker_is_idle_class, "the worker to lower its priority")
+    assert _priority(agent.process.pid) == _priority()
+
+
+async def test_capsules_inherit_lower_priority(mesh: Mesh) -> None:
+    agent = await mesh.join("n1", "--service", "--dedicated", DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY="True")
     worker = await mesh.worker_of(agent)
-    policy, nice = await mesh.submit(lambda: (os.sched_getscheduler(0), os.getpriority(os.PRIO_PROCESS, 0)))
-    assert (policy, nice) == (os.SCHED_IDLE, 19)
-    assert os.sched_getscheduler(worker.pid) == os.SCHED_IDLE
-    assert os.sched_getscheduler(agent.process.pid) == os.SCHED_OTHER
+    in_capsule = await mesh.submit(lambda: (os.sched_getscheduler(0), os.getpriority(os.PRIO_PROCESS, 0)))
+    assert in_capsule == _priority(worker.pid) == (os.SCHED_OTHER, max(5, _priority()[1]))
+
+
+async def test_lower_priority_disabled(mesh: Mesh) -> None:
+    mesh.policy("n1", idle="0 s")
+    agent = await mesh.join("n1", "--service", DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY="False")
+    worker = await mesh.worker_of(agent)
+    in_capsule = await mesh.submit(lambda: (os.sched_getscheduler(0), os.getpriority(os.PRIO_PROCESS, 0)))
+    assert in_capsule == _priority(worker.pid) == _priority()
     assert (await mesh.submit(lambda: os.environ["OMP_NUM_THREADS"])) == str(psutil.cpu_count())
 
 

@@ -6,10 +6,13 @@ import contextlib
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
+import dask
 import pytest
 
+from computemesh.errors import BadConfiguration
 from computemesh.node_agent import cgroups
 from computemesh.node_agent.cgroups import Group, Mechanism, Wanted, make_group, places, remove_stale
 
@@ -61,6 +64,22 @@ def test_a_dedicated_node_has_a_weight_and_is_not_idle(tmp_path: Path) -> None:
     make_group("computemesh-1", DEDICATED, tmp_path, own)
     assert (folder / "computemesh-1" / "cpu.weight").read_text() == "50"
     assert not (folder / "computemesh-1" / "cpu.idle").exists()
+
+
+@pytest.mark.parametrize(("layout", "quota"), [(version_1, "cpu.cfs_quota_us"), (version_2, "cpu.max")])
+def test_normal_priority_sets_limits_only(tmp_path: Path, layout, quota: str) -> None:
+    own, _ = layout(tmp_path)
+    group, mechanism = make_group("computemesh-1", replace(HALF_A_CORE, lower_priority=False), tmp_path, own)
+    written = {file.name for folder in group.folders for file in folder.iterdir()}
+    assert quota in written
+    assert not written & {"cpu.weight", "cpu.shares", "cpu.idle", "io.weight"}
+    assert "normal priority" in mechanism.name
+
+
+def test_lower_priority_setting() -> None:
+    assert cgroups.lowers_priority()
+    with dask.config.set({"computemesh.agent.lower-priority": "no"}), pytest.raises(BadConfiguration, match="is 'no'"):
+        cgroups.lowers_priority()
 
 
 def test_version_2_holds_to_a_quota(tmp_path: Path) -> None:
