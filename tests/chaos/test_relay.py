@@ -12,6 +12,7 @@ from random import Random
 
 import pytest
 
+from computemesh.testing import wait_for
 from computemesh.testing.network import Host
 from computemesh.testing.relay import Weather, arrival, concerns
 from tests.system.hosts import wired
@@ -87,7 +88,7 @@ def test_a_slow_cable_delays_both_ways_and_is_itself_again_afterwards(talk):
     host, connection = talk
     with host.through(Weather(delay=0.2)):
         assert there_and_back(connection) >= 0.4
-    assert min(there_and_back(connection) for _ in range(5)) < 0.2
+    wait_for(lambda: there_and_back(connection) < 0.2, "a round trip without the delay")
 
 
 def test_what_a_bad_cable_loses_is_sent_again(talk):
@@ -98,8 +99,10 @@ def test_what_a_bad_cable_loses_is_sent_again(talk):
 
 def test_nothing_passes_a_stalled_cable_and_then_all(talk):
     host, connection = talk
+    began = time.monotonic()
     with host.through(Weather(stall=1.5)):
-        assert there_and_back(connection, 100_000) >= 1
+        there_and_back(connection, 100_000)
+        assert time.monotonic() - began >= 1.5
 
 
 def test_one_port_is_cut_off_and_open_again_afterwards(talk):

@@ -2,8 +2,7 @@
 
 import subprocess
 import sys
-import threading
-import time
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -32,11 +31,16 @@ def test_another_process_is_named(holder, tmp_path):
 
 
 def test_a_killed_holder_gives_it_back_and_who_waits_gets_it(holder, tmp_path):
-    threading.Timer(0.3, holder.kill).start()
-    begun = time.monotonic()
-    with held(tmp_path / "lock", wait=True):
-        assert holder.wait(10) != 0
-    assert time.monotonic() - begun > 0.2
+    def acquire():
+        with held(tmp_path / "lock", wait=True):
+            return "acquired"
+
+    with ThreadPoolExecutor() as pool:
+        waiter = pool.submit(acquire)
+        acquired_early, _ = wait([waiter], timeout=0.2)
+        holder.kill()
+    assert not acquired_early
+    assert waiter.result() == "acquired"
 
 
 def test_it_can_be_taken_again_after_release(tmp_path):

@@ -8,6 +8,7 @@ import pytest
 
 from computemesh.driver import draining
 from computemesh.errors import DriverUnreachable, Refused
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 @pytest.fixture(autouse=True)
@@ -25,7 +26,7 @@ def test_what_is_left_is_told_when_it_changes_and_the_answer_is_returned():
             raise DriverUnreachable("busy just now")
         return news
 
-    assert draining.wait_and_tell(lambda: done.wait(30), look, told.append) is True
+    assert draining.wait_and_tell(lambda: done.wait(DEFAULT_TIMEOUT), look, told.append) is True
     assert told == ["3 left", "1 left"]
 
 

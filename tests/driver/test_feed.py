@@ -14,6 +14,7 @@ from computemesh.feed import FeedDelta, FeedSnapshot, FeedTopic, FromDriver, Pic
 from computemesh.gates import Limits
 from computemesh.node import GpuFacts, GpuSample, Harvest, Health, Node, NodeFacts, Sample
 from computemesh.protocol import decode, encode
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 LIMITS = Limits()
 
@@ -148,7 +149,7 @@ class Screen:
         self.heard.put_nowait(decode(message, FromDriver))
 
     async def next(self):
-        return await asyncio.wait_for(self.heard.get(), 10)
+        return await asyncio.wait_for(self.heard.get(), DEFAULT_TIMEOUT)
 
     async def next_matching(self, true):
         while not true(message := await self.next()):

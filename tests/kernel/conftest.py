@@ -6,19 +6,24 @@ import gc
 import signal
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
+import dask
 import pytest
 from distributed import LocalCluster
 from IPython.core.interactiveshell import InteractiveShell
 from IPython.utils.capture import capture_output
 from traitlets.config import Config
 
+from computemesh import config
 from computemesh.kernel import connection
 from computemesh.kernel.extension import load_ipython_extension_into, unload_ipython_extension_from
 from computemesh.testing import wait_for
 from computemesh.testing.dask_cluster import process_cluster
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 @dataclass(frozen=True)
@@ -53,6 +58,37 @@ class Notebook:
         ran = self.cell(text)
         assert ran.error is None, f"{ran.error!r}\n{ran.out}\n{ran.err}"
         return ran.result
+
+    def running(self) -> int:
+        """Return how many runs of the latest ``%%mesh`` cell the notebook shows as running."""
+        job = self.names.get("_mesh")
+        return len(job._run.progress().running) if job is not None else 0
+
+
+def blocked_on(file: Path) -> str:
+    """Return cell code that runs until `file` exists."""
+    return f"import os, time\nwhile not os.path.exists({str(file)!r}):\n    time.sleep(0.01)"
+
+
+@pytest.fixture
+def gate(tmp_path) -> Iterator[Path]:
+    """A file that tasks wait for. It is created after the test, so that no task stays on a shared cluster."""
+    path = tmp_path / "gate"
+    yield path
+    path.touch()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def load_tolerant_config() -> Iterator[None]:
+    """Lengthen two timers, here and in subprocesses: under load, connections would fail and cells show progress."""
+    seconds = f"{DEFAULT_TIMEOUT} s"
+    settings = {"computemesh.notebook.connect-timeout": seconds, "computemesh.notebook.progress-after": seconds}
+    # Load the defaults first. Otherwise leaving `dask.config.set` would remove them.
+    config.value("notebook")
+    with pytest.MonkeyPatch.context() as patch, dask.config.set(settings):
+        patch.setenv("DASK_COMPUTEMESH__NOTEBOOK__CONNECT_TIMEOUT", seconds)
+        patch.setenv("DASK_COMPUTEMESH__NOTEBOOK__PROGRESS_AFTER", seconds)
+        yield
 
 
 @pytest.fixture(autouse=True)
@@ -134,19 +170,22 @@ def capsules(shell, mesh_with_plugin) -> Notebook:
 
 
 @pytest.fixture
-def interrupt_after() -> Iterator[Callable[[float], None]]:
-    """Press Ctrl-C in this process after some seconds."""
-    timers: list[threading.Timer] = []
+def interrupt_when() -> Iterator[Callable[[Callable[[], object]], None]]:
+    """Send SIGINT to the main thread once a condition holds."""
+    finished = threading.Event()
+    watchers: list[Future[None]] = []
 
-    def press(seconds: float) -> None:
-        main = threading.main_thread().ident
-        timers.append(threading.Timer(seconds, lambda: signal.pthread_kill(main, signal.SIGINT)))
-        timers[-1].start()
+    def watch(condition: Callable[[], object]) -> None:
+        wait_for(lambda: finished.is_set() or condition(), "the moment to interrupt")
+        if not finished.is_set():
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
     # Hypothesis watches the collector in a callback, in which Python swallows an interrupt.
-    watching = gc.callbacks[:]
+    callbacks = gc.callbacks[:]
     gc.callbacks.clear()
-    yield press
-    gc.callbacks.extend(watching)
-    for timer in timers:
-        timer.cancel()
+    with ThreadPoolExecutor() as pool:
+        yield lambda condition: watchers.append(pool.submit(watch, condition))
+        finished.set()
+    gc.callbacks.extend(callbacks)
+    for watcher in watchers:
+        watcher.result()

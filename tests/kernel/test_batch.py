@@ -19,6 +19,7 @@ from computemesh.kernel.batch_screen import line
 from computemesh.kernel.commands import commands
 from computemesh.testing import wait_for
 
+from .conftest import blocked_on
 from .test_papermill import written
 from .test_papermill_resume import next_cell
 
@@ -71,7 +72,7 @@ def test_one_that_failed_is_run_again_as_often_as_was_asked(mesh, tmp_path):
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_a_signal_stops_all_saves_them_and_a_resumed_batch_ends_them(cluster, mesh, tmp_path, number, code):
     out, go, log = tmp_path / "out", tmp_path / "go", tmp_path / "log"
-    wait = f"import os, time\nwhile not os.path.exists({str(go)!r}):\n    time.sleep(0.05)"
+    wait = blocked_on(go)
     notebooks = [
         written(tmp_path / f"{name}.ipynb", f"open({str(log)!r}, 'a').write('{name} ')", wait) for name in "ab"
     ]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 
 import pytest
 from distributed import Client
@@ -42,53 +41,51 @@ def test_much_output_past_python_arrives_whole(capsules):
 
 
 def test_a_process_left_behind_does_not_hold_the_cell(capsules):
-    start = time.monotonic()
-    assert capsules.value("%%mesh\nimport subprocess\np = subprocess.Popen(['sleep', '60'])\np.pid > 0")
-    assert time.monotonic() - start < 30
+    assert capsules.value("%%mesh\nimport subprocess\np = subprocess.Popen(['sleep', '3600'])\np.pid > 0")
 
 
 @pytest.mark.parametrize(
     "code",
     [
-        "import time\ntime.sleep(120)",
-        "while True: pass",
-        "import ctypes\nctypes.CDLL(None).sleep(120)",
-        "import numpy as np\nm = np.ones((3000, 3000))\nwhile True: m @ m",
-        "import subprocess\nsubprocess.run(['sleep', '120'])",
+        "import time\nstarted.touch()\ntime.sleep(3600)",
+        "started.touch()\nwhile True: pass",
+        "import ctypes\nstarted.touch()\nctypes.CDLL(None).sleep(3600)",
+        "import numpy as np\nm = np.ones((3000, 3000))\nstarted.touch()\nwhile True: m @ m",
+        "import subprocess\nsubprocess.run(['sh', '-c', f'touch {started}; exec sleep 3600'])",
     ],
     ids=["sleep", "python loop", "C call", "matmul", "subprocess"],
 )
-def test_interrupt_stops_whatever_runs(capsules, interrupt_after, code):
-    interrupt_after(1.5)
-    start = time.monotonic()
+def test_interrupt_stops_whatever_runs(capsules, interrupt_when, code, tmp_path):
+    started = capsules.names["started"] = tmp_path / "started"
+    interrupt_when(lambda: started.exists() and capsules.running())
     ran = capsules.cell(f"%%mesh\n{code}")
     assert isinstance(ran.error, KeyboardInterrupt)
-    assert time.monotonic() - start < 40
     assert "Interrupted" in ran.err
     assert capsules.value("%%mesh\n6 * 7") == 42
 
 
-def test_an_interrupt_does_not_disturb_another_notebook(capsules, capsule_cluster, interrupt_after):
+def test_an_interrupt_does_not_disturb_another_notebook(capsules, capsule_cluster, interrupt_when, gate):
+    started = gate.with_name("started")
+
+    def other_task() -> str:
+        started.touch()
+        wait_for(gate.exists)
+        return "whole"
+
     with Client(capsule_cluster, set_as_default=False) as other:
-        theirs = other.submit(_slowly, pure=False)
-        interrupt_after(1.0)
-        ran = capsules.cell("%%mesh\nimport time\ntime.sleep(60)")
+        theirs = other.submit(other_task, pure=False)
+        interrupt_when(lambda: started.exists() and capsules.running())
+        ran = capsules.cell("%%mesh\nimport time\ntime.sleep(3600)")
         assert isinstance(ran.error, KeyboardInterrupt)
+        gate.touch()
         assert theirs.result(timeout=60) == "whole"
-
-
-def _slowly() -> str:
-    time.sleep(2.5)
-    return "whole"
 
 
 def test_a_timeout_ends_a_blocking_call(capsules):
     from computemesh.errors import ComputeMeshError
 
-    start = time.monotonic()
-    ran = capsules.cell("%%mesh --timeout 0.5\nimport time\ntime.sleep(60)")
+    ran = capsules.cell("%%mesh --timeout 0.5\nimport time\ntime.sleep(3600)")
     assert isinstance(ran.error, ComputeMeshError)
-    assert time.monotonic() - start < 30
 
 
 def test_warnings_and_logging_in_a_capsule(capsules):

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import dask
 import pytest
+
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 def test_ship_sends_these_names_and_no_others(notebook):
@@ -132,12 +135,13 @@ def test_jobs_are_gathered_and_cancelled_like_futures(notebook):
     assert notebook.value("mesh.gather(job)") == [0, 1, 4]
     notebook.value("%%mesh --no-wait -o job\nimport time\nfor _ in range(3000): time.sleep(0.01)")
     notebook.value("mesh.cancel(job)")
-    assert notebook.names["job"]._ended.wait(30)
+    assert notebook.names["job"]._ended.wait(DEFAULT_TIMEOUT)
     assert notebook.names["job"].status == "cancelled"
 
 
 def test_connect_to_nobody_is_one_sentence(notebook):
-    ran = notebook.cell("%mesh connect tcp://127.0.0.1:1")
+    with dask.config.set({"computemesh.notebook.connect-timeout": "0.2 s"}):
+        ran = notebook.cell("%mesh connect tcp://127.0.0.1:1")
     assert "No Dask scheduler answers at tcp://127.0.0.1:1" in ran.out
     assert "line_magic" not in ran.out
 
@@ -145,7 +149,7 @@ def test_connect_to_nobody_is_one_sentence(notebook):
 def test_cancel_by_number(notebook):
     job = notebook.value("%%mesh --no-wait\nimport time\nfor _ in range(3000): time.sleep(0.01)")
     assert "is being cancelled" in notebook.cell(f"%mesh cancel {job.number}").out
-    assert job._ended.wait(30)
+    assert job._ended.wait(DEFAULT_TIMEOUT)
     assert job.status == "cancelled"
     assert "has ended already" in notebook.cell(f"%mesh cancel {job.number}").err
 

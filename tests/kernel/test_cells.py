@@ -13,6 +13,8 @@ from computemesh.errors import CannotShip, Interrupted, MeshError, TaskDied
 from computemesh.kernel.failures import raised_from
 from computemesh.testing import wait_for
 
+from .conftest import blocked_on
+
 
 def test_names_go_in_and_come_back(notebook):
     notebook.value("a = 20")
@@ -312,10 +314,9 @@ def test_dask_computes_on_the_mesh(notebook):
     assert notebook.value("import dask, os\ndask.delayed(os.getpid)().compute()") != os.getpid()
 
 
-def test_interrupt_cancels_what_waits_and_stops_what_runs(notebook, interrupt_after):
-    notebook.value("import time")
-    interrupt_after(1.0)
-    ran = notebook.cell("%%mesh for i in range(6)\nfor _ in range(3000): time.sleep(0.01)\nx = 1")
+def test_interrupt_cancels_what_waits_and_stops_what_runs(notebook, interrupt_when, gate):
+    interrupt_when(lambda: notebook.running() == 2)
+    ran = notebook.cell(f"%%mesh for i in range(6)\n{blocked_on(gate)}\nx = 1")
     assert isinstance(ran.error, KeyboardInterrupt)
     assert "2 running were stopped, 4 waiting were cancelled" in ran.err
     assert "x" not in notebook.names

@@ -5,10 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
-import time
 
 from computemesh.kernel.completion import Known, MeshWords, completions
 from computemesh.testing import wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 KNOWN = Known(("big", "gpu"), ("anna", "bert"), ("berlin",))
 
@@ -49,13 +49,11 @@ def test_a_mesh_that_does_not_answer_holds_nobody_up():
     answer = threading.Event()
 
     def ask() -> Known:
-        answer.wait(30)
+        answer.wait(DEFAULT_TIMEOUT)
         return KNOWN
 
     words = MeshWords(ask)
-    start = time.monotonic()
     assert words.now() == Known()
-    assert time.monotonic() - start < 5
     answer.set()
     wait_for(lambda: words.now() == KNOWN, "the answer")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import socket
 import subprocess
 import sys
 import threading
@@ -19,8 +20,8 @@ from computemesh.kernel.connection import connect
 from computemesh.kernel.execution_report import executions
 from computemesh.kernel.futures import scheduler_gone
 from computemesh.kernel.renewal import Renewal
-from computemesh.ports import free_ports
 from computemesh.testing import wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 @contextlib.contextmanager
@@ -35,15 +36,32 @@ def process(*arguments: str):
 
 
 def scheduler(port: int):
-    return process("dask_scheduler", "--host", "127.0.0.1", "--port", str(port), "--dashboard-address", "127.0.0.1:0")
+    return process(
+        "dask_scheduler",
+        "--host",
+        "127.0.0.1",
+        "--port",
+        str(port),
+        "--no-dashboard",
+        "--dashboard-address",
+        "127.0.0.1:0",
+    )
 
 
 def worker(port: int):
     return process("dask_worker", f"tcp://127.0.0.1:{port}", "--nthreads", "1", "--no-nanny", "--no-dashboard")
 
 
-def test_a_restarted_scheduler_fails_open_futures_with_one_clear_error_and_new_work_runs():
-    (port,) = free_ports(1)
+@pytest.fixture
+def port():
+    """A port that stays reserved across a restart. A server with SO_REUSEADDR can still listen on it."""
+    with socket.socket() as reservation:
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        yield reservation.getsockname()[1]
+
+
+def test_a_restarted_scheduler_fails_open_futures_with_one_clear_error_and_new_work_runs(port):
     address = f"tcp://127.0.0.1:{port}"
     with scheduler(port) as first, worker(port):
         found = wait_for(lambda: connect(address), "the scheduler to listen")
@@ -53,7 +71,7 @@ def test_a_restarted_scheduler_fails_open_futures_with_one_clear_error_and_new_w
         first.kill()
         first.wait()
         with pytest.raises(Interrupted, match="scheduler was restarted at .*submit again"):
-            futures[0].result(timeout=30)
+            futures[0].result(timeout=DEFAULT_TIMEOUT)
         with pytest.raises(Interrupted, match="scheduler was restarted at .*submit again"):
             mesh.gather(futures)
         with scheduler(port), worker(port):
@@ -101,7 +119,7 @@ def test_a_renewal_happens_unattended(identity):
     renewed = threading.Event()
     renewal = Renewal(identity, lambda _identity: renewed.set(), every=0.01, now=lambda: time.time() + 13 * 3600)
     renewal.start()
-    assert renewed.wait(20)
+    assert renewed.wait(DEFAULT_TIMEOUT)
     renewal.stop()
 
 

@@ -6,23 +6,24 @@ import concurrent.futures
 import os
 import subprocess
 import sys
-import time
 
 import numpy as np
 import pytest
 
 import computemesh as face
 from computemesh.errors import BadRequirement, CannotShip
+from computemesh.testing import wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 def test_submit_wait_and_as_completed(mesh):
     with face.Executor(retries=1) as executor:
         assert isinstance(executor, concurrent.futures.Executor)
         futures = [executor.submit(pow, 2, number) for number in range(4)]
-        done, not_done = concurrent.futures.wait(futures, timeout=30)
+        done, not_done = concurrent.futures.wait(futures, timeout=DEFAULT_TIMEOUT)
         assert len(done) == 4
         assert not not_done
-        found = {future.result() for future in concurrent.futures.as_completed(futures, timeout=30)}
+        found = {future.result() for future in concurrent.futures.as_completed(futures, timeout=DEFAULT_TIMEOUT)}
         assert found == {1, 2, 4, 8}
         assert executor.submit(os.getpid).result() != os.getpid()
         assert executor.submit(dict, cpu=1).result() == {"cpu": 1}, "keywords are the function's own"
@@ -33,7 +34,7 @@ def test_submit_wait_and_as_completed(mesh):
 def test_a_call_raises_what_it_raised(mesh):
     with face.Executor() as executor:
         future = executor.submit(lambda: 1 / 0)
-        assert isinstance(future.exception(timeout=30), ZeroDivisionError)
+        assert isinstance(future.exception(timeout=DEFAULT_TIMEOUT), ZeroDivisionError)
         with pytest.raises(ZeroDivisionError):
             future.result()
         import threading
@@ -48,22 +49,24 @@ def test_its_futures_are_arguments_of_further_calls(mesh):
         assert executor.submit(pow, first, 2).result() == 64
 
 
-def test_map_in_order_with_chunks_and_timeout(mesh):
+def test_map_in_order_with_chunks_and_timeout(mesh, gate):
     with face.Executor() as executor:
         assert list(executor.map(pow, [2, 3, 4], [2, 2, 2])) == [4, 9, 16]
         assert list(executor.map(abs, range(-25, 0), chunksize=10)) == list(range(25, 0, -1))
         with pytest.raises(TimeoutError):
-            list(executor.map(time.sleep, [0, 1.5], timeout=0.4))
+            list(executor.map(wait_for, [lambda: True, gate.exists], timeout=0.4))
+        gate.touch()
         with pytest.raises(ValueError, match="chunksize=0"):
             executor.map(abs, [1], chunksize=0)
 
 
-def test_cancelling_and_shutting_down(mesh):
+def test_cancelling_and_shutting_down(mesh, gate):
     executor = face.Executor()
-    futures = [executor.submit(time.sleep, 0.4) for _ in range(8)]
+    futures = [executor.submit(wait_for, gate.exists) for _ in range(8)]
     assert futures[-1].cancel()
     assert futures[-1].cancelled()
-    concurrent.futures.wait([futures[-1]], timeout=10)
+    concurrent.futures.wait([futures[-1]], timeout=DEFAULT_TIMEOUT)
+    gate.touch()
     executor.shutdown(wait=True, cancel_futures=True)
     assert all(future.done() for future in futures)
     with pytest.raises(concurrent.futures.CancelledError):

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 import threading
+import traceback
 
+import psutil
 import pytest
 
 from computemesh.errors import Interrupted
@@ -132,26 +135,29 @@ def test_mesh_run_prefers_the_local_name_and_leaves_the_global(notebook):
 
 def test_a_waiting_cell_can_be_cancelled_from_elsewhere(notebook):
     def cancel() -> None:
-        job = notebook.names["_mesh"]
-        wait_for(lambda: job.status == "running")
-        job.cancel()
+        wait_for(notebook.running, "the cell to run")
+        notebook.names["_mesh"].cancel()
 
-    notebook.value("%%mesh\n1")
-    del notebook.names["_mesh"]
-    timer = threading.Timer(1.0, cancel)
-    timer.start()
+    canceller = threading.Thread(target=cancel)
+    canceller.start()
     ran = notebook.cell("%%mesh\nimport time\nfor _ in range(3000): time.sleep(0.01)")
-    timer.join()
+    canceller.join()
     assert isinstance(ran.error, Interrupted)
     assert "was cancelled" in ran.out
     assert notebook.names["_mesh"].status == "cancelled"
 
 
-def test_interrupting_the_wait_leaves_the_job(notebook, interrupt_after, tmp_path):
+def test_interrupting_the_wait_leaves_the_job(notebook, interrupt_when, tmp_path):
     gate = tmp_path / "gate"
     notebook.value(f"gate = {str(gate)!r}")
     notebook.value("%%mesh --no-wait -o job\nimport os, time\nwhile not os.path.exists(gate): time.sleep(0.01)\n7")
-    interrupt_after(0.5)
+
+    def blocked_in_result() -> bool:
+        stack = traceback.walk_stack(sys._current_frames()[threading.main_thread().ident])
+        names = [frame.f_code.co_qualname for frame, _ in stack]
+        return "MeshJob.result" in names and psutil.Process().status() == psutil.STATUS_SLEEPING
+
+    interrupt_when(blocked_in_result)
     assert isinstance(notebook.cell("job.result()").error, KeyboardInterrupt)
     assert not notebook.names["job"].done()
     gate.touch()

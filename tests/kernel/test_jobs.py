@@ -16,6 +16,7 @@ from computemesh.kernel import jobs, kept_jobs
 from computemesh.kernel.connection import connect
 from computemesh.kernel.kept_jobs import split_expired
 from computemesh.testing import wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 @pytest.fixture(autouse=True)
@@ -42,7 +43,7 @@ face.submit(slow, 1)
 def test_a_job_outlives_its_notebook_and_is_picked_up_elsewhere(mesh, cluster):
     subprocess.run([sys.executable, "-c", SCRIPT, cluster.scheduler_address], check=True, timeout=60)
     found = face.job("overnight")
-    assert found.result(timeout=30) == [0, 2, 4, 6]
+    assert found.result(timeout=DEFAULT_TIMEOUT) == [0, 2, 4, 6]
     assert found.status == "finished"
     assert found.counts == {"finished": 4}
     assert 3500 < found.kept - time.time() < 3601
@@ -73,8 +74,8 @@ def test_this_process_own_jobs_are_listed_by_number(mesh):
     assert repr(face.jobs()) == "No jobs."
 
 
-def test_a_job_can_be_cancelled_and_says_so(mesh):
-    futures = face.map(time.sleep, [0.5] * 6, job="naps")
+def test_a_job_can_be_cancelled_and_says_so(mesh, gate):
+    futures = face.map(lambda _: wait_for(gate.exists), range(6), job="naps")
     job = face.job("naps")
     assert job.status in {"running", "waiting"}
     job.cancel()
@@ -88,7 +89,7 @@ def test_a_failed_job_raises_what_it_raised(mesh):
     face.submit(lambda: 1 / 0, job="broken")
     job = face.job("broken")
     with pytest.raises(ZeroDivisionError):
-        job.result(timeout=20)
+        job.result(timeout=DEFAULT_TIMEOUT)
     assert job.status == "failed"
 
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import sys
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,8 @@ from nbclient import NotebookClient
 from computemesh.kernel.kernel_install import install_kernelspec, spec_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
+from .conftest import blocked_on
+
 REPOSITORY = Path(__file__).parents[2]
 
 
@@ -26,7 +27,8 @@ class Kernel:
         self.manager, self.client = manager, client
 
     def start(self, code: str) -> str:
-        return self.client.execute(code)
+        # By default, the kernel aborts a request that arrives just after an error.
+        return self.client.execute(code, stop_on_error=False)
 
     def messages(self, parent: str, until: str = "idle") -> Iterator[dict[str, Any]]:
         while True:
@@ -42,9 +44,26 @@ class Kernel:
     def run(self, code: str) -> list[dict[str, Any]]:
         return list(self.messages(self.start(code)))
 
+    def run_gated(self, code: str, gate: Path, ready: Callable[[list[dict[str, Any]]], bool]) -> list[dict[str, Any]]:
+        """Run `code`, and create the file `gate` once the messages so far satisfy `ready`."""
+        received = []
+        for message in self.messages(self.start(code)):
+            received.append(message)
+            if ready(received):
+                gate.touch()
+        return received
+
+
+@pytest.fixture(scope="module")
+def kernel(cluster) -> Iterator[Kernel]:
+    made = started(cluster)
+    yield made
+    stop(made)
+
 
 @pytest.fixture
-def kernel(cluster) -> Iterator[Kernel]:
+def own_kernel(cluster) -> Iterator[Kernel]:
+    """A kernel for a test that leaves a display updating."""
     made = started(cluster)
     yield made
     stop(made)
@@ -53,9 +72,7 @@ def kernel(cluster) -> Iterator[Kernel]:
 def started(cluster) -> Kernel:
     kernel = Kernel(*start_new_kernel(kernel_name="python3"))
     ran = kernel.run(
-        # On a slow machine each cell would say how far it is, in words that no test waits for.
-        "import dask, time\ndask.config.set({'computemesh.notebook.progress-after': '1 min'})\n"
-        f"%load_ext computemesh\nimport computemesh as mesh\nmesh.connect({cluster.scheduler_address!r})"
+        f"import time\n%load_ext computemesh\nimport computemesh as mesh\nmesh.connect({cluster.scheduler_address!r})"
     )
     assert not [message for message in ran if message["msg_type"] == "error"], ran
     return kernel
@@ -101,15 +118,18 @@ def test_a_display_can_be_updated(kernel):
     assert [update["content"]["data"]["text/plain"] for update in updates] == ["'second'"]
 
 
-def test_a_future_and_the_nodes_follow_what_they_show_in_plain_html(kernel):
+def test_a_future_and_the_nodes_follow_what_they_show_in_plain_html(own_kernel, gate):
+    kernel = own_kernel
     parent = kernel.start(
-        "def slow(): time.sleep(1.5)\nslow.__name__ = '<img src=x>'\ndisplay(mesh.nodes())\nmesh.submit(slow)"
+        f"def slow(): exec({blocked_on(gate)!r})\n"
+        "slow.__name__ = '<img src=x>'\ndisplay(mesh.nodes())\nmesh.submit(slow)"
     )
     first = [message for message in kernel.messages(parent) if message["msg_type"] == "display_data"]
     nodes, future = (message["content"] for message in first)
     assert nodes["data"]["text/html"].count("<tr>") == 3
     assert "pending" in future["data"]["text/html"]
     assert set(future["data"]) == {"text/html", "text/plain"}, "a widget would not outlive its kernel"
+    gate.touch()
     updates = (
         message["content"] for message in kernel.messages(parent) if message["msg_type"] == "update_display_data"
     )
@@ -118,15 +138,10 @@ def test_a_future_and_the_nodes_follow_what_they_show_in_plain_html(kernel):
     assert "<img" not in ended["data"]["text/html"] + future["data"]["text/html"]
 
 
-def test_output_is_live(kernel):
-    parent = kernel.start("%%mesh\nimport time\nprint('early', flush=True)\ntime.sleep(3)\nprint('late')")
-    times = {}
-    for message in kernel.messages(parent):
-        if message["msg_type"] == "stream":
-            for word in ("early", "late"):
-                if word in message["content"]["text"]:
-                    times[word] = time.monotonic()
-    assert times["late"] - times["early"] > 1.5
+def test_output_is_live(kernel, gate):
+    code = f"%%mesh\nprint('early', flush=True)\n{blocked_on(gate)}\nprint('late')"
+    ran = kernel.run_gated(code, gate, lambda ran: "early" in text_of(ran))
+    assert text_of(ran) == "early\nlate\n"
 
 
 def test_a_widget_made_on_a_node_is_seen_and_follows_it(kernel):
@@ -144,8 +159,12 @@ def test_a_widget_made_on_a_node_is_seen_and_follows_it(kernel):
     assert len(values) < 100, "of what follows each other quickly the newest is enough"
 
 
-def test_progress_is_an_updated_display(kernel):
-    ran = kernel.run("%%mesh --progress-after 0.2 for i in range(4)\ntime.sleep(0.4)")
+def test_progress_is_an_updated_display(kernel, gate):
+    ran = kernel.run_gated(
+        f"%%mesh --progress-after 0.2 for i in range(4)\n{blocked_on(gate)}",
+        gate,
+        lambda ran: "running on worker" in "".join(shown(ran, "text/plain")),
+    )
     texts = shown(ran, "text/plain")
     assert any("of 4 done" in text and "running on worker" in text for text in texts)
     assert "4 runs in" in texts[-1]
@@ -176,11 +195,12 @@ def test_a_remote_error_shows_the_cells_line(kernel):
     assert error["ename"] == "KeyError"
     text = "\n".join(error["traceback"])
     assert "----> 3 values['missing']" in text
-    assert "Cell In[2], line 3" in text
+    (count,) = [message["content"]["execution_count"] for message in ran if message["msg_type"] == "execute_input"]
+    assert f"Cell In[{count}], line 3" in text
 
 
-def test_two_notebooks_at_once_do_not_mix_their_output(cluster):
-    kernels = [started(cluster) for _ in range(2)]
+def test_two_notebooks_at_once_do_not_mix_their_output(cluster, kernel):
+    kernels = [kernel, started(cluster)]
     try:
         parents = [
             kernel.start(
@@ -188,13 +208,12 @@ def test_two_notebooks_at_once_do_not_mix_their_output(cluster):
             )
             for number, kernel in enumerate(kernels)
         ]
-        for number, (kernel, parent) in enumerate(zip(kernels, parents, strict=True)):
-            text = text_of(list(kernel.messages(parent)))
+        for number, (each, parent) in enumerate(zip(kernels, parents, strict=True)):
+            text = text_of(list(each.messages(parent)))
             assert text.count(f"book {number}") == 20
             assert f"book {1 - number}" not in text
     finally:
-        for kernel in kernels:
-            stop(kernel)
+        stop(kernels[1])
 
 
 def test_the_quickstart_runs_without_a_mesh_and_on_one(cluster, tmp_path, monkeypatch):

@@ -11,6 +11,7 @@ from nbclient import NotebookClient
 
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
+from .conftest import blocked_on
 from .test_kernel import Kernel, shown, started, stop, text_of
 
 
@@ -55,11 +56,16 @@ def test_a_jobs_output_stays_under_its_cell_whatever_runs_meanwhile(kernel, tmp_
     assert text_of(found[second]).count("tick") == 20
 
 
-def test_the_handle_shows_progress_and_then_its_end(kernel):
-    first = kernel.start("%%mesh for i in range(4) --no-wait\nimport time\ntime.sleep(0.6)\ni")
-    found = by_parent(
-        kernel, lambda found: any("finished" in text for text in shown(found.get(first, []), "text/html"))
-    )
+def test_the_handle_shows_progress_and_then_its_end(kernel, gate):
+    first = kernel.start(f"%%mesh for i in range(4) --no-wait\n{blocked_on(gate)}\ni")
+
+    def finished(found) -> bool:
+        pages = "".join(shown(found.get(first, []), "text/html"))
+        if "running on worker" in pages:
+            gate.touch()
+        return "finished" in pages
+
+    found = by_parent(kernel, finished)
     displays = [m for m in found[first] if m["msg_type"] in {"display_data", "update_display_data"}]
     ids = {m["content"]["transient"]["display_id"] for m in displays}
     assert len(ids) == 1
@@ -71,11 +77,14 @@ def test_the_handle_shows_progress_and_then_its_end(kernel):
     assert shown(kernel.run("_mesh.result()"), "text/plain")[-1] == "[0, 1, 2, 3]"
 
 
-def test_bars_are_shown_live_one_line_for_each_run(kernel):
+def test_bars_are_shown_live_one_line_for_each_run(kernel, gate):
     pytest.importorskip("tqdm")
-    ran = kernel.run(
+    ran = kernel.run_gated(
         "%%mesh for i in range(2) --progress-after 0.1\nfrom tqdm import tqdm\nimport time\n"
-        "for _ in tqdm(range(60), desc=f'bar{i}'): time.sleep(0.02)"
+        "import os\nfor _ in (bar := tqdm(range(60), desc=f'bar{i}')):\n"
+        f"    while not os.path.exists({str(gate)!r}): bar.refresh(); time.sleep(0.02)\ndel bar",
+        gate,
+        lambda ran: any("bar0" in page and "bar1" in page for page in shown(ran, "text/html")),
     )
     pages = shown(ran, "text/html")
     assert any("bar0" in page and "bar1" in page and "%|" in page for page in pages)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 
 import dask
 import pytest
@@ -15,11 +14,13 @@ from computemesh.kernel import connection
 from computemesh.kernel.extension import LazyMeshClient, unload_ipython_extension_from
 
 
-def test_dask_code_runs_here_at_once_and_says_so_once(local, capsys):
-    start = time.monotonic()
+def test_dask_code_runs_here_at_once_and_says_so_once(local, monkeypatch):
+    attempts = []
+    for name in ("_open", "_open_address"):
+        monkeypatch.setattr(connection, name, lambda *arguments: attempts.append(arguments))
     ran = local.cell("import dask, os\ndask.delayed(os.getpid)().compute()")
     assert ran.result == os.getpid()
-    assert time.monotonic() - start < 10, "nobody waits for a mesh that is not there"
+    assert not attempts, "nobody waits for a mesh that is not there"
     assert "No mesh, so this runs on local threads" in ran.err
     assert "mesh login" in ran.err
     ran = local.cell("dask.delayed(os.getpid)().compute()")

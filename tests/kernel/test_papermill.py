@@ -86,7 +86,7 @@ def saved_text(path) -> str:
 def kernels_of(workers) -> list[psutil.Process]:
     found = []
     for worker in workers:
-        for child in worker.children():
+        for child in worker.children(recursive=True):
             # One that has ended and waits to be reaped has no command line any more.
             with contextlib.suppress(psutil.Error):
                 if "ipykernel" in " ".join(child.cmdline()):

@@ -23,7 +23,8 @@ from computemesh.kernel import notebook_follow
 from computemesh.kernel.notebook_keep import Kept, keep, read_kept
 from computemesh.testing import wait_for
 
-from .test_papermill import written
+from .conftest import blocked_on
+from .test_papermill import kernels_of, written
 
 COUNTED = """
 import computemesh, random
@@ -106,9 +107,7 @@ def test_after_its_kernel_died_it_goes_on_and_a_cell_that_always_kills_it_ends_i
 
 def test_after_this_process_was_killed_the_same_command_goes_on(cluster, mesh, tmp_path):
     log, target = tmp_path / "log", tmp_path / "out.ipynb"
-    source = written(
-        tmp_path / "in.ipynb", runs_once(log, "first"), _cell_blocked_on(tmp_path / "go"), "print('whole')"
-    )
+    source = written(tmp_path / "in.ipynb", runs_once(log, "first"), blocked_on(tmp_path / "go"), "print('whole')")
     process = _command(cluster, source, target)
     wait_for(lambda: process.poll() is not None or (next_cell(tmp_path / "out.ipynb.mesh-state") == 2))
     assert process.poll() is None
@@ -124,7 +123,7 @@ def test_sigterm_stops_the_notebook_and_saves_what_its_cell_had_shown(cluster, m
     """nteract/papermill#508: SIGTERM is not passed on to the kernel."""
     target, said = tmp_path / "out.ipynb", tmp_path / "said"
     shows = f"print('shown', flush=True)\nopen({str(said)!r}, 'w').close()\n"
-    source = written(tmp_path / "in.ipynb", shows + _cell_blocked_on(tmp_path / "never"))
+    source = written(tmp_path / "in.ipynb", shows + blocked_on(tmp_path / "never"))
     process = _command(cluster, source, target)
     workers = [psutil.Process(pid) for pid in mesh.client.run(os.getpid).values()]
     wait_for(lambda: process.poll() is not None or (said.exists() and "running" in target.read_text()))
@@ -133,7 +132,7 @@ def test_sigterm_stops_the_notebook_and_saves_what_its_cell_had_shown(cluster, m
     process.send_signal(signal.SIGTERM)
     assert process.wait(60) == 128 + signal.SIGTERM
     assert "shown" in str(nbformat.read(target, as_version=4).cells[1].outputs)
-    wait_for(lambda: not _kernels(workers), "the kernel to exit")
+    wait_for(lambda: not kernels_of(workers), "the kernel to exit")
 
 
 def test_a_name_that_cannot_be_saved_is_told_and_its_cells_run_again(mesh, tmp_path, caplog):
@@ -154,7 +153,7 @@ def test_a_name_that_cannot_be_saved_is_told_and_its_cells_run_again(mesh, tmp_p
 
 def test_one_that_is_stopped_by_its_owner_ends_at_once(mesh, tmp_path):
     stop = threading.Event()
-    source = written(tmp_path / "in.ipynb", _cell_blocked_on(tmp_path / "never"))
+    source = written(tmp_path / "in.ipynb", blocked_on(tmp_path / "never"))
 
     def watch(message):
         if message["kind"] == "cell-start" and message["cell"] == 1:
@@ -186,10 +185,6 @@ def _draws():
     return random.random(), random.random()
 
 
-def _cell_blocked_on(file):
-    return f"import os, time\nwhile not os.path.exists({str(file)!r}):\n    time.sleep(0.05)"
-
-
 def _command(cluster, source, target):
     code = (
         "import computemesh as mesh, papermill\n"
@@ -212,9 +207,3 @@ def nobody_left():
         process = started.pop()
         process.kill()
         process.wait()
-
-
-def _kernels(workers):
-    return [
-        child for worker in workers for child in worker.children(recursive=True) if "ipykernel" in str(child.cmdline())
-    ]

@@ -117,8 +117,8 @@ os.getpid()
     assert found[3] not in found[4:]
 
 
-def test_an_interrupt_ends_all_and_the_next_cell_runs(capsules, interrupt_after):
-    interrupt_after(1.0)
+def test_an_interrupt_ends_all_and_the_next_cell_runs(capsules, interrupt_when):
+    interrupt_when(capsules.running)
     ran = capsules.cell("%%mesh for n in range(2000)\nimport time\ntime.sleep(0.05)\nn")
     assert isinstance(ran.error, KeyboardInterrupt)
     assert capsules.value("%%mesh for n in range(40)\nn") == list(range(40))

@@ -15,6 +15,8 @@ import computemesh as mesh
 from computemesh.errors import BadRequirement, Interrupted
 from computemesh.kernel.tasks import spec_of, split_keywords
 from computemesh.task_spec import task_spec_from
+from computemesh.testing import wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 @mesh.task(cpu=2, ram="8GB", gpu=0.5, cuda="12.2", packages=["torch>=2"], timeout="1 min", retries=2)
@@ -153,15 +155,14 @@ def test_a_failed_task_raises_what_it_raised(mesh):
         face.submit(lambda: 1 / 0).result()
 
 
-def test_cancelled_futures_say_so(mesh):
-    import time
+def test_cancelled_futures_say_so(mesh, gate):
 
     import computemesh as face
 
-    futures = face.map(time.sleep, [0.5] * 6)
+    futures = face.map(lambda _: wait_for(gate.exists), range(6))
     face.cancel(futures)
     with pytest.raises(Interrupted, match="cancelled"):
-        futures[-1].result(timeout=10)
+        futures[-1].result(timeout=DEFAULT_TIMEOUT)
 
 
 def test_why_and_nodes_of_a_plain_dask_cluster(mesh):

@@ -14,6 +14,7 @@ from computemesh.kernel.run_files import FILES, RunFiles, SentFile, in_working_d
 from computemesh.kernel.ship_once import shipped
 from computemesh.kernel.shipping import pack, unpack
 from computemesh.kernel.uploads import upload_paths, uploads_for, with_files
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 @pytest.fixture(autouse=True)
@@ -183,20 +184,20 @@ def test_runs_with_other_files_wait_for_their_turn_on_a_shared_process(folder):
         with in_working_directory(RunFiles((SentFile("name", content),), digest=str(content))):
             if wait:
                 inside.set()
-                leave.wait(20)
+                leave.wait(DEFAULT_TIMEOUT)
             seen.append((content, read("name")))
 
     first = threading.Thread(target=run, args=(b"1", True))
     first.start()
-    assert inside.wait(20)
+    assert inside.wait(DEFAULT_TIMEOUT)
     others = [threading.Thread(target=run, args=(content, False)) for content in (b"2", b"1")]
     for each in others:
         each.start()
-    others[1].join(20)
+    others[1].join(DEFAULT_TIMEOUT)
     assert seen == [(b"1", b"1")], "the same files share the folder"
     leave.set()
     for each in (first, *others):
-        each.join(20)
+        each.join(DEFAULT_TIMEOUT)
     assert sorted(seen) == [(b"1", b"1"), (b"1", b"1"), (b"2", b"2")]
 
 

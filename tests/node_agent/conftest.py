@@ -72,7 +72,7 @@ def display() -> Iterator[str]:
     needed("xdotool")
     read, write = os.pipe()
     process = subprocess.Popen(
-        [server, "-displayfd", str(write), "-nolisten", "tcp", "-screen", "0", "64x64x24"],
+        [server, "-displayfd", str(write), "-noreset", "-nolisten", "tcp", "-screen", "0", "64x64x24"],
         pass_fds=[write],
         stderr=subprocess.DEVNULL,
     )

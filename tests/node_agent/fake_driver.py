@@ -69,7 +69,8 @@ class FakeDriver:
     folder: Path
     authority: Authority = field(default_factory=Authority)
     scheduler_address: str = ""
-    beat_seconds: float = 0.1
+    beat_seconds: float = 1.0
+    """An agent reconnects after five unanswered heartbeats. A stall of the test process must not cause that."""
     refuse: str = ""
     """Close connections with this reason instead of a welcome."""
     silent: bool = False

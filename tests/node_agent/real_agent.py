@@ -91,12 +91,15 @@ class Mesh:
         environment = {"DASK_COMPUTEMESH__AGENT__DISPLAYS": watched, **environment}
         # Concurrent tests would starve a low-priority worker.
         environment.setdefault("DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY", "False")
+        # The nannies of a cluster from an earlier test have set these variables in this process.
+        leaked = dask.config.get("distributed.nanny.pre-spawn-environ")
+        inherited = {name: value for name, value in os.environ.items() if name not in leaked}
         process = await asyncio.create_subprocess_exec(
             *under, sys.executable, "-c", JOIN, "join", "--home", str(home), *options,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
-            env={**os.environ, **environment},
+            env={**inherited, **environment},
         )  # fmt: skip
         joined = Joined(process, home)
         self.agents.append(joined)
@@ -108,8 +111,10 @@ class Mesh:
         written |= {field.replace("_", "-"): value for field, value in fields.items()}
         file = self.folder / name / "policy.toml"
         file.parent.mkdir(exist_ok=True)
-        file.write_text("".join(f'{field} = "{value}"\n' for field, value in written.items()), "utf-8")
-        return file
+        # A running agent must not read a partial file.
+        temporary = file.with_suffix(".new")
+        temporary.write_text("".join(f'{field} = "{value}"\n' for field, value in written.items()), "utf-8")
+        return temporary.replace(file)
 
     async def worker_of(self, agent: Joined) -> psutil.Process:
         """Wait until the agent's worker is registered and its capsules are warm."""

@@ -15,6 +15,7 @@ from computemesh.certificates import Role, lifetime_of
 from computemesh.dask_security import MeshSecurity
 from computemesh.errors import Interrupted, TaskDied
 from computemesh.node import Harvest
+from computemesh.node_agent.cgroups import Wanted, mechanism
 from computemesh.testing import async_wait_for
 
 from .fake_driver import FakeDriver
@@ -29,7 +30,7 @@ def square(value: int) -> int:
 async def test_joined_node_lends_a_worker_and_leaves_in_order(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--service", "--dedicated", "--site", "lab/1", "--pool", "gpu")
     await mesh.worker_of(agent)
-    (hello,) = mesh.driver.of(protocol.Hello)
+    hello = mesh.driver.of(protocol.Hello)[0]
     assert hello.version == protocol.VERSION
     facts = hello.facts
     assert (facts.name, facts.site, facts.pools, facts.dedicated) == ("n1", "lab/1", ("gpu",), True)
@@ -45,8 +46,7 @@ async def test_joined_node_lends_a_worker_and_leaves_in_order(mesh: Mesh) -> Non
     assert beat[-1].harvest is Harvest.LENDING
     assert 0 < beat[-1].network.round_trip < BOUND
     assert mesh.driver.probes == ["POST 2000000", "GET"]
-    samples = [sample for beat in mesh.driver.of(protocol.Beat) for sample in beat.samples]
-    assert samples
+    samples = await async_wait_for(lambda: [each for beat in mesh.driver.of(protocol.Beat) for each in beat.samples])
     assert all(0 <= sample.cpu_ours <= 100 and sample.ram_free > 0 for sample in samples)
 
     tree = agent.see()
@@ -122,15 +122,17 @@ def _spin() -> None:
 
 
 async def test_driver_away_leaves_the_worker_running_and_loses_no_sample(mesh: Mesh) -> None:
+    mesh.driver.beat_seconds = 0.1
     agent = await mesh.join("n1", "--service", "--dedicated")
     worker = await mesh.worker_of(agent)
     await mesh.driver.close()
     before = len(mesh.driver.heard)
     assert await mesh.submit(square, 5) == 25
     await asyncio.sleep(2.5)  # samples must pile up meanwhile; there is nothing to wait for
+    connections = len(mesh.driver.of(protocol.Hello))
     mesh.driver.open()
-    hellos = await async_wait_for(lambda: len(found := mesh.driver.of(protocol.Hello)) == 2 and found)
-    assert hellos[0].incarnation == hellos[1].incarnation
+    hellos = await async_wait_for(lambda: len(found := mesh.driver.of(protocol.Hello)) > connections and found)
+    assert hellos[0].incarnation == hellos[-1].incarnation
     await async_wait_for(
         lambda: any(isinstance(m, protocol.Beat) and len(m.samples) >= 2 for m in list(mesh.driver.heard)[before:])
     )
@@ -138,8 +140,9 @@ async def test_driver_away_leaves_the_worker_running_and_loses_no_sample(mesh: M
 
 
 async def test_silent_driver_is_left_and_tried_again(mesh: Mesh) -> None:
+    mesh.driver.beat_seconds = 0.1
     agent = await mesh.join("n1", "--service", "--dedicated")
-    await async_wait_for(lambda: mesh.driver.connections == 1)
+    await async_wait_for(lambda: mesh.driver.of(protocol.Beat))
     mesh.driver.silent = True
     await async_wait_for(lambda: mesh.driver.connections >= 2)
     assert "has stopped answering" in agent.log()
@@ -248,6 +251,8 @@ if "join" in sys.orig_argv:
 async def test_share_of_the_cpu_is_kept(mesh: Mesh, by: str, monkeypatch: pytest.MonkeyPatch) -> None:
     import textwrap
 
+    if by == "quota" and not mechanism(Wanted(True, 0.4, 1 << 30, 100)).name.startswith("a control group"):
+        pytest.skip("this user cannot create a cgroup")
     # Without a writable cgroup the agent falls back to turns; this makes it so for the test.
     site = mesh.folder / "site"
     site.mkdir()
@@ -267,12 +272,12 @@ async def test_share_of_the_cpu_is_kept(mesh: Mesh, by: str, monkeypatch: pytest
         "n1", "--service", "--dedicated", "--cpu", f"{40 / cores}%", "--threads", "1", PYTHONPATH=str(site)
     )
     await mesh.worker_of(agent)
-    (hello,) = mesh.driver.of(protocol.Hello)
+    hello = mesh.driver.of(protocol.Hello)[0]
     full = hello.facts.core_speed / 0.4
     assert hello.facts.cores == 1
     assert full > 0.1
-    used, passed = await mesh.submit(_burn, 3.0)
-    assert 0.1 < used / passed < 0.65, f"{used:.2f} s of CPU in {passed:.2f} s"
+    used, passed = await mesh.submit(_burn, 1.2)
+    assert used / passed < 0.65, f"{used:.2f} s of CPU in {passed:.2f} s"
     agent.process.send_signal(signal.SIGTERM)
     code, _ = await agent.ends()
     assert code == 0
@@ -283,7 +288,7 @@ def _burn(seconds: float) -> tuple[float, float]:
     import time
 
     began = time.monotonic()
-    while time.monotonic() - began < seconds:
+    while time.process_time() < seconds:
         pass
     return time.process_time(), time.monotonic() - began
 

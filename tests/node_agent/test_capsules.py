@@ -26,7 +26,8 @@ from computemesh.errors import Interrupted, Refused, TaskDied
 from computemesh.node_agent.frames import Kind, read_frame
 from computemesh.node_agent.spares import Spares
 from computemesh.protocol import CAPSULE_SIGNAL
-from computemesh.testing import async_wait_for
+from computemesh.testing import async_wait_for, wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 from .conftest import Cluster
 from .waiting import BOUND
@@ -293,22 +294,25 @@ async def test_interrupt_before_the_start_keeps_it_from_starting(cluster: Cluste
     assert await asyncio.to_thread(spares.wait_ready, BOUND)
     zygote = psutil.Process(spares._ready[0].pid).parent()
     assert zygote is not None
-    zygote.kill()
-    await async_wait_for(lambda: not spares._ready)
+    zygote.suspend()
+    spares.take().kill()  # no other spare is forked until the fork server resumes
     future = cluster.submit((tmp_path / "ran").touch)
     await async_wait_for(lambda: future.key in cluster.capsules.running)
     cluster.capsules.signal(future.key)
+    zygote.resume()
     with pytest.raises(Interrupted, match="before it had started"):
         await future
     assert not (tmp_path / "ran").exists()
 
 
-async def test_signals_to_nobody_and_nonsense_are_ignored(cluster: Cluster) -> None:
+async def test_signals_to_nobody_and_nonsense_are_ignored(cluster: Cluster, tmp_path: Path) -> None:
     send(cluster, "no-such-key", "interrupt")
-    future = cluster.submit(time.sleep, 0.2)
+    future = cluster.submit(wait_for, (tmp_path / "gate").exists)
     await cluster.running(future.key)
     send(cluster, future.key, "dance")
-    assert await future is None
+    await cluster.submit(increment, 1)  # reaches the worker after the signal
+    (tmp_path / "gate").touch()
+    assert await future is True
 
 
 async def test_timeout_interrupts_and_says_so(cluster: Cluster) -> None:
@@ -468,8 +472,9 @@ async def test_no_orphan_after_the_worker_is_killed(cluster: Cluster) -> None:
         future = cluster.client.submit(hold, port, workers=[address], pure=False)
     async with asyncio.timeout(BOUND):
         await arrived.wait()
-        tree = psutil.Process(process.pid).children(recursive=True)
-        assert len(tree) >= 3
+        worker = psutil.Process(process.pid)
+        await async_wait_for(lambda: len(worker.children(recursive=True)) >= 3, "fork server, capsule and spare")
+        tree = worker.children(recursive=True)
         process.kill()
         await process.wait()
         await closed.wait()
@@ -503,17 +508,22 @@ def test_zygote_ends_in_order_when_its_worker_dies_with_a_report_unread() -> Non
     ready, _, _ = select.select([ours], [], [], 60)
     assert ready, "no report of the ended capsule"
     ours.close()
-    _, printed = zygote.communicate(timeout=30)
+    _, printed = zygote.communicate(timeout=DEFAULT_TIMEOUT)
     assert (zygote.returncode, "Traceback" in printed) == (0, False), printed
 
 
 async def test_closing_does_not_wait_for_a_spare_that_is_still_being_started() -> None:
+    others = set(psutil.Process().children())
     spares = Spares(1)
-    (zygote,) = await async_wait_for(psutil.Process().children)
+
+    def fork_servers() -> list[psutil.Process]:
+        new = set(psutil.Process().children()) - others
+        return [child for child in new if "computemesh.node_agent.zygote" in child.cmdline()]
+
+    (zygote,) = await async_wait_for(fork_servers)
     zygote.suspend()  # it would never be ready
-    began = time.monotonic()
     await asyncio.to_thread(spares.close)
-    assert time.monotonic() - began < 5
+    assert not spares._keeper.is_alive(), "close() gave up waiting"
     assert not zygote.is_running()
 
 

@@ -20,6 +20,7 @@ from computemesh.checkpointing import EXTENSION
 from computemesh.node_agent.checkpoint_store import NoRoom, Store, Unusable
 from computemesh.node_agent.checkpoints import Checkpoints
 from computemesh.testing import async_wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 from ..scheduler_plugin.real_mesh import LATCHES, Mesh, latch, mesh, node
 
@@ -127,7 +128,7 @@ def counts(name: str, held: int, early: int = -1) -> int:
         BEGAN.append((name, item))
         time.sleep(0.01)
         if item in (held, early):
-            assert LATCHES["latch" if item == held else "early"].wait(30)
+            assert LATCHES["latch" if item == held else "early"].wait(DEFAULT_TIMEOUT)
         total += item
     return total
 
@@ -278,7 +279,7 @@ def cannot_be_saved() -> None:
         time.sleep(0.01)
         if next(stream) == 6:
             BEGAN.append(("unsaved", item))
-            assert LATCHES["latch"].wait(30)
+            assert LATCHES["latch"].wait(DEFAULT_TIMEOUT)
 
 
 @pytest.mark.filterwarnings("ignore:.*cannot be saved:RuntimeWarning")
@@ -307,7 +308,7 @@ def counts_at_first(held: int) -> str:
         BEGAN.append((name, item))
         time.sleep(0.01)
         if name == BEGAN[0][0] and item in (held, held + 3):
-            assert LATCHES["early" if item == held else "latch"].wait(30)
+            assert LATCHES["early" if item == held else "latch"].wait(DEFAULT_TIMEOUT)
     return name
 
 

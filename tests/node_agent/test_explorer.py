@@ -26,8 +26,8 @@ NUMBERS = itertools.count(1)
 
 
 def counts_up(file: str) -> None:
-    """Count in a file as fast as it can, for a minute at most."""
-    end, number = time.monotonic() + 60, 0
+    """Count in a file as fast as it can, for ten minutes at most."""
+    end, number = time.monotonic() + 600, 0
     while time.monotonic() < end:
         number += 1
         with Path(file).open("w") as written:
@@ -65,7 +65,7 @@ async def test_a_tasks_processes_are_shown_while_somebody_looks_and_stand_still_
     await async_wait_for((tmp_path / "count").exists, "it counts")
     assert mesh.driver.of(ProcessesSeen) == [], "nobody looks"
 
-    mesh.driver.tell(WatchProcesses(seconds=60))
+    mesh.driver.tell(WatchProcesses(seconds=600))
     mine = await async_wait_for(
         lambda: [each for each in seen(mesh) if each.task == task.key and each.cpu], "it is shown"
     )
@@ -100,7 +100,7 @@ async def an_owners_pause_by_the_driver(mesh: Mesh, agent: Joined) -> None:
     await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING, "it is lent again")
     await said(agent.home, "pause")
     assert "only `mesh resume` there" in await ordered(mesh, OwnerSays, pause=False)
-    assert "paused" in mesh.driver.of(protocol.Beat)[-1].reason
+    await async_wait_for(lambda: "paused" in mesh.driver.of(protocol.Beat)[-1].reason, "the pause in a heartbeat")
     await said(agent.home, "resume")
     await mesh.worker_of(agent)
 

@@ -31,7 +31,7 @@ def server(*options: str) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
     program = needed("Xvfb")
     read, write = os.pipe()
     process = subprocess.Popen(
-        [program, "-displayfd", str(write), "-nolisten", "tcp", "-screen", "0", "64x64x24", *options],
+        [program, "-displayfd", str(write), "-noreset", "-nolisten", "tcp", "-screen", "0", "64x64x24", *options],
         pass_fds=[write],
         stderr=subprocess.DEVNULL,
     )
@@ -69,7 +69,8 @@ def test_a_display_that_starts_later_is_found_and_one_that_ends_is_let_go(monkey
         displays = Displays(None, clock=Clock())
         assert displays() is None or displays.sources, "the first look waits for nobody"
         assert age_of(displays) >= 0
-        assert name in {source.name for source in displays.sources}
+        # The display of a concurrent test may answer first.
+        wait_for(lambda: displays() is not None and name in {source.name for source in displays.sources})
         subprocess.run(["xdotool", "key", "a"], env={**os.environ, "DISPLAY": name}, check=True)
         assert age_of(displays) < BOUND
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import signal
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -21,6 +22,7 @@ from computemesh.node_agent.frames import Kind, read_frame, write_frame
 from computemesh.node_agent.movable import Movables
 from computemesh.protocol import ADOPT, CAPSULE_AT, CapsuleEnded
 from computemesh.testing import async_wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 from .conftest import Cluster, capsule_cluster
 from .plain_carrier import PlainCarrier
@@ -80,19 +82,24 @@ async def test_it_runs_a_task_as_any_capsule_does(travelling: Travelling) -> Non
     assert not travelling.capsules.running
 
 
-async def test_it_stops_when_it_is_told_to(travelling: Travelling) -> None:
+async def test_it_stops_when_it_is_told_to(travelling: Travelling, tmp_path_factory: pytest.TempPathFactory) -> None:
+    started = tmp_path_factory.mktemp("stubborn") / "started"
+
     def stubborn() -> None:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        started.touch()
         mutex = ctypes.create_string_buffer(64)
         library = ctypes.PyDLL(None)
         library.pthread_mutex_lock(mutex)
         library.pthread_mutex_lock(mutex)
 
-    travelling.capsules.grace = 0.3
+    travelling.capsules.grace = DEFAULT_TIMEOUT
     timed = travelling.moving(time.sleep, 600, timeout=0.2)
     stuck = travelling.moving(stubborn)
     with pytest.raises(Interrupted, match=r"Ran out of its time on n1: stopped after 0\.2 s"):
         await timed
-    await async_wait_for(lambda: len(travelling.said) == 2)
+    await async_wait_for(lambda: len(travelling.said) == 2 and started.exists())
+    travelling.capsules.grace = 0.3
     travelling.capsules.signal(stuck.key)
     with pytest.raises(Interrupted, match=r"did not stop within 0\.3 s and was ended"):
         await stuck

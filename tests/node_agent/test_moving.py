@@ -114,9 +114,9 @@ async def test_all_that_it_says_is_heard_on_its_way(nodes: Pair) -> None:
     assert numbers == list(range(unpack(frame.parts[1:]))), "by its place each is known, should it come twice"
 
 
-def listens(port: int) -> dict[str, Any]:
+def listens() -> dict[str, Any]:
     """Listen on a port of the machine's, which only one can do."""
-    with socket.create_server(("127.0.0.1", port)):
+    with socket.create_server(("127.0.0.1", 0)):
         return counts()
 
 
@@ -156,10 +156,8 @@ async def test_whatever_fails_on_the_way_it_goes_on_where_it_was(
     nodes: Pair, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (here, there), disk = nodes, tasks_of(nodes[1])
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
     # The port is taken by the one that waits here: CRIU cannot make the other, after all of it has come.
-    capsule = await here.runs(*((listens, port) if fault == "restore fails" else (counts, 40)))
+    capsule = await here.runs(*((listens,) if fault == "restore fails" else (counts, 40)))
     strikes = {"cable cut": lambda: CUT, "disk full": partial(fill, disk), "target killed": kill_mover(there)}
     kill_at(there, fault, monkeypatch)
     async with cable(there.carrier.address, 20 * MB, strikes.get(fault, lambda: None)) as by:

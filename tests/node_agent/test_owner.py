@@ -42,23 +42,26 @@ def all_frozen(agent: Joined) -> bool:
     return bool(processes) and all(map(stands_still, processes))
 
 
-def counts(folder: str, until: int) -> tuple[int, int]:
-    """Count in a file, slowly; note each start."""
+def counts(folder: str) -> int:
+    """Count in a file until the gate exists; note each start."""
     add(Path(folder, "starts"), "s")
     child = subprocess.Popen(["sleep", "1000"])
-    for number in range(until):
-        Path(folder, "count").write_text(str(number))
+    number = 0
+    while not Path(folder, "gate").exists():
+        number += 1
+        Path(folder, "count.new").write_text(str(number))
+        Path(folder, "count.new").replace(Path(folder, "count"))
         time.sleep(0.01)
     child.kill()
-    return until, os.getpid()
+    return number
 
 
-def holds_the_gil(folder: str, seconds: float) -> int:
-    """Compute in one C call that lets no other thread of the process run."""
-    Path(folder, "holding").touch()
-    end, number = time.process_time() + seconds, 0
-    while time.process_time() < end:
+def holds_the_gil(folder: str) -> int:
+    """Compute in C calls that let no other thread of the process run, until the gate exists."""
+    number = 0
+    while not Path(folder, "gate").exists():
         number += sum(range(3_000_000)) and 1
+        Path(folder, "holding").touch()
     return number
 
 
@@ -87,18 +90,18 @@ def waits(folder: str) -> str:
 
 
 def number_in(file: Path) -> int:
-    return int(file.read_text() or 0) if file.exists() else 0
+    return int(file.read_text()) if file.exists() else 0
 
 
 async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
     mesh: Mesh, display: str, tmp_path: Path
 ) -> None:
-    mesh.policy("n1", idle="1 s", resume="2 s", evict="10 min")
+    mesh.policy("n1", idle="1 s", resume="1 h", evict="10 min")
     agent = await mesh.join("n1", "--service", "--threads", "2", DISPLAY=display)
     await mesh.worker_of(agent)
-    task = mesh.submit(counts, str(tmp_path), 300)
-    held = mesh.submit(holds_the_gil, str(tmp_path), 1.5, executor="default")
+    task = mesh.submit(counts, str(tmp_path))
     await async_wait_for(lambda: number_in(tmp_path / "count") > 5, "the task counts")
+    held = mesh.submit(holds_the_gil, str(tmp_path), executor="default")
     await async_wait_for((tmp_path / "holding").exists, "the thread computes")
     (worker,) = mesh.scheduler.workers.values()
 
@@ -109,8 +112,10 @@ async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
     frozen_at = number_in(tmp_path / "count")
     assert number_in(tmp_path / "count") == frozen_at
 
-    value, _ = await task
-    assert value == 300
+    mesh.policy("n1", idle="1 s", resume="1 s", evict="10 min")
+    await async_wait_for(lambda: number_in(tmp_path / "count") > frozen_at, "the task to resume")
+    (tmp_path / "gate").touch()
+    assert await task > frozen_at
     assert (tmp_path / "starts").read_text() == "s", "it went on where it was"
     assert await held >= 1
     await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING, "the driver knows")
@@ -135,7 +140,7 @@ async def test_what_had_not_begun_runs_elsewhere_at_once_and_once(mesh: Mesh, di
     press(display)
     assert await mesh.client.gather(queued) == list(range(5))
     assert sorted((tmp_path / "ran").read_text().split()) == list("01234")
-    assert all_frozen(agent)
+    await async_wait_for(lambda: all_frozen(agent), "all is frozen")
     assert set(home.processing) == {mesh.scheduler.tasks[first.key]}
     assert not any(task.suspicious for task in mesh.scheduler.tasks.values())
 
@@ -169,7 +174,7 @@ async def test_the_owner_is_obeyed_while_the_driver_is_away(mesh: Mesh, display:
     mesh.policy("n1", idle="1 s", resume="1 h")
     agent = await mesh.join("n1", "--service", DISPLAY=display)
     await mesh.worker_of(agent)
-    task = mesh.submit(counts, str(tmp_path), 10**6)
+    task = mesh.submit(counts, str(tmp_path))
     await async_wait_for(lambda: number_in(tmp_path / "count") > 5, "the task counts")
     await mesh.driver.close()
     press(display)
@@ -216,7 +221,7 @@ async def test_a_core_stays_free_while_the_owner_is_present_for_each_worker_anew
 
 
 async def test_a_worker_that_dies_while_its_owner_is_there_is_not_started_again(mesh: Mesh, display: str) -> None:
-    mesh.policy("n1", idle="1 s", resume="5 s", evict="1 h")
+    mesh.policy("n1", idle="1 s", resume="1 h", evict="1 h")
     agent = await mesh.join("n1", "--service", DISPLAY=display)
     await mesh.worker_of(agent)
     press(display)
@@ -225,8 +230,9 @@ async def test_a_worker_that_dies_while_its_owner_is_there_is_not_started_again(
     psutil.Process(agent.process.pid).children()[0].kill()
     await async_wait_for(lambda: not below(agent), "nothing of it is left")
     before = len(mesh.driver.of(protocol.Beat))
-    await async_wait_for(lambda: len(mesh.driver.of(protocol.Beat)) > before + 15 or below(agent), "some beats")
+    await async_wait_for(lambda: len(mesh.driver.of(protocol.Beat)) > before + 2 or below(agent), "some beats")
     assert harvest(mesh) is not Harvest.SUSPENDED or not below(agent)
+    mesh.policy("n1", idle="1 s", resume="1 s", evict="1 h")
     await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING and below(agent), "lent again, with a new worker")
 
 
@@ -285,7 +291,7 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     assert "its calendar lends it never" in await said(agent.home, "policy", "explain")
 
     file = agent.home / "policy.toml"
-    file.write_text(file.read_text() + '\nbatery = "50 %"\n')
+    add(file, '\nbatery = "50 %"\n')
     wrong = await async_wait_for(
         lambda: [report for report in mesh.driver.of(protocol.Report) if report.kind == "policy-refused"], "a report"
     )
@@ -296,9 +302,11 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     agent.process.terminate()
     await agent.ends()
     agent = await mesh.join("n1", "--service")
-    text = await async_wait_for(
-        lambda: mesh_command(agent.home, "status")[1].count("lends it never"), "the last good one"
-    )
+
+    async def uses_last_good_policy() -> bool:
+        return "lends it never" in (await asyncio.to_thread(mesh_command, agent.home, "status"))[1]
+
+    await async_wait_for(uses_last_good_policy, "the last good policy")
     assert below(agent) == [], "over a restart too"
 
     mesh.policy("n1", idle="0 s")

@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import textwrap
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -69,9 +70,10 @@ def test_samples_hold_what_the_machine_did(tmp_path: Path) -> None:
 
 
 def test_process_figures_are_the_systems_own() -> None:
-    child = subprocess.Popen([sys.executable, "-c", "x = bytearray(50_000_000); input()"], stdin=subprocess.PIPE)
+    code = "x = bytearray(50_000_000); print(flush=True); input()"
+    child = subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
-        wait_for(lambda: times_of(child.pid).memory >= 50_000_000, "the child to allocate memory")
+        child.stdout.readline()
         seen = times_of(child.pid)
         assert seen.memory == pytest.approx(psutil.Process(child.pid).memory_info().rss, rel=0.1)
         assert seen.group == os.getpgid(child.pid)
@@ -240,10 +242,11 @@ def test_x11_input_is_seen(display: str) -> None:
     wait_for(lambda: source() >= 1.5, "the input to age")
     age = source()
     assert age is not None
+    pressed = time.monotonic()
     press()
     fresh = source()
     assert fresh is not None
-    assert fresh < age
+    assert fresh < time.monotonic() - pressed + age / 2
 
 
 def test_x_server_that_goes_does_not_take_the_agent_with_it() -> None:

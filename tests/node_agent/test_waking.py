@@ -41,6 +41,7 @@ def test_each_sleep_is_noticed_once():
 
 
 async def test_a_stopped_machine_is_back_at_once_when_it_goes_on(mesh: Mesh) -> None:
+    mesh.driver.beat_seconds = 0.2
     agent = await mesh.join("n1", "--service", "--dedicated")
     await mesh.worker_of(agent)
     processes = [agent.process.pid, *(process.pid for process in agent.see())]

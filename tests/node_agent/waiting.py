@@ -7,7 +7,9 @@ import shutil
 
 import pytest
 
-BOUND = 60.0
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
+
+BOUND = DEFAULT_TIMEOUT
 """Seconds after which something that must happen counts as never happening."""
 
 

@@ -6,6 +6,7 @@ import logging
 from typing import Any
 
 import pytest
+from distributed import Worker
 
 
 @pytest.fixture(autouse=True)
@@ -20,6 +21,12 @@ def _no_swallowed_errors(caplog: pytest.LogCaptureFixture) -> Any:
     for record in caplog.records:
         if record.levelno >= logging.ERROR and record.exc_info and record.name.startswith("distributed"):
             raise record.exc_info[1]
+
+
+@pytest.fixture(autouse=True)
+def _no_clock_offset(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In-process workers share the scheduler's clock. Dask's estimate of the offset would only measure load."""
+    monkeypatch.setattr(Worker, "scheduler_delay", property(lambda _: 0.0, lambda _, _value: None), raising=False)
 
 
 @pytest.fixture(params=[1.1, float("inf")], ids=["queueing", "no-queueing"])

@@ -11,6 +11,7 @@ from typing import Any
 from computemesh.node import GpuFacts, Node, NodeFacts, Sample
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.testing.dask_cluster import TEST_CONFIG, InProcessCluster, in_process_cluster
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 GB = 10**9
 CHECKED = {
@@ -91,5 +92,5 @@ def latch(name: str) -> threading.Event:
 
 def held(value: Any = None, name: str = "latch", *_: Any) -> Any:
     """The task that waits for latch `name`."""
-    assert LATCHES[name].wait(30), "nobody set the latch"
+    assert LATCHES[name].wait(DEFAULT_TIMEOUT), "nobody set the latch"
     return value

@@ -6,12 +6,20 @@ import pytest
 from distributed import KilledWorker
 
 from computemesh.node import Health
+from computemesh.scheduler_plugin import blame
 from computemesh.testing import async_wait_for
 
 from .real_mesh import held, latch, mesh, node
 
 NODES = (node("desk"), node("rack"))
 ONCE_MORE = {"distributed__scheduler__allowed_failures": 1}
+
+
+@pytest.fixture(autouse=True)
+def _no_timeouts(monkeypatch):
+    """Each decision in these tests must follow from an event."""
+    monkeypatch.setattr(blame, "LAST_WORD_SECONDS", 3600.0)
+    monkeypatch.setattr(blame, "VERDICT_SECONDS", 3600.0)
 
 
 async def dies(m, name):

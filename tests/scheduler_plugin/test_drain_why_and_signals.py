@@ -9,6 +9,7 @@ import pytest
 
 from computemesh.node import Harvest
 from computemesh.testing import async_wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 from .real_mesh import held, latch, mesh, node
 
@@ -33,7 +34,7 @@ async def test_a_drain_moves_queued_work_lets_running_work_end_and_leaves_no_res
         assert not drain.done()
         assert old.status.name == "paused"
         go.set()
-        answer = await asyncio.wait_for(drain, 30)
+        answer = await asyncio.wait_for(drain, DEFAULT_TIMEOUT)
         assert answer == {"node": "old", "empty": True, "running": 0, "left": 0, "bytes": 0}
         assert await m.client.gather(dependents) == [0, 2, 4, 6, 8]
         assert all(len(m.scheduler.tasks[future.key].who_has) >= 1 for future in kept)

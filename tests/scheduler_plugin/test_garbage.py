@@ -9,6 +9,7 @@ import weakref
 import pytest
 
 from computemesh.scheduler_plugin.garbage import WORTH, collect_in_pauses, generation
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 @pytest.mark.parametrize(
@@ -40,7 +41,7 @@ async def test_what_holds_itself_is_found_in_the_next_pause():
         rings = [Ring() for _ in range(WORTH)]
         weakref.finalize(rings[0], gone.set)
         del rings
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(DEFAULT_TIMEOUT):
             await gone.wait()
     finally:
         looking.cancel()

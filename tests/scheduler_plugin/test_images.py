@@ -16,6 +16,7 @@ from computemesh.protocol import CAPSULE_AT, ImagesWanted, MoveHeard, MoveWanted
 from computemesh.scheduler_plugin.image_times import DEAREST, LONGEST, SHORTEST, between_losses, interval
 from computemesh.task_spec import TaskSpec, fused, task_spec_from
 from computemesh.testing import async_wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 from .real_mesh import Mesh, held, latch
 from .test_moving import Capsules, Carriers, begun, both
@@ -71,7 +72,7 @@ class Asking(Capsules):
 
 def answer_to(worker: Any, key: Any) -> dict[str, Any]:
     question = worker.scheduler.mesh_image(worker=worker.address, key=key)
-    found: dict[str, Any] = asyncio.run_coroutine_threadsafe(question, worker.loop.asyncio_loop).result(20)
+    found: dict[str, Any] = asyncio.run_coroutine_threadsafe(question, worker.loop.asyncio_loop).result(DEFAULT_TIMEOUT)
     return found
 
 

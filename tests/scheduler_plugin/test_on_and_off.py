@@ -17,6 +17,7 @@ from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.scheduler_plugin.overrides import UnsupportedDask
 from computemesh.testing import async_wait_for
 from computemesh.testing.dask_cluster import in_process_cluster
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 from .real_mesh import CHECKED, LATCHES, held, latch, mesh, node
 
@@ -165,7 +166,7 @@ def test_preloaded_into_a_scheduler_with_workers_that_know_nothing_of_us(tmp_pat
     common = [sys.executable, "-m", "distributed.cli.dask_scheduler"]
     scheduler = subprocess.Popen(
         [*common, "--host", "127.0.0.1", "--port", "0", "--no-dashboard", "--scheduler-file", str(info),
-         "--preload", "computemesh.scheduler_plugin"],
+         "--dashboard-address", "127.0.0.1:0", "--preload", "computemesh.scheduler_plugin"],
         stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
     worker = subprocess.Popen(
@@ -177,9 +178,9 @@ def test_preloaded_into_a_scheduler_with_workers_that_know_nothing_of_us(tmp_pat
         asyncio.run(_use_preloaded(info))
     finally:
         scheduler.terminate()
-        scheduler.wait(20)
+        scheduler.wait(DEFAULT_TIMEOUT)
         worker.kill()
-        worker.wait(20)
+        worker.wait(DEFAULT_TIMEOUT)
     assert "Traceback" not in (scheduler.stderr.read() if scheduler.stderr else "")
 
 

@@ -41,8 +41,7 @@ async def test_a_task_is_on_record_while_it_waits_runs_is_done_and_long_after():
         found = m.plugin.records.task("work-1")
         [row] = found["executions"]
         assert (row["end"], found["state"], found["lost"]) == ("won", "memory", 0)
-        # Dask corrects a worker's clock by what the scheduler answers it, which is not right to the millisecond.
-        assert row["began"] < began < row["began"] + row["seconds"] + 0.1 < time.time() + 0.2
+        assert row["began"] < began <= row["began"] + row["seconds"] + 0.001 <= time.time() + 0.002, "up to rounding"
         future.release()
         await async_wait_for(lambda: "work-1" not in m.scheduler.tasks)
         assert m.plugin.records.task("work-1")["executions"] == [row]

@@ -15,6 +15,7 @@ from computemesh.gates import against_terms
 from computemesh.node import ANY_TASK, Terms
 from computemesh.scheduler_plugin.people import People
 from computemesh.testing import async_wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 from .real_mesh import Mesh, held, latch, mesh, node
 
@@ -97,7 +98,7 @@ async def test_what_waited_before_its_owner_was_named_runs_there():
         assert "its owner lets only tasks of grace run there" in str(answer["excluded"])
         assert not answer["eligible"]
         m.plugin.change_nodes([node("choosy", terms=OF_ADA)])
-        assert await asyncio.wait_for(total, 20) == 15
+        assert await asyncio.wait_for(total, DEFAULT_TIMEOUT) == 15
 
 
 async def test_terms_that_are_lifted_let_everything_in():
@@ -106,7 +107,7 @@ async def test_terms_that_are_lifted_let_everything_in():
         total = m.client.submit(sum, roots)
         await async_wait_for(lambda: m.state(roots[0]) in ("no-worker", "queued"))
         m.plugin.change_nodes([node("choosy")])
-        assert await asyncio.wait_for(total, 20) == 15
+        assert await asyncio.wait_for(total, DEFAULT_TIMEOUT) == 15
 
 
 async def test_an_actor_waits_for_terms_to_be_lifted():
@@ -116,7 +117,7 @@ async def test_an_actor_waits_for_terms_to_be_lifted():
         actor = m.client.submit(dict, actor=True)
         await async_wait_for(lambda: m.state(actor) == "no-worker")
         m.plugin.change_nodes([node("choosy")])
-        await asyncio.wait_for(actor, 20)
+        await asyncio.wait_for(actor, DEFAULT_TIMEOUT)
         await m.client.cancel([actor])
         await async_wait_for(lambda: m.state(actor) == "unknown")
 
@@ -142,7 +143,7 @@ async def test_the_plugin_taken_off_forgets_terms():
         await async_wait_for(lambda: m.state(future) in ("no-worker", "queued"))
         await m.scheduler.unregister_scheduler_plugin(m.plugin.name)
         await m.join("stock")
-        assert await asyncio.wait_for(future, 20) == 2
+        assert await asyncio.wait_for(future, DEFAULT_TIMEOUT) == 2
 
 
 def test_people_behind_clients():
