@@ -14,8 +14,10 @@ import dask
 import pytest
 from distributed import Client, Scheduler, Worker
 
+from computemesh.node_agent import capsules
 from computemesh.node_agent.capsule_plugin import CapsulePlugin
 from computemesh.node_agent.capsules import CapsuleExecutor
+from computemesh.node_agent.spares import Spares
 from computemesh.testing import async_wait_for
 from computemesh.testing.dask_cluster import in_process_cluster
 
@@ -54,8 +56,35 @@ async def capsule_cluster(plugin: CapsulePlugin) -> AsyncIterator[Cluster]:
         worker.validate_state()
 
 
+class SharedSpares(Spares):
+    """A fork server that outlives the workers that use it. Starting one costs more than most tests."""
+
+    def close(self) -> None:
+        """Kill only the capsules that were taken."""
+        with self._changed:
+            taken = [capsule for capsule in self._capsules.values() if capsule not in self._ready]
+        for capsule in taken:
+            capsule.kill()
+
+
+@pytest.fixture(scope="module")
+def shared_spares() -> Iterator[Spares]:
+    spares = SharedSpares(1)
+    yield spares
+    Spares.close(spares)
+
+
 @pytest.fixture
-async def cluster() -> AsyncIterator[Cluster]:
+async def cluster(shared_spares: Spares, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
+    """A new cluster that uses the module's fork server."""
+    monkeypatch.setattr(capsules, "Spares", lambda *_, **__: shared_spares)
+    async with capsule_cluster(CapsulePlugin()) as made:
+        yield made
+
+
+@pytest.fixture
+async def own_cluster() -> AsyncIterator[Cluster]:
+    """A new cluster with its own fork server, for tests that change, stop or kill it."""
     async with capsule_cluster(CapsulePlugin()) as made:
         yield made
 

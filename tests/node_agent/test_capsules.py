@@ -89,18 +89,18 @@ async def test_a_spare_that_is_killed_is_replaced(cluster: Cluster) -> None:
     assert await cluster.submit(increment, 1) == 2
 
 
-async def test_a_zygote_that_is_killed_is_replaced(cluster: Cluster) -> None:
-    spares = cluster.capsules.spares
+async def test_a_zygote_that_is_killed_is_replaced(own_cluster: Cluster) -> None:
+    spares = own_cluster.capsules.spares
     assert await asyncio.to_thread(spares.wait_ready, BOUND)
     zygote = psutil.Process(spares._ready[0].pid).parent()
     assert zygote is not None
-    future = cluster.submit(time.sleep, 600)
-    capsule = await cluster.running(future.key)
+    future = own_cluster.submit(time.sleep, 600)
+    capsule = await own_cluster.running(future.key)
     zygote.kill()
     with pytest.raises(TaskDied, match="SIGKILL"):
         await future
     await async_wait_for(lambda: not psutil.pid_exists(capsule))
-    assert await cluster.submit(increment, 1) == 2
+    assert await own_cluster.submit(increment, 1) == 2
 
 
 async def test_large_results_and_arguments_arrive_whole_and_writable(cluster: Cluster) -> None:
@@ -289,16 +289,16 @@ async def test_kill_ends_at_once(cluster: Cluster) -> None:
     assert not psutil.pid_exists(capsule)
 
 
-async def test_interrupt_before_the_start_keeps_it_from_starting(cluster: Cluster, tmp_path: Path) -> None:
-    spares = cluster.capsules.spares
+async def test_interrupt_before_the_start_keeps_it_from_starting(own_cluster: Cluster, tmp_path: Path) -> None:
+    spares = own_cluster.capsules.spares
     assert await asyncio.to_thread(spares.wait_ready, BOUND)
     zygote = psutil.Process(spares._ready[0].pid).parent()
     assert zygote is not None
     zygote.suspend()
     spares.take().kill()  # no other spare is forked until the fork server resumes
-    future = cluster.submit((tmp_path / "ran").touch)
-    await async_wait_for(lambda: future.key in cluster.capsules.running)
-    cluster.capsules.signal(future.key)
+    future = own_cluster.submit((tmp_path / "ran").touch)
+    await async_wait_for(lambda: future.key in own_cluster.capsules.running)
+    own_cluster.capsules.signal(future.key)
     zygote.resume()
     with pytest.raises(Interrupted, match="before it had started"):
         await future
@@ -420,11 +420,11 @@ async def test_running_capsules_are_in_the_workers_metrics(cluster: Cluster) -> 
         await future
 
 
-async def test_closing_a_worker_with_running_capsules_leaves_none(cluster: Cluster) -> None:
-    future = cluster.submit(spin)
-    capsule = await cluster.running(future.key)
+async def test_closing_a_worker_with_running_capsules_leaves_none(own_cluster: Cluster) -> None:
+    future = own_cluster.submit(spin)
+    capsule = await own_cluster.running(future.key)
     zygote = psutil.Process(capsule).ppid()
-    await cluster.worker.close()
+    await own_cluster.worker.close()
     for process in (capsule, zygote):
         await async_wait_for(lambda pid=process: not psutil.pid_exists(pid))
     await future.cancel()
@@ -527,7 +527,7 @@ async def test_closing_does_not_wait_for_a_spare_that_is_still_being_started() -
     assert not zygote.is_running()
 
 
-async def test_what_few_tasks_need_is_imported_for_capsules_to_come_once_one_has_used_it(cluster: Cluster) -> None:
+async def test_what_few_tasks_need_is_imported_for_capsules_to_come_once_one_has_used_it(own_cluster: Cluster) -> None:
     def imported(use: bool) -> bool:
         import sys
 
@@ -536,10 +536,10 @@ async def test_what_few_tasks_need_is_imported_for_capsules_to_come_once_one_has
             import ipykernel.kernelapp  # noqa: F401
         return before
 
-    assert not await cluster.submit(imported, False)
-    assert not await cluster.submit(imported, True)
+    assert not await own_cluster.submit(imported, False)
+    assert not await own_cluster.submit(imported, True)
 
     async def preloaded() -> bool:
-        return await cluster.submit(imported, False)
+        return await own_cluster.submit(imported, False)
 
     await async_wait_for(preloaded, "the fork server to import the module")

@@ -6,12 +6,13 @@ import contextlib
 import os
 import shutil
 import socket
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
+import pytest_asyncio
 
 from computemesh import protocol
 from computemesh.node_agent import sandbox_choice
@@ -23,7 +24,7 @@ from computemesh.testing import async_wait_for
 
 from . import hostile
 from .hostile import REFUSED
-from .real_agent import REPOSITORY, Joined, Mesh
+from .real_agent import REPOSITORY, Joined, Mesh, running_mesh
 from .waiting import needed
 
 SECRET = "a-token-that-is-the-owners-alone"
@@ -34,7 +35,7 @@ EXECUTORS = ["capsule", "default"]
 pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="Linux alone has a sandbox for tasks yet")
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture(autouse=True, scope="module")
 def _installed() -> None:
     needed("bwrap")
 
@@ -62,6 +63,17 @@ async def join(mesh: Mesh, layer: Layer, *options: str, **environment: str) -> t
     return agent, owners
 
 
+Confined = tuple[Mesh, Layer, Joined, Path]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def confined(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Confined]:
+    """One agent per sandbox layer and its owner's home, shared by the tests that leave the worker running."""
+    async with running_mesh(tmp_path_factory.mktemp("confined")) as mesh:
+        agent, owners = await join(mesh, request.param, DASK_COMPUTEMESH__AGENT__GUESTS__DISK="40 MB")
+        yield mesh, request.param, agent, owners
+
+
 @contextlib.contextmanager
 def listening() -> Iterator[str]:
     """Listen as a desktop's bus or X server does, without a file."""
@@ -73,9 +85,10 @@ def listening() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("executor", EXECUTORS)
-@pytest.mark.parametrize("layer", LAYERS)
-async def test_a_hostile_task_gets_nothing_of_the_owners(mesh: Mesh, layer: Layer, executor: str) -> None:
-    agent, owners = await join(mesh, layer)
+@pytest.mark.parametrize("confined", LAYERS, indirect=True)
+@pytest.mark.asyncio(loop_scope="module")
+async def test_a_hostile_task_gets_nothing_of_the_owners(confined: Confined, executor: str) -> None:
+    mesh, layer, agent, owners = confined
     worker = await mesh.worker_of(agent)
     with listening() as name:
         got: dict[str, Any] = await mesh.submit(
@@ -106,11 +119,12 @@ async def test_a_hostile_task_gets_nothing_of_the_owners(mesh: Mesh, layer: Laye
     assert worker.is_running()
 
 
-@pytest.mark.parametrize("layer", HIDING)
-async def test_a_capsule_cannot_kill_its_worker_nor_anybody(mesh: Mesh, layer: Layer) -> None:
+@pytest.mark.parametrize("confined", HIDING, indirect=True)
+@pytest.mark.asyncio(loop_scope="module")
+async def test_a_capsule_cannot_kill_its_worker_nor_anybody(confined: Confined) -> None:
     if landlock.version() < landlock.SCOPES_SINCE:
         pytest.skip("this kernel cannot hold signals back (Linux 6.12 can)")
-    agent, _ = await join(mesh, layer)
+    mesh, _, agent, _ = confined
     worker = await mesh.worker_of(agent)
     before = {process.pid for process in agent.see()}
     assert await mesh.submit(hostile.kills) == REFUSED
@@ -129,9 +143,10 @@ async def test_a_task_of_the_worker_itself_can_kill_nobody_outside(mesh: Mesh) -
     assert psutil.pid_exists(os.getpid())
 
 
-@pytest.mark.parametrize("layer", LAYERS)
-async def test_what_tasks_do_every_day_works(mesh: Mesh, layer: Layer) -> None:
-    agent, _ = await join(mesh, layer)
+@pytest.mark.parametrize("confined", LAYERS, indirect=True)
+@pytest.mark.asyncio(loop_scope="module")
+async def test_what_tasks_do_every_day_works(confined: Confined) -> None:
+    mesh, _, agent, _ = confined
     await mesh.worker_of(agent)
     shared = mesh.folder / "shared"
     for executor in EXECUTORS:
@@ -187,9 +202,10 @@ async def test_a_fork_bomb_ends_at_its_limit(mesh: Mesh, layer: Layer) -> None:
     assert await mesh.submit(lambda: 7) == 7
 
 
-@pytest.mark.parametrize("layer", LAYERS)
-async def test_one_file_is_no_larger_than_all_may_have(mesh: Mesh, layer: Layer) -> None:
-    agent, _ = await join(mesh, layer, DASK_COMPUTEMESH__AGENT__GUESTS__DISK="40 MB")
+@pytest.mark.parametrize("confined", LAYERS, indirect=True)
+@pytest.mark.asyncio(loop_scope="module")
+async def test_one_file_is_no_larger_than_all_may_have(confined: Confined) -> None:
+    mesh, _, agent, _ = confined
     await mesh.worker_of(agent)
     assert await mesh.submit(hostile.fills, None, 80) == "EFBIG"
 
