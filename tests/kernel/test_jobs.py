@@ -156,26 +156,28 @@ def test_a_map_shows_its_progress_with_failures_and_nodes(mesh, capsys):
     assert re.search(r"lambda: 3 in .* s: worker \d.*; 1 failed", said)
 
 
-def test_a_bar_in_a_notebook_is_one_display_that_is_renewed(mesh, monkeypatch):
+def test_a_bar_in_a_notebook_is_one_display_that_is_renewed(mesh, monkeypatch, gate):
     from computemesh.kernel import map_progress, screens
 
     shown = []
     screen = screens.NotebookScreen()
-    monkeypatch.setattr(
-        screen, "display", lambda data, metadata, identity, update: shown.append((data, identity, update))
-    )
+
+    def display(data, metadata, identity, update):
+        shown.append((data, identity, update))
+        if " running on worker " in data["text/plain"]:
+            gate.touch()
+
+    monkeypatch.setattr(screen, "display", display)
     monkeypatch.setattr(map_progress, "screen_here", lambda: screen)
 
     def slow(x):
-        import time
-
-        time.sleep(0.5)
+        wait_for(gate.exists)
         return 1 / x
 
     face.map(slow, [1, 2, 3, 0], progress=True)
     assert len({identity for _, identity, _ in shown}) == 1
     assert [update for _, _, update in shown] == [False] + [True] * (len(shown) - 1)
     assert "<progress max='4'" in shown[0][0]["text/html"]
-    assert " running on worker " in shown[0][0]["text/plain"]
+    assert any(" running on worker " in data["text/plain"] for data, _, _ in shown)
     assert shown[-1][0]["text/plain"].startswith("slow: 4 in ")
     assert shown[-1][0]["text/plain"].endswith("; 1 failed")

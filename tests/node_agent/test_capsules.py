@@ -13,9 +13,11 @@ import sys
 import textwrap
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+import cloudpickle
 import numpy as np
 import psutil
 import pytest
@@ -31,6 +33,14 @@ from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 from .conftest import Cluster
 from .waiting import BOUND
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _pickle_by_value() -> Iterator[None]:
+    """Otherwise every capsule imports this module, and pytest with it."""
+    cloudpickle.register_pickle_by_value(sys.modules[__name__])
+    yield
+    cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
 
 
 def increment(value: int) -> int:

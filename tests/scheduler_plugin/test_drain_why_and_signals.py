@@ -8,6 +8,7 @@ import dask
 import pytest
 
 from computemesh.node import Harvest
+from computemesh.scheduler_plugin import draining
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
@@ -42,7 +43,8 @@ async def test_a_drain_moves_queued_work_lets_running_work_end_and_leaves_no_res
         assert await m.client.gather(kept) == [0, 2, 4, 6, 8]
 
 
-async def test_a_drain_with_nobody_to_take_the_results_says_so():
+async def test_a_drain_with_nobody_to_take_the_results_says_so(monkeypatch):
+    monkeypatch.setattr(draining, "AGAIN", 0.05)
     async with mesh("only", nodes=(node("only"),)) as m:
         futures = m.client.map(plain, range(3))
         await m.client.gather(futures)
