@@ -264,6 +264,8 @@ def _bubblewrap(house: Sandbox) -> list[str]:
     for name in ("home", "worker"):
         command += ["--bind", str(house.work / name), str(house.work / name)]
     command += ["--bind", str(house.work / "tasks"), "/scratch", "--chdir", "/"]
+    # The root is a tmpfs that the disk limit does not cover. In a user namespace, tasks own it.
+    command += ["--remount-ro", "/"]
     return command
 
 

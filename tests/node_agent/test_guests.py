@@ -112,6 +112,10 @@ async def test_a_hostile_task_gets_nothing_of_the_owners(confined: Confined, exe
         for open_there in [name for name in got if name.startswith("writes")]:
             got.pop(open_there)
         got.pop("environment of others")
+    if layer is Layer.BUBBLEWRAP and agent.home.is_relative_to("/tmp"):
+        # Inside the sandbox, this path is in the tasks' private /tmp.
+        got.pop("writes the agent's home")
+        assert not (agent.home / "planted").exists()
     if executor == "default":
         # A thread of the worker is the worker: it holds the key in its own memory.
         got.pop("node key", None)
