@@ -13,7 +13,7 @@ from typing import Any
 
 import dask
 import pytest
-from distributed import LocalCluster
+from distributed import Client, LocalCluster
 from IPython.core.interactiveshell import InteractiveShell
 from IPython.utils.capture import capture_output
 from traitlets.config import Config
@@ -99,9 +99,17 @@ def no_home(tmp_path, monkeypatch):
 
 
 @pytest.fixture(scope="session")
-def cluster() -> Iterator[LocalCluster]:
+def session_cluster() -> Iterator[LocalCluster]:
     with process_cluster(2) as made:
         yield made
+
+
+@pytest.fixture(scope="module")
+def cluster(session_cluster) -> LocalCluster:
+    # An interrupted notebook leaves asyncio tasks behind. Their finalizers would log into a later cell's output.
+    with Client(session_cluster, set_as_default=False) as client:
+        client.run(gc.collect, on_error="ignore")
+    return session_cluster
 
 
 @pytest.fixture

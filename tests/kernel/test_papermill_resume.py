@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 import zipfile
 
 import nbformat
@@ -119,16 +118,15 @@ def test_after_this_process_was_killed_the_same_command_goes_on(cluster, mesh, t
     assert log.read_text() == "first\n"
 
 
-def test_sigterm_stops_the_notebook_and_saves_what_its_cell_had_shown(cluster, mesh, tmp_path):
+def test_sigterm_stops_the_notebook_and_saves_what_its_cell_had_shown(cluster, mesh, tmp_path, monkeypatch):
     """nteract/papermill#508: SIGTERM is not passed on to the kernel."""
+    monkeypatch.setenv("DASK_COMPUTEMESH__NOTEBOOK__INTERRUPT_GRACE", "40 s")
     target, said = tmp_path / "out.ipynb", tmp_path / "said"
-    shows = f"print('shown', flush=True)\nopen({str(said)!r}, 'w').close()\n"
-    source = written(tmp_path / "in.ipynb", shows + blocked_on(tmp_path / "never"))
-    process = _command(cluster, source, target)
+    source = written(tmp_path / "in.ipynb", "print('shown', flush=True)\n" + blocked_on(tmp_path / "never"))
+    process = _command(cluster, source, target, f"log_output=True, stdout_file=open({str(said)!r}, 'w', buffering=1)")
     workers = [psutil.Process(pid) for pid in mesh.client.run(os.getpid).values()]
-    wait_for(lambda: process.poll() is not None or (said.exists() and "running" in target.read_text()))
+    wait_for(lambda: process.poll() is not None or (said.exists() and "shown" in said.read_text()))
     assert process.poll() is None
-    time.sleep(1.0)  # from the kernel's socket into the notebook in its runner's memory, of which nothing tells
     process.send_signal(signal.SIGTERM)
     assert process.wait(60) == 128 + signal.SIGTERM
     assert "shown" in str(nbformat.read(target, as_version=4).cells[1].outputs)
@@ -185,12 +183,12 @@ def _draws():
     return random.random(), random.random()
 
 
-def _command(cluster, source, target):
+def _command(cluster, source, target, options=""):
     code = (
         "import computemesh as mesh, papermill\n"
         f"mesh.connect({cluster.scheduler_address!r})\n"
         f"papermill.execute_notebook({str(source)!r}, {str(target)!r}, engine_name='mesh', progress_bar=False, "
-        "checkpoint=True)"
+        f"checkpoint=True, {options})"
     )
     started.append(subprocess.Popen([sys.executable, "-c", code], stderr=subprocess.DEVNULL))
     return started[-1]

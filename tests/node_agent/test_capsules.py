@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import operator
 import os
 import select
 import signal
@@ -13,11 +14,10 @@ import sys
 import textwrap
 import threading
 import time
-from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
-import cloudpickle
 import numpy as np
 import psutil
 import pytest
@@ -34,17 +34,8 @@ from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from .conftest import Cluster
 from .waiting import BOUND
 
-
-@pytest.fixture(autouse=True, scope="module")
-def _pickle_by_value() -> Iterator[None]:
-    """Otherwise every capsule imports this module, and pytest with it."""
-    cloudpickle.register_pickle_by_value(sys.modules[__name__])
-    yield
-    cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
-
-
-def increment(value: int) -> int:
-    return value + 1
+# Not a function of this module: every capsule would import the module, and pytest with it.
+increment = partial(operator.add, 1)
 
 
 def about_process() -> dict[str, int | bool | str]:

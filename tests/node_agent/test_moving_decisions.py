@@ -156,6 +156,7 @@ def test_how_a_trial_went_is_remembered_until_somebody_asks(tmp_path: Path, monk
     for name, instead in {"_hopeless": str, "place": lambda: tmp_path / "criu", "_tried": tried}.items():
         monkeypatch.setattr(proving, name, instead)
     monkeypatch.setattr(criu, "find", lambda: "/bin/sh")
+    monkeypatch.setattr(proving.enabled, "SOCKET", Path("/bin/sh"))  # used instead of CRIU without root
     sandbox = Sandbox(Layer.SECCOMP, tmp_path, Limits(1, 1, 1, 1))
     for anew, why in ((False, "no sockets$"), (False, r"no sockets \(found earlier"), (True, "")):
         if why:
