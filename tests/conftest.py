@@ -1,29 +1,16 @@
-"""What all rooms' tests share."""
+"""Options, markers and fixtures for all tests. docs/testing.md describes the tiers."""
 
 from __future__ import annotations
 
 import gc
 import signal
-from collections.abc import Iterator
-from pathlib import Path
+from collections.abc import Generator, Iterator
 
 import dask
 import pytest
 from hypothesis import settings
 
-LONGEST = (
-    "system/test_chaos.py",
-    "system/test_notebooks.py",
-    "system/test_panel.py",
-    "system/test_main_job.py",
-    "system/test_lives.py",
-    "system/test_versions.py",
-    "node_agent/test_capsules.py",
-    "node_agent/test_agent.py",
-    "system/test_moves.py",
-    "system/test_day.py",
-)
-"""Files that take a minute or more. They begin first, so that none is left over at the end."""
+from computemesh.sandbox.scheduler import ISOLATING, available_sandboxes
 
 # Where tests run side by side their processes are deaf to interrupts, which some tests send themselves.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -33,10 +20,32 @@ settings.register_profile("house", deadline=None)
 settings.load_profile("house")
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Put the longest files first, and leave the rest as it is."""
-    place = {Path(__file__).parent / name: number for number, name in enumerate(LONGEST)}
-    items.sort(key=lambda item: place.get(item.path, len(place)))
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--no-skips", action="store_true", help="Fail a test that would be skipped.")
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("sandbox") and not set(ISOLATING) & set(available_sandboxes()):
+        pytest.skip("neither bubblewrap nor Landlock works on this machine")
+
+
+def forbid_skip(report: pytest.TestReport | pytest.CollectReport, config: pytest.Config) -> None:
+    if report.skipped and not hasattr(report, "wasxfail") and config.getoption("--no-skips"):
+        report.outcome, report.longrepr = "failed", f"--no-skips is set. {report.longrepr[2]}"
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    forbid_skip(report, item.config)
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, pytest.CollectReport, object]:
+    report = yield
+    forbid_skip(report, collector.config)
+    return report
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -84,6 +84,7 @@ def there_and_back(connection: socket.socket, size: int = 1) -> float:
     return time.monotonic() - began
 
 
+@pytest.mark.netns
 def test_a_slow_cable_delays_both_ways_and_is_itself_again_afterwards(talk):
     host, connection = talk
     with host.through(Weather(delay=0.2)):
@@ -91,12 +92,14 @@ def test_a_slow_cable_delays_both_ways_and_is_itself_again_afterwards(talk):
     wait_for(lambda: there_and_back(connection) < 0.2, "a round trip without the delay")
 
 
+@pytest.mark.netns
 def test_what_a_bad_cable_loses_is_sent_again(talk):
     host, connection = talk
     with host.through(Weather(loss=0.05), seed=3):
         there_and_back(connection, 300_000)
 
 
+@pytest.mark.netns
 def test_nothing_passes_a_stalled_cable_and_then_all(talk):
     host, connection = talk
     began = time.monotonic()
@@ -105,6 +108,7 @@ def test_nothing_passes_a_stalled_cable_and_then_all(talk):
         assert time.monotonic() - began >= 1.5
 
 
+@pytest.mark.netns
 def test_one_port_is_cut_off_and_open_again_afterwards(talk):
     host, connection = talk
     connection.sendall(b"before")

@@ -10,6 +10,9 @@ import pytest
 from computemesh.driver.own_wheel import Wheel, name_of
 from computemesh.driver.windows_package import build
 
+pytestmark = pytest.mark.packaging
+
+
 WHEEL = Wheel(name_of("1.2.3"), b"a wheel")
 
 

@@ -20,8 +20,9 @@ VARIABLE = re.compile(r"--jp-[\w-]+")
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.packaging
 def test_what_is_committed_is_what_the_sources_build_and_their_tests_pass():
-    """Needs node.js, which `make test` installs, and the npm registry; never skipped."""
+    """Needs node.js, which `make test-packaging` installs, and the npm registry; never skipped."""
     done = subprocess.run([sys.executable, str(BUILD), "--check"], capture_output=True, text=True, timeout=590)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -65,6 +66,7 @@ def test_the_page_has_a_value_for_all_that_the_views_take_from_a_theme():
     assert colours <= set(VARIABLE.findall(dark))
 
 
+@pytest.mark.packaging
 def test_installing_lays_panel_server_extension_and_kernel_where_jupyter_looks():
     data = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["data-files"]
     laid = {

@@ -176,7 +176,7 @@ def _runs(python: str) -> bool:
     return subprocess.run([python, "-c", ""], capture_output=True, check=False).returncode == 0
 
 
-@pytest.mark.parametrize("python", other_pythons())
+@pytest.mark.parametrize("python", [sys.executable, *other_pythons()])
 def test_every_other_python_here_finds_the_same(python):
     source = Path(cell_names_module.__file__).read_text("utf-8")
     script = (

@@ -247,7 +247,7 @@ if "join" in sys.orig_argv:
 """A busy machine, on which an agent learns late which process its worker is."""
 
 
-@pytest.mark.parametrize("by", ["quota", "turns"])
+@pytest.mark.parametrize("by", [pytest.param("quota", marks=pytest.mark.netns), "turns"])
 async def test_share_of_the_cpu_is_kept(mesh: Mesh, by: str, monkeypatch: pytest.MonkeyPatch) -> None:
     import textwrap
 

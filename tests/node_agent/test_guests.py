@@ -19,13 +19,13 @@ from computemesh.node_agent import sandbox_choice
 from computemesh.node_agent.sandbox_choice import choose
 from computemesh.sandbox import landlock, scratch
 from computemesh.sandbox.layers import Layer, Limits, Sandbox, python_places, work_folder
+from computemesh.sandbox.scheduler import available_sandboxes
 from computemesh.sandbox.selection import Means, candidates
 from computemesh.testing import async_wait_for
 
 from . import hostile
 from .hostile import REFUSED
 from .real_agent import REPOSITORY, Joined, Mesh, running_mesh
-from .waiting import needed
 
 SECRET = "a-token-that-is-the-owners-alone"
 LAYERS = [Layer.BUBBLEWRAP, Layer.LANDLOCK, Layer.SECCOMP]
@@ -35,13 +35,10 @@ EXECUTORS = ["capsule", "default"]
 pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="Linux alone has a sandbox for tasks yet")
 
 
-@pytest.fixture(autouse=True, scope="module")
-def _installed() -> None:
-    needed("bwrap")
-
-
 async def join(mesh: Mesh, layer: Layer, *options: str, **environment: str) -> tuple[Joined, Path]:
     """Join a machine whose owner has a home with a key in it; return also that home."""
+    if layer is not Layer.OFF and layer not in available_sandboxes():
+        pytest.skip(f"{layer} does not work on this machine")
     owners = mesh.folder / "owners"
     (owners / ".ssh").mkdir(parents=True)
     (owners / ".ssh" / "id_ed25519").write_text("a key")

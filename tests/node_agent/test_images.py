@@ -117,6 +117,7 @@ def changes(megabytes: int) -> tuple[int, bool]:
 
 
 @pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.criu
 async def test_a_task_goes_on_from_its_newest_whole_image_when_its_machine_is_gone(nodes: tuple[Node, Node]) -> None:
     here, there = nodes
     capsule = await here.runs(changes, 40)
@@ -154,6 +155,7 @@ async def test_a_task_goes_on_from_its_newest_whole_image_when_its_machine_is_go
 
 
 @pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.criu
 async def test_a_task_whose_image_finds_no_room_goes_on(nodes: tuple[Node, Node]) -> None:
     here, there = nodes
     capsule = await here.runs(changes, 20)
@@ -166,6 +168,7 @@ async def test_a_task_whose_image_finds_no_room_goes_on(nodes: tuple[Node, Node]
 
 
 @pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.criu
 async def test_the_owners_return_ends_what_is_being_saved(nodes: tuple[Node, Node]) -> None:
     here, _ = nodes
     capsule = await here.runs(changes, 200)

@@ -19,6 +19,7 @@ CLASSES = Path("/sys/class")
 WITH_SENSORS = """
 set -e
 for class in power_supply thermal; do mount --bind "$1/$class" "/sys/class/$class"; done
+[ ! -e /sys/class/hwmon ] || mount -t tmpfs none /sys/class/hwmon
 shift
 exec "$@"
 """
@@ -32,12 +33,10 @@ def write(root: Path, **entries: object) -> None:
 
 
 @pytest.mark.skipif(
-    sys.platform != "linux"
-    or os.geteuid() != 0
-    or not (CLASSES / "power_supply").exists()
-    or (CLASSES / "hwmon").exists(),
+    sys.platform != "linux" or os.geteuid() != 0 or not (CLASSES / "power_supply").exists(),
     reason="only root can put other sensors in place of the machine's, and only of those that it has",
 )
+@pytest.mark.netns
 async def test_a_laptop_that_is_unplugged_and_hot_freezes_what_it_lent_and_says_why(mesh: Mesh, tmp_path: Path) -> None:
     sensors = tmp_path / "sensors"
     write(

@@ -9,6 +9,7 @@ from importlib import import_module
 from pathlib import Path
 
 import psutil
+import pytest
 
 from computemesh import protocol
 from computemesh.node_agent.reins import stands_still
@@ -17,6 +18,8 @@ from computemesh.testing import async_wait_for
 
 from .real_agent import Joined, Mesh
 from .test_owner import said
+
+pytestmark = pytest.mark.criu
 
 
 def waits(folder: str) -> tuple[int, str]:

@@ -51,6 +51,7 @@ def as_user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[As]:
         yield act
 
 
+@pytest.mark.criu
 def test_a_running_task_moves_between_agents_that_are_not_root(as_user: As) -> None:
     said = as_user(USER, "moves")
     assert said["same"]
@@ -65,12 +66,14 @@ def test_a_running_task_moves_between_agents_that_are_not_root(as_user: As) -> N
     assert {name: value for name, value in got.items() if value != hostile.REFUSED} == {}
 
 
+@pytest.mark.criu
 def test_its_memory_follows_it_and_who_carries_that_cannot_change_it(as_user: As) -> None:
     said = as_user(USER, "follows")
     lacked = dict.fromkeys(("altered", "source gone"), memory_later.NO_MEMORY)
     assert said == {"ended": lacked, "followed": True, "same": True}
 
 
+@pytest.mark.criu
 def test_a_task_is_saved_and_goes_on_unless_somebody_has_changed_its_image(as_user: As) -> None:
     said = as_user(USER, "saves")
     assert said.pop("why") == dict.fromkeys(("altered", "renamed", "made"), CHANGED)
@@ -80,11 +83,13 @@ def test_a_task_is_saved_and_goes_on_unless_somebody_has_changed_its_image(as_us
     assert said == {"went on": True, "left": [], "same": True}
 
 
+@pytest.mark.criu
 def test_agents_that_are_root_and_others_exchange_tasks(as_user: As) -> None:
     said = as_user(0, "mixes")
     assert said == {"same": [True, True], "refused": CHANGED, "why": "the program that moves capsules has ended"}
 
 
+@pytest.mark.criu
 def test_a_user_gains_nothing_by_asking(as_user: As) -> None:
     refused = as_user(USER, "wants-more")
     for what, why in {
@@ -105,12 +110,14 @@ def test_a_user_gains_nothing_by_asking(as_user: As) -> None:
     assert refused == {}
 
 
+@pytest.mark.criu
 def test_nobody_else_reaches_the_service_or_anothers_capsules(as_user: As) -> None:
     said = as_user(STRANGER, "stranger", str(USER))
     assert "Permission denied" in said["refused"]
     assert f"root has not enabled it for user {STRANGER}" in said["answer"]
 
 
+@pytest.mark.criu
 def test_root_can_enable_it_for_others_too_and_remove_all_of_it(as_user: As) -> None:
     assert as_user(0, "root", str(USER)) == {
         "same key": True,
@@ -246,6 +253,7 @@ def test_an_image_becomes_a_move_only_if_its_own_seal_is_right(tmp_path: Path, o
     assert (target.records[-1].kind == baggage.END) is not bool(other)
 
 
+@pytest.mark.packaging
 def test_systemd_understands_the_unit(tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not installed")

@@ -19,6 +19,7 @@ from .waiting import BOUND
 NEIGHBOUR = Card("52:54:00:12:34:56", "127.0.0.0/8")
 
 
+@pytest.mark.netns
 async def test_a_node_tells_its_cards_only_while_it_may_be_woken_and_wakes_others(mesh: Mesh) -> None:
     if os.geteuid() != 0:
         pytest.skip("only root may listen where the packet goes")

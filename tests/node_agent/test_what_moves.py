@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 import dask
+import pytest
 import pytest_asyncio
 
 from computemesh.node_agent.migration import pipes
@@ -16,6 +17,9 @@ from computemesh.testing import async_wait_for
 
 from .travelling import Node, adopts, departs, two_nodes
 from .workloads import MOVING, STAYING, take_turns
+
+pytestmark = pytest.mark.criu
+
 
 PAGE = Path(__file__).parents[2] / "docs" / "what-moves.md"
 """Written anew by this test where ``WRITE_DOCS`` is set."""

@@ -23,6 +23,8 @@ from computemesh.testing import MeshHarness, run_cli, wait_for
 
 from .conftest import new_cluster
 
+pytestmark = pytest.mark.e2e
+
 
 class WritesAFile:
     """Unpickling it would prove that a pickle was read."""

@@ -21,6 +21,7 @@ def test_this_seed_brings_every_fault():
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.chaos
 def test_whatever_strikes_the_nodes_no_promise_is_broken():
     if why := network.lacking():
         pytest.skip(why)

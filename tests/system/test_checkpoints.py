@@ -20,6 +20,9 @@ from computemesh.testing import MeshHarness, run_cli, wait_for
 
 from .conftest import new_cluster
 
+pytestmark = pytest.mark.e2e
+
+
 ITEMS, HELD = 100, 65
 NODES = ("one", "two", "three")
 

@@ -5,10 +5,14 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+import pytest
+
 from computemesh.testing import wait_for
 from computemesh.testing.clock import Clock
 
 from .conftest import new_cluster
+
+pytestmark = pytest.mark.e2e
 
 
 def last_word(dask_scheduler=None) -> float:

@@ -17,6 +17,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import dask
+import pytest
 from distributed import Client, Scheduler
 from distributed.comm import connect
 from distributed.diagnostics.plugin import SchedulerPlugin
@@ -32,6 +33,9 @@ from computemesh.policy_file import read_text
 from computemesh.protocol import Beat
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.testing import async_wait_for
+
+pytestmark = pytest.mark.e2e
+
 
 BERLIN = ZoneInfo("Europe/Berlin")
 STEP = dt.timedelta(minutes=30)

@@ -16,6 +16,9 @@ from computemesh.errors import Refused
 from computemesh.identity import HOME_VARIABLE, Identity, Role, save_identity
 from computemesh.testing import MeshHarness, run_cli
 
+pytestmark = pytest.mark.e2e
+
+
 FOUR = "import computemesh as mesh\nprint(sorted(mesh.gather(mesh.map(lambda x: x * x, range(4)))))"
 
 

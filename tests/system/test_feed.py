@@ -31,6 +31,8 @@ from computemesh.upstream import Upstream
 
 from .conftest import waiting_for
 
+pytestmark = pytest.mark.e2e
+
 
 async def watching(identity: Identity, **headers: str) -> websocket.WebSocketClientConnection:
     request = httpclient.HTTPRequest(

@@ -17,6 +17,8 @@ from computemesh.testing import MeshHarness, run_cli, wait_for
 
 from .conftest import waiting_for
 
+pytestmark = pytest.mark.e2e
+
 
 def test_a_restarted_driver_knows_its_nodes_and_they_come_back_by_themselves(cluster: MeshHarness):
     cluster.start_nodes("desk")

@@ -22,6 +22,9 @@ from computemesh.identity import HOME_VARIABLE
 from computemesh.kernel.completion import ask_mesh
 from computemesh.testing import MeshHarness, run_cli, wait_for
 
+pytestmark = pytest.mark.e2e
+
+
 NOTEBOOKS = Path(__file__).parents[2] / "notebooks"
 LOAD = "%load_ext computemesh\nimport computemesh as mesh"
 

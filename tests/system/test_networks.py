@@ -22,6 +22,8 @@ from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from .conftest import new_cluster, waiting_for
 from .hosts import wired
 
+pytestmark = pytest.mark.netns
+
 
 @pytest.fixture(scope="module")
 def wiring() -> Iterator[Wiring]:

@@ -23,6 +23,9 @@ from computemesh.testing.browser import JupyterLab, chromium
 
 from .conftest import new_cluster
 
+pytestmark = pytest.mark.e2e
+
+
 NOTEBOOKS = Path(__file__).parents[2] / "notebooks"
 
 SMALL: dict[str, dict[str, Any]] = {
@@ -279,6 +282,7 @@ def ended(page: Any, cell: Any) -> None:
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.browser
 def test_the_quickstart_typed_by_keyboard_in_jupyterlab(lab: JupyterLab):
     notebook = notebook_of("quickstart")
     shown = {}
@@ -300,6 +304,7 @@ def test_the_quickstart_typed_by_keyboard_in_jupyterlab(lab: JupyterLab):
         assert "285" in shown["delayed"].inner_text()
 
 
+@pytest.mark.browser
 def test_a_running_cell_leads_to_its_work_in_the_panel_and_is_counted_in_the_status_bar(here, lab: JupyterLab):
     go = here[0].shared / "go-on"
     with chromium() as page:
@@ -326,6 +331,7 @@ def test_a_running_cell_leads_to_its_work_in_the_panel_and_is_counted_in_the_sta
         assert link.count() == 0, "what is saved has no link into a panel that may not be there"
 
 
+@pytest.mark.browser
 def test_a_widget_made_on_a_node_stands_in_the_page(lab: JupyterLab):
     with chromium() as page:
         lab.open(page)
@@ -339,6 +345,7 @@ def test_a_widget_made_on_a_node_stands_in_the_page(lab: JupyterLab):
         assert bar.bounding_box()["width"] > 20
 
 
+@pytest.mark.browser
 def test_output_that_a_reloaded_page_has_missed_can_be_had_again(lab: JupyterLab):
     """jupyterhub#1211, jupyter/notebook#641, nbclassic#213: what is printed while nobody looks is lost."""
     with chromium() as page:

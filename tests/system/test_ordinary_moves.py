@@ -21,6 +21,9 @@ from computemesh.testing import MeshHarness, run_cli, wait_for
 from ..node_agent.ordinary_machine import SHARED, Machine, started
 from .conftest import new_cluster
 
+pytestmark = pytest.mark.criu
+
+
 USER = 54323
 KEY = "5c" * 32
 NODES = ("one", "two")

@@ -39,6 +39,9 @@ from .lab import (
     show_panel,
 )
 
+pytestmark = pytest.mark.browser
+
+
 SECOND = 1000.0
 SOON = 60 * SECOND
 HOSTILE = "<img src=x onerror=document.title='hit'>"
@@ -381,6 +384,7 @@ def can_leave(key: str, dask_scheduler: Any = None) -> bool:
     return key in dask_scheduler.plugins["computemesh"].moving.of
 
 
+@pytest.mark.criu
 def test_a_task_leaves_its_node_for_the_owner_and_outlives_the_next_on_one_screen(
     lab: JupyterLab, watched: MeshHarness
 ):

@@ -17,6 +17,9 @@ from computemesh.testing.relay import Weather
 from .conftest import new_cluster
 from .hosts import wired
 
+pytestmark = pytest.mark.netns
+
+
 BOUND = 60
 """Seconds: Dask gives a silent connection up after `SILENT`, and on a busy machine all takes longer."""
 SILENT = "12s"
@@ -64,6 +67,7 @@ def begun(mesh: MeshHarness, folder: Path) -> str:
     return wait_for(lambda: next((node for node in NAMES if (folder / f"on-{node}").exists()), None), "a start")
 
 
+@pytest.mark.component
 def test_a_task_whose_worker_cannot_reach_the_scheduler_ends_elsewhere(mesh: MeshHarness, folder: Path):
     with mesh.dask_client() as client:
         task = client.submit(runs, str(folder), pure=False)

@@ -24,6 +24,9 @@ from computemesh.testing import MeshHarness, run_cli, wait_for
 from .conftest import new_cluster
 from .packages import EXTRA, OWN, as_version, make_index
 
+pytestmark = pytest.mark.packaging
+
+
 SYSTEMCTL = """#!/bin/sh
 here=$(dirname "$0")
 unit=$(ls "$HOME/.config/systemd/user/"*.service /etc/systemd/system/computemesh-agent.service 2>/dev/null)
