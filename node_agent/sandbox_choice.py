@@ -10,16 +10,24 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
-from computemesh.config import number, size, value
+from computemesh.config import number, size
 from computemesh.errors import BadConfiguration
 from computemesh.identity import write_private
 from computemesh.sandbox.confinement import Confinement
 from computemesh.sandbox.layers import Layer, Limits, Sandbox, guest_user, python_places, work_folder
-from computemesh.sandbox.selection import AUTO, TRIAL_SECONDS, Means, boot_id, candidates, configured_layer, means
+from computemesh.sandbox.selection import (
+    AUTO,
+    TRIAL_SECONDS,
+    Means,
+    boot_id,
+    candidates,
+    configured_layer,
+    folders,
+    means,
+)
 
 from .migration import enabled
 
@@ -79,20 +87,6 @@ def _say(chosen: Sandbox, unprivileged: bool) -> None:
         logger.warning("they can still read every file that this user can: install bubblewrap")
     if not unprivileged:
         logger.warning("they run as root, without its capabilities: join as an ordinary user, or install bubblewrap")
-
-
-def folders(which: str) -> tuple[str, ...]:
-    """Return the folders that the configuration lets tasks ``read`` or ``write`` as well.
-
-    Raises:
-        BadConfiguration: a value is no list of absolute paths.
-    """
-    found: Any = value(f"agent.guests.{which}")
-    if isinstance(found, str):
-        found = [found]
-    if not isinstance(found, list | tuple) or not all(isinstance(each, str) and each[:1] == "/" for each in found):
-        raise BadConfiguration(f"computemesh.agent.guests.{which} is {found!r}: set it to a list of absolute paths")
-    return tuple(found)
 
 
 # ---------------------------------------------------------------- the trial

@@ -19,7 +19,7 @@ from computemesh.errors import BadConfiguration
 from . import landlock
 from .confinement import Confinement
 from .layers import SYSTEM, Layer, Limits, Sandbox, editable, guest_user, python_paths
-from .selection import AUTO, TRIAL_SECONDS, Means, candidates, means
+from .selection import AUTO, TRIAL_SECONDS, Means, candidates, folders, means
 
 ISOLATING = (Layer.BUBBLEWRAP, Layer.LANDLOCK)
 """The layers that hide files."""
@@ -202,7 +202,10 @@ def _template(machine: Means, home: Path, secrets: Iterable[Path]) -> SchedulerS
     private = [path.resolve() for path in (*(home / name for name in _PRIVATE), *secrets)]
     user_home = Path("/", os.path.expanduser("~")).resolve()  # noqa: PTH111 - Path.home raises for an unknown user
     # sys.path adds the entries of .pth files. Its first entry can be the working directory.
-    paths = [Path(os.path.abspath(path)) for path in (*python_paths(), *sys.path[1:]) if path]  # noqa: PTH100
+    modules = (*python_paths(), *sys.path[1:])
+    # Dask optimizes DataFrame queries in the scheduler, and reads the metadata of their files there.
+    data = (*folders("read"), *folders("write"))
+    paths = [Path(os.path.abspath(path)) for path in (*modules, *data) if path]  # noqa: PTH100
     paths = [path for path in paths if os.access(path, os.R_OK) and not user_home.is_relative_to(path.resolve())]
     system, split_system = _exclude(map(Path, SYSTEM), private)
     python, split_python = _exclude(paths, private)

@@ -96,3 +96,17 @@ def boot_id() -> str:
         return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
     except OSError:
         return ""
+
+
+def folders(which: str) -> tuple[str, ...]:
+    """Return the folders that the configuration lets tasks ``read`` or ``write`` as well.
+
+    Raises:
+        BadConfiguration: a value is no list of absolute paths.
+    """
+    found: object = value(f"agent.guests.{which}")
+    if isinstance(found, str):
+        found = [found]
+    if not isinstance(found, list | tuple) or not all(isinstance(each, str) and each[:1] == "/" for each in found):
+        raise BadConfiguration(f"computemesh.agent.guests.{which} is {found!r}: set it to a list of absolute paths")
+    return tuple(found)

@@ -12,7 +12,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import dask.dataframe as dd
 import nbformat
+import pandas as pd
 import pytest
 from distributed import Client, Future
 from nbclient import NotebookClient
@@ -132,6 +134,15 @@ def test_papermill_runs_on_node(environment: dict[str, str], tmp_path: Path):
     subprocess.run(command, cwd=tmp_path, env=environment, check=True)
     result = nbformat.read(tmp_path / "out.ipynb", as_version=4)
     assert output_of(result.cells[-1], "stream") in ("desk 42\n", "rack 42\n")
+
+
+def test_parquet_on_shared_storage(cluster: MeshHarness, client: Client):
+    folder = cluster.shared / "table"
+    folder.mkdir()
+    for part in range(3):
+        pd.DataFrame({"x": range(10 * part, 10 * part + 10), "y": part}).to_parquet(folder / f"{part}.parquet")
+    table = dd.read_parquet(folder)
+    assert client.compute(table[table.y > 0].x.sum()).result(timeout=90) == sum(range(10, 30))
 
 
 @pytest.mark.sandbox
