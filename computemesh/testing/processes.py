@@ -83,9 +83,9 @@ class ProcessGroup:
         """Return a loopback port that stays reserved until `close`."""
         return self._cleanup.enter_context(reserved_port())
 
-    def prefix(self, name: str) -> list[str]:
-        """Return the command prefix that runs a program on the host of process `name`."""
-        return self.hosts[name].command if name in self.hosts else []
+    def python(self, name: str) -> list[str]:
+        """Return the command that runs Python on the host of process `name`."""
+        return [*(self.hosts[name].command if name in self.hosts else []), sys.executable]
 
     def call_on(self, name: str, function: Callable[[], T]) -> T:
         """Call `function` in this process, with the network of process `name`."""
@@ -95,7 +95,7 @@ class ProcessGroup:
         """Run ``python -m MODULE ARGUMENTS`` in the background, and append its output to the log of `name`."""
         with (self.folder / f"{name}.log").open("ab") as log:
             process = self.processes[name] = subprocess.Popen(
-                [*self.prefix(name), sys.executable, "-m", module, *arguments],
+                [*self.python(name), "-m", module, *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

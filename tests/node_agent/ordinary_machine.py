@@ -6,10 +6,13 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import stat
 import subprocess
 import sys
+import sysconfig
+import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -24,6 +27,8 @@ from computemesh.testing.network import lacking, own_mounts
 
 SHARED = Path("/home/shared")
 """Where everybody may write."""
+SOURCE, PACKAGES = Path("/home/python/source"), Path("/home/python/packages")
+"""This machine's ComputeMesh and its dependencies. The service refuses paths below /tmp, where a clone may be."""
 REPOSITORY = Path(__file__).parents[2]
 BOUND = 90
 """Seconds that anything here may take."""
@@ -38,10 +43,11 @@ class Machine:
     process: subprocess.Popen[bytes]
     log: Path
 
-    def command(self, user: int) -> list[str]:
-        """Return what runs a program there as `user`."""
+    def python(self, user: int) -> list[str]:
+        """Return the command that runs this machine's Python as `user`."""
         become = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", "--inh-caps=-all"]
-        return ["nsenter", f"--mount=/proc/{self.process.pid}/ns/mnt", "--wd=/", *become]
+        python = ["env", f"PYTHONPATH={SOURCE}:{PACKAGES}", os.path.realpath(sys.executable)]
+        return ["nsenter", f"--mount=/proc/{self.process.pid}/ns/mnt", "--wd=/", *become, *python]
 
 
 @contextmanager
@@ -73,34 +79,46 @@ def started(folder: Path, user: int, *key: str) -> Iterator[Machine]:
         process.wait()
 
 
-def open_the_way(*wanted: Path) -> None:
-    """Let everybody pass to `wanted`, though folders on the way are closed; of those nothing else is there then."""
-    held = {place.resolve(): os.open(place, os.O_PATH) for place in wanted}
-    for place, descriptor in held.items():
-        for above in reversed(place.parents):
-            if above.exists() and not above.stat().st_mode & stat.S_IXOTH:
-                mount("tmpfs", str(above), "tmpfs", options="mode=755")
-        if not place.exists():
-            place.mkdir(parents=True)
-            mount(f"/proc/self/fd/{descriptor}", str(place), flags=BIND)
+def copy_source(target: Path) -> None:
+    """Copy the package and the tests into the layout of an installation."""
+    packages = tomllib.loads((REPOSITORY / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["package-dir"]
+    for package, folder in {**packages, "tests": "tests"}.items():
+        shutil.copytree(REPOSITORY / folder, target / package.replace(".", "/"), dirs_exist_ok=True)
+
+
+def expose(descriptor: int, place: Path) -> None:
+    """Make an open directory reachable at `place` for all users. Private parents are replaced by empty ones."""
+    for above in reversed(place.parents):
+        if above.exists() and not above.stat().st_mode & stat.S_IXOTH:
+            mount("tmpfs", str(above), "tmpfs", options="mode=755")
+    if not place.exists():
+        place.mkdir(parents=True)
+        mount(f"/proc/self/fd/{descriptor}", str(place), flags=BIND)
 
 
 def main() -> None:
     """Become the service."""
     folder, user, key = Path(sys.argv[1]), sys.argv[2], "".join(sys.argv[3:])
     own_mounts()
+    copy_source(folder / SOURCE.relative_to("/"))
+    base = Path(sys.base_prefix).resolve()
+    needed = {base: base, PACKAGES: Path(sysconfig.get_path("purelib")), REPOSITORY: REPOSITORY}
+    descriptors = {place: os.open(source, os.O_PATH) for place, source in needed.items()}
     for place in OWN:
         own = folder / place[1:]
-        own.mkdir(parents=True)
+        own.mkdir(parents=True, exist_ok=True)
         mount(str(own), place, flags=BIND)
     mount("tmpfs", "/run", "tmpfs", options="mode=755")
-    open_the_way(Path(sys.prefix), Path(sys.base_prefix), REPOSITORY)
+    for place, descriptor in descriptors.items():
+        expose(descriptor, place)
     home = Path("/home", user)
     home.mkdir(mode=0o700)
     os.chown(home, int(user), int(user))
     SHARED.mkdir()
     SHARED.chmod(0o777)
     enabling.enable([user], key, lambda text: print(text, file=sys.stderr), lambda _command: (1, "no systemd"))
+    for place in ("/tmp", "/var/tmp"):
+        mount("tmpfs", place, "tmpfs")
     # As its unit has systemd run it.
     for place in ("/usr", "/etc"):
         mount(place, place, flags=BIND | RECURSIVE)

@@ -26,7 +26,7 @@ from computemesh.node_agent.migration.seal import Seal, Sealed, key_for, key_for
 from computemesh.node_agent.migration.wire import Wire
 
 from . import hostile
-from .ordinary_machine import BOUND, REPOSITORY, started
+from .ordinary_machine import BOUND, started
 from .test_moving_decisions import wires
 
 USER, STRANGER = 54321, 54322
@@ -41,9 +41,9 @@ def as_user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[As]:
 
         def act(user: int, *what: str) -> Any:
             done = subprocess.run(
-                [*machine.command(user), sys.executable, "-m", "tests.node_agent.ordinary_agent", *what],
+                [*machine.python(user), "-m", "tests.node_agent.ordinary_agent", *what],
                 capture_output=True, text=True, timeout=BOUND, check=False,
-                env={**os.environ, "PYTHONPATH": str(REPOSITORY), "HOME": f"/home/{USER}"},
+                env={**os.environ, "HOME": f"/home/{USER}"},
             )  # fmt: skip
             assert done.returncode == 0, f"{done.stderr}\n{machine.log.read_text()}"
             return json.loads(done.stdout)

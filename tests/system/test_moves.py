@@ -6,7 +6,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -102,7 +101,7 @@ def begins(lan: MeshHarness, name: str, options: str) -> tuple[Path, Path, subpr
     gate, said = lan.shared / f"{name}.gate", lan.folder / f"{name}.said"
     with said.open("w") as out:
         notebook = subprocess.Popen(
-            [*lan.prefix("driver"), sys.executable, "-c", NOTEBOOK, str(gate), options],
+            [*lan.python("driver"), "-c", NOTEBOOK, str(gate), options],
             stdout=out,
             env={**os.environ, HOME_VARIABLE: str(lan.home), "PYTHONUNBUFFERED": "1"},
         )
@@ -157,7 +156,7 @@ def test_a_plain_task_leaves_a_machine_whose_policy_wants_all_to(lan: MeshHarnes
     gate = lan.shared / "plain.gate"
     steps = Path(f"{gate}.steps")
     notebook = subprocess.Popen(
-        [*lan.prefix("driver"), sys.executable, "-c", PLAIN, str(gate), "two"],
+        [*lan.python("driver"), "-c", PLAIN, str(gate), "two"],
         stdout=subprocess.PIPE, text=True, env={**os.environ, HOME_VARIABLE: str(lan.home)},
     )  # fmt: skip
     try:
@@ -193,8 +192,8 @@ def test_a_cell_leaves_two_machines_while_it_runs_and_nothing_of_it_is_lost_or_t
         wait_for(lambda: len(moves(lan, key)) == 2, "its second move")
         third = moves(lan, key)[1]["to"]
         # All others are gone or paused; it stays, and says why.
-        asked = [sys.executable, "-m", "computemesh", "migrate", key, "--home", str(lan.home)]
-        refused = subprocess.run([*lan.prefix("driver"), *asked], capture_output=True, text=True, check=False)
+        asked = ["-m", "computemesh", "migrate", key, "--home", str(lan.home)]
+        refused = subprocess.run([*lan.python("driver"), *asked], capture_output=True, text=True, check=False)
         assert refused.returncode == 1
         assert "No other node can take" in refused.stderr
         gate.touch()

@@ -50,8 +50,8 @@ class Ordinary(MeshHarness):
 
     machines: dict[str, Machine]
 
-    def prefix(self, name: str) -> list[str]:
-        return self.machines[name].command(USER) if name in self.machines else []
+    def python(self, name: str) -> list[str]:
+        return self.machines[name].python(USER) if name in self.machines else super().python(name)
 
     def seen(self, name: str, place: Path | str) -> Path:
         """Return where `place` on a node's machine is seen from here."""
