@@ -316,6 +316,9 @@ def _make_1(name: str, wanted: Wanted, candidates: Iterable[Place]) -> Group | N
 
 def remove_stale(parent: Path) -> None:
     """End what is left in the groups of agents that were killed, and remove them."""
+    # Without write access, the removal of each group would block until its timeout.
+    if not os.access(parent, os.W_OK):
+        return
     for folder in parent.glob("computemesh-*"):
         agent = folder.name.rpartition("-")[2]
         if agent.isdigit() and not Path("/proc", agent).exists():

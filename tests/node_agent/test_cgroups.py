@@ -188,3 +188,12 @@ def test_an_idle_group_is_hurried_for_a_moment_and_a_dedicated_one_left_alone(tm
         assert (folder / "cpu.idle").read_text() == "0"
         group.rest()
         assert (folder / "cpu.idle").read_text() == idle
+
+
+@pytest.mark.parametrize("writable", [True, False])
+def test_stale_groups_need_write_access(tmp_path, monkeypatch, writable):
+    stale = tmp_path / "computemesh-999999999"
+    stale.mkdir()
+    monkeypatch.setattr(cgroups.os, "access", lambda *_: writable)
+    cgroups.remove_stale(tmp_path)
+    assert stale.exists() is not writable
