@@ -39,6 +39,7 @@ def run(folder: Path, *changes: tuple[str, str], path: str = os.environ["PATH"])
     return subprocess.run(command, input=script, env=environment, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.packaging
 def test_a_wheel_that_is_not_the_drivers_is_not_run(tmp_path):
     (tmp_path / WHEEL.name).write_bytes(b"what somebody in between likes better")
     done = run(tmp_path)
@@ -47,6 +48,7 @@ def test_a_wheel_that_is_not_the_drivers_is_not_run(tmp_path):
     assert not (tmp_path / "installation").exists()
 
 
+@pytest.mark.packaging
 def test_a_wheel_that_is_right_is_run(tmp_path):
     (tmp_path / WHEEL.name).write_bytes(WHEEL.data)
     done = run(tmp_path)

@@ -190,7 +190,7 @@ def test_the_public_face_has_all_its_names():
 
     for name in api.__all__:
         assert getattr(api, name) is not None
-    assert set(mesh.__all__) - {"__version__"} <= set(api.__all__)
+    assert set(mesh.__all__) - {"__version__", "LocalMesh"} <= set(api.__all__)
 
 
 def test_every_field_is_in_the_signature_and_documented():

@@ -49,6 +49,7 @@ def asked_by(user: int, door: Path, what: str, **about: Any) -> dict[str, Any]:
     return said
 
 
+@pytest.mark.netns
 async def test_who_uses_the_machine_takes_it_back_and_nobody_else_ends_that(tmp_path: Path, door: Path) -> None:
     lending = Lending(Surface(tmp_path / "node", False, lambda: False), clock, lambda _kind, _text: None, Networks)
     left: list[str] = []

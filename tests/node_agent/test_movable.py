@@ -6,7 +6,7 @@ import ctypes
 import os
 import signal
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import dask
@@ -37,6 +37,13 @@ class Travelling(Cluster):
     def moving(self, function: object, *args: object, **mesh: object) -> object:
         with dask.annotate(executor="capsule", mesh={"migrate": True, **mesh}):
             return self.client.submit(function, *args, pure=False)
+
+
+@pytest.fixture(autouse=True)
+def private_scratch(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """These workers create a link beside Dask's scratch space, so they must not share the temporary directory."""
+    with dask.config.set({"temporary-directory": str(tmp_path_factory.mktemp("scratch"))}):
+        yield
 
 
 @pytest.fixture

@@ -36,10 +36,7 @@ from . import hostile
 from .travelling import CUT, MB, Node, adopts, cable, counts, departs, in_thread, kill_mover, right, two_nodes
 from .workloads import ENOUGH
 
-pytestmark = pytest.mark.criu
-
-
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.criu, pytest.mark.asyncio(loop_scope="module")]
 Pair = tuple[Node, Node]
 
 

@@ -9,10 +9,13 @@ import sys
 import threading
 from itertools import count
 
+import pytest
+
 from computemesh.node_agent.connections import Connection
 from computemesh.node_agent.owners_traffic import LEAST_BYTES, OwnersTraffic, _ways_out
 from computemesh.testing import wait_for
-from tests.system.hosts import Host, wired
+from computemesh.testing.network import Host
+from tests.system.hosts import wired
 from tests.system.test_networks import swallow
 
 from .waiting import BOUND
@@ -47,6 +50,7 @@ class Program:
         self.process.stdin.write("\n")
 
 
+@pytest.mark.netns
 def test_what_the_owners_programs_send_is_known_and_what_tasks_send_is_not_taken_for_it() -> None:
     with wired() as wiring:
         switch = wiring.switch()

@@ -6,6 +6,8 @@ import asyncio
 import sys
 from pathlib import Path
 
+import pytest
+
 from computemesh.node_agent.pacing import take_turns
 from computemesh.node_agent.traffic import CROWDED_SECONDS, Budget, Traffic
 from computemesh.testing import async_wait_for
@@ -61,6 +63,7 @@ def test_an_owner_whose_own_programs_fill_the_network_is_using_the_machine():
     assert traffic.crowded() == ""
 
 
+@pytest.mark.netns
 async def test_a_process_that_floods_the_network_is_held_to_the_rate():
     rate = 40e6
     with wired() as wiring:

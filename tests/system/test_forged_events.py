@@ -15,33 +15,31 @@ from computemesh.node import NodeFacts
 from computemesh.protocol import VERSION, Hello, Report, encode, plain
 from computemesh.testing import async_wait_for, wait_for
 
-from .conftest import client_of
 
-
-def send_from_scheduler(house, events):
+def send_from_scheduler(cluster, events):
     def send(dask_scheduler):
         [plugin] = [plugin for plugin in dask_scheduler.plugins.values() if hasattr(plugin, "reports")]
         for kind, data in events:
             plugin.report(kind, "forged", "", data)
 
-    with client_of(house) as client:
+    with cluster.dask_client() as client:
         client.run_on_scheduler(send)
-    wait_for(lambda: house.events("checkpoint"), "the last event")
+    wait_for(lambda: cluster.events("checkpoint"), "the last event")
 
 
-def send_from_node(house, events):
-    token = house.client.post("/v1/tokens", {"lifetime": 60})["token"]
-    node = enrol(house.address, house.client.status().mesh, token, house.folder / "n1", "n1")
+def send_from_node(cluster, events):
+    token = cluster.api.post("/v1/tokens", {"lifetime": 60})["token"]
+    node = enrol(cluster.address, cluster.api.status().mesh, token, cluster.folder / "n1", "n1")
     ours = own_versions()
     facts = NodeFacts(name="n1", computemesh=ours.computemesh, distributed=ours.distributed, python=ours.python)
 
     async def send():
-        request = HTTPRequest(f"wss://{house.address}/v1/agent", ssl_options=node.client_context((Role.DRIVER,)))
+        request = HTTPRequest(f"wss://{cluster.address}/v1/agent", ssl_options=node.client_context((Role.DRIVER,)))
         connection = await websocket_connect(request)
         await connection.write_message(encode(Hello(version=VERSION, incarnation=1, facts=facts)))
         for kind, data in events:
             await connection.write_message(encode(Report(kind=kind, text="forged", data=data)))
-        await async_wait_for(lambda: house.events("checkpoint"), "the last event")
+        await async_wait_for(lambda: cluster.events("checkpoint"), "the last event")
         connection.close()
         while await connection.read_message():
             pass
@@ -50,10 +48,10 @@ def send_from_node(house, events):
 
 
 @pytest.mark.parametrize("send", [send_from_scheduler, send_from_node])
-def test_forged_token_is_dropped(house, send):
+def test_forged_token_is_dropped(cluster, send):
     token, secret = new_token(Role.ADMIN, time.time() + 60, 1, "ghost", (), ())
     events = [(kind, {"token": plain(token)}) for kind in ("token-created", "token_created", "certificate-issued")]
-    send(house, [*events, ("tasks-lost", {"kind": "x"}), ("checkpoint", {})])
-    assert [event["kind"] for event in house.events() if "forged" in event["text"]] == ["checkpoint"]
+    send(cluster, [*events, ("tasks-lost", {"kind": "x"}), ("checkpoint", {})])
+    assert [event["kind"] for event in cluster.events() if "forged" in event["text"]] == ["checkpoint"]
     with pytest.raises(DriverError, match="token"):
-        enrol(house.address, house.client.status().mesh, secret, house.folder / "ghost")
+        enrol(cluster.address, cluster.api.status().mesh, secret, cluster.folder / "ghost")
