@@ -70,7 +70,7 @@ async def test_how_long_a_task_ran_is_right_though_the_clock_is_set_meanwhile(
     clock.set(3600)
     (tmp_path / "go").touch()
     assert await task > 3000, "the clock was set where it ran"
-    assert 0 < mesh.scheduler.task_prefixes["takes"].duration_average < 60
+    assert 0 < mesh.scheduler.task_prefixes["takes"].all_durations["compute"] < 60
 
     # What is due now is due in an hour for whoever goes by the clock.
     await asyncio.sleep(2)
