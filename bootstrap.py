@@ -284,7 +284,10 @@ def main(command="demo", *arguments):
     if command == "demo":
         # The demo imports few of the installed modules, and its kernel compiles them before the workers need them.
         install("demo", precompile=False)
-        return python([os.path.join("notebooks", "demo.py")] + arguments)
+        # A second core compiles the later imports while the kernel starts.
+        warm_up = [venv_python(), "-c", "import pandas, scipy.stats, computemesh.local_mesh, matplotlib.pyplot"]
+        with subprocess.Popen(warm_up, cwd=HERE, stderr=subprocess.DEVNULL):
+            return python([os.path.join("notebooks", "demo.py")] + arguments)
     if command == "test":
         install("test")
         lint()
