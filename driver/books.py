@@ -99,12 +99,10 @@ class Books:
                 return issued.role
         return None
 
-    def serials_of(self, name: str, now: float) -> tuple[int, ...]:
-        """Return the certificates of a node, user or admin that still count."""
+    def serials_of(self, name: str) -> tuple[int, ...]:
+        """Return the unrevoked certificates of a name. Expired ones count, because their connections can be open."""
         return tuple(
-            serial
-            for serial, issued in self.certificates.items()
-            if issued.name == name and issued.expires > now and serial not in self.denied
+            serial for serial, issued in self.certificates.items() if issued.name == name and serial not in self.denied
         )
 
     def tokens_of(self, name: str) -> tuple[str, ...]:

@@ -199,7 +199,7 @@ class Rights:
         Raises:
             Refused: there is no valid certificate, unused token or node of that name.
         """
-        serials = self._books.serials_of(name, self._wall())
+        serials = self._books.serials_of(name)
         tokens = self._books.tokens_of(name)
         if name == self._settings.name or not (serials or tokens or name in self._books.nodes):
             raise Refused(f"Nobody named {name!r} holds a certificate that counts: see `mesh nodes`", 404)

@@ -10,6 +10,7 @@ from computemesh.driver_client import DriverClient, enrol
 from computemesh.errors import NotTrusted, Refused
 from computemesh.testing import run_cli
 
+from .conftest import new_cluster
 from .test_allowlist import issue
 
 
@@ -43,3 +44,11 @@ def test_restore_and_recover(cluster, tmp_path):
     with cluster.dask_client(bob) as client:
         assert client.nthreads() == {}
     assert cluster.api.post("/v1/revoke", {"name": "bob"})["certificates"] == 1
+
+
+def test_revocation_covers_expired_certificate(tmp_path):
+    # The connection of an expired certificate stays open while its name is on the allowlist.
+    with new_cluster(tmp_path) as cluster:
+        cluster.start_driver(DASK_COMPUTEMESH__DRIVER__CERTIFICATE_LIFETIME="1 ms")
+        cluster.login("eve")
+        assert cluster.api.post("/v1/revoke", {"name": "eve"})["certificates"] == 1
