@@ -75,8 +75,9 @@ class PlotPage(Handler):
         found = await (await drawn(self.driver)).fetch(path)
         self.set_header("content-type", found.headers.get("content-type", "application/octet-stream"))
         if path.startswith("static/"):
-            # Its pages name their files with a hash.
-            self.set_header("cache-control", "private, max-age=86400")
+            # Users can run code in the scheduler, so its files must not outlive it or run as pages of this origin.
+            self.set_header("cache-control", "no-store")
+            self.set_header("content-security-policy", "sandbox")
             self.finish(found.body)
             return
         nonce = secrets.token_urlsafe(16)
