@@ -275,6 +275,7 @@ def main(command="demo", *arguments):
     arguments = list(arguments)
     # Hundreds of processes start, and each takes several times longer without bytecode.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    os.environ.setdefault("UV_SYSTEM_CERTS", "1")  # Corporate proxies use a CA from the system's store.
     if "PIP_INDEX_URL" in os.environ:
         os.environ.setdefault("UV_DEFAULT_INDEX", os.environ["PIP_INDEX_URL"])
     if command == "install":
