@@ -68,6 +68,9 @@ class Forked:
     @classmethod
     def start(cls, arguments: Sequence[str], environment: Mapping[str, str], folder: str) -> Forked:
         """Fork a kernel that works in `folder`."""
+        # The kernel would otherwise write the task's buffered output a second time.
+        sys.stdout.flush()
+        sys.stderr.flush()
         pid = os.fork()
         if pid == 0:
             _be_kernel(arguments, environment, folder)

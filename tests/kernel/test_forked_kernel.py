@@ -41,7 +41,8 @@ def told(cells: list[str], tmp_path) -> list[str]:
     file = tmp_path / "task's own"
     file.write_text("", "utf-8")
     script = TASK.format(cells=cells, file=str(file))
-    ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120)
+    # -E ignores PYTHONUNBUFFERED, which would hide duplicated output.
+    ran = subprocess.run([sys.executable, "-E", "-c", script], capture_output=True, text=True, timeout=120)
     assert ran.returncode == 0, ran.stderr
     return ran.stdout.splitlines()
 
