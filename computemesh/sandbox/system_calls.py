@@ -59,7 +59,7 @@ _SET_SIGNAL_OWNER = {"fcntl": (8, 15), "fcntl64": (8, 15), "ioctl": (0x8901, 0x8
 """F_SETOWN, F_SETOWN_EX, FIOSETOWN and SIOCSPGRP, which direct SIGIO to any process."""
 
 _ALLOW = 0x7FFF0000
-_SCMP_CMP_NE, _SCMP_CMP_EQ, _SCMP_CMP_MASKED_EQ = 1, 4, 7
+_SCMP_CMP_NE, _SCMP_CMP_MASKED_EQ = 1, 7
 
 
 class _Compare(ctypes.Structure):
@@ -175,7 +175,7 @@ def _rules() -> Iterator[tuple[ctypes.CDLL, int]]:
             if flag != 0x80:  # of clone it is part of the signal's number; CLONE_NEWTIME is unshare's alone
                 _add(seccomp, rules, "clone", errno.EPERM, _Compare(0, _SCMP_CMP_MASKED_EQ, flag, flag))
         for family in SOCKETS:
-            _add(seccomp, rules, "socket", errno.EPERM, _Compare(0, _SCMP_CMP_EQ, family, 0))
+            _add(seccomp, rules, "socket", errno.EPERM, _Compare(0, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, family))
         for request in _INTO_TERMINALS:
             _add(seccomp, rules, "ioctl", errno.EPERM, _Compare(1, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, request))
         # A file that runs as its owner would take whoever starts it outside into what the guests' user may do there.
