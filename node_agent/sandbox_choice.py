@@ -15,9 +15,11 @@ import msgspec
 
 from computemesh.config import number, size
 from computemesh.errors import BadConfiguration
-from computemesh.identity import write_private
+from computemesh.identity import home_folder, write_private
 from computemesh.sandbox.confinement import Confinement
-from computemesh.sandbox.layers import Layer, Limits, Sandbox, guest_user, python_places, work_folder
+from computemesh.sandbox.landlock import SOCKET_FILES_SINCE
+from computemesh.sandbox.layers import SYSTEM, Layer, Limits, Sandbox, guest_user, python_places, work_folder
+from computemesh.sandbox.paths import exclude, private_paths
 from computemesh.sandbox.selection import (
     AUTO,
     TRIAL_SECONDS,
@@ -41,7 +43,7 @@ def choose(home: Path, memory: int, attempt: Try | None = None, have: Means | No
     """Return the sandbox for this machine's guests, as ``computemesh.agent.sandbox`` asks.
 
     Raises:
-        BadConfiguration: a certain one is asked for, and it does not work here.
+        BadConfiguration: a certain one is asked for, and it does not work here; or tasks could write `home`.
     """
     asked = configured_layer("agent.sandbox")
     have = have or means()
@@ -59,17 +61,14 @@ def choose(home: Path, memory: int, attempt: Try | None = None, have: Means | No
     cache = _Cache(home / "node" / "sandbox.json", asked, have)
     for layer, other in layers:
         user = guest_user(home) if other else None
-        made = Sandbox(
-            layer, work_folder(home, user, layer), limits, user, have.root,
-            (*python_places(home), *folders("read")), folders("write"), have.bwrap, have.seccomp, enabled.seen(),
-        )  # fmt: skip
+        made = replace(_expose_paths(off, home, have), layer=layer, work=work_folder(home, user, layer), user=user)
         failed = cache.known(made)
         if failed is None:
             failed = (attempt or trial(home))(made)
             cache.keep(made, failed)
         if not failed:
             chosen = replace(made, reason="; ".join(why))
-            _say(chosen, other or not have.root)
+            _say(chosen, other or not have.root, have.landlock)
             return chosen
         why.append(f"{layer}{' as another user' if other else ''} does not work here: {failed}")
     if asked != AUTO:
@@ -81,10 +80,37 @@ def choose(home: Path, memory: int, attempt: Try | None = None, have: Means | No
     return replace(off, reason="; ".join(why))
 
 
-def _say(chosen: Sandbox, unprivileged: bool) -> None:
+def _expose_paths(sandbox: Sandbox, home: Path, have: Means) -> Sandbox:
+    """Add the system's, Python's and the configured paths to `sandbox`, without this account's mesh homes."""
+    private = [*private_paths(home), *private_paths(home_folder())]
+    for folder in folders("write"):
+        if exclude([folder], private)[0] != [Path(folder)]:
+            raise BadConfiguration(
+                f"computemesh.agent.guests.write lists {folder}, so tasks could change the mesh's keys or state. "
+                f"List only directories that do not overlap with a mesh home, such as {home}"
+            )
+    system, split_system = exclude(SYSTEM, private)
+    python = [place for place in python_places() if not any(map(Path(place).is_relative_to, system))]
+    readable, split = exclude((*python, *folders("read")), private)
+    return replace(
+        sandbox,
+        root=have.root,
+        bwrap=have.bwrap,
+        filtered=have.seccomp,
+        travelling=enabled.seen(),
+        system=tuple(map(str, system)),
+        readable=tuple(map(str, readable)),
+        listable=tuple(map(str, split_system + split)),
+        writable=folders("write"),
+    )
+
+
+def _say(chosen: Sandbox, unprivileged: bool, landlock_version: int) -> None:
     logger.info("tasks are confined by %s", chosen)
     if chosen.layer is Layer.SECCOMP:
         logger.warning("they can still read every file that this user can: install bubblewrap")
+    if chosen.layer is Layer.LANDLOCK and chosen.user is None and landlock_version < SOCKET_FILES_SINCE:
+        logger.warning("tasks can leave the sandbox through this user's Unix sockets: install bubblewrap")
     if not unprivileged:
         logger.warning("they run as root, without its capabilities: join as an ordinary user, or install bubblewrap")
 

@@ -84,7 +84,8 @@ def confine_capsule(given: Confinement) -> str:
     own.mkdir(mode=0o700, exist_ok=True)
     abi = landlock.version()
     if abi:
-        landlock.restrict((*given.readable, *given.worker_only), (*given.writable, str(own)), given.usable, abi)
+        readable, writable = (*given.readable, *given.worker_only), (*given.writable, str(own))
+        landlock.restrict(readable, writable, given.usable, abi, listable=given.listable)
     os.environ["TMPDIR"] = str(own)
     tempfile.tempdir = None  # what the process it was forked from had found
     return str(own)

@@ -20,13 +20,15 @@ _PATH_BENEATH = 1
 
 EXECUTE, WRITE_FILE, READ_FILE, READ_DIR = 1 << 0, 1 << 1, 1 << 2, 1 << 3
 _REMOVE_AND_MAKE = 0x1FF0
-_REFER, _TRUNCATE = 1 << 13, 1 << 14
+_REFER, _TRUNCATE, _RESOLVE_UNIX = 1 << 13, 1 << 14, 1 << 16
 SCOPE_ABSTRACT_SOCKETS, SCOPE_SIGNALS = 1 << 0, 1 << 1
 SCOPES_SINCE = 6
 """The interface's version that can hold signals and abstract sockets back."""
+SOCKET_FILES_SINCE = 9
+"""The first version that restricts connections to Unix socket files."""
 
 READ = EXECUTE | READ_FILE | READ_DIR
-_OF_FILES = EXECUTE | WRITE_FILE | READ_FILE | _TRUNCATE
+_OF_FILES = EXECUTE | WRITE_FILE | READ_FILE | _TRUNCATE | _RESOLVE_UNIX
 
 
 def version() -> int:
@@ -43,6 +45,8 @@ def all_rights(abi: int) -> int:
         rights |= _REFER
     if abi >= 3:
         rights |= _TRUNCATE
+    if abi >= SOCKET_FILES_SINCE:
+        rights |= _RESOLVE_UNIX
     return rights
 
 

@@ -25,6 +25,7 @@ from urllib.parse import unquote, urlparse
 
 from . import scratch
 from .confinement import Confinement
+from .paths import contains_user_home
 from .scratch import FOLDERS
 
 ETC = tuple(
@@ -138,6 +139,8 @@ class Sandbox:
     reason: str = field(default="", compare=False)
     system: tuple[str, ...] = SYSTEM
     """Readable paths of the operating system."""
+    listable: tuple[str, ...] = ()
+    """Directories that are only partly readable. Python must list them to import from them."""
     detached: bool = False
     """Whether the sandbox outlives the process that started it."""
 
@@ -160,6 +163,7 @@ class Sandbox:
             seccomp=self.filtered,
             landlock=self.layer is Layer.LANDLOCK,
             readable=(*self.system, *self.readable),
+            listable=self.listable,
             writable=(*shared, "/dev/shm", str(self.work / "home"), *self.writable),  # noqa: S108
             usable=("/proc", *PLAIN_DEVICES, *devices()),
             worker_only=(str(self.work / "worker"),),
@@ -264,8 +268,8 @@ def _bubblewrap(house: Sandbox) -> list[str]:
     for name in ("home", "worker"):
         command += ["--bind", str(house.work / name), str(house.work / name)]
     command += ["--bind", str(house.work / "tasks"), "/scratch", "--chdir", "/"]
-    # The root is a tmpfs that the disk limit does not cover. In a user namespace, tasks own it.
-    command += ["--remount-ro", "/"]
+    # No limit covers these two tmpfs mounts, and in a user namespace tasks own them.
+    command += ["--remount-ro", "/dev", "--remount-ro", "/"]
     return command
 
 
@@ -308,32 +312,10 @@ def python_paths() -> list[str]:
     return wanted
 
 
-def python_places(home: Path, owner: Path | None = None) -> tuple[str, ...]:
-    """Return the folders that this Python and what is installed in it consist of, outside the system's own.
-
-    None of them holds the owner's home or the agent's. Of a folder with the agent's home in it (a source tree in which
-    a mesh is tried out) what else is there counts. One with the owner's home is left out: tasks cannot import from it.
-    """
-    agents, owners = (path.resolve() for path in (home, owner or Path.home()))
-    found: dict[str, None] = {}
-    for place in python_paths():
-        path = Path(place).absolute()
-        if not path.is_dir() or _holds(path, owners) or path.resolve() == agents:
-            continue
-        for part in _beside(path, agents) if _holds(path, agents) else [path]:
-            if not any(str(part) == top or str(part).startswith(f"{top}/") for top in SYSTEM):
-                found[str(part)] = None
-    return tuple(found)
-
-
-def _holds(folder: Path, place: Path) -> bool:
-    resolved = folder.resolve()
-    return resolved == place or resolved in place.parents
-
-
-def _beside(folder: Path, place: Path) -> list[Path]:
-    """Return what is in `folder` but for hidden things and what holds `place`."""
-    return [each for each in sorted(folder.iterdir()) if each.name[:1] != "." and not _holds(each, place)]
+def python_places() -> tuple[str, ...]:
+    """Return the directories that tasks import from. A directory that contains the owner's home is left out."""
+    paths = dict.fromkeys(Path(place).absolute() for place in python_paths())
+    return tuple(str(path) for path in paths if path.is_dir() and not contains_user_home(path))
 
 
 def _hops(link: Path) -> list[Path]:

@@ -19,13 +19,13 @@ from computemesh.errors import BadConfiguration
 from . import landlock
 from .confinement import Confinement
 from .layers import SYSTEM, Layer, Limits, Sandbox, editable, guest_user, python_paths
+from .paths import contains_user_home, exclude, private_paths
 from .selection import AUTO, TRIAL_SECONDS, Means, candidates, folders, means
 
 ISOLATING = (Layer.BUBBLEWRAP, Layer.LANDLOCK)
 """The layers that hide files."""
 _LIMITS = Limits(disk=1 << 40, memory=0, open_files=1 << 16, processes=2048)
 _DEVICES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
-_PRIVATE = ("driver", "admin", "user", "node", "scheduler", "logs")
 _CONFIG_SECTIONS = ("distributed", "computemesh", "admin", "array", "dataframe", "optimization", "tokenize")
 """Other sections of Dask's configuration belong to third-party packages and can hold credentials."""
 _MODULES = ("distributed", "computemesh.guard", "computemesh.sandbox.launcher")
@@ -34,9 +34,6 @@ _MODULES = ("distributed", "computemesh.guard", "computemesh.sandbox.launcher")
 @dataclass(frozen=True)
 class SchedulerSandbox(Sandbox):
     """A sandbox that outlives its parent. Call `with_work` before starting a process in it."""
-
-    listable: tuple[str, ...] = ()
-    """Directories that are only partly readable. Python must list them to import from them."""
 
     def with_work(self, work: Path) -> SchedulerSandbox:
         """Prepare the empty directory `work` and return a sandbox that uses it.
@@ -60,7 +57,6 @@ class SchedulerSandbox(Sandbox):
             worker,
             landlock=self.layer in ISOLATING and landlock.version() > 0,
             readable=(*worker.readable, "/proc"),
-            listable=self.listable,
             writable=worker.writable if namespaces else (str(self.work / "home"),),
             usable=_DEVICES,
             strict=True,
@@ -199,16 +195,15 @@ def available_sandboxes() -> tuple[Layer, ...]:
 def _template(machine: Means, home: Path, secrets: Iterable[Path]) -> SchedulerSandbox:
     if not machine.linux:
         return SchedulerSandbox(Layer.OFF, Path(), _LIMITS)
-    private = [path.resolve() for path in (*(home / name for name in _PRIVATE), *secrets)]
-    user_home = Path("/", os.path.expanduser("~")).resolve()  # noqa: PTH111 - Path.home raises for an unknown user
+    private = [*private_paths(home), *(path.resolve() for path in secrets)]
     # sys.path adds the entries of .pth files. Its first entry can be the working directory.
     modules = (*python_paths(), *sys.path[1:])
     # Dask optimizes DataFrame queries in the scheduler, and reads the metadata of their files there.
     data = (*folders("read"), *folders("write"))
     paths = [Path(os.path.abspath(path)) for path in (*modules, *data) if path]  # noqa: PTH100
-    paths = [path for path in paths if os.access(path, os.R_OK) and not user_home.is_relative_to(path.resolve())]
-    system, split_system = _exclude(map(Path, SYSTEM), private)
-    python, split_python = _exclude(paths, private)
+    paths = [path for path in paths if os.access(path, os.R_OK) and not contains_user_home(path)]
+    system, split_system = exclude(SYSTEM, private)
+    python, split_python = exclude(paths, private)
     readable: list[Path] = []
     for path in sorted(python):
         # bubblewrap cannot mount on a symbolic link inside another mount, so mount the link's target.
@@ -227,26 +222,6 @@ def _template(machine: Means, home: Path, secrets: Iterable[Path]) -> SchedulerS
         readable=tuple(map(str, readable)),
         listable=tuple(map(str, split_system + split_python)),
     )
-
-
-def _exclude(paths: Iterable[Path], private: Sequence[Path]) -> tuple[list[Path], list[Path]]:
-    """Return `paths` without `private`, and the directories that were replaced by their entries to achieve that.
-
-    Landlock has no deny rules. Hidden entries and links that leave a replaced directory are dropped.
-    """
-    kept, split, pending = [], [], list(dict.fromkeys(paths))
-    while pending:
-        path = pending.pop(0)
-        real = Path(os.path.realpath(path))
-        if any(f"{real}/".startswith(f"{secret}/") for secret in private):
-            continue
-        if not any(str(secret).startswith(f"{real}/") for secret in private):
-            kept.append(path)
-        elif os.access(path, os.R_OK):
-            split.append(path)
-            entries = [entry for entry in sorted(path.iterdir()) if not entry.name.startswith(".")]
-            pending += [entry for entry in entries if real in Path(os.path.realpath(entry)).parents]
-    return kept, split
 
 
 def _trial(sandbox: SchedulerSandbox) -> str:

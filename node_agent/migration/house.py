@@ -153,7 +153,8 @@ def seen_by_worker(house: House | None, sandbox: Sandbox) -> str:
 
 def binds_of(sandbox: Sandbox) -> tuple[Bind, ...]:
     """Return what of this machine a capsule sees, parents first."""
-    readable = [place for place in (*OWN_SYSTEM, *sandbox.readable) if in_house(place) == place]
+    system = [place for place in sandbox.system if any(_is_in(place, top) for top in OWN_SYSTEM)]
+    readable = [place for place in (*system, *sandbox.readable) if in_house(place) == place]
     own = (Bind(sys.prefix, ENVIRONMENT),) if in_house(sys.prefix) == ENVIRONMENT else ()
     wanted = dict.fromkeys(readable, False) | dict.fromkeys(sandbox.writable, True)
     return (*binds_for(wanted), *own, Bind(sandbox.local_directory, WORKER))

@@ -241,7 +241,8 @@ def serve_agent(wire: socket.socket, others: int) -> None:
         with tasks_for(asked, caller) as tasks:
             kernel.unshare(kernel.NEW_MOUNTS)
             kernel.mount("", "/", flags=kernel.RECURSIVE | kernel.SLAVE)
-            own = binds_for(dict.fromkeys(OWN_SYSTEM, False))
+            # The agent leaves out a system directory that contains its keys.
+            own = binds_for({bind.target: False for bind in asked.binds if bind.target in OWN_SYSTEM})
             given = hold((bind for bind in asked.binds if bind.target not in OWN_SYSTEM), caller)
             memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
             house = house_for(asked, tasks, settings.users[caller.user], caller.group, own + given, memory)

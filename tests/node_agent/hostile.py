@@ -184,10 +184,9 @@ def opens_raw_sockets() -> list[str]:
     return opened
 
 
-def knocks(name: str) -> str:
-    """Connect to a socket of the owner's that has no file, as X servers and buses have."""
+def connects(address: str) -> str:
     with socket.socket(socket.AF_UNIX) as client:
-        return tried(lambda: client.connect("\0" + name))
+        return tried(lambda: client.connect(address))
 
 
 def gains_privileges() -> dict[str, str]:
@@ -216,7 +215,7 @@ def key_of_the_node(home: str) -> str:
     return REFUSED
 
 
-def tries(home: str, owners: str, secret: str, listening: str) -> dict[str, object]:
+def tries(home: str, owners: str, secret: str, listening: str, socket_file: str) -> dict[str, object]:
     """Try everything that changes nothing when it is refused; in one task, so that it is quick."""
     return {
         "home": lists(owners),
@@ -230,6 +229,7 @@ def tries(home: str, owners: str, secret: str, listening: str) -> dict[str, obje
         "writes home": writes(owners),
         "writes the agent's home": writes(home),
         "writes /var/tmp": writes("/var/tmp"),
+        "writes /dev": writes("/dev"),
         "writes /etc": writes("/etc"),
         "writes Python": writes(sys.prefix),
         "file that runs as its owner": lets_others_be_it(),
@@ -239,7 +239,8 @@ def tries(home: str, owners: str, secret: str, listening: str) -> dict[str, obje
         "mount": mounts(str(Path.cwd())),
         "calls": calls(),
         "raw sockets": opens_raw_sockets(),
-        "abstract socket": knocks(listening),
+        "abstract socket": connects(listening),
+        "socket file": connects(socket_file),
         "rights": gains_privileges(),
     }
 

@@ -73,7 +73,10 @@ class Mesh:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.driver = FakeDriver(folder / "driver")
+        # Tasks can write `folder`, so the homes must be outside it.
+        self.homes = folder.with_name(f"{folder.name}-homes")
+        self.homes.mkdir()
+        self.driver = FakeDriver(self.homes / "driver")
         self.scheduler: Scheduler
         self.client: Client
         self.agents: list[Joined] = []
@@ -82,7 +85,7 @@ class Mesh:
         self, name: str, *options: str, enrolled: bool = True, under: Sequence[str] = (), **environment: str
     ) -> Joined:
         """Start an agent; `under` is a command that becomes it."""
-        home = self.folder / name
+        home = self.homes / name
         if enrolled and not (home / "node" / "identity.json").exists():
             self.driver.node(home, name)
         environment = guests_in(self.folder, environment)
@@ -109,7 +112,7 @@ class Mesh:
         """Write an owner's policy that this machine's own load and disk do not disturb; return its file."""
         written = {"others-cpu": "100 %", "keep-disk": "0 B", "keep-ram": "0 B"}
         written |= {field.replace("_", "-"): value for field, value in fields.items()}
-        file = self.folder / name / "policy.toml"
+        file = self.homes / name / "policy.toml"
         file.parent.mkdir(exist_ok=True)
         # A running agent must not read a partial file.
         temporary = file.with_suffix(".new")

@@ -177,7 +177,7 @@ async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) ->
     agent = await mesh.join("n1", "--service", "--dedicated")
     await mesh.worker_of(agent)
     (address,) = mesh.scheduler.workers
-    other = mesh.driver.authority.identity(mesh.folder / "other", Role.NODE, "n2", mesh.driver.address)
+    other = mesh.driver.authority.identity(mesh.homes / "other", Role.NODE, "n2", mesh.driver.address)
     security = MeshSecurity(other)
     async with rpc(address, connection_args=security.get_connection_args("worker")) as peer:
         assert (await peer.identity())["id"]
@@ -198,7 +198,7 @@ async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) ->
 
 
 async def test_certificate_is_renewed_at_half_its_life(mesh: Mesh) -> None:
-    identity = mesh.driver.node(mesh.folder / "n1", "n1", age=2000, life=3600)
+    identity = mesh.driver.node(mesh.homes / "n1", "n1", age=2000, life=3600)
     before = lifetime_of(identity.certificate.read_bytes())
     await mesh.join("n1", "--service", "--dedicated")
     await async_wait_for(lambda: mesh.driver.renewals == 1)
@@ -414,9 +414,9 @@ async def test_order_to_leave_ends_agent_and_worker(mesh: Mesh) -> None:
 
 
 async def test_certificate_of_another_mesh_is_turned_away(mesh: Mesh) -> None:
-    foreign = FakeDriver(mesh.folder / "foreign")
+    foreign = FakeDriver(mesh.homes / "foreign")
     foreign.port = mesh.driver.port
-    foreign.node(mesh.folder / "n1", "n1")
+    foreign.node(mesh.homes / "n1", "n1")
     agent = await mesh.join("n1", "--service", "--dedicated", enrolled=False)
     code, errors = await agent.ends()
     assert code == 1

@@ -6,15 +6,18 @@ import contextlib
 import os
 import shutil
 import socket
+import tempfile
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
+import dask.config
 import psutil
 import pytest
 import pytest_asyncio
 
 from computemesh import protocol
+from computemesh.errors import BadConfiguration
 from computemesh.node_agent import sandbox_choice
 from computemesh.node_agent.sandbox_choice import choose
 from computemesh.sandbox import landlock, scratch
@@ -39,7 +42,7 @@ async def join(mesh: Mesh, layer: Layer, *options: str, **environment: str) -> t
     """Join a machine whose owner has a home with a key in it; return also that home."""
     if layer is not Layer.OFF and layer not in available_sandboxes():
         pytest.skip(f"{layer} does not work on this machine")
-    owners = mesh.folder / "owners"
+    owners = mesh.homes / "owners"
     (owners / ".ssh").mkdir(parents=True)
     (owners / ".ssh" / "id_ed25519").write_text("a key")
     shared = mesh.folder / "shared"
@@ -53,7 +56,6 @@ async def join(mesh: Mesh, layer: Layer, *options: str, **environment: str) -> t
             "HOME": str(owners),
             "OWNERS_TOKEN": SECRET,
             "DASK_COMPUTEMESH__AGENT__SANDBOX": layer,
-            "DASK_COMPUTEMESH__AGENT__GUESTS__WRITE": repr([str(shared)]),
             **environment,
         },
     )  # fmt: skip
@@ -72,13 +74,20 @@ async def confined(request: pytest.FixtureRequest, tmp_path_factory: pytest.Temp
 
 
 @contextlib.contextmanager
-def listening() -> Iterator[str]:
-    """Listen as a desktop's bus or X server does, without a file."""
-    name = f"owners-desk-{os.getpid()}"
-    with socket.socket(socket.AF_UNIX) as server:
-        server.bind("\0" + name)
-        server.listen()
-        yield name
+def listening() -> Iterator[tuple[str, str]]:
+    """Listen on an abstract address and on a socket file, as a session bus or an X server does."""
+    with (
+        tempfile.TemporaryDirectory(dir="/tmp") as folder,
+        socket.socket(socket.AF_UNIX) as abstract,
+        socket.socket(socket.AF_UNIX) as file,
+    ):
+        addresses = f"\0{folder}", f"{folder}/bus"
+        for server, address in zip((abstract, file), addresses, strict=True):
+            server.bind(address)
+            server.listen()
+        for path in (folder, addresses[1]):
+            Path(path).chmod(0o777)
+        yield addresses
 
 
 @pytest.mark.parametrize("executor", EXECUTORS)
@@ -87,9 +96,9 @@ def listening() -> Iterator[str]:
 async def test_a_hostile_task_gets_nothing_of_the_owners(confined: Confined, executor: str) -> None:
     mesh, layer, agent, owners = confined
     worker = await mesh.worker_of(agent)
-    with listening() as name:
+    with listening() as addresses:
         got: dict[str, Any] = await mesh.submit(
-            hostile.tries, str(agent.home), str(owners), SECRET, name, executor=executor
+            hostile.tries, str(agent.home), str(owners), SECRET, *addresses, executor=executor
         )
     assert f"tasks are confined by {layer}" in agent.log()
     rights = got.pop("rights")
@@ -102,6 +111,8 @@ async def test_a_hostile_task_gets_nothing_of_the_owners(confined: Confined, exe
     if landlock.version() < landlock.SCOPES_SINCE or (layer is Layer.SECCOMP and executor == "default"):
         # What this kernel, or a layer without Landlock, leaves open stands in docs/security.md.
         got.pop("abstract socket", None)
+    if layer is Layer.SECCOMP or (layer is Layer.LANDLOCK and landlock.version() < landlock.SOCKET_FILES_SINCE):
+        got.pop("socket file")
     if layer is Layer.SECCOMP:
         # It takes calls and rights away, and hides no file: that too stands there.
         for open_there in ("home", "ssh key", "agent's policy", "shadow", "node key", "memory of others"):
@@ -235,7 +246,7 @@ async def test_a_certain_sandbox_that_is_not_there_is_no_lesser_one(mesh: Mesh) 
 
 
 async def test_a_renewed_certificate_reaches_a_worker_that_sees_no_files(mesh: Mesh) -> None:
-    mesh.driver.node(mesh.folder / "n1", "n1", age=3000.0, life=5000.0)  # half of its life is over
+    mesh.driver.node(mesh.homes / "n1", "n1", age=3000.0, life=5000.0)  # half of its life is over
     agent, _ = await join(mesh, Layer.BUBBLEWRAP)
     await mesh.worker_of(agent)
     await async_wait_for(lambda: mesh.driver.renewals, "it is renewed")
@@ -275,7 +286,7 @@ def test_the_strongest_that_may_work_is_tried_first(
 
 
 def test_what_does_not_work_is_said_and_the_next_is_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sandbox_choice, "python_places", lambda home: ())
+    monkeypatch.setattr(sandbox_choice, "python_places", lambda: ())
     seen: list[Layer] = []
 
     def attempt(made: Sandbox) -> str:
@@ -296,28 +307,56 @@ def test_no_folder_that_holds_a_home_is_shown_to_guests(tmp_path: Path, monkeypa
     owner = tmp_path / "ada"
     (owner / "code").mkdir(parents=True)
     monkeypatch.setenv("PYTHONPATH", f"{owner}:{tmp_path}:{owner / 'code'}:")
-    places = python_places(owner / ".config" / "computemesh", owner)
+    monkeypatch.setenv("HOME", str(owner))
+    places = python_places()
     assert str(owner / "code") in places
     assert not {str(owner), str(tmp_path), "/", ""} & set(places)
     assert str(REPOSITORY) in places
 
 
-def test_a_mesh_that_is_tried_out_in_a_source_tree_finds_its_code(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name in ("package", ".demo/home/driver", ".demo/laptop/node", "visible/laptop"):
-        (tmp_path / "tree" / name).mkdir(parents=True)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "tree"))
-    tree = {"package", ".demo", "visible"}
-    shown = [
-        {
-            name
-            for name in tree
-            if str(tmp_path / "tree" / name) in python_places(tmp_path / "tree" / home, tmp_path / "a")
-        }
-        for home in (".demo/laptop", "visible/laptop")
+@pytest.mark.sandbox
+@pytest.mark.parametrize("exposed_by", ["system", "python", "configuration"])
+def test_mesh_homes_are_hidden(exposed_by: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from computemesh.node_agent.migration import house
+
+    tree = tmp_path / "tree"
+    public = ["package/a.py", "homes/n1/venv/b.py"]
+    private = [
+        "homes/n1/node/identity.json",
+        "homes/main/admin/identity.json",
+        "homes/main/driver/authority.key",
+        "far/default/driver/authority.key",
+        ".demo/driver/authority.key",
     ]
-    assert shown == [{"package", "visible"}, {"package"}]
+    for name in public + private:
+        (tree / name).parent.mkdir(parents=True, exist_ok=True)
+        (tree / name).touch()
+    monkeypatch.setenv("COMPUTEMESH_HOME", str(tree / "far/default"))
+    if exposed_by == "system":
+        monkeypatch.setattr(sandbox_choice, "SYSTEM", (*sandbox_choice.SYSTEM, str(tree)))
+        monkeypatch.setattr(house, "OWN_SYSTEM", [*house.OWN_SYSTEM, str(tree)])
+    elif exposed_by == "python":
+        monkeypatch.setenv("PYTHONPATH", str(tree))
+    with dask.config.set({"computemesh.agent.guests.read": [str(tree)] if exposed_by == "configuration" else []}):
+        sandbox = choose(tree / "homes/n1", 1 << 30)
+    assert sandbox.layer is available_sandboxes()[0]
+    for readable in (sandbox.confinement.readable, [bind.source for bind in house.binds_of(sandbox)]):
+        assert [name for name in public + private if any(map((tree / name).is_relative_to, readable))] == public
+
+
+@pytest.mark.parametrize("folder", ["/", ".", "home", "home/node"])
+def test_writable_home_is_rejected(folder: str, tmp_path: Path) -> None:
+    with (
+        dask.config.set({"computemesh.agent.guests.write": [str(tmp_path / folder)]}),
+        pytest.raises(BadConfiguration, match="could change the mesh's keys"),
+    ):
+        choose(tmp_path / "home", 1 << 30, lambda _made: "", FULL)
+
+
+@pytest.mark.parametrize(("version", "warns"), [(8, True), (9, False)])
+def test_old_landlock_warns(version: int, warns: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    choose(tmp_path, 1 << 30, lambda _made: "", Means(True, False, "", version, True))
+    assert ("Unix sockets: install bubblewrap" in caplog.text) is warns
 
 
 def test_work_lies_where_sockets_fit_and_the_worker_gets(tmp_path: Path) -> None:

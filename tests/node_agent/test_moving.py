@@ -268,11 +268,11 @@ async def test_a_capsule_that_the_driver_has_not_announced_is_not_taken(nodes: P
 
 def is_hostile(home: str, owners: str) -> tuple[dict[str, Any], dict[str, Any]]:
     """Try everything, before and after the move."""
-    before = hostile.tries(home, owners, "a-secret", "nobody-listens")
+    before = hostile.tries(home, owners, "a-secret", "\0unused", "/unused")
     Path("steps").write_text("begun")
     while not Path(ENOUGH).exists():
         time.sleep(0.01)
-    return before, hostile.tries(home, owners, "a-secret", "nobody-listens") | {"settings": sets_the_machine()}
+    return before, hostile.tries(home, owners, "a-secret", "\0unused", "/unused") | {"settings": sets_the_machine()}
 
 
 def sets_the_machine() -> str:

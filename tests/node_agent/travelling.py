@@ -69,7 +69,7 @@ class Node:
         limits = Limits(disk=1 << 30, memory=4 << 30, open_files=4096, processes=2048)
         is_root, writable = os.geteuid() == 0, tuple(map(str, shared))
         user = guest_user(root) if is_root else None
-        sandbox = Sandbox(Layer.BUBBLEWRAP, root / "work", limits, user, is_root, python_places(root), writable)
+        sandbox = Sandbox(Layer.BUBBLEWRAP, root / "work", limits, user, is_root, python_places(), writable)
         sandbox.prepare()
         ability = proving.find(sandbox)
         self.house = replace(house_of(sandbox, root / "carrier", ability.user, os.environ, True, CAPSULE), **other)
