@@ -63,8 +63,10 @@ def strange_rights(status: str, user: int) -> str:
     said = {name: value.split() for name, _, value in (line.partition(":") for line in status.splitlines())}
     if any(int(said[name][0], 16) for name in NO_RIGHTS):
         return "capabilities"
-    if set(said["Uid"] + said["Gid"]) != {str(user)} or said["Groups"]:
+    if set(said["Uid"] + said["Gid"]) != {str(user)}:
         return f"the user {said['Uid'][0]}, group {said['Gid'][0]} instead of {user}"
+    if said["Groups"]:
+        return f"the supplementary groups {', '.join(said['Groups'])}"
     return "a way to new rights" if said["NoNewPrivs"] != ["1"] else ""
 
 

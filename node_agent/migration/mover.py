@@ -325,6 +325,8 @@ def ready(house: House, program: str) -> Answer:
 
 def main() -> None:
     """Serve one agent."""
+    # sudo and login give root supplementary groups. CRIU would pass them on to a restored task that had none.
+    os.setgroups([])
     adopt_orphans()
     for number in (signal.SIGINT, signal.SIGTERM):
         # The agent's end is ours, and comes over the socket. Not ignored: what CRIU starts would ignore it too, and

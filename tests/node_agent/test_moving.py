@@ -360,3 +360,9 @@ async def test_what_an_agent_left_that_was_killed_with_its_mover_ends_with_the_n
 def tracer_of(process: int) -> int:
     status = Path(f"/proc/{process}/status").read_text()
     return int(status.partition("TracerPid:")[2].split()[0])
+
+
+async def test_restore_drops_groups_of_root() -> None:
+    command = [sys.executable, "-m", "computemesh", "doctor"]
+    result = await asyncio.to_thread(subprocess.run, command, extra_groups=[0], capture_output=True, text=True)
+    assert "Running tasks can move" in result.stdout, result
