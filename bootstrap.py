@@ -42,6 +42,7 @@ DEBIAN_PACKAGES = {
     "curl": "curl",
     "dbus-daemon": "dbus-daemon",
     "ip": "iproute2",
+    "libatomic.so.1": "libatomic1",
     "libseccomp.so.2": "libseccomp2",
     "libXss.so.1": "libxss1",
     "msiinfo": "msitools",
@@ -53,14 +54,15 @@ DEBIAN_PACKAGES = {
 }
 SANDBOX = ["bwrap", "libseccomp.so.2"]
 DESKTOP = ["Xvfb", "xdotool", "libXss.so.1", "dbus-daemon"]
+BROWSER = ["chromium", "libatomic.so.1"]  # The Node.js program in Playwright needs the library.
 # The requirements of each tier, in running order. A test with several markers belongs to the last of their tiers.
 TIERS = {
     "default": SANDBOX + DESKTOP,
     "e2e": SANDBOX + DESKTOP + ["curl"],
     "packaging": SANDBOX + ["curl", "node", "wixl", "msiinfo", "systemd-analyze"],
-    "browser": SANDBOX + ["chromium"],
+    "browser": SANDBOX + BROWSER,
     "netns": SANDBOX + ["ip"],
-    "criu": SANDBOX + ["ip", "chromium"],
+    "criu": SANDBOX + BROWSER + ["ip"],
     "chaos": SANDBOX + ["ip"],
 }
 ROOT_TIERS = ("netns", "criu", "chaos")
