@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from distributed import Client, default_client
+from distributed import Client, Future, default_client
 
 from computemesh import config
 from computemesh.delegation import ask_again, delegated_identity, in_task
@@ -171,6 +171,13 @@ class Mesh:
             return NodeList(rows_from_plugin(answer, info))
         return NodeList(rows_from_dask(info, self.local))
 
+    def _owner_of(self, task: object) -> Mesh:
+        """Return the connection that `task` was submitted on. A future can belong to another cluster."""
+        client = task.client if isinstance(task, Future) else None
+        if client is None or client is self._client or client.status != "running":
+            return self
+        return Mesh(client, owned=False)
+
     def about(self, task: Any, question: str) -> Any:
         """Ask the plugin about the task of a key, future or job; None where there is no plugin."""
         if isinstance(task, list):
@@ -178,7 +185,8 @@ class Mesh:
                 f"This asks about one task, and was given a list of {len(task)}: give one, such as x[0]"
             )
         key, deadline = str(getattr(task, "key", task)), time.monotonic() + SUBMITTED_WITHIN
-        while _on_its_way(task, answer := self.ask(question, key=key)) and time.monotonic() < deadline:
+        owner = self._owner_of(task)
+        while _on_its_way(task, answer := owner.ask(question, key=key)) and time.monotonic() < deadline:
             time.sleep(0.02)
         return answer
 
@@ -187,9 +195,10 @@ class Mesh:
         answer, key = self.about(task, "mesh_why"), str(getattr(task, "key", task))
         if answer is not None:
             return placement_from_mesh(key, answer)
-        if self.local:
+        owner = self._owner_of(task)
+        if owner.local:
             return Placement(key, f"{key} runs on threads of this process: there is no mesh")
-        client = self.client
+        client = owner.client
         holders = client.sync(client.scheduler.who_has, keys=[getattr(task, "key", task)])
         info = client.scheduler_info(n_workers=-1)
         return placement_from_dask(key, [where for place in holders.values() for where in place], info)

@@ -108,10 +108,11 @@ def test_readme_snippets(cluster: MeshHarness, environment: dict[str, str], tmp_
         r"^```python\n(.*?)\n```", (REPOSITORY / "README.md").read_text("utf-8"), re.MULTILINE | re.DOTALL
     )
     checks = ["walk", "'computemesh' in client.cluster.scheduler.plugins"]
+    checks.append("future = client.submit(abs, -1)\nfuture.result()\nmesh.why(future)")
     notebook = new_notebook(cells=[new_code_cell(source) for source in snippets + checks])
     NotebookClient(notebook, timeout=150, resources={"metadata": {"path": str(tmp_path)}}).execute(env=environment)
 
-    _, walks, digits, why, array, local, _, walk, plugin = notebook.cells
+    _, walks, digits, why, array, local, _, walk, plugin, other_why = notebook.cells
     expected = [sum(rng.choice((-1, 1)) for _ in range(100_000)) for rng in map(random.Random, range(8))]
     assert output_of(walk, "execute_result") == str(expected)
     for seed, end in enumerate(expected):
@@ -121,6 +122,7 @@ def test_readme_snippets(cluster: MeshHarness, environment: dict[str, str], tmp_
     assert re.search("ran on (desk|rack)", output_of(why, "execute_result"))
     assert any("arange" in placement["key"] for placement in cluster.api.get("/v1/placements?count=1000"))
     assert output_of(plugin, "execute_result") == "True"
+    assert "ran on" in output_of(other_why, "execute_result")
 
 
 def test_papermill_runs_on_node(environment: dict[str, str], tmp_path: Path):
