@@ -11,8 +11,11 @@ import json
 import pickle
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+
+from .node_name import node_name
 
 GRANTED, REFUSED = "go", "do not"
 CAME_ALONG = "came-along.json"
@@ -54,6 +57,11 @@ def run_notebook(job: NotebookJob, state: bytes | None = None, files: bytes = b"
     first; `job.first` says which cell comes next. `files` are put into its folder before, as `notebook_files` packs
     them.
     """
+    if missing := [name for name in ("nbclient", "ipykernel") if find_spec(name) is None]:
+        raise ModuleNotFoundError(
+            f"Node {node_name()} cannot run notebooks without {' and '.join(missing)}. "
+            f"Run `pip install {' '.join(missing)}` in the environment of its agent."
+        )
     from .notebook_run import execute
 
     return execute(job, state, files)

@@ -16,6 +16,7 @@ from nbformat.v4 import new_code_cell, new_notebook
 
 from computemesh.job_notes import sender_of
 from computemesh.kernel.connection import connect
+from computemesh.kernel.notebook_job import NotebookJob, run_notebook
 from computemesh.testing import wait_for
 
 
@@ -103,3 +104,11 @@ def test_papermill_finds_the_engine():
     from papermill.engines import papermill_engines
 
     assert papermill_engines.get_engine("mesh").__name__ == "MeshEngine"
+
+
+@pytest.mark.parametrize("package", ["nbclient", "ipykernel"])
+def test_missing_package_names_node(package, monkeypatch):
+    monkeypatch.setitem(sys.modules, package, None)
+    monkeypatch.setenv("COMPUTEMESH_NODE", "desk")
+    with pytest.raises(ModuleNotFoundError, match=f"Node desk cannot run notebooks without {package}"):
+        run_notebook(NotebookJob("{}", "run", "topic", "python3"))
