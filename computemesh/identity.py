@@ -150,6 +150,6 @@ def find_identity(home: Path) -> Identity:
         if (home / name / "identity.json").exists():
             return load_identity(home / name)
     raise NoMesh(
-        f"No mesh is known in {home}: log in with `mesh login HOST --token …` (your administrator makes the token "
-        "with `mesh token create --role user`), or start one here with `mesh up`"
+        f"No mesh is known in {home}: log in with `mesh login HOST --token … --ca …`. Your administrator prints this "
+        "command with `mesh token create --role user`. To start a new mesh, run `mesh up`"
     )
