@@ -325,6 +325,10 @@ class DriverClient:
         found: dict[str, Any] = self.post("/v1/why", {"key": key})
         return found
 
+    def sign_in_url(self) -> str:
+        """Return a new dashboard URL that signs one browser in, once and within ten minutes."""
+        return str(self.post("/v1/browser")["address"])
+
     def follow(self, path: str) -> Iterator[dict[str, Any]]:
         """Yield JSON documents, one a line, for as long as the driver sends them."""
         connection = self._connect(None)

@@ -114,7 +114,7 @@ class LocalMesh:
     def dashboard_link(self) -> str:
         """A new link that signs one browser in to the dashboard, once and within ten minutes."""
         self._check_open()
-        return str(DriverClient(self._user, search=False).post("/v1/browser")["address"])
+        return DriverClient(self._user, search=False).sign_in_url()
 
     def get_client(self) -> Client:
         """Make this mesh the default for Dask, ``mesh.submit`` and ``%%mesh``.

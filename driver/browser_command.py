@@ -31,7 +31,7 @@ def ui(port: int | None, no_browser: bool, link: bool, home: Path | None) -> Non
     an app with a window of its own.
     """
     if link:
-        click.echo(ask(home).post("/v1/browser")["address"])
+        click.echo(ask(home).sign_in_url())
         click.echo("It signs one browser in as you, once and within ten minutes, for twelve hours.", err=True)
         return
     import asyncio

@@ -52,7 +52,7 @@ def sign_in_url(identity: Identity) -> str:
     """
     if identity.delegated:
         return dashboard_url(identity)
-    return str(DriverClient(identity).post("/v1/browser")["address"])
+    return DriverClient(identity).sign_in_url()
 
 
 def client_html(user: str, status: str, url: str, info: Mapping[str, Any]) -> str:
