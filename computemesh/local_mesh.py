@@ -154,6 +154,8 @@ class LocalMesh:
                 self._harness.api.post(drain, {"timeout": DRAIN_TIMEOUT}, timeout=DRAIN_TIMEOUT + CONNECT_TIMEOUT)
             self._harness.stop(self._nodes.pop())
         added = [f"node-{next(self._numbers)}" for _ in range(n_nodes - len(self._nodes))]
+        for name in added:
+            self._harness.enroll_node(name)
         self._nodes += added
         self._harness.start_nodes(*added)
 

@@ -145,6 +145,11 @@ class MeshHarness(ProcessGroup):
         token, folder = self.token("user", name), (home or self.home_of(name)) / "user"
         return self.call_on(DRIVER, lambda: enrol(self.address, token["ca"], token["token"], folder))
 
+    def enroll_node(self, name: str) -> Identity:
+        """Enroll a node before `start_node`, so that other accounts cannot read its token in the process list."""
+        token, folder = self.token(), self.home_of(name) / "node"
+        return self.call_on(name, lambda: enrol(self.address, token["ca"], token["token"], folder, name))
+
     def start_node(self, name: str, /, *options: str, **environment: str) -> subprocess.Popen[bytes]:
         """Start or restart an agent with these options of ``mesh join``. Does not wait for its worker."""
         home = self.home_of(name)

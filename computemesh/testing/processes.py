@@ -93,7 +93,9 @@ class ProcessGroup:
 
     def start(self, name: str, module: str, /, *arguments: str, **environment: str) -> subprocess.Popen[bytes]:
         """Run ``python -m MODULE ARGUMENTS`` in the background, and append its output to the log of `name`."""
-        with (self.folder / f"{name}.log").open("ab") as log:
+        path = self.folder / f"{name}.log"
+        path.touch(mode=0o600)  # The driver prints a join token, and other accounts can enter the directory.
+        with path.open("ab") as log:
             process = self.processes[name] = subprocess.Popen(
                 [*self.python(name), "-m", module, *arguments],
                 stdin=subprocess.DEVNULL,

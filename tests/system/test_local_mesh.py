@@ -14,7 +14,7 @@ from distributed import Client
 
 import computemesh as mesh
 from computemesh.errors import BadConfiguration
-from computemesh.testing import ProcessExitedError, is_alive, wait_for
+from computemesh.testing import ProcessExitedError, command_line, is_alive, wait_for
 
 from .conftest import REPOSITORY
 
@@ -36,6 +36,9 @@ def test_lifecycle():
         own = {process.pid for process in processes}
         listening = [each for each in psutil.net_connections() if each.pid in own and each.status == "LISTEN"]
         assert {each.laddr.ip for each in listening} == {"127.0.0.1"}
+        # A token would let another account on this machine join the mesh.
+        assert not [each for each in map(command_line, processes) if "--token" in each]
+        assert {log.stat().st_mode & 0o777 for log in cluster.home.parent.glob("*.log")} == {0o600}
 
         data = client.scatter("not recomputable", workers=["node-2"])
         cluster.scale(1)
