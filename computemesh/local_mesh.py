@@ -6,7 +6,6 @@ import atexit
 import itertools
 import os
 from collections.abc import Generator, Iterable
-from contextlib import ExitStack
 from html import escape
 from pathlib import Path
 from typing import Self
@@ -88,8 +87,7 @@ class LocalMesh:
         self.status = Status.starting
         self._nodes: list[str] = []
         self._numbers = itertools.count(1)
-        self._connections = ExitStack()
-        self._client: Client | None = None
+        self._connection: computemesh.Mesh | None = None
         self._pid = os.getpid()
         self._harness = MeshHarness(writable=writable, environment=SETTINGS)
         self._harness.node_options = ("--dedicated", "--threads", str(threads_per_node), "--memory", f"{memory}B")
@@ -119,17 +117,18 @@ class LocalMesh:
     def get_client(self) -> Client:
         """Make this mesh the default for Dask, ``mesh.submit`` and ``%%mesh``.
 
+        Like `computemesh.connect`, this closes an earlier connection to another mesh.
+
         Returns
         -------
         distributed.Client
-            A client with an ordinary user's permissions. `close` closes it.
+            A client with an ordinary user's permissions. Its ``cluster`` is this object. `close` closes it.
         """
         self._check_open()
-        if self._client is None or self._client.status != "running":
-            connection = computemesh.connect(home=self.home, timeout=CONNECT_TIMEOUT)
-            self._connections.callback(connection.close)
-            self._client = connection.client
-        return self._client
+        if self._connection is None or self._connection.closed:
+            self._connection = computemesh.connect(home=self.home, timeout=CONNECT_TIMEOUT)
+            self._connection.client.cluster = self
+        return self._connection.client
 
     def scale(self, n_nodes: int) -> None:
         """Start or stop nodes, and wait until the change is complete.
@@ -185,7 +184,8 @@ class LocalMesh:
             atexit.unregister(self.close)
             self._nodes.clear()
             try:
-                self._connections.close()
+                if self._connection is not None:
+                    self._connection.close()
             finally:
                 self._harness.close()
         return NoOpAwaitable()  # `Client.shutdown` awaits the result.

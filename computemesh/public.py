@@ -90,6 +90,10 @@ class Mesh(Protocol):
     """A connection to a mesh, to any Dask cluster, or to threads of this process."""
 
     @property
+    def closed(self) -> bool:
+        """Whether the connection is closed and cannot reopen."""
+
+    @property
     def client(self) -> Any:
         """The Dask client behind it."""
 

@@ -224,7 +224,8 @@ class Mesh:
         if self._renewal is not None:
             self._renewal.stop()
         self.shipped.clear()
-        if self._owned:
+        # `Client.shutdown` of a `LocalMesh` calls this on the client's event loop, and then closes the client itself.
+        if self._owned and self._client.status != "closing":
             self._client.close()
         self.identity, self._address = None, ""
 
@@ -243,7 +244,7 @@ class Mesh:
             self._renewal.stop()
         old, lost_at = self._client, self.lost_at
         self._client = _open(self.identity, RECONNECT_SECONDS)
-        self._client.lost_at = lost_at
+        self._client.lost_at, self._client.cluster = lost_at, old.cluster
         _inherit_default(old, self._client)
         # Its futures are lost already and say so; closing waits for a scheduler that is gone, so not here.
         threading.Thread(target=_closed, args=(old,), name="computemesh-close", daemon=True).start()

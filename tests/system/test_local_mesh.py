@@ -53,6 +53,20 @@ def test_lifecycle():
         cluster.get_client()
 
 
+def test_client_controls_cluster(recwarn):
+    with mesh.LocalMesh(n_nodes=0) as cluster:
+        with cluster.get_client() as client:
+            assert client.cluster is cluster
+        future = mesh.submit(abs, -1)  # Reopens the connection.
+        client = cluster.get_client()
+        client.cluster.scale(1)
+        assert future.result() == 1
+        client.shutdown()
+        assert client.status == cluster.status.name == "closed"
+        assert not cluster.home.parent.exists()
+    assert not [each for each in recwarn if "never awaited" in str(each.message)]
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [
