@@ -18,7 +18,7 @@ import computemesh
 
 from .dask_security import client_security
 from .driver_client import DriverClient
-from .errors import BadConfiguration
+from .errors import BadConfiguration, DriverError
 from .sandbox.scheduler import ISOLATING
 from .testing import MeshHarness
 
@@ -110,8 +110,9 @@ class LocalMesh:
 
     @property
     def dashboard_link(self) -> str:
-        """A new link that signs one browser in to the dashboard, once and within ten minutes."""
-        self._check_open()
+        """A new link that signs one browser in to the dashboard, once and within ten minutes. Empty after `close`."""
+        if self.status != Status.running:
+            return ""  # Dask reads this property to display a closed client.
         return DriverClient(self._user, search=False).sign_in_url()
 
     def get_client(self) -> Client:
@@ -209,10 +210,14 @@ class LocalMesh:
         if self.status != Status.running:
             return f"<LocalMesh: {self.status.name}>"
         summary = f"{self._harness.address}, {len(self._nodes)} node{'s' * (len(self._nodes) != 1)}"
-        if self._nodes:
-            sandbox = self._harness.node(self._nodes[0])["facts"]["sandbox"].partition(" ")[0]
-            isolated = sandbox in ISOLATING and self._harness.api.status().scheduler_sandbox in ISOLATING
-            summary += f", sandbox: {sandbox}" if isolated else ", unsandboxed"
+        try:
+            scheduler_sandbox = self._harness.api.status().scheduler_sandbox
+            if self._nodes:
+                sandbox = self._harness.node(self._nodes[0])["facts"]["sandbox"].partition(" ")[0]
+                isolated = sandbox in ISOLATING and scheduler_sandbox in ISOLATING
+                summary += f", sandbox: {sandbox}" if isolated else ", unsandboxed"
+        except DriverError:
+            summary += ", driver unreachable"
         return f"<LocalMesh: {summary}>"
 
     def _repr_html_(self) -> str:

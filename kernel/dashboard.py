@@ -28,7 +28,7 @@ def dashboard_url(identity: Identity) -> str:
     """
     try:
         return str(DriverClient(identity, timeout=2).get("/v1/browser")["address"])
-    except DriverError:
+    except (DriverError, OSError):  # OSError: a closed `LocalMesh` has removed the certificate.
         return f"{url_of(identity.driver)}/ui/"
 
 

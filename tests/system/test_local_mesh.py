@@ -48,6 +48,8 @@ def test_lifecycle():
             cluster.kill_node("node-2")
     wait_for(lambda: not any(map(is_alive, processes)), "all processes to exit")
     assert client.status == "closed"
+    assert "closed" in client._repr_html_()
+    assert "No scheduler connected" in second._repr_html_()
     assert not cluster.home.parent.exists()
     with pytest.raises(BadConfiguration, match="closed"):
         cluster.get_client()
@@ -81,6 +83,12 @@ def test_client_controls_cluster(recwarn):
 def test_invalid_parameters(options, message):
     with pytest.raises(BadConfiguration, match=message):
         mesh.LocalMesh(**options)
+
+
+def test_process_failures(monkeypatch):
+    with mesh.LocalMesh(n_nodes=0) as cluster:
+        cluster._harness.stop("driver")
+        assert "driver unreachable" in repr(cluster)
 
 
 def test_failed_start_reports_log(monkeypatch):
