@@ -105,8 +105,8 @@ class LocalMesh:
 
     @property
     def nodes(self) -> list[str]:
-        """Names of the nodes that have not been stopped or killed."""
-        return list(self._nodes)
+        """Names of the nodes whose agents are running."""
+        return [name for name in self._nodes if self._harness.processes[name].poll() is None]
 
     @property
     def dashboard_link(self) -> str:
@@ -131,12 +131,12 @@ class LocalMesh:
             self._connection.client.cluster = self
         return self._connection.client
 
-    def scale(self, n_nodes: int) -> None:
+    def scale(self, n: int) -> None:
         """Start or stop nodes, and wait until the change is complete.
 
         Parameters
         ----------
-        n_nodes : int
+        n : int
             The new number of nodes. The newest nodes stop first. If any node remains, they are drained: their running
             tasks finish and their results are copied.
 
@@ -144,20 +144,27 @@ class LocalMesh:
         ------
         Refused
             If a node is not drained within ten minutes. That node keeps running, but accepts no new tasks.
+        computemesh.testing.ProcessExitedError
+            If an agent fails to start. No node is added.
         """
         self._check_open()
-        _check_count("n_nodes", n_nodes, minimum=0)
-        while len(self._nodes) > n_nodes:
-            if n_nodes:
+        _check_count("n", n, minimum=0)
+        self._nodes = self.nodes
+        while len(self._nodes) > n:
+            if n:
                 # Scattered data cannot be recomputed, so results move to the remaining nodes first.
                 drain = f"/v1/nodes/{self._nodes[-1]}/drain"
                 self._harness.api.post(drain, {"timeout": DRAIN_TIMEOUT}, timeout=DRAIN_TIMEOUT + CONNECT_TIMEOUT)
             self._harness.stop(self._nodes.pop())
-        added = [f"node-{next(self._numbers)}" for _ in range(n_nodes - len(self._nodes))]
-        for name in added:
-            self._harness.enroll_node(name)
+        added = [f"node-{next(self._numbers)}" for _ in range(n - len(self._nodes))]
+        try:
+            for name in added:
+                self._harness.enroll_node(name)
+            self._harness.start_nodes(*added)
+        except BaseException:
+            self._harness.terminate(added)
+            raise
         self._nodes += added
-        self._harness.start_nodes(*added)
 
     def kill_node(self, name: str) -> None:
         """Kill all processes of a node without notice, to test how a computation handles the failure.
@@ -172,8 +179,8 @@ class LocalMesh:
         BadConfiguration
             If no running node has this name.
         """
-        if name not in self._nodes:
-            raise BadConfiguration(f"No running node is named {name!r}. Choose one of {self._nodes}.")
+        if name not in self.nodes:
+            raise BadConfiguration(f"No running node is named {name!r}. Choose one of {self.nodes}.")
         self._nodes.remove(name)
         self._harness.kill(name)
 
@@ -209,11 +216,12 @@ class LocalMesh:
     def __repr__(self) -> str:
         if self.status != Status.running:
             return f"<LocalMesh: {self.status.name}>"
-        summary = f"{self._harness.address}, {len(self._nodes)} node{'s' * (len(self._nodes) != 1)}"
+        nodes = self.nodes
+        summary = f"{self._harness.address}, {len(nodes)} node{'s' * (len(nodes) != 1)}"
         try:
             scheduler_sandbox = self._harness.api.status().scheduler_sandbox
-            if self._nodes:
-                sandbox = self._harness.node(self._nodes[0])["facts"]["sandbox"].partition(" ")[0]
+            if nodes:
+                sandbox = self._harness.node(nodes[0])["facts"]["sandbox"].partition(" ")[0]
                 isolated = sandbox in ISOLATING and scheduler_sandbox in ISOLATING
                 summary += f", sandbox: {sandbox}" if isolated else ", unsandboxed"
         except DriverError:

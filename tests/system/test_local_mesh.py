@@ -86,7 +86,13 @@ def test_invalid_parameters(options, message):
 
 
 def test_process_failures(monkeypatch):
-    with mesh.LocalMesh(n_nodes=0) as cluster:
+    with mesh.LocalMesh(n_nodes=1) as cluster:
+        cluster._harness.processes["node-1"].terminate()
+        wait_for(lambda: not cluster.nodes, "the agent to exit")
+        monkeypatch.setenv("DASK_COMPUTEMESH__AGENT__SAMPLE", "often")
+        with pytest.raises(ProcessExitedError, match="often"):
+            cluster.scale(n=1)
+        assert "0 nodes" in repr(cluster)
         cluster._harness.stop("driver")
         assert "driver unreachable" in repr(cluster)
 
