@@ -69,7 +69,7 @@ class ProcessGroup:
         self._seen: dict[str, set[psutil.Process]] = {}
         self._watchdog = self._cleanup.enter_context(
             subprocess.Popen(
-                [sys.executable, "-P", watchdog.__file__, *([] if folder else [str(self.folder)])],
+                [sys.executable, "-P", watchdog.__file__, str(os.getpid()), *([] if folder else [str(self.folder)])],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,

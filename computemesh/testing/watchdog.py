@@ -1,35 +1,50 @@
 """Clean up after a `ProcessGroup` whose Python process was killed, as happens when a notebook kernel restarts.
 
-This file runs as a script. It reads one process ID per line from standard input. When the input closes, it stops
-those processes and removes the directories that its arguments name.
+This file runs as a script. Its arguments are the ID of that process, followed by the directories to remove. It reads
+the IDs of the processes to stop from standard input, one per line.
 """
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
+import threading
 from contextlib import suppress
 
 import psutil
 
 STOP_TIMEOUT = 20.0
+POLL_INTERVAL = 0.5
 
 
-def main() -> None:
-    """Wait for the end of standard input, then clean up."""
-    processes = []
-    for line in sys.stdin:
+def _read_processes(processes: list[psutil.Process]) -> None:
+    # Unbuffered, because Python aborts at exit if a daemon thread holds the lock of a buffer.
+    for line in os.fdopen(0, "rb", buffering=0):
         # psutil remembers the start time, so it never signals a process that has reused the ID.
         with suppress(psutil.NoSuchProcess):
             processes.append(psutil.Process(int(line)))
+
+
+def main() -> None:
+    """Wait until the parent has exited, then clean up."""
+    processes: list[psutil.Process] = []
+    reader = threading.Thread(target=_read_processes, args=(processes,), daemon=True)
+    reader.start()
+    # The input stays open while a forked child of the parent lives, for example in a `multiprocessing` pool.
+    while reader.is_alive() and (sys.platform == "win32" or os.getppid() == int(sys.argv[1])):
+        reader.join(POLL_INTERVAL)
+    reader.join(POLL_INTERVAL)
+    descendants = []
     for process in processes:
         with suppress(psutil.NoSuchProcess):
+            descendants += process.children(recursive=True)
             process.resume()
             process.terminate()
-    for process in psutil.wait_procs(processes, STOP_TIMEOUT)[1]:
+    for process in psutil.wait_procs(processes, STOP_TIMEOUT)[1] + descendants:
         with suppress(psutil.NoSuchProcess):
             process.kill()
-    for directory in sys.argv[1:]:
+    for directory in sys.argv[2:]:
         shutil.rmtree(directory, ignore_errors=True)
 
 

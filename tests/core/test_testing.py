@@ -13,10 +13,15 @@ from computemesh.errors import DriverUnreachable
 from computemesh.testing import ProcessGroup, WaitTimeoutError, async_wait_for, is_alive, reserved_port, wait_for
 
 PARENT = """
-import time
-from computemesh.testing import ProcessGroup
+import os, time
+from computemesh.testing import ProcessGroup, wait_for
 group = ProcessGroup()
-group.start("child", "timeit", "import time; time.sleep(600)")
+group.start("child", "timeit", {child!r})
+wait_for(lambda: len(group.tree("child")) == 2)
+if {fork} and os.fork() == 0:
+    while group.folder.exists():
+        time.sleep(0.05)
+    os._exit(0)
 print(group.folder)
 time.sleep(600)
 """
@@ -62,9 +67,10 @@ def test_close_kills_orphans():
     wait_for(lambda: not is_alive(orphan), "the orphan to exit")
 
 
-def test_watchdog_cleans_up_after_crash():
+@pytest.mark.parametrize("fork", [False, True])
+def test_watchdog_cleans_up_after_crash(fork):
     with ProcessGroup() as group:
-        group.start("parent", "timeit", PARENT)
+        group.start("parent", "timeit", PARENT.format(child=ORPHANER, fork=fork))
         wait_for(lambda: group.log("parent").endswith("\n"), "the child to start")
         folder = Path(group.log("parent").strip())
         assert folder.is_dir()
