@@ -20,6 +20,7 @@ from .uploads import Uploads, with_files
 
 FUNCTION = "__mesh_function__"
 """The name under which the function travels among the keywords of its call."""
+_ARGUMENTS = "__mesh_arguments__"
 
 
 def run_call(function: bytes, values: Sequence[Any], arguments: bytes, argument_values: Sequence[Any]) -> Any:
@@ -28,11 +29,12 @@ def run_call(function: bytes, values: Sequence[Any], arguments: bytes, argument_
     Args:
         function: the packed function, the keywords that all its calls share, and its files.
         values: what the futures in `function` came to.
-        arguments: this call's packed arguments.
+        arguments: this call's packed arguments, possibly with their own copy of the function and keywords.
         argument_values: what the futures in `arguments` came to.
     """
     keywords = unpack(function, {"__name__": "__main__"}, values)
-    args, kwargs = unpack(arguments, {"__name__": "__main__"}, argument_values)
+    keywords |= unpack(arguments, {"__name__": "__main__"}, argument_values)
+    args, kwargs = keywords.pop(_ARGUMENTS)
     called = keywords.pop(FUNCTION)
     with in_working_directory(keywords.pop(FILES, None)):
         return finished(called(*args, **keywords, **kwargs))
@@ -59,31 +61,60 @@ def packed_function(
     """
     if inspect.isasyncgenfunction(function):
         raise BadRequirement(f"{named(function)} is an async generator, which cannot run as a task: return a list")
+    return shipment.shipped(with_files(_packer_with(function, keywords).packed(named=True), uploads))
+
+
+def packed_arguments(
+    function: Callable[..., Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    shared_keywords: Mapping[str, Any],
+    shared: Packed,
+) -> Packed:
+    """Serialize the arguments of one call.
+
+    Parameters
+    ----------
+    function, args, kwargs
+        The call.
+    shared_keywords
+        Keyword arguments of all calls in the submission.
+    shared
+        The result of `packed_function` for `function` and `shared_keywords`.
+
+    Returns
+    -------
+    Packed
+        The arguments. If they share a global variable with `shared`, the function and `shared_keywords` are included,
+        because separate pickles would get separate copies of that variable.
+
+    Raises
+    ------
+    CannotShip
+        An argument cannot be serialized.
+    """
+    row = _add_arguments(Packer({}, local_modules=True), function, args, kwargs)
+    if row.mutable_globals & shared.copied_globals or shared.mutable_globals & row.copied_globals:
+        return _add_arguments(_packer_with(function, shared_keywords), function, args, kwargs)
+    return row
+
+
+def _packer_with(function: Callable[..., Any], keywords: Mapping[str, Any]) -> Packer:
     packer = Packer({}, local_modules=True)
     _add(packer, FUNCTION, function, f"the function `{named(function)}`")
     for name, value in keywords.items():
         _add(packer, name, value, f"the argument `{name}` of `{named(function)}`")
-    return shipment.shipped(with_files(packer.packed(named=True), uploads))
+    return packer
 
 
-def packed_arguments(
-    function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], shipment: Shipment
+def _add_arguments(
+    packer: Packer, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Packed:
-    """Pack one call's own arguments.
-
-    Raises:
-        CannotShip: one cannot travel; named.
-    """
-    return shipment.shipped(_row(function, args, kwargs))
-
-
-def _row(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Packed:
-    packer = Packer({}, local_modules=True)
     try:
-        packer.add("", (tuple(args), dict(kwargs)))
+        packer.add(_ARGUMENTS, (tuple(args), dict(kwargs)))
     except Exception as error:  # pickling runs the user's own code
         raise _culprit(function, args, kwargs, error) from None
-    return packer.packed(named=False)
+    return packer.packed(named=True)
 
 
 def named(target: Any) -> str:
@@ -122,12 +153,10 @@ def run_here(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[
         CannotShip: the function, an argument or the result cannot travel.
     """
     home: dict[str, Any] = {"__name__": "__main__"}
-    packer = Packer({}, local_modules=True)
-    _add(packer, FUNCTION, function, f"the function `{named(function)}`")
-    called = unpack(packer.packed(named=True).data, home)[FUNCTION]
-    packed = _row(function, args, kwargs)
-    own_args, own_kwargs = unpack(packed.data, home, [future.result() for future in packed.futures])
-    result = finished(called(*own_args, **own_kwargs))
+    packed = _add_arguments(_packer_with(function, {}), function, args, kwargs)
+    call = unpack(packed.data, home, [future.result() for future in packed.futures])
+    own_args, own_kwargs = call[_ARGUMENTS]
+    result = finished(call[FUNCTION](*own_args, **own_kwargs))
     back = Packer({}, local_modules=True)
     _add(back, "", result, f"the result of `{named(function)}`, a {type(result).__qualname__},")
     return unpack(back.packed(named=False).data, home)

@@ -11,6 +11,7 @@ import ast
 import dis
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import lru_cache
 from types import CodeType
 
 _LOADS = frozenset({"LOAD_NAME", "LOAD_GLOBAL", "LOAD_FROM_DICT_OR_GLOBALS"})
@@ -104,6 +105,13 @@ def globals_of(code: CodeType) -> frozenset[str]:
     return names.reads | names.binds | names.deletes
 
 
+def assigned_globals(code: CodeType) -> frozenset[str]:
+    """Return the globals that a function with this code, or one of its inner functions, may assign or delete."""
+    names = _inner_names(code)
+    return names.binds | names.deletes
+
+
+@lru_cache(maxsize=1024)
 def _inner_names(outer: CodeType) -> CellNames:
     """Return the globals of a function or class body and all that is defined in it."""
     reads: set[str] = set()

@@ -222,7 +222,7 @@ class Call:
         with by_value():
             function = packed_function(self.function, shared, self.shipment, self.uploads)
             calls = [
-                packed_arguments(self.function, row, each, self.shipment)
+                self.shipment.shipped(packed_arguments(self.function, row, each, shared, function))
                 for row, each in zip(rows, keywords, strict=True)
             ]
         run = uuid.uuid4().hex[:16]

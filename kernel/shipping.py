@@ -19,17 +19,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
-from types import CellType, CodeType, FunctionType, ModuleType
+from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType, NoneType
 from typing import Any
 
 import cloudpickle
 
 from .blobs import LARGE, Blob
-from .cell_names import globals_of
+from .cell_names import assigned_globals, globals_of
 from .wrapped_functions import reduced
 
 _home: ContextVar[dict[str, Any] | None] = ContextVar("computemesh_home", default=None)
 _values: ContextVar[Sequence[Any]] = ContextVar("computemesh_values", default=())
+_CONSTANTS = (NoneType, int, float, complex, str, bytes, ModuleType, FunctionType, BuiltinFunctionType, type)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +71,10 @@ class Packed:
     """Top-level modules that code among the values imports."""
     modules: Any = None
     """The sources of local modules that go along (`module_sources`)."""
+    copied_globals: frozenset[str] = frozenset()
+    """Globals used by the functions that were pickled with their own copy of them."""
+    mutable_globals: frozenset[str] = frozenset()
+    """Those of `copied_globals` that the functions could assign or modify."""
 
     @property
     def data(self) -> bytes:
@@ -115,7 +120,15 @@ class Packer:
         """Return what was added."""
         pickler = self._pickler
         imports = frozenset(pickler.imports)
-        return Packed(tuple(self._parts), self.needs, tuple(pickler.futures), named=named, imports=imports)
+        return Packed(
+            tuple(self._parts),
+            self.needs,
+            tuple(pickler.futures),
+            named=named,
+            imports=imports,
+            copied_globals=frozenset(pickler.copied_globals),
+            mutable_globals=frozenset(pickler.mutable_globals),
+        )
 
     def _kept_in_band(self, buffer: pickle.PickleBuffer) -> bool:
         try:
@@ -221,6 +234,8 @@ class _HomePickler(cloudpickle.Pickler):
         self.needs: set[str] = set()
         self.imports: set[str] = set()
         self.futures: list[Any] = []
+        self.copied_globals: set[str] = set()
+        self.mutable_globals: set[str] = set()
 
     def reducer_override(self, obj: Any) -> Any:
         anew = reduced(obj)
@@ -240,7 +255,13 @@ class _HomePickler(cloudpickle.Pickler):
         if client_module is not None and isinstance(obj, client_module.Future):
             self.futures.append(obj)
             return _filled_place, (len(self.futures) - 1,)
-        return super().reducer_override(obj)
+        reduction = super().reducer_override(obj)
+        if type(obj) is FunctionType and reduction is not NotImplemented:
+            used = globals_of(obj.__code__)
+            self.copied_globals |= used
+            self.mutable_globals |= assigned_globals(obj.__code__)
+            self.mutable_globals |= {name for name in used if not isinstance(obj.__globals__.get(name), _CONSTANTS)}
+        return reduction
 
 
 def imported_by(code: CodeType) -> frozenset[str]:

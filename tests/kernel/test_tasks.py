@@ -13,6 +13,8 @@ import pytest
 
 import computemesh as mesh
 from computemesh.errors import BadRequirement, Interrupted
+from computemesh.kernel.calls import FUNCTION, packed_arguments, run_here
+from computemesh.kernel.shipping import pack
 from computemesh.kernel.tasks import spec_of, split_keywords
 from computemesh.task_spec import task_spec_from
 from computemesh.testing import wait_for
@@ -406,3 +408,33 @@ def test_an_edit_is_noticed_with_autoreload(notebook, tmp_path, monkeypatch):
     assert notebook.value("%%mesh\nauto_helper.f()") == 22
     notebook.value("%autoreload 0")
     sys.modules.pop("auto_helper", None)
+
+
+@pytest.mark.parametrize(
+    ("initial", "write", "expected"),
+    [("None", "global state; state = value", 5), ("[]", "state.append(value)", [5])],
+    ids=["assigned", "mutated"],
+)
+def test_function_argument_shares_globals(mesh, initial, write, expected):
+    import computemesh as sdk
+
+    source = f"""
+state = {initial}
+def write(value): {write}
+def read(): return state
+def task_writes(callback, value): write(value); return callback()
+def task_reads(callback, value): callback(value); return state
+"""
+    names = {"__name__": "__main__"}
+    exec(source, names)
+    for task, callback in ((names["task_writes"], names["read"]), (names["task_reads"], names["write"])):
+        futures = [sdk.submit(task, callback, 5), *sdk.map(task, [callback] * 2, value=mesh.client.submit(abs, -5))]
+        assert sdk.gather(futures) == [expected] * 3
+        assert run_here(task, [callback, 5], {}) == expected
+
+
+def test_shared_constant_sends_function_once():
+    names = {"__name__": "__main__", "factor": 2}
+    exec("def task(callback): return callback() * factor\ndef callback(): return factor", names)
+    row = packed_arguments(names["task"], [names["callback"]], {}, {}, pack(names["task"], {}))
+    assert FUNCTION not in [part.name for part in row.parts]
