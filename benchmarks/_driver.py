@@ -1,12 +1,13 @@
 """The driver's end of the scheduler's link, with its journal and nodes that beat, in a process of its own.
 
-``python -m benchmarks._driver FOLDER NODES``: listens at ``FOLDER/link``, tells the nodes at once and then what is
+``python -m benchmarks._driver FOLDER NODES``: connects to ``FOLDER/link``, tells the nodes at once and then what is
 different, as often as the driver does, and writes what it hears into a journal. The driver does the same, and more.
 """
 
 from __future__ import annotations
 
 import asyncio
+import socket
 import sys
 import time
 from pathlib import Path
@@ -16,6 +17,7 @@ from computemesh.driver.scheduler_child import LARGE, MEASURES_SECONDS
 from computemesh.node import Network, Node, NodeFacts, Sample
 from computemesh.node_changes import nodes_changed, with_measures_later
 from computemesh.protocol import FromChild, Nodes, SchedulerEvent, WorkerSeen, decode, encode
+from computemesh.testing import async_wait_for
 
 SPEEDS = (1.0, 2.0, 4.0, 8.0)
 BEATS = 4
@@ -54,23 +56,19 @@ async def main(folder: Path, count: int) -> None:
     """Serve until the scheduler goes."""
     journal = Journal(folder / "journal.sqlite")
     term = journal.lead()
-    gone = asyncio.Event()
-
-    async def converse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        telling = asyncio.create_task(tell(writer, count))
-        while line := await reader.readline():
-            message = decode(line, FromChild)
-            if isinstance(message, SchedulerEvent):
-                journal.append(term, time.time(), message.kind, message.text, message.node, message.data)
-            elif isinstance(message, WorkerSeen):
-                text = f"The worker of {message.node} is there"
-                journal.append(term, time.time(), "worker", text, message.node, {"speed": message.speed})
-        telling.cancel()
-        gone.set()
-
-    async with await asyncio.start_unix_server(converse, str(folder / "link"), limit=2**26):
-        print("ready", flush=True)
-        await gone.wait()
+    print("ready", flush=True)
+    connection = socket.socket(socket.AF_UNIX)
+    await async_wait_for(lambda: connection.connect_ex(str(folder / "link")) == 0, "the scheduler's socket")
+    reader, writer = await asyncio.open_unix_connection(sock=connection, limit=2**26)
+    telling = asyncio.create_task(tell(writer, count))
+    while line := await reader.readline():
+        message = decode(line, FromChild)
+        if isinstance(message, SchedulerEvent):
+            journal.append(term, time.time(), message.kind, message.text, message.node, message.data)
+        elif isinstance(message, WorkerSeen):
+            text = f"The worker of {message.node} is there"
+            journal.append(term, time.time(), "worker", text, message.node, {"speed": message.speed})
+    telling.cancel()
 
 
 if __name__ == "__main__":

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import socket
 import sys
-from pathlib import Path
 
 from distributed import Scheduler
 
@@ -25,7 +25,8 @@ async def main(link_socket: str) -> None:
         if link_socket:
             plugin = MeshPlugin(foreign_sampling=False)
             link = Link(plugin, lambda update: None)
-            await link.open(Path(link_socket))
+            listener = socket.create_server(link_socket, family=socket.AF_UNIX)
+            await link.open(listener)
             await scheduler.register_scheduler_plugin(plugin, idempotent=True)
             beside = [asyncio.create_task(link.run()), asyncio.create_task(collect_in_pauses())]
         else:

@@ -67,7 +67,10 @@ def _running(module: str, *arguments: str) -> Iterator[tuple[subprocess.Popen[st
         stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
     )  # fmt: skip
     try:
-        yield process, process.stdout.readline().strip() if process.stdout else ""
+        line = process.stdout.readline().strip() if process.stdout else ""
+        if not line:
+            raise RuntimeError(f"{module} exited during startup. Run {process.args!r} to see the error.")
+        yield process, line
     finally:
         process.kill()
         process.wait()
