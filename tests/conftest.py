@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import gc
 import signal
+import tempfile
 from collections.abc import Generator, Iterator
+from pathlib import Path
 
 import dask
 import pytest
@@ -46,6 +48,18 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, p
     report = yield
     forbid_skip(report, collector.config)
     return report
+
+
+@pytest.fixture(autouse=True, scope="session")
+def temporary_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Give the run its own TMPDIR, because the processes that tests kill cannot remove their temporary files."""
+    tmp_path_factory.getbasetemp()  # pytest's directories stay outside, so that logs outlive the run.
+    # The name is short because the path of a Unix socket is limited to about 100 bytes.
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, pytest.MonkeyPatch.context() as patch:
+        Path(folder).chmod(0o1777)  # Sandboxed processes may have another user ID.
+        patch.setenv("TMPDIR", folder)
+        patch.setattr(tempfile, "tempdir", folder)
+        yield
 
 
 @pytest.fixture(autouse=True, scope="module")
