@@ -19,29 +19,17 @@ from computemesh.certificates import Role
 from computemesh.dask_security import MeshSecurity
 from computemesh.testing import async_wait_for
 from computemesh.testing.dask_cluster import InProcessCluster, in_process_cluster
+from computemesh.testing.harness import SETTINGS
+from tests.directories import REPOSITORY, make_accessible
 
 from .fake_driver import FakeDriver, scheduler_security
 from .waiting import BOUND
 
-REPOSITORY = Path(__file__).parents[2]
 JOIN = """
 from computemesh.cli import MeshGroup
 from computemesh.node_agent.commands import join
 MeshGroup(commands={"join": join})()
 """
-
-
-def guests_in(folder: Path, environment: dict[str, str]) -> dict[str, str]:
-    """Let tasks write into the test's folder, and import the tests."""
-    for each in (folder, folder.parent, folder.parent.parent):
-        each.chmod(each.stat().st_mode | 0o055)
-    folder.chmod(0o777)
-    given = environment.get("PYTHONPATH", "")
-    return {
-        "DASK_COMPUTEMESH__AGENT__GUESTS__WRITE": repr([str(folder)]),
-        **environment,
-        "PYTHONPATH": os.pathsep.join([str(REPOSITORY), *([given] if given else [])]),
-    }
 
 
 @dataclass
@@ -82,23 +70,33 @@ class Mesh:
         self.agents: list[Joined] = []
 
     async def join(
-        self, name: str, *options: str, enrolled: bool = True, under: Sequence[str] = (), **environment: str
+        self,
+        name: str,
+        *options: str,
+        enrolled: bool = True,
+        under: Sequence[str] = (),
+        setup: str = "",
+        **environment: str,
     ) -> Joined:
-        """Start an agent; `under` is a command that becomes it."""
+        """Start an agent; `under` is a command that becomes it, and `setup` is code that it runs first."""
         home = self.homes / name
         if enrolled and not (home / "node" / "identity.json").exists():
             self.driver.node(home, name)
-        environment = guests_in(self.folder, environment)
-        # Keys that another test presses are none of this one's owner's.
-        watched = repr([display] if (display := environment.get("DISPLAY")) else [])
-        environment = {"DASK_COMPUTEMESH__AGENT__DISPLAYS": watched, **environment}
-        # Concurrent tests would starve a low-priority worker.
-        environment.setdefault("DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY", "False")
+        make_accessible(self.folder)
+        self.folder.chmod(0o777)
+        environment = {
+            **SETTINGS,
+            "DASK_COMPUTEMESH__AGENT__GUESTS__WRITE": repr([str(self.folder)]),
+            # Keys that another test presses are none of this one's owner's.
+            "DASK_COMPUTEMESH__AGENT__DISPLAYS": repr([display] if (display := environment.get("DISPLAY")) else []),
+            **environment,
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(REPOSITORY), environment.get("PYTHONPATH")])),
+        }
         # The nannies of a cluster from an earlier test have set these variables in this process.
         leaked = dask.config.get("distributed.nanny.pre-spawn-environ")
         inherited = {name: value for name, value in os.environ.items() if name not in leaked}
         process = await asyncio.create_subprocess_exec(
-            *under, sys.executable, "-c", JOIN, "join", "--home", str(home), *options,
+            *under, sys.executable, "-c", setup + JOIN, "join", "--home", str(home), *options,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,

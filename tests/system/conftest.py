@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from computemesh.testing import MeshHarness
-
-REPOSITORY = Path(__file__).parents[2]
+from computemesh.node_agent.control import ask_agent
+from computemesh.testing import MeshHarness, wait_for
+from tests.directories import REPOSITORY, make_accessible
 
 
 def waiting_for(file: str, bound: float = 300) -> str:
@@ -32,11 +32,29 @@ def warns(go: str) -> None:
 
 def new_cluster(folder: Path, kind: type[MeshHarness] = MeshHarness, **options: Any) -> MeshHarness:
     """Return a harness in one of pytest's directories. Its workers can import the task functions of these tests."""
-    # pytest's directories are private, and the tasks of an agent that runs as root have another user ID.
-    for each in (folder, *folder.parents[:3]):
-        if not each.stat().st_mode & 0o001 and (each == folder or each.name.startswith(("pytest-", "popen-"))):
-            each.chmod(0o755)
+    make_accessible(folder)
     return kind(folder, environment={"PYTHONPATH": str(REPOSITORY)}, **options)
+
+
+def wait_for_new_worker(cluster: MeshHarness, name: str, previous: str) -> None:
+    """Wait until a node accepts tasks at another address. The driver lists a killed worker for some more seconds."""
+    wait_for(lambda: cluster.worker_address(name) not in ("", previous), f"a new worker on {name}")
+
+
+def restore_nodes(cluster: MeshHarness, *names: str) -> None:
+    """Make nodes accept tasks again after an earlier test has stopped, paused or cordoned them."""
+    previous = {}
+    for name in names:
+        node = cluster.node(name)
+        if node["cordoned"]:
+            cluster.api.post(f"/v1/nodes/{name}/uncordon")
+        if name in cluster.processes:
+            ask_agent(cluster.home_of(name) / "node", "resume")
+        else:
+            previous[name] = node["worker"]
+            cluster.start_node(name)
+    for name in names:
+        wait_for_new_worker(cluster, name, previous.get(name, ""))
 
 
 @pytest.fixture
