@@ -6,9 +6,11 @@ import pytest
 
 from computemesh.certificates import Role
 from computemesh.driver.authority import open_authority, own_identity
+from computemesh.driver.health import health_of
 from computemesh.driver.serving import Place, make_driver
 from computemesh.errors import NotTrusted
 from computemesh.identity import load_identity
+from computemesh.node import Health
 
 NOW = datetime.datetime.now(datetime.UTC)
 
@@ -57,3 +59,8 @@ def test_a_driver_that_runs_for_months_renews_its_own_certificates(tmp_path):
         assert (tmp_path / name / "own.crt").read_bytes() != old
         assert load_identity(tmp_path / name).driver == "127.0.0.1:8790"
     assert len([issued for issued in driver.books.certificates.values() if issued.name == "admin"]) == 2
+
+
+def test_default_heartbeat_timeout(tmp_path):
+    patience = make_driver(Place(tmp_path, "127.0.0.1", 8790, 8791), NOW).settings.patience
+    assert [health_of(silence, patience) for silence in (9.9, 10.1)] == [Health.SUSPECTED, Health.DEAD]

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from computemesh.kernel.live_output import LiveOutput
+from computemesh.kernel.node_output import BATCH_CHARACTERS, BATCH_SECONDS
 
 
 def test_a_warning_is_shown_once_with_the_cells_line(notebook):
@@ -118,9 +121,20 @@ def test_runs_update_their_own_displays_and_clear_nobody_elses():
     assert page.cleared == 0
 
 
-def test_ten_thousand_lines_from_four_runs_are_shown_in_order(notebook):
+def test_ten_thousand_lines_from_four_runs_are_shown_in_order(notebook, monkeypatch):
+    kinds, show = [], LiveOutput.show
+
+    def record(output, message):
+        kinds.append(message["kind"])
+        show(output, message)
+
+    monkeypatch.setattr(LiveOutput, "show", record)
+    start = time.monotonic()
     ran = notebook.cell("%%mesh for i in range(4) --show-all\nfor k in range(2500): print('line', i, k)")
     assert len(ran.out.splitlines()) == 10_000
+    # Lines travel in batches: each run sends its first, its last, the full ones, and one per interval.
+    intervals = (time.monotonic() - start) / BATCH_SECONDS
+    assert 4 <= kinds.count("text") <= 4 * (2 + intervals) + 2 * len(ran.out) / BATCH_CHARACTERS
     for i in range(4):
         mine = [int(line.split()[-1]) for line in ran.out.splitlines() if f" line {i} " in line]
         assert mine == list(range(2500))

@@ -15,7 +15,7 @@ from computemesh.certificates import Role, lifetime_of
 from computemesh.dask_security import MeshSecurity
 from computemesh.errors import Interrupted, TaskDied
 from computemesh.node import Harvest
-from computemesh.node_agent.cgroups import Wanted, mechanism
+from computemesh.node_agent.cgroups import OWN, ROOT, Wanted, group_name, make_group, mechanism, places
 from computemesh.testing import async_wait_for
 
 from .fake_driver import FakeDriver
@@ -247,37 +247,46 @@ if "join" in sys.orig_argv:
 """A busy machine, on which an agent learns late which process its worker is."""
 
 
-@pytest.mark.parametrize("by", [pytest.param("quota", marks=pytest.mark.netns), "turns"])
-async def test_share_of_the_cpu_is_kept(mesh: Mesh, by: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    import textwrap
+WITHOUT_CGROUP = """
+from computemesh.node_agent import pacing, supervisor
+supervisor.make_group = lambda name, wanted: (None, None)
+def logged(root, part, *arguments, take_turns=pacing.take_turns):
+    pacing.logger.info("duty cycle %.2f", part)
+    return take_turns(root, part, *arguments)
+pacing.take_turns = logged
+"""
 
+
+def _cpu_quota(agent: int, worker: int) -> float:
+    """Return the number of cores that the kernel allows the worker's cgroup."""
+    for place in places(ROOT, OWN, []):
+        group = place.folder / group_name(agent)
+        files = [group / name for name in ("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")]
+        if values := " ".join(file.read_text() for file in files if file.exists()).split():
+            assert str(worker) in (group / "cgroup.procs").read_text().split()
+            return int(values[0]) / int(values[1])
+    pytest.fail("the agent has no cgroup with a CPU quota")
+
+
+@pytest.mark.parametrize("by", [pytest.param("quota", marks=pytest.mark.netns), "turns"])
+async def test_share_of_the_cpu_is_kept(mesh: Mesh, by: str) -> None:
     if by == "quota" and not mechanism(Wanted(True, 0.4, 1 << 30, 100)).name.startswith("a control group"):
         pytest.skip("this user cannot create a cgroup")
-    # Without a writable cgroup the agent falls back to turns; this makes it so for the test.
-    site = mesh.folder / "site"
-    site.mkdir()
-    if by == "turns":
-        (site / "sitecustomize.py").write_text(
-            textwrap.dedent(
-                """
-                import sys
-                if "join" in sys.orig_argv:
-                    import computemesh.node_agent.supervisor as supervisor
-                    supervisor.make_group = lambda name, wanted: (None, None)
-                """
-            )
-        )
+    setup = WITHOUT_CGROUP if by == "turns" else ""
     cores = psutil.cpu_count() or 1
-    agent = await mesh.join(
-        "n1", "--service", "--dedicated", "--cpu", f"{40 / cores}%", "--threads", "1", PYTHONPATH=str(site)
-    )
-    await mesh.worker_of(agent)
+    agent = await mesh.join("n1", "--service", "--dedicated", "--cpu", f"{40 / cores}%", "--threads", "1", setup=setup)
+    worker = await mesh.worker_of(agent)
     hello = mesh.driver.of(protocol.Hello)[0]
     full = hello.facts.core_speed / 0.4
     assert hello.facts.cores == 1
     assert full > 0.1
     used, passed = await mesh.submit(_burn, 1.2)
     assert used / passed < 0.65, f"{used:.2f} s of CPU in {passed:.2f} s"
+    # Other load lowers the measured share, so the lower bound is checked on the installed limit.
+    if by == "quota":
+        assert _cpu_quota(agent.process.pid, worker.pid) == pytest.approx(0.4)
+    else:
+        assert "duty cycle 0.40" in agent.log()
     agent.process.send_signal(signal.SIGTERM)
     code, _ = await agent.ends()
     assert code == 0
@@ -347,6 +356,30 @@ async def test_worker_lowers_priority(mesh: Mesh) -> None:
 
     await async_wait_for(worker_is_idle_class, "the worker to lower its priority")
     assert _priority(agent.process.pid) == _priority()
+
+
+@pytest.mark.netns
+async def test_tasks_have_idle_priority(mesh: Mesh) -> None:
+    # Priority counts only within a cgroup. In one of normal weight, other load cannot starve the worker.
+    group, _ = make_group(group_name(os.getpid()), Wanted(True, None, 1 << 32, 1000, lower_priority=False))
+    if group is None:
+        pytest.skip("this user cannot create a cgroup")
+    try:
+        mesh.policy("n1", idle="0 s")
+        agent = await mesh.join(
+            "n1",
+            "--service",
+            DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY="True",
+            DASK_COMPUTEMESH__AGENT__CONTROL_GROUPS="False",
+        )
+        group.add(agent.process.pid)
+        await mesh.worker_of(agent)
+        for executor in ("default", "capsule"):
+            assert await mesh.submit(_priority, executor=executor) == (os.SCHED_IDLE, 19), executor
+        agent.process.terminate()
+        await agent.ends()
+    finally:
+        group.end()
 
 
 async def test_capsules_inherit_lower_priority(mesh: Mesh) -> None:
