@@ -15,10 +15,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import dask
-from distributed import Client, LocalCluster, as_completed
+from distributed import Client, as_completed
 
 from computemesh.node import Node, NodeFacts, Sample
 from computemesh.scheduler_plugin import MeshPlugin
+from computemesh.testing import wait_for
+from computemesh.testing.dask_cluster import process_cluster
 
 from .result import Direction, Result, median, spread_of
 
@@ -47,14 +49,8 @@ def starts(log: Path) -> list[Start]:
 @contextlib.contextmanager
 def cluster(mesh: bool) -> Iterator[Client]:
     """Start workers that come back when they are killed, as on any cluster."""
-    with (
-        dask.config.set({"distributed.scheduler.allowed-failures": 10}),
-        LocalCluster(
-            n_workers=WORKERS, threads_per_worker=THREADS, protocol="tcp", host="127.0.0.1",
-            dashboard_address="127.0.0.1:0", silence_logs=50,
-        ) as made,
-        Client(made) as client,
-    ):  # fmt: skip
+    config = {"distributed.scheduler.allowed-failures": 10}
+    with process_cluster(WORKERS, THREADS, config=config) as made, Client(made) as client:
         if mesh:
             names = [str(about["name"]) for about in client.scheduler_info(n_workers=-1)["workers"].values()]
             facts = [NodeFacts(name=name, cores=THREADS, ram=8 * GB, core_speed=1.0) for name in names]
@@ -91,8 +87,7 @@ def with_a_replica(client: Client, kill: bool, log: Path) -> float:
     begun = time.time()
     with dask.annotate(mesh={"replicas": 2}):
         future = client.submit(work, str(log), -1, 1.0, pure=False)
-    while len(starts(log) if log.exists() else ()) < 2:
-        time.sleep(0.01)
+    wait_for(lambda: log.exists() and len(starts(log)) >= 2, "the task and its replica to start")
     if kill:
         time.sleep(0.5)
         os.kill(starts(log)[0][1], signal.SIGKILL)

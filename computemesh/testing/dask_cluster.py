@@ -90,6 +90,7 @@ async def in_process_cluster(
     security: Security | None = None,
     client_security: Security | None = None,
     set_as_default: bool = True,
+    inproc: bool = False,
 ) -> AsyncIterator[InProcessCluster]:
     """Run a Dask cluster in the current event loop.
 
@@ -107,6 +108,8 @@ async def in_process_cluster(
         TLS credentials of the scheduler and of the client. The default is plain TCP.
     set_as_default : bool, default True
         Whether the client becomes Dask's default client.
+    inproc : bool, default False
+        Whether the scheduler uses in-memory queues instead of sockets, for many simulated workers.
 
     Yields
     ------
@@ -121,9 +124,9 @@ async def in_process_cluster(
     async with AsyncExitStack() as stack:
         stack.enter_context(dask.config.set(dict(config)))
         scheduler = Scheduler(
-            host=HOST,
+            host=None if inproc else HOST,
             port=0,
-            protocol="tcp" if security is None else "tls",
+            protocol="inproc" if inproc else "tcp" if security is None else "tls",
             security=security,
             dashboard=False,
             dashboard_address=f"{HOST}:0",

@@ -16,9 +16,8 @@ from random import Random
 from typing import Any
 from zoneinfo import ZoneInfo
 
-import dask
 import pytest
-from distributed import Client, Scheduler
+from distributed import Scheduler
 from distributed.comm import connect
 from distributed.diagnostics.plugin import SchedulerPlugin
 
@@ -33,6 +32,7 @@ from computemesh.policy_file import read_text
 from computemesh.protocol import Beat
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.testing import async_wait_for
+from computemesh.testing.dask_cluster import in_process_cluster
 
 pytestmark = pytest.mark.e2e
 
@@ -320,44 +320,43 @@ class Day:
 
 
 async def test_a_day_of_a_thousand_machines_loses_nothing() -> None:
-    with dask.config.set(SETTINGS):
-        async with Scheduler(protocol="inproc", host=None, dashboard=False, dashboard_address=":0") as scheduler:
-            plugin, counts = MeshPlugin(foreign_sampling=False, random=Random(1)), Counts()
-            await scheduler.register_scheduler_plugin(plugin, idempotent=True)
-            scheduler.add_plugin(counts, name="counts")
-            async with Client(scheduler.address, asynchronous=True) as client:
-                day = Day(scheduler, plugin, counts, Random(7))
-                await day.step()
-                day.futures = {each.key: each for each in client.map(abs, range(TASKS), pure=False)}
-                await day.step()
-                assert (day.lending, day.running) == (100, 100), "at 9:00"
-                await day.advance_to(17.5)
-                assert (day.lending, day.running) == (100, 100)
-                await day.advance_to(18.0)
-                assert (day.lending, day.running) == (500, 500), "at 18:00"
-                await day.advance_to(22.5)
-                assert (day.lending, day.running) == (500, 500)
-                await day.advance_to(23.0)
-                assert (day.lending, day.running) == (1000, 1000), "at 23:00"
-                await day.advance_to(2.0)
-                await day.visit(40)
-                assert (day.lending, day.running) == (960, 960), "forty owners could not sleep"
-                assert not any(ts.suspicious for ts in scheduler.tasks.values()), "and nobody is to blame"
-                await day.advance_to(6.5)
-                assert (day.lending, day.running) == (1000, 1000)
-                await day.advance_to(7.0)
-                assert (day.lending, day.running) == (500, 500), "at 7:00"
-                # Early birds sit at their desks from eight; their calendars alone would lend until nine.
-                await day.advance_to(8.0)
-                assert day.lending == 100
-                for _ in range(400):
-                    if not day.futures:
-                        break
-                    await day.step()
-                assert not day.futures
-                assert len(counts.taken) == TASKS
-                assert set(counts.taken.values()) == {1}, "no result was counted twice"
-                assert len(counts.where) >= 1000, "all machines had a part in it"
-                for each in day.machines:
-                    if each.worker is not None:
-                        each.worker.kill()
+    async with in_process_cluster(config=SETTINGS, inproc=True) as cluster:
+        scheduler, client = cluster.scheduler, cluster.client
+        plugin, counts = MeshPlugin(foreign_sampling=False, random=Random(1)), Counts()
+        await scheduler.register_scheduler_plugin(plugin, idempotent=True)
+        scheduler.add_plugin(counts, name="counts")
+        day = Day(scheduler, plugin, counts, Random(7))
+        await day.step()
+        day.futures = {each.key: each for each in client.map(abs, range(TASKS), pure=False)}
+        await day.step()
+        assert (day.lending, day.running) == (100, 100), "at 9:00"
+        await day.advance_to(17.5)
+        assert (day.lending, day.running) == (100, 100)
+        await day.advance_to(18.0)
+        assert (day.lending, day.running) == (500, 500), "at 18:00"
+        await day.advance_to(22.5)
+        assert (day.lending, day.running) == (500, 500)
+        await day.advance_to(23.0)
+        assert (day.lending, day.running) == (1000, 1000), "at 23:00"
+        await day.advance_to(2.0)
+        await day.visit(40)
+        assert (day.lending, day.running) == (960, 960), "forty owners could not sleep"
+        assert not any(ts.suspicious for ts in scheduler.tasks.values()), "and nobody is to blame"
+        await day.advance_to(6.5)
+        assert (day.lending, day.running) == (1000, 1000)
+        await day.advance_to(7.0)
+        assert (day.lending, day.running) == (500, 500), "at 7:00"
+        # Early birds sit at their desks from eight; their calendars alone would lend until nine.
+        await day.advance_to(8.0)
+        assert day.lending == 100
+        for _ in range(400):
+            if not day.futures:
+                break
+            await day.step()
+        assert not day.futures
+        assert len(counts.taken) == TASKS
+        assert set(counts.taken.values()) == {1}, "no result was counted twice"
+        assert len(counts.where) >= 1000, "all machines had a part in it"
+        for each in day.machines:
+            if each.worker is not None:
+                each.worker.kill()
