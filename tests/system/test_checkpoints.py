@@ -18,7 +18,7 @@ import computemesh as mesh_api
 from computemesh.sandbox import landlock
 from computemesh.testing import MeshHarness, run_cli, wait_for
 
-from .conftest import new_cluster
+from .conftest import new_cluster, restore_nodes, wait_for_new_worker
 
 pytestmark = pytest.mark.e2e
 
@@ -43,6 +43,18 @@ def client(cluster: MeshHarness) -> Iterator[Client]:
         yield found
 
 
+@pytest.fixture(autouse=True)
+def running_nodes(cluster: MeshHarness) -> None:
+    restore_nodes(cluster, *NODES)
+
+
+@pytest.fixture
+def two_nodes(cluster: MeshHarness, client: Client) -> None:
+    """Leave no third node that could hold another copy."""
+    cluster.stop("three")
+    wait_for(lambda: len(client.nthreads()) == 2, "two workers")
+
+
 def counting(folder: str) -> int:
     """Go over the items, note each that begins, and wait in one of them for the test."""
     total = 0
@@ -51,6 +63,7 @@ def counting(folder: str) -> int:
             ran.write(f"{item} {os.environ['COMPUTEMESH_NODE']}\n")
         if item == HELD - 1:
             time.sleep(0.6)  # so that it is time to save, and to tell how far it is
+            Path(folder, "due").write_text(str(time.monotonic()))
         while item == HELD and not Path(folder, "gate").exists():
             time.sleep(0.01)
         total += item
@@ -62,11 +75,11 @@ def ran(folder: Path) -> list[int]:
     return [int(line.split()[0]) for line in (folder / "ran").read_text().splitlines()]
 
 
-def newest_of(key: str, dask_scheduler: Any = None) -> tuple[str, list[str], int]:
+def newest_of(key: str, since: float = 0.0, dask_scheduler: Any = None) -> tuple[str, list[str], int]:
     """Return which node runs a task, which nodes have its newest checkpoint, and how many checkpoints are kept."""
     names = {address: str(ws.name) for address, ws in dask_scheduler.workers.items()}
     book = dask_scheduler.plugins["computemesh"].checkpoints.of.get(key)
-    if book is None or not book.saved:
+    if book is None or not book.saved or book.saved[0].when < since:
         return "", [], 0
     return names.get(book.runner, ""), sorted(names[holder] for holder in book.saved[0].holders), len(book.saved)
 
@@ -88,14 +101,13 @@ def started(cluster: MeshHarness, client: Client) -> tuple[Any, Path, str, str]:
     with dask.annotate(mesh={"checkpoint": True, "speculation": False}):
         future = client.submit(counting, str(folder), pure=False)
     wait_for(lambda: ran(folder)[-1:] == [HELD], "the task at 65 %")
-    settled: list[Any] = []
+    due = float((folder / "due").read_text())
 
-    def copied() -> bool:
-        settled.append(client.run_on_scheduler(newest_of, future.key))
-        return len(settled[-1][1]) == 2 and settled[-2:-1] == settled[-1:]
+    def copied() -> tuple[str, list[str]] | None:
+        runner, holders, _ = client.run_on_scheduler(newest_of, future.key, due)
+        return (runner, holders) if len(holders) == 2 else None
 
-    wait_for(copied, "a copy on another node")
-    runner, holders, _ = settled[-1]
+    runner, holders = wait_for(copied, "a copy of the last checkpoint on another node")
     (buddy,) = {*holders} - {runner}
     return future, folder, runner, buddy
 
@@ -132,8 +144,10 @@ def goes_on_here(future: Any, folder: Path) -> None:
 
 def test_when_its_worker_alone_dies(cluster: MeshHarness, started: Any):
     future, folder, runner, _ = started
+    worker = cluster.node(runner)["worker"]
     cluster.worker_process(runner).kill()
     goes_on(future, folder)
+    wait_for_new_worker(cluster, runner, worker)
 
 
 def test_when_its_machines_owner_takes_it_back(cluster: MeshHarness, started: Any):
@@ -162,6 +176,7 @@ def test_when_its_whole_node_dies_and_the_record_says_what_was_lost(cluster: Mes
     wait_for(lambda: client.run_on_scheduler(bytes_kept) == 0, "no checkpoint of a task that is done")
 
 
+@pytest.mark.usefixtures("two_nodes")
 def test_when_the_node_with_the_copy_dies_too_it_begins_anew(cluster: MeshHarness, started: Any):
     future, folder, runner, buddy = started
     # So that nobody has a copy of the copy before it dies.

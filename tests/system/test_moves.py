@@ -19,7 +19,7 @@ from computemesh.node_agent.sandbox_choice import choose
 from computemesh.testing import MeshHarness, run_cli, wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
-from .conftest import new_cluster
+from .conftest import new_cluster, restore_nodes
 from .hosts import wired
 
 pytestmark = pytest.mark.criu
@@ -81,8 +81,13 @@ def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
         with new_cluster(folder, hosts=wiring.lan("driver", *NODES)) as lan:
             lan.start_driver()
             lan.start_nodes(*NODES)
-            wait_for(lambda: all(node["carries"] for node in lan.api.nodes()), "all nodes to support migration")
             yield lan
+
+
+@pytest.fixture(autouse=True)
+def running_nodes(lan: MeshHarness) -> None:
+    restore_nodes(lan, *NODES)
+    wait_for(lambda: all(node["carries"] for node in lan.api.nodes()), "all nodes to support migration")
 
 
 def told(lan: MeshHarness, kind: str) -> list[dict[str, Any]]:
@@ -170,6 +175,7 @@ def test_a_plain_task_leaves_a_machine_whose_policy_wants_all_to(lan: MeshHarnes
     finally:
         notebook.kill()
         notebook.wait()
+        (lan.home_of("two") / "policy.toml").write_text("")
         lan.api.post("/v1/nodes/two/uncordon")
     lan.wait_for_nodes("two")
 

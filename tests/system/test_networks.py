@@ -3,26 +3,37 @@ moves."""
 
 from __future__ import annotations
 
+import ctypes
+import os
 import re
 import socket
+import struct
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 import pytest
 
 from computemesh.driver_client import DriverClient, enrol
 from computemesh.identity import load_identity
+from computemesh.node_agent import rate_program
 from computemesh.testing import MeshHarness, wait_for
 from computemesh.testing.network import Wiring
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
-from .conftest import new_cluster, waiting_for
+from .conftest import new_cluster, restore_nodes, waiting_for
 from .hosts import wired
 
 pytestmark = pytest.mark.netns
+
+DRIVER_SETTINGS = {
+    "DASK_COMPUTEMESH__DRIVER__ANNOUNCE": "True",
+    # An unplugged node stays suspected until the test reconnects it.
+    "DASK_COMPUTEMESH__DRIVER__DEAD_AFTER": "1000",
+}
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +45,7 @@ def wiring() -> Iterator[Wiring]:
 @pytest.fixture(scope="module")
 def lan(wiring: Wiring, tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
     with new_cluster(tmp_path_factory.mktemp("lan"), hosts=wiring.lan("driver", "laptop")) as lan:
-        lan.start_driver(DASK_COMPUTEMESH__DRIVER__ANNOUNCE="True")
+        lan.start_driver(**DRIVER_SETTINGS)
         command = wait_for(lambda: re.findall(r"mesh join \S+ (--token \S+ --ca \S+)", lan.log("driver")))[0].split()
         home = lan.home_of("laptop")
         home.mkdir()
@@ -42,15 +53,20 @@ def lan(wiring: Wiring, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Me
         lan.start_cli(
             "laptop", "join", *command, "--name", "laptop", *lan.node_options, "--service", "--home", str(home)
         )
+        lan.wait_for_nodes("laptop")
         yield lan
 
 
+@pytest.fixture(autouse=True)
+def running_laptop(lan: MeshHarness) -> None:
+    restore_nodes(lan, "laptop")
+
+
 def test_a_machine_joins_without_knowing_the_drivers_address(lan: MeshHarness):
-    assert lan.wait_for_nodes("laptop")[0].startswith("tls://10.55.0.2:")
+    assert lan.wait_for_nodes("laptop")[0].startswith(f"tls://{lan.hosts['laptop'].address}:")
 
 
 def test_a_laptop_whose_address_changes_while_it_lends_is_back_and_its_task_ends(lan: MeshHarness):
-    lan.wait_for_nodes("laptop")
     go = lan.shared / "go"
 
     def work() -> str:
@@ -80,7 +96,6 @@ def test_a_pulled_cable_ends_nothing_and_the_node_is_back_when_it_is_plugged_in(
 def test_a_driver_that_moved_is_found_by_nodes_and_people_but_not_an_impostor_in_its_place(
     lan: MeshHarness, wiring: Wiring
 ):
-    lan.wait_for_nodes("laptop")
     made = lan.api.post("/v1/tokens", {"role": "user", "name": "ada", "lifetime": 600})
     switch, old = lan.hosts["driver"].switch, lan.hosts["driver"]
     desk = lan.hosts["desk"] = wiring.host(switch, "10.55.0.20/24")
@@ -93,7 +108,7 @@ def test_a_driver_that_moved_is_found_by_nodes_and_people_but_not_an_impostor_in
     home = str(lan.folder / "impostor")
     lan.start_cli("impostor", "up", "--home", home)
     lan.hosts["driver"] = wiring.host(switch, "10.55.0.30/24")
-    lan.start_driver(DASK_COMPUTEMESH__DRIVER__ANNOUNCE="True")
+    lan.start_driver(**DRIVER_SETTINGS)
     wait_for(lambda: lan.node("laptop")["health"] == "alive", "the laptop at the driver's new address")
     lan.wait_for_nodes("laptop")
     assert load_identity(lan.folder / "laptop" / "node").driver == "10.55.0.30:8790"
@@ -103,31 +118,48 @@ def test_a_driver_that_moved_is_found_by_nodes_and_people_but_not_an_impostor_in
     assert load_identity(ada.folder).driver == "10.55.0.30:8790"
 
 
-def floods(host: str, port: int, seconds: float) -> None:
+def floods(host: str, port: int, stop: str) -> None:
     """A hostile task: sends as fast as it can, over several connections and without any."""
-    until = time.monotonic() + seconds
+    stopped = threading.Event()
     data = bytes(1 << 20)
 
     def over_tcp() -> None:
         with socket.create_connection((host, port)) as sender:
-            while time.monotonic() < until:
+            while not stopped.is_set():
                 sender.send(data)
 
     def over_udp() -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
-            while time.monotonic() < until:
+            while not stopped.is_set():
                 with suppress(OSError):
                     sender.sendto(data[:1400], (host, port))
 
     threads = [threading.Thread(target=each, daemon=True) for each in (over_tcp, over_tcp, over_udp)]
     for thread in threads:
         thread.start()
-    for thread in threads:
-        thread.join(seconds + 1)
+    waiting_for(stop)
+    stopped.set()
+
+
+def installed_rate(agent: int) -> float:
+    """Read the limit, in bits per second, from the agent's BPF map in the kernel."""
+    lookup, open_by_id = 1, 14
+    described = ""
+    for file in Path(f"/proc/{agent}/fdinfo").iterdir():
+        with suppress(FileNotFoundError):
+            described += file.read_text()
+    (identifier,) = re.findall(r"map_id:\s+(\d+)", described)
+    key, value = ctypes.create_string_buffer(4), ctypes.create_string_buffer(rate_program.STATE.size)
+    descriptor = rate_program._bpf(open_by_id, struct.pack("<I", int(identifier)))
+    try:
+        rate_program._bpf(lookup, struct.pack("<IIQQ", descriptor, 0, ctypes.addressof(key), ctypes.addressof(value)))
+    finally:
+        os.close(descriptor)
+    nanoseconds_per_kibibyte = rate_program.STATE.unpack(value.raw)[1]
+    return 8 * 1024 * 1e9 / nanoseconds_per_kibibyte
 
 
 def test_a_hostile_task_sends_no_more_than_the_owner_allows(lan: MeshHarness):
-    lan.wait_for_nodes("laptop")
     file = lan.folder / "laptop" / "policy.toml"
     file.write_text(file.read_text() + 'network-rate = "20 Mbit/s"\n')
     wait_for(lambda: "tasks may send and receive 20 Mbit/s" in lan.log("laptop"), "the policy to count")
@@ -136,11 +168,18 @@ def test_a_hostile_task_sends_no_more_than_the_owner_allows(lan: MeshHarness):
         with socket.create_server(("0.0.0.0", 0)) as sink, lan.dask_client() as client:
             threading.Thread(target=swallow, args=(sink,), daemon=True).start()
             before, began = lan.hosts["laptop"].sent(), time.monotonic()
-            client.submit(floods, lan.hosts["driver"].address, sink.getsockname()[1], 4.0).result(timeout=60)
-            return 8 * (lan.hosts["laptop"].sent() - before) / (time.monotonic() - began)
+            stop = lan.shared / "stop"
+            task = client.submit(floods, lan.hosts["driver"].address, sink.getsockname()[1], str(stop))
+            wait_for(lambda: lan.hosts["laptop"].sent() - before > 10e6, "four seconds' worth of traffic")
+            rate = 8 * (lan.hosts["laptop"].sent() - before) / (time.monotonic() - began)
+            stop.touch()
+            task.result(timeout=DEFAULT_TIMEOUT)
+            return rate
 
     rate = lan.hosts["driver"].does(work)
-    assert 2e6 < rate < 25e6, f"{rate / 1e6:.1f} Mbit/s"
+    assert rate < 25e6, f"{rate / 1e6:.1f} Mbit/s"
+    # Other load lowers the measured rate, so the lower bound is checked on the installed limit.
+    assert installed_rate(lan.processes["laptop"].pid) == pytest.approx(20e6)
 
 
 def swallow(sink: socket.socket) -> None:
@@ -157,7 +196,6 @@ def empty(connection: socket.socket) -> None:
 
 
 def test_a_sleeping_machine_hears_the_packet_that_wakes_it(lan: MeshHarness):
-    lan.wait_for_nodes("laptop")
     asleep = lan.hosts["laptop"]
     assert lan.stop("laptop") == 0
 

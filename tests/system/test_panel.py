@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import signal
 import socket
 import ssl
@@ -26,7 +27,7 @@ from computemesh.protocol import encode
 from computemesh.testing import MeshHarness, run_cli, wait_for
 from computemesh.testing.browser import BASE_URL, JupyterLab, chromium
 
-from .conftest import new_cluster, waiting_for, warns
+from .conftest import new_cluster, restore_nodes, waiting_for, warns
 from .lab import (
     answer_to,
     barriers,
@@ -59,13 +60,19 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[JupyterLab]:
 
 
 @pytest.fixture(scope="module")
-def watched(lab: JupyterLab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
     with new_cluster(tmp_path_factory.mktemp("cluster")) as found:
         found.start_driver(*known_certificate(found.folder, found.reserve_port()), **DEAR)
         found.start_node("desk", "--site", "london/floor2")
         found.start_node("rack", "--site", HOSTILE)
         found.wait_for_nodes("desk", "rack")
         yield found
+
+
+@pytest.fixture
+def watched(shared_cluster: MeshHarness) -> MeshHarness:
+    restore_nodes(shared_cluster, "desk", "rack")
+    return shared_cluster
 
 
 def driver_connections(lab: JupyterLab, cluster: MeshHarness) -> list[Any]:
@@ -81,6 +88,9 @@ def saved_layout(lab: JupyterLab, page: Any) -> str:
 
 
 def test_from_no_mesh_to_a_live_view_of_it(lab: JupyterLab, watched: MeshHarness):
+    if (lab.home / "user").exists():
+        shutil.rmtree(lab.home / "user")
+        watched.api.post("/v1/revoke", {"name": "lab-user"})
     with chromium() as page:
         lab.open(page)
         panel = show_panel(page)
@@ -221,6 +231,7 @@ def test_the_panel_keeps_nobody_out_in_light_and_dark(lab: JupyterLab, watched: 
 
 
 def test_nothing_runs_while_the_panel_is_closed_and_the_layout_is_restored(lab: JupyterLab, watched: MeshHarness):
+    wait_for(lambda: driver_connections(lab, watched) == [], "the connections of earlier tests to close")
     log_in(watched, lab.home)
     with chromium() as page:
         lab.open(page)
@@ -291,7 +302,7 @@ def test_whatever_breaks_is_said_and_the_panel_goes_on(lab: JupyterLab, watched:
 
 def test_mesh_ui_shows_the_mesh_obeys_its_administrator_and_nobody_else(watched: MeshHarness):
     watched.start_cli("ui", "ui", "--no-browser", "--home", str(watched.home))
-    address = wait_for(lambda: re.search(r"http://\S+", watched.log("ui")), "the page's address", 20)[0]
+    address = wait_for(lambda: re.search(r"http://\S+", watched.log("ui")), "the page's address")[0]
     go = watched.shared / "go-on"
     watched.api.post("/v1/nodes/desk/label", {"pools": ["odd"]})
 
