@@ -9,6 +9,7 @@ import os
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,11 @@ from .real_agent import Joined, Mesh
 
 def press(display: str) -> None:
     subprocess.run(["xdotool", "key", "a"], env={**os.environ, "DISPLAY": display}, check=True)
+
+
+async def use_keyboard(display: str, until: Callable[[], object]) -> None:
+    """Type until a condition holds. With an idle time of 1 s, an agent that is scheduled late would miss one key."""
+    await async_wait_for(lambda: until() or press(display), "the agent to react to the keyboard")
 
 
 def harvest(mesh: Mesh) -> Harvest | None:
@@ -105,11 +111,11 @@ async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
     await async_wait_for((tmp_path / "holding").exists, "the thread computes")
     (worker,) = mesh.scheduler.workers.values()
 
-    press(display)
-    await async_wait_for(lambda: all_frozen(agent), "all is frozen")
+    await use_keyboard(display, until=lambda: all_frozen(agent))
     assert len(below(agent)) >= 4
+    frozen_at, beats = number_in(tmp_path / "count"), len(mesh.driver.of(protocol.Beat))
     await async_wait_for(lambda: harvest(mesh) is Harvest.SUSPENDED, "the driver knows")
-    frozen_at = number_in(tmp_path / "count")
+    await async_wait_for(lambda: len(mesh.driver.of(protocol.Beat)) > beats, "another heartbeat")
     assert number_in(tmp_path / "count") == frozen_at
 
     mesh.policy("n1", idle="1 s", resume="1 s", evict="10 min")
@@ -126,7 +132,9 @@ async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
 async def test_what_had_not_begun_runs_elsewhere_at_once_and_once(mesh: Mesh, display: str, tmp_path: Path) -> None:
     mesh.policy("n1", idle="1 s", resume="1 h", evict="10 min")
     mesh.scheduler.WORKER_SATURATION = math.inf
-    agent = await mesh.join("n1", "--service", "--threads", "1", DISPLAY=display)
+    # On a busy machine, the worker may need more than the usual 0.1 s to return its queue.
+    setup = "from computemesh.node_agent import supervisor; supervisor.HOLD_SECONDS = 3600"
+    agent = await mesh.join("n1", "--service", "--threads", "1", setup=setup, DISPLAY=display)
     await mesh.worker_of(agent)
     first = mesh.submit(waits, str(tmp_path))
     await async_wait_for((tmp_path / "starts").exists, "the first runs")
@@ -137,10 +145,10 @@ async def test_what_had_not_begun_runs_elsewhere_at_once_and_once(mesh: Mesh, di
     await mesh.join("n2", "--service", "--dedicated")
     await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "another node")
 
-    press(display)
+    await use_keyboard(display, until=lambda: all_frozen(agent))
     assert await mesh.client.gather(queued) == list(range(5))
     assert sorted((tmp_path / "ran").read_text().split()) == list("01234")
-    await async_wait_for(lambda: all_frozen(agent), "all is frozen")
+    assert all_frozen(agent)
     assert set(home.processing) == {mesh.scheduler.tasks[first.key]}
     assert not any(task.suspicious for task in mesh.scheduler.tasks.values())
 
@@ -157,7 +165,7 @@ async def test_an_owner_who_stays_has_the_machine_back_and_the_work_is_done_else
     await mesh.join("n2", "--service", "--dedicated")
     await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "another node")
 
-    press(display)
+    await use_keyboard(display, until=lambda: all_frozen(agent) or not tree[0].is_running())
     await async_wait_for(lambda: not any(process.is_running() for process in tree), "all of it is gone")
     (tmp_path / "gate").touch()
     assert await task == "n2"
@@ -177,8 +185,7 @@ async def test_the_owner_is_obeyed_while_the_driver_is_away(mesh: Mesh, display:
     task = mesh.submit(counts, str(tmp_path))
     await async_wait_for(lambda: number_in(tmp_path / "count") > 5, "the task counts")
     await mesh.driver.close()
-    press(display)
-    await async_wait_for(lambda: all_frozen(agent), "all is frozen")
+    await use_keyboard(display, until=lambda: all_frozen(agent))
 
     tree = agent.see()
     agent.process.kill()
@@ -208,7 +215,9 @@ async def test_a_core_stays_free_while_the_owner_is_present_for_each_worker_anew
     assert len(everywhere) > 1, "this test needs two cores"
     mesh.policy("n1", idle="1 s")
     press(display)
-    agent = await mesh.join("n1", "--service", "--threads", "2", DISPLAY=display)
+    # The owner must count as present however long two workers take to start.
+    setup = "from computemesh.node_agent import agent; agent.PRESENT_SECONDS = 3600"
+    agent = await mesh.join("n1", "--service", "--threads", "2", setup=setup, DISPLAY=display)
     process = await mesh.worker_of(agent)
     (worker,) = mesh.scheduler.workers
     held = {everywhere - {max(everywhere)}}
@@ -224,8 +233,7 @@ async def test_a_worker_that_dies_while_its_owner_is_there_is_not_started_again(
     mesh.policy("n1", idle="1 s", resume="1 h", evict="1 h")
     agent = await mesh.join("n1", "--service", DISPLAY=display)
     await mesh.worker_of(agent)
-    press(display)
-    await async_wait_for(lambda: all_frozen(agent), "all is frozen")
+    await use_keyboard(display, until=lambda: all_frozen(agent))
     # The first of its processes: below one that is frozen nobody would notice an end.
     psutil.Process(agent.process.pid).children()[0].kill()
     await async_wait_for(lambda: not below(agent), "nothing of it is left")

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
 import time
 from pathlib import Path
 
 import pytest
 
 from computemesh import protocol
-from computemesh.node_agent.waking import Clocks, Wakefulness, slept
+from computemesh.node_agent.reins import freeze, stands_still, thaw
+from computemesh.node_agent.waking import LATE_SECONDS, Clocks, Wakefulness, slept
 from computemesh.testing import async_wait_for
 from computemesh.testing.clock import Clock
 
 from .real_agent import Mesh
+from .waiting import BOUND
 
 
 @pytest.mark.parametrize(
@@ -41,21 +41,18 @@ def test_each_sleep_is_noticed_once():
 
 
 async def test_a_stopped_machine_is_back_at_once_when_it_goes_on(mesh: Mesh) -> None:
-    mesh.driver.beat_seconds = 0.2
     agent = await mesh.join("n1", "--service", "--dedicated")
     await mesh.worker_of(agent)
-    processes = [agent.process.pid, *(process.pid for process in agent.see())]
-    connections = mesh.driver.connections
-    for process in processes:
-        os.kill(process, signal.SIGSTOP)
-    await asyncio.sleep(7)  # that long it sleeps: there is nothing to wait for
-    before = len(mesh.driver.of(protocol.Beat))
-    for process in processes:
-        os.kill(process, signal.SIGCONT)
-    await async_wait_for(lambda: mesh.driver.connections > connections, "it connects anew")
-    await async_wait_for(lambda: len(mesh.driver.of(protocol.Beat)) > before + 3, "it beats")
+    stopped = freeze([agent.process.pid])
+    await async_wait_for(lambda: all(map(stands_still, stopped)), "all processes to stop")
+    await asyncio.sleep(LATE_SECONDS + 1.1)  # A minimum, including one sample period. Any longer stop also counts.
+    hellos = len(mesh.driver.of(protocol.Hello))
+    thaw(agent.process.pid)
+    await async_wait_for(lambda: "slept for" in agent.log(), "the agent to detect the stop")
+    await async_wait_for(lambda: len(mesh.driver.of(protocol.Hello)) > hellos, "a new connection")
+    beats = len(mesh.driver.of(protocol.Beat))
+    await async_wait_for(lambda: len(mesh.driver.of(protocol.Beat)) > beats, "a heartbeat")
     assert await mesh.submit(lambda: 7) == 7
-    assert "slept for" in agent.log()
 
 
 @pytest.mark.parametrize("executor", ["default", "capsule"])
@@ -70,16 +67,21 @@ async def test_how_long_a_task_ran_is_right_though_the_clock_is_set_meanwhile(
     clock.set(3600)
     (tmp_path / "go").touch()
     assert await task > 3000, "the clock was set where it ran"
-    assert 0 < mesh.scheduler.task_prefixes["takes"].all_durations["compute"] < 60
+    assert 0 < mesh.scheduler.task_prefixes["takes"].all_durations["compute"] < 3000, "the duration excludes the jump"
 
-    # What is due now is due in an hour for whoever goes by the clock.
-    await asyncio.sleep(2)
-    clock.set(0)
     (worker,) = mesh.scheduler.workers.values()
-    heard = worker.last_seen
-    async with asyncio.timeout(60):
+
+    async def heartbeats() -> None:
+        # The first one may already be in transit.
+        for _ in range(3):
+            await async_wait_for(lambda seen=worker.last_seen: worker.last_seen > seen, "a heartbeat")
+
+    # A timer that is set by the wall clock now would be an hour late after the next jump.
+    await heartbeats()
+    clock.set(0)
+    async with asyncio.timeout(BOUND):
         assert await mesh.submit(lambda: 7, executor=executor) == 7
-    await async_wait_for(lambda: worker.last_seen > heard + 2, "the worker's word, as ever")
+    await heartbeats()
 
 
 def takes(folder: str) -> float:

@@ -38,6 +38,7 @@ from computemesh.protocol import (
     decode,
     encode,
 )
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 from .real_mesh import node
 
@@ -163,7 +164,7 @@ async def test_nobody_without_a_certificate_gets_in(tmp_path):
         host, _, port = address.removeprefix("tls://").rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"\x00" * 64)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(DEFAULT_TIMEOUT):
             with contextlib.suppress(ConnectionError):
                 assert await reader.read() == b""
         writer.close()

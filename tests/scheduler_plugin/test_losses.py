@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 
 import pytest
@@ -49,6 +50,7 @@ async def test_a_lost_task_is_on_record_with_its_next_machine_and_the_cause_that
     calm = {"distributed__scheduler__work_stealing": False}
     async with mesh(("laptop", 1), ("desk", 1), nodes=(LAPTOP, node("desk")), **calm) as m:
         there = {"workers": ["laptop"], "allow_other_workers": True}
+        start = time.monotonic()
         futures = [m.client.submit(held, 0, key="work-0", **there)]
         await async_wait_for(lambda: m.workers["laptop"].state.executing_count == 1)
         futures.append(m.client.submit(held, 1, key="work-1", **there))
@@ -56,7 +58,7 @@ async def test_a_lost_task_is_on_record_with_its_next_machine_and_the_cause_that
         await m.scheduler.remove_worker(m.workers["laptop"].address, stimulus_id="test")
         (loss,) = m.plugin.losses.newest(10)
         assert (loss["key"], loss["node"], loss["to"], loss["cause"]) == ("work-0", "laptop", "desk", "its worker died")
-        assert 0 < loss["seconds"] < 20
+        assert 0 < loss["seconds"] < time.monotonic() - start + 1
         events = [event for _, event in m.scheduler.get_events("mesh") if event["kind"] == "tasks-lost"]
         assert [event["tasks"] for event in events] == [["work-0"]]
         m.plugin.set_nodes((replace(LAPTOP, health=Health.DEAD), node("desk")))

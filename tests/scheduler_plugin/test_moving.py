@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -294,6 +295,7 @@ def both() -> Any:
 
 
 async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
+    start = time.monotonic()
     latch("home")
     gate = latch("b")
     async with both() as m:
@@ -310,7 +312,7 @@ async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
         assert kind == "task-moved"
         assert "a goes back to its owner" in text
         assert (data["from"], data["to"]) == ("a", "b")
-        assert 0.25 <= data["seconds"] < 10
+        assert 0.25 <= data["seconds"] < time.monotonic() - start + 1
         rows = m.plugin.records.task(future.key)["executions"]
         assert [(row["node"], row["end"], row["why"]) for row in rows[:1]] == [("a", "moved", "b")]
         assert rows[1]["node"] == "b"

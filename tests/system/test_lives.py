@@ -15,7 +15,7 @@ from computemesh.certificates import Role
 from computemesh.identity import load_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
 
-from .conftest import waiting_for
+from .conftest import wait_for_new_worker, waiting_for
 
 pytestmark = pytest.mark.e2e
 
@@ -104,14 +104,17 @@ def metrics(cluster: MeshHarness) -> dict[str, str]:
 def test_the_scheduler_is_restarted_and_open_futures_end_with_an_error(cluster: MeshHarness):
     cluster.start_nodes("desk")
     with cluster.dask_client() as client:
-        future = client.submit(time.sleep, 600)
-        wait_for(lambda: client.processing() and any(client.processing().values()), "the task's start")
+        worker, began = cluster.node("desk")["worker"], cluster.shared / "began"
+        future = client.submit(waits, str(cluster.shared / "never"), str(began))
+        wait_for(began.exists, "the task's start")
         cluster.scheduler_process().kill()
         with pytest.raises(Exception):  # noqa: B017 - stock Dask's error; the SDK's own is tested with the SDK
             future.result(timeout=60)
     wait_for(lambda: len(cluster.events("scheduler-started")) == 2, "the scheduler's second start")
-    # Not after the 30 s that a closing Dask worker would wait for the sleeping thread.
-    cluster.wait_for_nodes("desk", timeout=28)
+    wait_for_new_worker(cluster, "desk", worker)
+    log = "".join(file.read_text() for file in (cluster.home_of("desk") / "logs").glob("*.log"))
+    assert "Start worker at" in log, "the log includes Dask's messages"
+    assert "Stopping worker" not in log, "Dask's Worker.close would wait 30 s for the running task"
     with cluster.dask_client() as client:
         assert client.submit(lambda: 42).result(timeout=60) == 42
 

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -150,12 +149,7 @@ def test_interrupt_ends_the_cell_and_harms_neither_worker_nor_node(shared_cluste
     with kernel_of(shared_cluster) as (manager, client):
         client.execute_interactive("%%mesh\n1 + 1", timeout=60, output_hook=lambda _: None)
         message = client.execute(f"%%mesh\nprint('begun', flush=True)\n{busy}", stop_on_error=False)
-        deadline = time.monotonic() + 60
-        begun = False
-        while not begun:
-            assert time.monotonic() < deadline
-            shown = client.get_iopub_msg(timeout=60)
-            begun = "begun" in shown["content"].get("text", "")
+        wait_for(lambda: "begun" in client.get_iopub_msg(timeout=60)["content"].get("text", ""), "the cell's output")
         manager.interrupt_kernel()
         reply = reply_to(client, message, 60)
         assert reply["ename"] == "KeyboardInterrupt"
