@@ -29,10 +29,15 @@ def difference(theirs: Versions, ours: Versions) -> Difference:
             f"Python {theirs.python} there and {ours.python} at the driver do not exchange pickles: "
             f"use Python {ours.python} there"
         )
-    if theirs.protocol != ours.protocol or not are_neighbours(theirs.computemesh, ours.computemesh):
+    if not are_neighbours(theirs.computemesh, ours.computemesh):
         return Difference(
             f"computemesh is {theirs.computemesh} there and {ours.computemesh} at the driver, too far apart to work "
             f"together: install {ours.computemesh} there, by the command that `mesh token create` prints"
+        )
+    if theirs.protocol != ours.protocol:
+        return Difference(
+            f"The protocol is version {theirs.protocol} there and {ours.protocol} at the driver: "
+            "reinstall with the command that `mesh token create` prints"
         )
     if theirs.distributed != ours.distributed:
         return Difference(

@@ -43,7 +43,7 @@ from .worker_messages import WorkerBusy as WorkerBusy
 from .worker_messages import WorkerFailed as WorkerFailed
 from .worker_messages import WorkerReady as WorkerReady
 
-VERSION = 1
+VERSION = 2
 """Grows when an older partner could misread a message; both ends name theirs and refuse another.
 
 It need not grow for a new field with a default, nor for a new kind of message between agent and driver: a neighbour
@@ -151,8 +151,6 @@ class Welcome(Message, frozen=True, kw_only=True, tag="welcome"):
     scheduler: str
     """Address of the Dask scheduler, such as ``tls://10.0.0.1:8791``."""
     beat_seconds: float
-    denied: tuple[int, ...] = ()
-    """Revoked serial numbers, for older agents that do not read `allowlist`."""
     allowlist: AllowlistUpdate = msgspec.field(default_factory=AllowlistUpdate)
     rules: dict[str, dict[str, Any]] = {}
     """The administrator's policy for owners, ``default`` and ``ceiling``, as written."""
@@ -172,12 +170,6 @@ class BeatReply(Message, frozen=True, kw_only=True, tag="beat-reply"):
     """Why the driver gives the node no tasks, in words; empty when it does."""
     kept: int = 0
     """Up to which beat of this connection the samples are on disk; what is not is sent again after a break."""
-
-
-class Denied(Message, frozen=True, kw_only=True, tag="denied"):
-    """Revoked serial numbers, for older agents that do not read `AllowlistUpdate`."""
-
-    serials: tuple[int, ...]
 
 
 class Leave(Message, frozen=True, kw_only=True, tag="leave"):
@@ -249,7 +241,6 @@ DriverOrder = (
     Welcome
     | BeatReply
     | AllowlistUpdate
-    | Denied
     | Rules
     | Wake
     | Leave

@@ -12,7 +12,6 @@ from computemesh.protocol import (
     AgentMessage,
     Beat,
     BeatReply,
-    Denied,
     Hello,
     Leave,
     Leaving,
@@ -95,7 +94,6 @@ class AgentSocket(PeerSocket):
         return Welcome(
             scheduler=self._driver.status(host_asked(self.request)).scheduler if self._fits else "",
             beat_seconds=self._driver.settings.patience.beat,
-            denied=tuple(self._driver.books.denied),
             allowlist=self._driver.books.allowlist(),
             rules=self._driver.rules_for_agents(),
         )
@@ -103,8 +101,6 @@ class AgentSocket(PeerSocket):
     def _on_record(self, record: Record) -> None:
         if (update := self._driver.books.allowlist_update(record)) is not None:
             self.tell(update)
-        if record.kind == "certificates-denied":
-            self.tell(Denied(serials=tuple(self._driver.books.denied)))
         elif record.kind == "policy-rules":
             self.tell(Rules(rules=self._driver.rules_for_agents()))
         elif record.kind == "scheduler-started":

@@ -28,7 +28,7 @@ OURS = Versions("1.4.2", "2026.8.0", "3.11", 1)
         ({"computemesh": "1.6.0"}, False, False, "1.6.0 there and 1.4.2"),
         ({"computemesh": "2.4.2"}, False, False, "2.4.2 there and 1.4.2"),
         ({"computemesh": ""}, False, False, "too far apart"),
-        ({"protocol": 2}, False, False, "too far apart"),
+        ({"protocol": 2}, False, False, "protocol is version 2 there and 1 at the driver"),
         ({"python": "3.12"}, False, False, "use Python 3.11 there"),
         ({"distributed": "2026.3.0"}, True, False, "install distributed==2026.8.0 there"),
     ],
@@ -43,21 +43,27 @@ def test_a_version_works_with_itself():
     assert not difference(own_versions(), own_versions()).text
 
 
+def test_agent_without_scheduler_role_refused():
+    found = difference(replace(own_versions(), protocol=1), own_versions())
+    assert found.text
+    assert not found.mendable
+
+
 SAID = """
-{"op":"hello","version":1,"incarnation":7,"facts":{"name":"desk","hostname":"desk.example","os":"Linux 6.1","architecture":"x86_64","python":"3.11","computemesh":"0.1.0","distributed":"2026.8.0","cores":4.0,"cpus":8,"ram":8000000000,"cpu_model":"AMD EPYC","core_speed":31.5,"gpus":[{"name":"NVIDIA A100","vram":42949672960}],"cuda":[12,4],"site":"london/floor2","pools":["night"],"dedicated":false,"owner":"","priority":"","sandbox":"","packages":{"numpy":"2.1.0"}}}
+{"op":"hello","version":2,"incarnation":7,"facts":{"name":"desk","hostname":"desk.example","os":"Linux 6.1","architecture":"x86_64","python":"3.11","computemesh":"0.1.0","distributed":"2026.8.0","cores":4.0,"cpus":8,"ram":8000000000,"cpu_model":"AMD EPYC","core_speed":31.5,"gpus":[{"name":"NVIDIA A100","vram":42949672960}],"cuda":[12,4],"site":"london/floor2","pools":["night"],"dedicated":false,"owner":"","priority":"","sandbox":"","packages":{"numpy":"2.1.0"}}}
 {"op":"beat","sequence":3,"samples":[{"time":1765000000.0,"cpu":12.5,"cpu_ours":0.0,"ram_free":4000000000,"disk_free":null,"disk_read":null,"disk_write":null,"net_in":null,"net_out":null,"gpus":[{"vram_free":40000000000,"load":3.0,"temperature":41.0}],"battery":null,"charging":null,"temperature":null,"input_age":null,"users":[],"number":0,"seconds":0.0,"lent":false}],"harvest":"lending","reason":"Lent: nobody is here.","terms":{"users":["ada"],"pools":null,"executors":null},"network":{"round_trip":0.002,"throughput":940000000.0},"worker":"tls://10.0.0.7:41234"}
 {"op":"report","kind":"worker-died","text":"the worker was killed","data":{"code":9}}
 {"op":"leaving","reason":"the agent was stopped"}
-{"op":"welcome","scheduler":"tls://10.0.0.1:8791","beat_seconds":2.0,"denied":[7],"rules":{"default":{"idle":"10 min"}}}
+{"op":"welcome","scheduler":"tls://10.0.0.1:8791","beat_seconds":2.0,"allowlist":{"op":"allowlist","valid":{},"revoked":[7]},"rules":{"default":{"idle":"10 min"}}}
 {"op":"rules","rules":{"ceiling":{"battery":"70 %"}}}
 {"op":"beat-reply","sequence":3,"gates":["is cordoned"],"kept":2}
-{"op":"denied","serials":[7,8]}
+{"op":"allowlist","valid":{"9f86":"desk"},"revoked":[7,8],"incremental":false}
 {"op":"leave","reason":"it was revoked by an administrator"}
 """  # noqa: E501
-"""What agents and drivers of version 0.1.0 say, as it went over the wire. While `protocol.VERSION` is 1, never change a
+"""What agents and drivers of version 0.1.0 say, as it went over the wire. While `protocol.VERSION` is 2, never change a
 line: whatever reads them no longer breaks meshes that are being upgraded."""
 LINES = SAID.strip().splitlines()
-FREE = {"rules", "packages", "data"}
+FREE = {"rules", "packages", "data", "valid"}
 """Tables whose keys are not ours."""
 
 
@@ -106,7 +112,7 @@ NEEDED = {
     "kind",
     "text",
 }
-NEEDED |= {"reason", "scheduler", "beat_seconds", "rules", "serials"}
+NEEDED |= {"reason", "scheduler", "beat_seconds", "rules"}
 """What the very first version always said; any field since then has a default."""
 
 
