@@ -147,7 +147,9 @@ def _terms_in_words(terms: Mapping[str, Any]) -> str:
 
 def event_line(event: Mapping[str, Any]) -> str:
     """Return one event as one line."""
-    return f"{moment_in_words(event['time'])}  {event['kind']:<20}  {event['text']}"
+    line = f"{moment_in_words(event['time'])}  {event['kind']:<20}  {event['text']}"
+    # Nodes and the scheduler supply the text. Control characters could forge lines or control the terminal.
+    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in line)
 
 
 def show_tokens(tokens: Iterable[Mapping[str, Any]]) -> None:
