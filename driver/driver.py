@@ -176,8 +176,7 @@ class Driver:
                 self._save_snapshot()
 
     def _save_snapshot(self) -> None:
-        newest = self._journal.newest(1)
-        self._journal.save_snapshot(newest[0].sequence if newest else 0, self.books.snapshot())
+        self._journal.save_snapshot(self._journal.last_sequence(), self.books.snapshot())
 
     def record(self, kind: str, text: str, node: str = "", **data: Any) -> Record:
         """Write one record, take it into the books, and tell whoever follows the events."""

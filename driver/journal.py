@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import secrets
 import sqlite3
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -49,11 +50,16 @@ def unusable(file: Path, reason: object) -> BadConfiguration:
     )
 
 
+def _checksum(*values: object) -> int:
+    return zlib.crc32(json.dumps(values).encode())
+
+
 class Journal:
     """The SQLite backend, for one driver.
 
     SQLite does not notice a truncated write-ahead log or an older copy of the database. The file `head`, if given,
-    therefore holds the journal's identifier and the sequence number of the last change of state.
+    therefore holds the journal's identifier and the sequence number of the last change of state. SQLite does not
+    notice a changed value either, so records and snapshots have checksums.
     """
 
     def __init__(self, file: Path, kept: int = KEPT, head: Path | None = None) -> None:
@@ -68,6 +74,10 @@ class Journal:
             # FULL: a record that was acknowledged survives a power cut.
             self._base.execute("PRAGMA synchronous=FULL")
             self._base.executescript(_SCHEMA)
+            for table in ("records", "snapshot"):
+                # Rows of older versions keep NULL.
+                if "checksum" not in {column[1] for column in self._base.execute(f"PRAGMA table_info({table})")}:
+                    self._base.execute(f"ALTER TABLE {table} ADD COLUMN checksum INTEGER")
         except (sqlite3.Error, OSError, UnicodeError) as error:
             raise unusable(file, error) from None
 
@@ -80,17 +90,35 @@ class Journal:
             The database is damaged.
         """
         try:
-            if self._base.execute("PRAGMA integrity_check(1)").fetchone()[0] != "ok":
-                raise unusable(self._file, "it fails SQLite's integrity check")
+            self._verify()
             since = 0
             if (snapshot := self.load_snapshot()) is not None:
                 since, state = snapshot
                 books.restore(state)
             for record in self.read(since):
                 books.apply(record)
-        except (sqlite3.Error, ValueError, LookupError, TypeError, DriverError) as error:
+        except (sqlite3.Error, ValueError, LookupError, TypeError, RecursionError, DriverError) as error:
             raise unusable(self._file, f"it is damaged: {str(error)[:100]!r}") from None
         return books
+
+    def _verify(self) -> None:
+        """Raise `ValueError` or `sqlite3.Error` if data that the driver needs at startup is damaged."""
+        if self._base.execute("PRAGMA integrity_check(1)").fetchone()[0] != "ok":
+            raise ValueError("it fails SQLite's integrity check")
+        self._identifier()
+        self._term()
+        since = 0
+        if snapshot := self._base.execute("SELECT sequence, books, checksum FROM snapshot").fetchone():
+            since, books, checksum = snapshot
+            if checksum not in (None, _checksum(since, books)):
+                raise ValueError("the snapshot has a wrong checksum")
+        query = "SELECT sequence, checksum, time, kind, node, data FROM records WHERE sequence > ?"
+        rows = self._base.execute(query, (since,)).fetchall()
+        if len(rows) != self.last_sequence() - since:
+            raise ValueError("records are missing")
+        for sequence, checksum, *values in rows:
+            if checksum not in (None, _checksum(*values)):
+                raise ValueError(f"record {sequence} has a wrong checksum")
 
     def check_head(self, head: Path) -> None:
         """Check that the journal contains the last change of state that `head` names.
@@ -107,7 +135,7 @@ class Journal:
             raise unusable(self._file, f"{head} is missing or unreadable, so the journal may be outdated") from None
         if identifier != self._identifier():
             raise unusable(self._file, "it is empty or was replaced")
-        if (last := self._last_sequence()) < expected:
+        if (last := self.last_sequence()) < expected:
             raise unusable(self._file, f"it ends at record {last}, but record {expected} was written")
 
     def reset_head(self, head: Path) -> None:
@@ -117,30 +145,40 @@ class Journal:
         self._write_head(head)
 
     def _write_head(self, head: Path) -> None:
-        write_private(head, f"{self._identifier()} {self._last_sequence()}\n".encode())
+        write_private(head, f"{self._identifier()} {self.last_sequence()}\n".encode())
 
     def _identifier(self) -> str:
         row = self._base.execute("SELECT value FROM about WHERE name = 'identifier'").fetchone()
         return str(row[0]) if row else ""
 
-    def _last_sequence(self) -> int:
+    def _term(self) -> int:
+        row = self._base.execute("SELECT value FROM about WHERE name = 'term'").fetchone()
+        return int(row[0]) if row else 0
+
+    def last_sequence(self) -> int:
+        """Return the sequence number of the last record written, even if it was dropped since."""
         row = self._base.execute("SELECT seq FROM sqlite_sequence WHERE name = 'records'").fetchone()
         return int(row[0]) if row else 0
 
     def lead(self) -> int:
         """Begin a new term and return it. One driver a home is ensured by the lock on the home."""
-        with self._base:
-            row = self._base.execute("SELECT value FROM about WHERE name = 'term'").fetchone()
-            term = int(row[0]) + 1 if row else 1
-            self._base.execute("INSERT OR REPLACE INTO about VALUES ('term', ?)", (str(term),))
+        term = self._term() + 1
+        try:
+            with self._base:
+                self._base.execute("INSERT OR REPLACE INTO about VALUES ('term', ?)", (str(term),))
+        except sqlite3.Error as error:
+            raise BadConfiguration(
+                f"The journal {self._file} cannot be written ({error}): check its permissions and the free disk space"
+            ) from None
         return term
 
     def append(self, term: int, time: float, kind: str, text: str, node: str, data: dict[str, Any]) -> Record:
         """Write one record; it is on disk when this returns."""
+        encoded = json.dumps(data)
         with self._base:
             cursor = self._base.execute(
-                "INSERT INTO records (term, time, kind, text, node, data) VALUES (?, ?, ?, ?, ?, ?)",
-                (term, time, kind, text, node, json.dumps(data)),
+                "INSERT INTO records (term, time, kind, text, node, data, checksum) VALUES (?, ?, ?, ?, ?, ?, ?)",
+                (term, time, kind, text, node, encoded, _checksum(float(time), kind, node, encoded)),
             )
         # After the commit: a crash in between leaves the journal ahead of the head file, which is valid.
         if self._head is not None and Books.is_changed_by(kind):
@@ -184,8 +222,9 @@ class Journal:
 
     def save_snapshot(self, sequence: int, books: dict[str, Any]) -> None:
         """Store the books as of `sequence` and drop records that are neither needed nor recent."""
+        row = sequence, json.dumps(books)
         with self._base:
-            self._base.execute("INSERT OR REPLACE INTO snapshot VALUES (1, ?, ?)", (sequence, json.dumps(books)))
+            self._base.execute("INSERT OR REPLACE INTO snapshot VALUES (1, ?, ?, ?)", (*row, _checksum(*row)))
             self._base.execute("DELETE FROM records WHERE sequence <= ?", (sequence - self._kept,))
         self._since_snapshot = 0
 

@@ -3,6 +3,7 @@
 import datetime
 import os
 import shutil
+import sqlite3
 from contextlib import closing
 
 import pytest
@@ -52,7 +53,30 @@ def truncate_wal(home):
     halve(home / f"{JOURNAL}-wal")
 
 
+def alter(home, old, new):
+    (home / JOURNAL).write_bytes((home / JOURNAL).read_bytes().replace(old, new))
+
+
+def execute(home, script):
+    with closing(sqlite3.connect(home / JOURNAL)) as database:
+        database.executescript(script)
+
+
+def compact(home):
+    with closing(open_journal(home)) as journal:
+        journal.save_snapshot(journal.last_sequence(), journal.replay(Books()).snapshot())
+        journal.forget(before=1)
+    return home
+
+
 LOST = {
+    "kind": lambda home: alter(home, b"-denied", b"-denimd"),
+    "serial": lambda home: alter(home, b'["0"]', b'["8"]'),
+    "schema": lambda home: alter(home, b"value TEXT", b"valte TEXT"),
+    "snapshot": lambda home: alter(compact(home), b'["0"]', b'["8"]'),
+    "no-snapshot": lambda home: execute(compact(home), "DELETE FROM snapshot"),
+    "no-record": lambda home: execute(home, "DELETE FROM records WHERE kind = 'certificates-denied'"),
+    "term": lambda home: execute(home, "INSERT INTO about VALUES ('term', 'x')"),
     "halved": lambda home: halve(home / JOURNAL),
     "removed": lambda home: (home / JOURNAL).unlink(),
     "emptied": lambda home: os.truncate(home / JOURNAL, 0),
@@ -77,6 +101,17 @@ def test_overwritten_page_refused(home, byte):
         (home / JOURNAL).write_bytes(intact[:start] + byte * PAGE + intact[start + PAGE :])
         with pytest.raises(BadConfiguration, match="mesh recover"):
             open_journal(home)
+
+
+def test_compacted_journal_accepted(home):
+    assert holders(compact(compact(home))) == {"bob", "admin"}
+
+
+def test_unwritable_journal_reported(home):
+    with closing(open_journal(home)) as journal:
+        journal._base.execute("PRAGMA query_only=ON")  # root ignores file modes
+        with pytest.raises(BadConfiguration, match="cannot be written"):
+            journal.lead()
 
 
 def test_crash_needs_no_recovery(home):
