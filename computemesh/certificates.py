@@ -287,6 +287,9 @@ class MeshContext(ssl.SSLContext):
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         context.verify_mode = verify
+        if purpose == ssl.PROTOCOL_TLS_SERVER:
+            # A resumed session skips the certificate check, so it would admit an expired certificate.
+            context.num_tickets = 0
         context.load_verify_locations(cafile=authority)
         context.load_cert_chain(certificate, key)
         context.expected = frozenset(expected)

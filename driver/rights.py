@@ -213,12 +213,15 @@ class Rights:
         """Return `peer` if its certificate counts.
 
         Raises:
-            NotTrusted: it has none, the driver did not issue it, or it was revoked.
+            NotTrusted: it has none, the driver did not issue it, or it was revoked or has expired.
         """
         peer = self.not_revoked(peer)
         issued = self._books.certificates.get(peer.serial)
         if issued is None or not issued.digest or issued.digest != peer.digest:
             raise _unlisted(peer)
+        # TLS checks expiry only once, and a connection can carry many requests.
+        if issued.expires < self._wall():
+            raise NotTrusted(f"The certificate of {peer.name} has expired: ask your administrator for a new token")
         return peer
 
     def not_revoked(self, peer: Peer | None) -> Peer:

@@ -5,6 +5,7 @@ import contextlib
 import datetime
 import shutil
 import signal
+import socket
 from unittest import mock
 
 import pytest
@@ -17,7 +18,7 @@ from distributed.protocol.serialize import ToPickle
 from computemesh.certificates import Role, key_pem, new_key, new_request
 from computemesh.dask_security import client_security
 from computemesh.driver.authority import open_authority
-from computemesh.driver_client import DriverClient, enrol, renew
+from computemesh.driver_client import DriverClient, enrol, host_and_port, renew
 from computemesh.errors import NotTrusted
 from computemesh.identity import Identity, load_identity, save_identity
 from computemesh.testing import async_wait_for
@@ -75,6 +76,16 @@ async def test_client_refuses_forged_scheduler(shared_cluster, tmp_path):
     async with listen("tls://127.0.0.1", lambda comm: comm.close(), ssl_context=forged.server_context()) as listener:
         with pytest.raises(CommClosedError, match="not on the driver's list"):
             await connect(listener.contact_address, **security.get_connection_args("client"))
+
+
+def test_sessions_cannot_be_resumed(shared_cluster):
+    context = shared_cluster.api.identity.client_context(())
+    for address in (shared_cluster.address, *dask_addresses(shared_cluster)):
+        with context.wrap_socket(socket.create_connection(host_and_port(address.removeprefix("tls://")))) as channel:
+            if address == shared_cluster.address:
+                channel.sendall(b"GET /v1/status HTTP/1.0\r\n\r\n")
+            assert channel.recv(1)
+            assert not channel.session.has_ticket
 
 
 async def test_new_certificates_work_at_once(shared_cluster):

@@ -1,0 +1,40 @@
+"""The driver stops trusting certificates that have expired or were revoked."""
+
+import datetime
+import time
+from unittest.mock import Mock
+
+import pytest
+
+from computemesh.certificates import Role
+from computemesh.driver.authority import open_authority
+from computemesh.driver.books import Books, Record
+from computemesh.driver.rights import Rights, RightsSettings
+from computemesh.errors import NotTrusted
+
+
+@pytest.fixture
+def clock():
+    return Mock(return_value=time.time())
+
+
+@pytest.fixture
+def rights(tmp_path, clock):
+    def record(kind, text, node="", **data):
+        books.apply(Record(0, clock(), kind, text, node, data))
+
+    books, authority = Books(), open_authority(tmp_path, datetime.datetime.now(datetime.UTC))
+    settings = RightsSettings("driver", "", authority, datetime.timedelta(days=1), 60, 10)
+    return Rights(settings, books, record, lambda *_: [], clock)
+
+
+def sign_in(rights, name):
+    return rights.sign_in(rights.create_token(Role.USER, 60, 1, name, (), ())["token"], "127.0.0.1")
+
+
+def test_request_after_expiry_refused(rights, clock):
+    peer, lifetime = sign_in(rights, "bob")
+    assert rights.trusted(peer) == peer
+    clock.return_value += lifetime + 1
+    with pytest.raises(NotTrusted, match="expired"):
+        rights.trusted(peer)
