@@ -45,6 +45,13 @@ class Issued:
     """It was lent to a task and cannot be renewed."""
     digest: str = ""
     """See `certificate_digest`. Empty in records of older versions, whose certificates are refused."""
+    node: str = ""
+    """The node that has the key of a delegated certificate."""
+
+    @property
+    def holders(self) -> set[str]:
+        """The names whose revocation includes this certificate."""
+        return {self.name, self.node} - {""}
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +109,9 @@ class Books:
     def serials_of(self, name: str) -> tuple[int, ...]:
         """Return the unrevoked certificates of a name. Expired ones count, because their connections can be open."""
         return tuple(
-            serial for serial, issued in self.certificates.items() if issued.name == name and serial not in self.denied
+            serial
+            for serial, issued in self.certificates.items()
+            if name in issued.holders and serial not in self.denied
         )
 
     def tokens_of(self, name: str) -> tuple[str, ...]:
@@ -168,6 +177,7 @@ class Books:
             record.data["expires"],
             bool(record.data.get("delegated")),
             record.data.get("digest", ""),
+            record.data.get("delegated_to", ""),
         )
         self.certificates = {serial: old for serial, old in self.certificates.items() if old.expires > record.time}
         self.certificates[int(record.data["serial"])] = issued

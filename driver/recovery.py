@@ -99,7 +99,7 @@ def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
     kept = {
         serial: issued
         for serial, issued in books.certificates.items()
-        if issued.digest in valid and issued.name not in excluded and issued.expires > time.time()
+        if issued.digest in valid and excluded.isdisjoint(issued.holders) and issued.expires > time.time()
     }
     return RecoveryPlan(
         kept=tuple(sorted({f"{issued.role} {issued.name}" for issued in kept.values()})),

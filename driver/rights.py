@@ -128,13 +128,15 @@ class Rights:
         """Sign a certificate of a user for a task of theirs; the scheduler vouches for whose task it is."""
         if self._books.holder_of(asked.user, self._wall()) not in (Role.USER, Role.ADMIN):
             return DelegateAnswer(number=asked.number, error=f"{asked.user} is not in this mesh any more")
+        if self._books.holder_of(asked.node, self._wall()) is not Role.NODE:
+            return DelegateAnswer(number=asked.number, error=f"The node {asked.node} is not in this mesh any more")
         lifetime = datetime.timedelta(seconds=config.seconds("driver.delegation-lifetime"))
         try:
             granted = self._sign(asked.request, Role.USER, asked.user, "", lifetime)
         except Refused as refusal:
             return DelegateAnswer(number=asked.number, error=str(refusal))
         text = f"Certificate of {asked.user} for the task {asked.key} on {asked.node}"
-        self._issued(granted, Role.USER, asked.user, text, delegated=True)
+        self._issued(granted, Role.USER, asked.user, text, delegated_to=asked.node)
         return DelegateAnswer(number=asked.number, certificate=granted.certificate.decode(), serial=str(granted.serial))
 
     def _sign(
@@ -149,13 +151,13 @@ class Rights:
         except NotTrusted as error:
             raise Refused(str(error), 400) from None
 
-    def _issued(self, granted: Granted, role: Role, name: str, text: str, delegated: bool = False) -> None:
+    def _issued(self, granted: Granted, role: Role, name: str, text: str, delegated_to: str = "") -> None:
         self._record(
             "certificate-issued",
             text,
             name if role is Role.NODE else "",
-            serial=str(granted.serial), role=role, name=name, expires=granted.expires, delegated=delegated,
-            digest=granted.digest,
+            serial=str(granted.serial), role=role, name=name, expires=granted.expires, delegated=bool(delegated_to),
+            delegated_to=delegated_to, digest=granted.digest,
         )  # fmt: skip
 
     def took_over(self, granted: Iterable[tuple[Granted, Role, str]]) -> None:

@@ -6,11 +6,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from computemesh.certificates import Role
+from computemesh.certificates import Peer, Role, new_key, new_request
 from computemesh.driver.authority import open_authority
 from computemesh.driver.books import Books, Record
 from computemesh.driver.rights import Rights, RightsSettings
 from computemesh.errors import NotTrusted
+from computemesh.protocol import DelegateRequest
 
 
 @pytest.fixture
@@ -38,3 +39,18 @@ def test_request_after_expiry_refused(rights, clock):
     clock.return_value += lifetime + 1
     with pytest.raises(NotTrusted, match="expired"):
         rights.trusted(peer)
+
+
+def test_revoked_node_loses_delegated_certificates(rights):
+    def delegate(node):
+        return rights.delegate(DelegateRequest(number=1, user="bob", node=node, key="task", request=request))
+
+    bob, _ = sign_in(rights, "bob")
+    request = new_request(new_key(), "task").decode()
+    for node in ("desk", "rack"):
+        rights.renew(Peer(Role.NODE, node, 0), {"request": request}, "")
+    on_desk, on_rack = delegate("desk"), delegate("rack")
+    revoked = rights.deny("desk", "admin")
+    assert int(on_desk.serial) in revoked
+    assert {int(on_rack.serial), bob.serial}.isdisjoint(revoked)
+    assert "desk is not in this mesh" in delegate("desk").error
