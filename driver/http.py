@@ -9,7 +9,7 @@ import time
 from typing import Any, ClassVar
 
 from computemesh.certificates import Peer, Role, peer_of
-from computemesh.errors import Refused
+from computemesh.errors import NotTrusted, Refused
 from computemesh.protocol import plain
 
 from . import draining
@@ -321,6 +321,11 @@ class Events(Handler):
         queue: asyncio.Queue[Record | None] = asyncio.Queue(maxsize=1000)
 
         def hear(record: Record) -> None:
+            try:
+                self.driver.rights.not_revoked(self.peer)
+            except NotTrusted:
+                self._gone.set()
+                return
             # A reader that is a thousand events behind is cut rather than let grow: it can ask again.
             if queue.full():
                 self._gone.set()

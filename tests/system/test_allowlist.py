@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import datetime
+import http.client
 import shutil
 import signal
 import socket
@@ -105,6 +106,17 @@ async def test_handshake_runs_no_code(shared_cluster, role):
     assert not any(await accepted(identity, addresses, extra=ToPickle(exploit)))
     assert not exploit.path.exists()
     await async_wait_for(lambda: shared_cluster.events("refused-pickle"))
+
+
+def test_revocation_ends_event_stream(shared_cluster):
+    context = issue(shared_cluster, "user", "watcher").client_context(())
+    with contextlib.closing(http.client.HTTPSConnection(shared_cluster.address, context=context, timeout=60)) as stream:
+        stream.request("GET", "/v1/events?follow=1&count=0")
+        response = stream.getresponse()
+        assert response.status == 200
+        shared_cluster.api.post("/v1/revoke", {"name": "watcher"})
+        for line in response:
+            assert b"certificates-denied" not in line
 
 
 def test_worker_reply_not_unpickled(shared_cluster):
