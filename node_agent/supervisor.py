@@ -149,7 +149,7 @@ class Supervisor:
     def update_allowlist(self, update: protocol.AllowlistUpdate) -> None:
         """Forward a change of the valid certificates to the worker and to the migration listener."""
         self._allowlist.apply(update)
-        self.carrier.denied = self._allowlist.revoked
+        self.carrier.update_allowlist(update)
         self._say(update)
 
     def certified(self) -> None:

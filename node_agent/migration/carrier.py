@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import socket
+import threading
 import time
 from asyncio import Future
 from collections.abc import Callable
@@ -18,8 +19,10 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
+from weakref import WeakSet
 
 from computemesh import protocol
+from computemesh.allowlist import Allowlist
 from computemesh.certificates import MeshContext, Role
 from computemesh.config import value
 from computemesh.identity import Identity
@@ -67,8 +70,24 @@ class Carrier:
         self._talking = 0
         self.user = 0
         """Who capsules are."""
-        self.denied: frozenset[int] = frozenset()
-        """Certificates that no longer count."""
+        self._allowlist = Allowlist()
+        self._verified: WeakSet[Wire] = WeakSet()
+        self._verifying = threading.Lock()
+        """Outgoing connections are verified in threads."""
+
+    def update_allowlist(self, update: protocol.AllowlistUpdate) -> None:
+        """Apply `update` and close the connections of revoked nodes."""
+        with self._verifying:
+            self._allowlist.apply(update)
+            for wire in self._verified:
+                if not self._allowlist.may_stay(wire.peer):
+                    wire.hang_up()
+
+    def _verify(self, wire: Wire) -> None:
+        with self._verifying:
+            if not self._allowlist.may_connect(wire.peer):
+                raise CannotMove(f"the certificate of {wire.peer.name} was revoked or is not on the driver's list")
+            self._verified.add(wire)
 
     async def open(self, find: Callable[[], proving.Ability]) -> None:
         """Find out whether this machine can move tasks, and take those of others from now on if it can."""
@@ -217,6 +236,11 @@ class Carrier:
     def _connected(self, to: str) -> Wire:
         """Speak to the agent at an address; blocks."""
         wire = Wire.to(to, self._identity.client_context((Role.NODE,)))
+        try:
+            self._verify(wire)
+        except CannotMove:
+            wire.close()
+            raise
         wire.rate = self._around.rate
         return wire
 
@@ -344,8 +368,7 @@ class Carrier:
 
     async def _take(self, wire: Wire) -> None:
         """Take a capsule from another agent, and tell the driver once that one says so."""
-        if wire.peer.serial in self.denied:
-            raise CannotMove("its certificate was revoked")
+        self._verify(wire)
         stock = self.stock
         offered = await stock.in_thread(crossing.hear_offer, wire)
         if (await self._expected(offered, wire.peer.name)).keep:

@@ -68,7 +68,7 @@ class Wire:
             plain.close()
             raise CannotMove(f"no agent of this mesh answers there: {error}") from None
         # The context has let nobody pass who has no certificate of the mesh.
-        peer = cast(Peer, peer_of(channel.getpeercert()))
+        peer = cast(Peer, peer_of(channel.getpeercert(), channel.getpeercert(binary_form=True)))
         channel.settimeout(SILENT_SECONDS)
         return cls(channel, peer)
 

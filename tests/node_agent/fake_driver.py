@@ -38,7 +38,7 @@ class Authority:
     def __init__(self) -> None:
         self.authority = new_authority(datetime.datetime.now(datetime.UTC))
         self.issued: dict[str, str] = {}
-        self.on_issue: Callable[[protocol.Message], None] = lambda update: None
+        self.subscribers: list[Callable[[protocol.AllowlistUpdate], None]] = []
 
     @property
     def pin(self) -> str:
@@ -50,7 +50,8 @@ class Authority:
         lifetime = datetime.timedelta(seconds=life)
         pem = certificate_pem(sign(self.authority, request, role, name, ["127.0.0.1"], began, lifetime))
         self.issued[certificate_digest(pem)] = name
-        self.on_issue(protocol.AllowlistUpdate(valid=self.issued, incremental=True))
+        for notify in self.subscribers:
+            notify(protocol.AllowlistUpdate(valid=self.issued, incremental=True))
         return pem
 
     def identity(self, folder: Path, role: Role, name: str, driver: str, **times: float) -> Identity:
@@ -102,7 +103,7 @@ class FakeDriver:
         sockets = bind_sockets(self.port, "127.0.0.1")
         self.port = sockets[0].getsockname()[1]
         self.server.add_sockets(sockets)
-        self.authority.on_issue = self.tell
+        self.authority.subscribers.append(self.tell)
 
     @property
     def address(self) -> str:

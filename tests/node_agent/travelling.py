@@ -85,6 +85,8 @@ class Node:
             rate=lambda: self.rate,
         )
         self.carrier = Carrier(identity, around, random.Random(self.name))
+        self.carrier.update_allowlist(protocol.AllowlistUpdate(valid=self.authority.issued))
+        self.authority.subscribers.append(self.carrier.update_allowlist)
         self.movables = Movables(
             Path(self.house.tasks), lambda message: loop.call_soon_threadsafe(self.carrier.hear, message) and None
         )
