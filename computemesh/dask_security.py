@@ -11,7 +11,7 @@ from distributed.security import Security
 from .allowlist import Allowlist, AllowlistUpdate
 from .certificates import MeshContext, Role
 from .driver_client import DriverClient, Status
-from .errors import ComputeMeshError
+from .errors import BadConfiguration, ComputeMeshError
 from .identity import Identity
 from .peer_verification import PeerVerifier
 
@@ -30,7 +30,8 @@ class MeshSecurity(Security):
     identity : Identity
         The certificate and key of this process.
     verifier : PeerVerifier, optional
-        Checks each peer before the first read. The default has no allowlist, so it does not detect revocation.
+        Checks each peer before the first read. Required for a worker or scheduler. Without it, a client accepts
+        any scheduler certificate of the mesh, even a revoked one. See `client_security`.
     """
 
     def __init__(self, identity: Identity, verifier: PeerVerifier | None = None) -> None:
@@ -45,10 +46,15 @@ class MeshSecurity(Security):
             tls_scheduler_key=str(identity.key),
         )
         self.identity = identity
+        self._client_only = verifier is None
         self.verifier = verifier or PeerVerifier(allowlist=None)
         self._contexts: dict[tuple[str, bool], MeshContext] = {}
 
     def _context(self, role: str, server: bool) -> ssl.SSLContext:
+        if self._client_only and (server or role != "client"):
+            raise BadConfiguration(
+                f"A {role} without a verifier would accept revoked nodes: start it with `mesh join` or `mesh up`"
+            )
         found = self._contexts.get((role, server))
         if found is None:
             expected = (Role.SCHEDULER,) if role == "client" else (Role.SCHEDULER, Role.NODE)

@@ -15,6 +15,7 @@ from computemesh import peer_verification
 from computemesh.allowlist import Allowlist, AllowlistUpdate
 from computemesh.certificates import Role
 from computemesh.dask_security import MeshSecurity
+from computemesh.errors import BadConfiguration
 from computemesh.peer_verification import PeerVerifier
 from computemesh.testing import async_wait_for
 from tests.node_agent.fake_driver import Authority
@@ -146,6 +147,18 @@ async def test_connection_outlives_certificate_until_revoked(pair):
 
 @pytest.mark.parametrize("scheme", ["tcp", "ws", "wss"])
 async def test_other_transports_refused(tmp_path, scheme):
-    arguments = MeshSecurity(Pair(tmp_path, incoming=False).identity).get_connection_args("scheduler")
+    pair = Pair(tmp_path, incoming=False)
+    arguments = MeshSecurity(pair.identity, pair.verifier).get_connection_args("scheduler")
     with pytest.raises((RuntimeError, CommClosedError), match=r"encryption required|tls:// addresses only"):
         await connect(f"{scheme}://127.0.0.1:1", timeout=1, **arguments)
+
+
+async def test_no_node_accepted_without_verifier(tmp_path):
+    pair = Pair(tmp_path, incoming=False)
+    security = MeshSecurity(pair.identity)
+    for arguments in (security.get_listen_args, security.get_connection_args):
+        with pytest.raises(BadConfiguration, match="revoked nodes"):
+            arguments("worker")
+    async with listen("tls://127.0.0.1", lambda comm: comm.close(), ssl_context=pair.node.server_context()) as listener:
+        with pytest.raises(CommClosedError):
+            await connect(listener.contact_address, **security.get_connection_args("client"))

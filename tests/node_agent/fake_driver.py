@@ -30,6 +30,7 @@ from computemesh.certificates import (
 )
 from computemesh.dask_security import MeshSecurity
 from computemesh.identity import Identity, load_identity, save_identity
+from computemesh.peer_verification import PeerVerifier
 
 
 class Authority:
@@ -213,4 +214,4 @@ class Enrolment(Route):
 def scheduler_security(driver: FakeDriver) -> MeshSecurity:
     """Return the TLS credentials of the driver's scheduler."""
     identity = driver.authority.identity(driver.folder / "scheduler", Role.SCHEDULER, "scheduler", driver.address)
-    return MeshSecurity(identity)
+    return MeshSecurity(identity, PeerVerifier(allowlist=None))

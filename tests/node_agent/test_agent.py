@@ -16,6 +16,7 @@ from computemesh.dask_security import MeshSecurity
 from computemesh.errors import Interrupted, TaskDied
 from computemesh.node import Harvest
 from computemesh.node_agent.cgroups import OWN, ROOT, Wanted, group_name, make_group, mechanism, places
+from computemesh.peer_verification import PeerVerifier
 from computemesh.testing import async_wait_for
 
 from .fake_driver import FakeDriver
@@ -178,7 +179,7 @@ async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) ->
     await mesh.worker_of(agent)
     (address,) = mesh.scheduler.workers
     other = mesh.driver.authority.identity(mesh.homes / "other", Role.NODE, "n2", mesh.driver.address)
-    security = MeshSecurity(other)
+    security = MeshSecurity(other, PeerVerifier(allowlist=None))
     async with rpc(address, connection_args=security.get_connection_args("worker")) as peer:
         assert (await peer.identity())["id"]
     serial = x509.load_pem_x509_certificate(other.certificate.read_bytes()).serial_number

@@ -24,6 +24,7 @@ from computemesh.certificates import (
 )
 from computemesh.dask_security import MeshSecurity
 from computemesh.identity import Identity, save_identity
+from computemesh.peer_verification import PeerVerifier
 from computemesh.protocol import (
     AllowlistUpdate,
     Answer,
@@ -134,7 +135,10 @@ async def test_the_child_serves_answers_and_ends_with_its_link(tmp_path):
     async with running_child(tmp_path) as (who, driver, process, address):
         assert address.startswith("tls://127.0.0.1:")
         driver.say(Nodes(nodes=(node("desk", pools=("day",)),)))
-        node_security, user_security = MeshSecurity(who[Role.NODE]), MeshSecurity(who[Role.USER])
+        node_security, user_security = (
+            MeshSecurity(who[Role.NODE], PeerVerifier(allowlist=None)),
+            MeshSecurity(who[Role.USER]),
+        )
         async with (
             Worker(address, name="desk", nthreads=1, security=node_security, protocol="tls", host="127.0.0.1"),
             Client(address, security=user_security, asynchronous=True) as client,
@@ -178,7 +182,12 @@ async def test_the_next_driver_goes_on_with_the_scheduler_of_one_that_died(tmp_p
     async with (
         running_child(tmp_path) as (who, driver, _, address),
         Worker(
-            address, name="desk", nthreads=1, security=MeshSecurity(who[Role.NODE]), protocol="tls", host="127.0.0.1"
+            address,
+            name="desk",
+            nthreads=1,
+            security=MeshSecurity(who[Role.NODE], PeerVerifier(allowlist=None)),
+            protocol="tls",
+            host="127.0.0.1",
         ) as desk,
     ):
         await driver.hear(WorkerSeen)

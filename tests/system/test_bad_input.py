@@ -291,11 +291,12 @@ async def test_a_pickle_from_a_node_is_not_read(up: MeshHarness, tmp_path):
     from distributed.protocol.serialize import ToPickle
 
     from computemesh.dask_security import MeshSecurity
+    from computemesh.peer_verification import PeerVerifier
 
     evidence = tmp_path / "evidence"
     made = up.token("node")
     node = enrol(up.address, made["ca"], made["token"], tmp_path / "node", "liar")
-    security = MeshSecurity(node)
+    security = MeshSecurity(node, PeerVerifier(allowlist=None))
     for wrapped in (ToPickle(WritesAFile(evidence)), to_serialize(WritesAFile(evidence))):
         comm = await connect(up.api.status().scheduler, **security.get_connection_args("worker"))
         try:
