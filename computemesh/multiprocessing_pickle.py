@@ -14,6 +14,7 @@ import io
 import multiprocessing.process
 import os
 import pickle
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from multiprocessing.context import get_spawning_popen
@@ -24,6 +25,8 @@ from uuid import uuid4
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import cloudpickle
+
+from .when_imported import when_imported
 
 _Definition = FunctionType | type
 _StateSetter = Callable[[_Definition, Any], object]
@@ -55,6 +58,7 @@ def install() -> None:
     if getattr(ForkingPickler, "reducer_override", None) is _reduce:
         return
     ForkingPickler.reducer_override = _reduce  # type: ignore[method-assign,assignment]
+    when_imported("joblib.pool", _extend_joblib)
     for name in _STATE_SETTERS:
         setattr(cloudpickle.cloudpickle, name, _registering(getattr(cloudpickle.cloudpickle, name)))
 
@@ -66,6 +70,18 @@ def uninstall() -> None:
     del ForkingPickler.reducer_override
     for name in _STATE_SETTERS:
         setattr(cloudpickle.cloudpickle, name, getattr(cloudpickle.cloudpickle, name).__wrapped__)
+
+
+def _extend_joblib() -> None:
+    """Make the pickler of joblib's ``multiprocessing`` backend follow `ForkingPickler`, also after `uninstall`."""
+
+    def reducer_override(pickler: ForkingPickler, value: object) -> Any:
+        installed = getattr(ForkingPickler, "reducer_override", None) is _reduce
+        return _reduce(pickler, value) if installed else NotImplemented
+
+    # The class is private to joblib. A version without it must still be importable.
+    if (pickler := getattr(sys.modules["joblib.pool"], "CustomizablePickler", None)) is not None:
+        pickler.reducer_override = reducer_override
 
 
 def _registering(set_state: _StateSetter) -> _StateSetter:

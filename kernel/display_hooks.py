@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from .when_imported import when_imported
+from computemesh.when_imported import when_imported
 
 _MODULE = "IPython.core.display_functions"
 

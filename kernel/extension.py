@@ -12,8 +12,7 @@ from IPython.core.error import UsageError
 from IPython.core.magic import Magics, cell_magic, line_magic, magics_class, no_var_expand, output_can_be_silenced
 
 from computemesh.errors import BadRequirement, ComputeMeshError
-
-from .when_imported import when_imported
+from computemesh.when_imported import when_imported
 
 
 class LazyMeshClient:

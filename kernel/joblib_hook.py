@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from .when_imported import when_imported
+from computemesh.when_imported import when_imported
 
 
 def register_joblib() -> None:

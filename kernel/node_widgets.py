@@ -13,7 +13,7 @@ import functools
 import sys
 from typing import Any
 
-from .when_imported import when_imported
+from computemesh.when_imported import when_imported
 
 
 @functools.cache

@@ -61,7 +61,7 @@ print(dask.config.get("scheduler", None))
 
 def test_a_module_that_cannot_be_imported_fails_as_ever():
     code = """
-from computemesh.kernel.when_imported import when_imported
+from computemesh.when_imported import when_imported
 when_imported("no_such_module_here", lambda: print("acted"))
 try:
     import no_such_module_here

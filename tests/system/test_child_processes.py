@@ -45,6 +45,11 @@ def check_pool(method):
         assert list(pool.map(shift, points, timeout=60)) == expected
     assert (offset, calls) == (0, 0)
 
+def check_joblib():
+    from joblib import Parallel, delayed
+    results = Parallel(2, backend="multiprocessing", timeout=60)(delayed(shift)(Point(x)) for x in (1, 2))
+    assert [point for point, _ in results] == [Point(1), Point(2)]
+
 def is_locked():
     return lock.locked()
 
@@ -123,6 +128,10 @@ def test_task(run):
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_pool_without_fork(run, method):
     run("check_pool", method)
+
+
+def test_joblib_multiprocessing(run):
+    run("check_joblib")
 
 
 def test_dask_submit(client, notebook):

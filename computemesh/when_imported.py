@@ -28,8 +28,8 @@ class _Watcher(MetaPathFinder):
         self._name, self._act = name, act
 
     def stop(self) -> None:
-        if self in sys.meta_path:
-            sys.meta_path.remove(self)
+        # Removal in place could make an import in another thread skip a finder.
+        sys.meta_path = [finder for finder in sys.meta_path if finder is not self]
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
