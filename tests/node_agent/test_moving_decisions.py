@@ -199,7 +199,7 @@ NoNewPrivs:\t1
         ("", "", ""),
         ("CapBnd:\t0000000000000000", "CapBnd:\t0000000000200000", "capabilities"),
         ("Uid:\t0\t0", "Uid:\t0\t1000", "the user 0"),
-        ("Groups:\t", "Groups:\t27", "supplementary groups 27"),
+        ("Groups:\t", "Groups:\t27", "the supplementary groups 27"),
         ("NoNewPrivs:\t1", "NoNewPrivs:\t0", "a way to new rights"),
     ],
 )

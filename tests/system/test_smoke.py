@@ -122,7 +122,7 @@ def test_readme_snippets(cluster: MeshHarness, environment: dict[str, str], tmp_
     assert re.search("ran on (desk|rack)", output_of(why, "execute_result"))
     assert any("arange" in placement["key"] for placement in cluster.api.get("/v1/placements?count=1000"))
     assert output_of(plugin, "execute_result") == "True"
-    assert "ran on" in output_of(other_why, "execute_result")
+    assert re.match(r"abs-\w+ (ran on|is memory)", output_of(other_why, "execute_result")), "its cluster knows it"
 
 
 def test_papermill_runs_on_node(environment: dict[str, str], tmp_path: Path):
