@@ -258,6 +258,8 @@ def run_tier(tier, arguments, expression=None):
     say('pytest -m "%s"' % expression)
     prefix = as_root("run the %s tier" % tier) if tier in ROOT_TIERS else []
     options = ["-m", "pytest", "-m", expression] + (PARALLEL if tier in PARALLEL_TIERS else []) + arguments
+    if prefix:
+        prefix += ["env", "HYPOTHESIS_STORAGE_DIRECTORY=/var/cache/computemesh/hypothesis"]
     # Under sudo, leave no cache files in the clone that only root can remove.
     return python(["-B"] + options + ["-p", "no:cacheprovider"] if prefix else options, prefix)
 

@@ -342,6 +342,7 @@ def test_a_user_may_not_run_code_in_the_scheduler(up: MeshHarness, tmp_path):
         assert client.run_on_scheduler(os.getpid) > 0
 
 
+@pytest.mark.netns  # Only root can list the sockets of a sandboxed process.
 def test_nothing_listens_but_the_ports_that_speak_tls(up: MeshHarness, tmp_path):
     """Driver and scheduler one port each, a node's worker one, and its agent where it can move tasks; no plain HTTP."""
     up.start_nodes("quiet")

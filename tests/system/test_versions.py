@@ -94,8 +94,9 @@ class Machine:
 
     def left(self) -> list[str]:
         own = {"index", "bin", "units", ".cache", ".rustup"}  # the last two are pip's: it asks for Rust's version
-        found = [*self.folder.iterdir(), *self.folder.glob("units/*"), *self.folder.glob(".config/systemd/user/*")]
-        return [path.name for path in found if path.name not in own]
+        found = [*self.folder.iterdir(), *self.folder.glob("units/*"), *self.folder.glob(".config/**/*")]
+        systemd = self.folder / ".config/systemd/user"  # Other services share this directory and its parents.
+        return [path.name for path in found if path.name not in own and not systemd.is_relative_to(path)]
 
 
 def offered(cluster: MeshHarness) -> dict[str, bytes]:
