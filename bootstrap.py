@@ -46,7 +46,6 @@ DEBIAN_PACKAGES = {
     "libseccomp.so.2": "libseccomp2",
     "libXss.so.1": "libxss1",
     "msiinfo": "msitools",
-    "node": "nodejs",
     "systemd-analyze": "systemd",
     "wixl": "wixl",
     "xdotool": "xdotool",
@@ -59,7 +58,7 @@ BROWSER = ["chromium", "libatomic.so.1"]  # The Node.js program in Playwright ne
 TIERS = {
     "default": SANDBOX + DESKTOP,
     "e2e": SANDBOX + DESKTOP + ["curl"],
-    "packaging": SANDBOX + ["curl", "node", "wixl", "msiinfo", "systemd-analyze"],
+    "packaging": SANDBOX + ["curl", "libatomic.so.1", "wixl", "msiinfo", "systemd-analyze"],
     "browser": SANDBOX + BROWSER,
     "netns": SANDBOX + ["ip"],
     "criu": SANDBOX + BROWSER + ["ip"],

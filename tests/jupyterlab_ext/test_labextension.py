@@ -3,12 +3,14 @@
 import gzip
 import importlib.util
 import json
+import os
 import re
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
 
+import playwright
 import pytest
 
 ROOT = Path(__file__).parents[2]
@@ -21,8 +23,10 @@ VARIABLE = re.compile(r"--jp-[\w-]+")
 
 @pytest.mark.timeout(600)
 @pytest.mark.packaging
-def test_what_is_committed_is_what_the_sources_build_and_their_tests_pass():
-    """Needs node.js, which `make test-packaging` installs, and the npm registry; never skipped."""
+def test_what_is_committed_is_what_the_sources_build_and_their_tests_pass(monkeypatch):
+    """Needs the npm registry."""
+    # Debian 12's Node.js is too old for the build. Playwright includes a recent one, at a locked version.
+    monkeypatch.setenv("PATH", str(Path(playwright.__file__).with_name("driver")), prepend=os.pathsep)
     done = subprocess.run([sys.executable, str(BUILD), "--check"], capture_output=True, text=True, timeout=590)
     assert done.returncode == 0, done.stdout + done.stderr
 
