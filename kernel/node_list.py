@@ -44,7 +44,7 @@ LIVE_SECONDS = 120.0
 HEADINGS = ("node", "site", "state", "cores", "RAM", "GPU", "load", "score")
 
 
-def cells_of(row: NodeRow) -> tuple[str, ...]:
+def node_cells(row: NodeRow) -> tuple[str, ...]:
     """Return `row` as the texts of a table."""
     return (
         row.name,
@@ -98,7 +98,7 @@ class NodeList(tuple[NodeRow, ...]):
     def __repr__(self) -> str:
         if not self:
             return "No node has joined the mesh yet."
-        table = [HEADINGS, *(cells_of(row) for row in self)]
+        table = [HEADINGS, *(node_cells(row) for row in self)]
         widths = [max(len(line[column]) for line in table) for column in range(len(HEADINGS))]
         lines = ["  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)) for line in table]
         return "\n".join(line.rstrip() for line in lines)
@@ -113,7 +113,7 @@ class NodeList(tuple[NodeRow, ...]):
 def _html_row(row: NodeRow) -> str:
     # A dot beside words, not colour alone: the state must be readable without seeing colours.
     colour = "var(--jp-success-color1, #2e7d32)" if row.available else "var(--jp-warn-color1, #b26a00)"
-    texts = [escape(text) for text in cells_of(row)]
+    texts = [escape(text) for text in node_cells(row)]
     texts[2] = f"<span style='color:{colour}'>●</span> {texts[2]}"
     return "<tr>" + "".join(f"<td style='text-align:left'>{text}</td>" for text in texts) + "</tr>"
 

@@ -19,10 +19,10 @@ from computemesh.when_imported import when_imported
 @functools.cache
 def watch_widgets() -> None:
     """Do so in this process, once widgets are imported. Not for the notebook's own, where they have a kernel."""
-    when_imported("comm", _replace)
+    when_imported("comm", _replace_comms)
 
 
-def _replace() -> None:
+def _replace_comms() -> None:
     from .node_output import current_sink
 
     comm: Any = sys.modules["comm"]

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Protocol
 
-Buffer = bytes | bytearray | memoryview
+from computemesh.checkpointing import Buffer as Buffer
 
 _HEAD = struct.Struct("!BI")
 _MOST_PARTS = 1_000_000

@@ -6,7 +6,7 @@ import ctypes
 from typing import Any
 
 # A window may close between two questions; Xlib would end the process for that.
-_on_error = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p)(lambda _display, _event: 0)
+_ignore_x_error = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p)(lambda _display, _event: 0)
 
 
 class Screen:
@@ -20,7 +20,7 @@ class Screen:
             ctypes.c_void_p, ctypes.c_ulong, ctypes.c_ulong, ctypes.c_long, ctypes.c_long, ctypes.c_int, ctypes.c_ulong,
             *[ctypes.c_void_p] * 5,
         ]  # fmt: skip
-        x11.XSetErrorHandler(_on_error)
+        x11.XSetErrorHandler(_ignore_x_error)
         self._x11, self._display = x11, display
         self._root = x11.XDefaultRootWindow(display)
         names = (b"_NET_ACTIVE_WINDOW", b"_NET_WM_STATE", b"_NET_WM_STATE_FULLSCREEN")

@@ -15,7 +15,7 @@ import click
 
 from computemesh.options import USUAL_HOME, home_option, with_json
 
-with_home = home_option(f"Home of the agent.  {USUAL_HOME}")
+with_agent_home = home_option(f"Home of the agent.  {USUAL_HOME}")
 
 
 def _ask(home: Path | None, what: str, **about: Any) -> dict[str, Any]:
@@ -40,7 +40,7 @@ def _home(home: Path | None) -> Path:
 
 @click.command()
 @click.argument("duration", nargs=-1)
-@with_home
+@with_agent_home
 def pause(duration: tuple[str, ...], home: Path | None) -> None:
     """Take this machine back at once: lend nothing for DURATION (such as 2h or 30 min), or until `mesh resume`.
 
@@ -61,7 +61,7 @@ def pause(duration: tuple[str, ...], home: Path | None) -> None:
 
 
 @click.command()
-@with_home
+@with_agent_home
 def resume(home: Path | None) -> None:
     """End a pause of this machine."""
     said = _ask(home, "resume")
@@ -71,7 +71,7 @@ def resume(home: Path | None) -> None:
 @click.command()
 @click.option("--forget", is_flag=True, help="Forget the mesh too: joining again needs a new token.")
 @click.option("--uninstall", is_flag=True, help="Forget it, and remove service, files and ComputeMesh itself.")
-@with_home
+@with_agent_home
 def leave(forget: bool, uninstall: bool, home: Path | None) -> None:
     """Take this machine out of the mesh: give all back, say goodbye, and end the agent."""
     from .leaving import leave, remove_everything
@@ -88,7 +88,7 @@ def leave(forget: bool, uninstall: bool, home: Path | None) -> None:
 
 @click.command()
 @with_json
-@with_home
+@with_agent_home
 def status(as_json: bool, home: Path | None) -> None:
     """Say in a sentence what this machine's agent does."""
     said = _ask(home, "status")
@@ -113,7 +113,7 @@ def policy() -> None:
 
 @policy.command()
 @with_json
-@with_home
+@with_agent_home
 def show(as_json: bool, home: Path | None) -> None:
     """Show each field, its value, and whose it is: built-in, default (administrator), owner or ceiling."""
     settings, file, wrong = _settings(home)
@@ -140,7 +140,7 @@ def show(as_json: bool, home: Path | None) -> None:
 @policy.command(name="set")
 @click.argument("field")
 @click.argument("value", nargs=-1, required=True)
-@with_home
+@with_agent_home
 def set_field(field: str, value: tuple[str, ...], home: Path | None) -> None:
     """Set FIELD of this machine's policy, such as `mesh policy set idle 10 min`; it counts within a second.
 
@@ -156,7 +156,7 @@ def set_field(field: str, value: tuple[str, ...], home: Path | None) -> None:
 
 @policy.command()
 @click.argument("field")
-@with_home
+@with_agent_home
 def unset(field: str, home: Path | None) -> None:
     """Let the administrator's default, or what is built in, count for FIELD again."""
     from computemesh.errors import BadConfiguration
@@ -169,7 +169,7 @@ def unset(field: str, home: Path | None) -> None:
 
 @policy.command()
 @click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
-@with_home
+@with_agent_home
 def check(file: Path | None, home: Path | None) -> None:
     """Say whether a policy FILE can be used (this machine's own unless named), and which line is wrong if not.
 
@@ -192,7 +192,7 @@ def check(file: Path | None, home: Path | None) -> None:
 
 
 @policy.command()
-@with_home
+@with_agent_home
 def explain(home: Path | None) -> None:
     """Say in one sentence why this machine is or is not lent now, and when that changes."""
     click.echo(_ask(home, "status")["sentence"])
@@ -214,7 +214,7 @@ def _with_system(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @service.command(name="install")
 @_with_system
-@with_home
+@with_agent_home
 def install_service(system: bool, home: Path | None) -> None:
     """Install and start the service of a machine that has joined; `mesh join --background` does both."""
     from computemesh.identity import home_folder
@@ -227,7 +227,7 @@ def install_service(system: bool, home: Path | None) -> None:
 
 @service.command(name="uninstall")
 @_with_system
-@with_home
+@with_agent_home
 def uninstall_service(system: bool, home: Path | None) -> None:
     """Stop the service and remove every trace of it."""
     from computemesh.identity import home_folder
@@ -240,7 +240,7 @@ def uninstall_service(system: bool, home: Path | None) -> None:
 
 @service.command(name="status")
 @_with_system
-@with_home
+@with_agent_home
 def service_status(system: bool, home: Path | None) -> None:
     """Say whether the service is installed and runs."""
     from computemesh.identity import home_folder

@@ -21,13 +21,13 @@ from .displays import Displays
 LOOK_SECONDS = 2.0
 AGAIN_SECONDS = 30.0
 """How often it is looked for a source that is not there."""
-Source = Callable[[], str]
+SignalSource = Callable[[], str]
 
 
 class Signs:
     """Asks all sources now and then, and remembers what they said."""
 
-    def __init__(self, sources: Sequence[Source], clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, sources: Sequence[SignalSource], clock: Callable[[], float] = time.monotonic) -> None:
         self._sources, self._clock = sources, clock
         self._due = float("-inf")
         self.seen = ""
@@ -41,7 +41,7 @@ class Signs:
         return self.seen
 
 
-def _asked(source: Source) -> str:
+def _asked(source: SignalSource) -> str:
     try:
         return source()
     except (OSError, ValueError, KeyError, AttributeError, ImportError):
@@ -52,9 +52,9 @@ def _asked(source: Source) -> str:
 class Coming:
     """A source that may come after the agent, as a desktop after a service, and come back after it went."""
 
-    def __init__(self, connect: Callable[[], Source], clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, connect: Callable[[], SignalSource], clock: Callable[[], float] = time.monotonic) -> None:
         self._connect, self._clock = connect, clock
-        self._source: Source | None = None
+        self._source: SignalSource | None = None
         self._due = float("-inf")
 
     def __call__(self) -> str:
@@ -198,7 +198,7 @@ def assertion_words(said: str) -> str:
     return ""
 
 
-def find_signs(activity: Iterable[object]) -> list[Source]:
+def find_signs(activity: Iterable[object]) -> list[SignalSource]:
     """Return what to ask on this machine; `activity` are its sources of input, whose displays are asked too."""
     if sys.platform == "win32":
         return [windows_notification_state]

@@ -27,7 +27,7 @@ JOBS = 50
 """Jobs of one answer."""
 LOOKED_AT = 2_000
 """Newest executions, and placements, that are gone through for what a stage used and where."""
-AT_ONCE = 500
+STAGE_BATCH_SIZE = 500
 """Stages that are counted before the scheduler goes on with its tasks."""
 DONE = ("memory", "released", "forgotten")
 WAITING = ("waiting", "queued", "no-worker")
@@ -112,7 +112,7 @@ class Stages:
             stages = {}
             await self._jobs.count(job)
             for number, (name, stage) in enumerate(list(job.stages.items())):
-                if number % AT_ONCE == 0:
+                if number % STAGE_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
                 stages[name] = counts(stage.states, stage.failed, stage.dropped)
             found.append((job, stages, {name: sum(each[name] for each in stages.values()) for name in counts({})}))

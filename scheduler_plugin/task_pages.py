@@ -22,7 +22,7 @@ from .roster import Roster
 from .shadows import Shadows
 from .task_records import TaskRecords
 
-MOST = 100
+MAX_PAGE_ROWS = 100
 """Tasks of a stage that are named, and nodes of a placement."""
 LOOKED_AT = 5_000
 """Newest placements that are looked through for tasks of a stage."""
@@ -68,7 +68,7 @@ class TaskPages:
         rows: dict[Any, dict[str, Any]] = {}
         found = itertools.chain(self._running(name), self._failed(name), self._ended(name), self._placed(name))
         for key, state, node, seconds in found:
-            if len(rows) >= MOST:
+            if len(rows) >= MAX_PAGE_ROWS:
                 break
             rows.setdefault(key, {"key": str(key), "state": state, "node": node, "seconds": seconds})
         return {"name": stage.group.prefix.name, "tasks": list(rows.values()), "more": max(0, stage.sent - len(rows))}
@@ -108,8 +108,8 @@ class TaskPages:
             **found,
             "name": key_split(key),
             "asks": why["requirement"],
-            "eligible": why["eligible"][:MOST],
-            "excluded": why["excluded"][:MOST],
+            "eligible": why["eligible"][:MAX_PAGE_ROWS],
+            "excluded": why["excluded"][:MAX_PAGE_ROWS],
             "chosen": why["chosen"],
             "yours": own or bool(printed),
             "running": self._running_now(key),
