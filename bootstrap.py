@@ -31,8 +31,8 @@ LOCK = os.path.join(HERE, "requirements.lock")
 UV_VERSION = "0.13.15"
 SOURCES = ["computemesh", "scheduler_plugin", "driver", "node_agent", "kernel", "jupyterlab_ext"]
 BENCHMARKS = (
-    "startup cell overhead makespan notebook batch reaction owner_impact loss straggler silence churn migration "
-    "checkpoint screen"
+    "startup cell overhead makespan notebook batch owner_reaction owner_impact node_loss straggler "
+    "failure_detection churn migration checkpoint dashboard"
 ).split()
 
 # The Debian package of each program or library that tests use.
@@ -114,8 +114,8 @@ def python_with_pip(folder):
     from importlib.util import find_spec
     from pathlib import Path
 
-    from computemesh.environments import make_environment
-    from computemesh.errors import ComputeMeshError
+    from computemesh.environments.venv import make_environment
+    from computemesh.exceptions import ComputeMeshError
 
     try:
         return sys.executable if find_spec("pip") else str(make_environment(Path(folder, "pip"), say))
@@ -240,9 +240,9 @@ def python(arguments, prefix=()):
 
 
 def lint():
-    for tool in (["ruff", "check", "."], ["ruff", "format", "--check", "."], ["mypy"]):
+    for tool in (["ruff", "check", "."], ["ruff", "format", "--check", "."], ["lint-imports"], ["mypy"]):
         say(" ".join(tool))
-        if python(["-m"] + tool) != 0:
+        if subprocess.call([os.path.join(os.path.dirname(venv_python()), tool[0])] + tool[1:], cwd=HERE) != 0:
             sys.exit(1)
 
 

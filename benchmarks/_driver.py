@@ -12,11 +12,19 @@ import sys
 import time
 from pathlib import Path
 
-from computemesh.driver.journal import Journal
-from computemesh.driver.scheduler_child import LARGE, MEASURES_SECONDS
-from computemesh.node import Network, Node, NodeFacts, Sample
-from computemesh.node_changes import nodes_changed, with_measures_later
-from computemesh.protocol import FromChild, Nodes, SchedulerEvent, WorkerSeen, decode, encode
+from computemesh.driver.scheduler.supervisor import LARGE, MEASURES_SECONDS
+from computemesh.driver.state.sqlite import Journal
+from computemesh.models.node import Network, Node, NodeFacts, Sample
+from computemesh.protocol.control import (
+    FromChild,
+    Nodes,
+    SchedulerEvent,
+    WorkerSeen,
+    decode,
+    encode,
+    nodes_changed,
+    with_measures_later,
+)
 from computemesh.testing import async_wait_for
 
 SPEEDS = (1.0, 2.0, 4.0, 8.0)

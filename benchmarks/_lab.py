@@ -14,6 +14,6 @@ def crowd(nodes: int) -> Iterator[tuple[Path, int]]:
     """Give the home and the process of a driver that knows so many nodes."""
     with MeshHarness() as cluster:
         arguments = (cluster.home, cluster.port, cluster.scheduler_port, nodes)
-        process = cluster.start(DRIVER, "benchmarks._crowd", *map(str, arguments))
+        process = cluster.start(DRIVER, "benchmarks._simulated_driver", *map(str, arguments))
         wait_for(lambda: "ready" in cluster.log(DRIVER), "the driver to start")
         yield cluster.home, process.pid

@@ -15,10 +15,9 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
+from benchmarks._desktop import PRODUCTION_PRIORITY
 from computemesh.testing import DRIVER, MeshHarness
 from computemesh.testing.network import Host, wired
-
-from ._desktop import PRODUCTION_PRIORITY
 
 Answer = TypeVar("Answer")
 ROOT = Path(__file__).parents[1]
@@ -95,7 +94,7 @@ class Mesh(Cluster):
         return self.dask_client()
 
     def _ask(self, name: str, what: str) -> None:
-        from computemesh.node_agent.control import ask_agent
+        from computemesh.node_agent.control_server import ask_agent
 
         ask_agent(self.home_of(name) / "node", what)
 

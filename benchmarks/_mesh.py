@@ -16,7 +16,7 @@ def mesh_cluster(workers: int, threads: int = 1) -> Iterator[tuple[Any, Any]]:
     """Give a cluster and its client, once all workers have told of their capsules."""
     from distributed import Client
 
-    from computemesh.node_agent.capsule_plugin import CapsulePlugin
+    from computemesh.node_agent.executors.process.plugin import CapsulePlugin
     from computemesh.scheduler_plugin import MeshPlugin
     from computemesh.testing.dask_cluster import process_cluster
 

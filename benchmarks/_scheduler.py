@@ -14,8 +14,8 @@ import sys
 from distributed import Scheduler
 
 from computemesh.scheduler_plugin import MeshPlugin
-from computemesh.scheduler_plugin.garbage import collect_in_pauses
-from computemesh.scheduler_plugin.link import Link
+from computemesh.scheduler_plugin.server.__main__ import collect_in_pauses
+from computemesh.scheduler_plugin.server.driver_connection import Link
 
 
 async def main(link_socket: str) -> None:

@@ -15,8 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from ._mesh import mesh_cluster
-from .result import Direction, Result, median, spread_of
+from benchmarks._mesh import mesh_cluster
+from benchmarks.result import Direction, Result, median, spread_of
 
 GOAL = 1.8
 NOTEBOOKS = 6
@@ -26,8 +26,8 @@ CELLS = ("import time\ntotal = 0", "for number in range(5):\n    time.sleep(0.1)
 _BATCH = """
 import computemesh as mesh
 from pathlib import Path
-from computemesh.kernel.batch import Wishes
-from computemesh.kernel.batch_run import run_batch
+from computemesh.kernel.notebook.batch import Wishes
+from computemesh.kernel.notebook.batch import run_batch
 mesh.connect({address!r})
 raise SystemExit(run_batch([Path(name) for name in {notebooks!r}], Path({out!r}), Wishes(), resume=False))
 """

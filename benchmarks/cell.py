@@ -6,8 +6,8 @@ import statistics
 import time
 from typing import Any
 
-from ._mesh import mesh_cluster, seconds_of, with_capsules
-from .result import Direction, Result
+from benchmarks._mesh import mesh_cluster, seconds_of, with_capsules
+from benchmarks.result import Direction, Result
 
 GOAL = 0.030
 

@@ -14,11 +14,10 @@ from typing import Any, cast
 import dask
 
 import computemesh as mesh
-from computemesh.scheduler_plugin.image_times import SHORTEST, interval
+from benchmarks._lan import Cluster, Mesh, cluster, new_log, note, notes
+from benchmarks.result import Direction, Result, median, spread_of
+from computemesh.scheduler_plugin.migration.snapshots import SHORTEST, interval
 from computemesh.testing import wait_for
-
-from ._lan import Cluster, Mesh, cluster, new_log, note, notes
-from .result import Direction, Result, median, spread_of
 
 NODES = ("one", "two")
 MB = 1 << 20

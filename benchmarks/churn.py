@@ -22,9 +22,8 @@ from typing import Any
 import dask
 
 import computemesh as mesh_api
-
-from ._lan import Cluster, Mesh, Stock, cluster, new_log, note, notes
-from .result import Direction, Result, median, spread_of
+from benchmarks._lan import Cluster, Mesh, Stock, cluster, new_log, note, notes
+from benchmarks.result import Direction, Result, median, spread_of
 
 STEPS, STEP = 40, 0.125
 TASK = STEPS * STEP

@@ -14,8 +14,8 @@ from typing import Any
 
 from distributed import get_worker
 
-from ._simulated import simulated
-from .result import Direction, Result, median, spread_of
+from benchmarks._simulated_cluster import simulated
+from benchmarks.result import Direction, Result, median, spread_of
 
 GOAL = 1.10
 SPEEDS = {"node-1": 1.0, "node-2": 2.0, "node-4": 4.0, "node-8": 8.0}

@@ -21,14 +21,13 @@ import dask
 import numpy as np
 import psutil
 
-from computemesh.driver_client import DriverClient
-from computemesh.errors import Refused
-from computemesh.node_agent.migration import pipes
+from benchmarks._lan import Cluster, Mesh, cluster, new_log, note, notes
+from benchmarks.churn import STEP, TASK, saved_steps, steps
+from benchmarks.result import Direction, Result, median, spread_of
+from computemesh.exceptions import Refused
+from computemesh.net.api_client import DriverClient
+from computemesh.node_agent.migration.postcopy import session as pipes
 from computemesh.testing import wait_for
-
-from ._lan import Cluster, Mesh, cluster, new_log, note, notes
-from .churn import STEP, TASK, saved_steps, steps
-from .result import Direction, Result, median, spread_of
 
 FOLLOWED, ALONG, LATER = "follows it", "goes along", "later"
 NODES = ("follows", "along")

@@ -11,9 +11,9 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from . import cell
-from ._mesh import mesh_cluster, seconds_of
-from .result import Direction, Result, median, spread_of
+from benchmarks import cell
+from benchmarks._mesh import mesh_cluster, seconds_of
+from benchmarks.result import Direction, Result, median, spread_of
 
 ITEMS, ITEM_SECONDS, LOOP_GOAL = 1_000, 0.010, 1.15
 ARRAY_BYTES, RUNS, SENT_GOAL = 200_000_000, 8, 1.1

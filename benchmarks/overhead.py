@@ -19,7 +19,7 @@ import dask
 import psutil
 from distributed import Client, wait
 
-from .result import Direction, Result, median, spread_of
+from benchmarks.result import Direction, Result, median, spread_of
 
 GOAL = 0.95
 

@@ -22,13 +22,11 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from computemesh.node_agent.cgroups import Wanted, make_group
-from computemesh.node_agent.processes import tree_of
-from computemesh.node_agent.reins import freeze, thaw
+from benchmarks._desktop import below, desktop_node, press_a_key, screen
+from benchmarks.result import Direction, Result, spread_of
+from computemesh.node_agent.platforms.linux.cgroups import Wanted, make_group
+from computemesh.node_agent.platforms.processes import freeze, thaw, tree_of
 from computemesh.testing import wait_for
-
-from ._desktop import below, desktop_node, press_a_key, screen
-from .result import Direction, Result, spread_of
 
 GOAL = 1.03
 POLICY = 'idle = "0 s"\nothers-cpu = "100 %"\nkeep-disk = "0 B"\nkeep-ram = "0 B"\n'

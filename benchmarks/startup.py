@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 
-from .result import Direction, Result
+from benchmarks.result import Direction, Result
 
 COMMANDS = {
     "import computemesh": ([sys.executable, "-c", "import computemesh"], 0.2),

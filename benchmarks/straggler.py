@@ -15,8 +15,8 @@ from typing import Any
 import dask
 from distributed import get_worker
 
-from ._simulated import simulated
-from .result import Direction, Result, median, spread_of
+from benchmarks._simulated_cluster import simulated
+from benchmarks.result import Direction, Result, median, spread_of
 
 GOAL = 1.25
 NODES = {f"node-{number}": 1.0 for number in range(4)}

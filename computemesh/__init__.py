@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 __version__ = "0.1.0"
 
 if TYPE_CHECKING:
-    from .local_mesh import LocalMesh
-    from .public import (
+    from computemesh.local_mesh import LocalMesh
+    from computemesh.public import (
         Executor,
         Job,
         Mesh,
@@ -39,9 +39,7 @@ if TYPE_CHECKING:
         upload,
         why,
     )
-    from .public import (
-        map as map,  # noqa: A004
-    )
+    from computemesh.public import map as map  # noqa: A004
 
 __all__ = [
     "Executor",
@@ -80,10 +78,10 @@ def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module 'computemesh' has no attribute {name!r}")
     if name == "LocalMesh":
-        from .local_mesh import LocalMesh
+        from computemesh.local_mesh import LocalMesh
 
         return LocalMesh
-    from .rooms import public_name
+    from computemesh.entry_points import public_name
 
     value = public_name(name)
     globals()[name] = value
@@ -96,13 +94,13 @@ def __dir__() -> list[str]:
 
 def load_ipython_extension(shell: Any) -> None:
     """Called by IPython on ``%load_ext computemesh``."""
-    from .rooms import public_name
+    from computemesh.entry_points import public_name
 
     public_name("load_ipython_extension_into")(shell)
 
 
 def unload_ipython_extension(shell: Any) -> None:
     """Called by IPython on ``%unload_ext computemesh``."""
-    from .rooms import public_name
+    from computemesh.entry_points import public_name
 
     public_name("unload_ipython_extension_from")(shell)

@@ -1,5 +1,5 @@
 """``python -m computemesh``: the ``mesh`` command, where scripts are not on the PATH."""
 
-from .cli import main
+from computemesh.cli import main
 
 main()

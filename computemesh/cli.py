@@ -9,9 +9,9 @@ from typing import Any
 
 import click
 
-from . import __version__
-from .errors import ComputeMeshError
-from .rooms import command_groups
+from computemesh import __version__
+from computemesh.entry_points import command_groups
+from computemesh.exceptions import ComputeMeshError
 
 
 class MeshGroup(click.Group):

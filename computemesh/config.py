@@ -10,9 +10,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from .durations import seconds_in
-from .errors import BadConfiguration, BadRequirement
-from .task_spec import TaskSpec, task_spec_from
+from computemesh.exceptions import BadConfiguration, BadRequirement
+from computemesh.models.task_options import TaskSpec, task_spec_from
+from computemesh.utils.time import seconds_in
 
 
 @cache

@@ -15,12 +15,11 @@ from distributed import Client, Status
 from distributed.utils import NoOpAwaitable
 
 import computemesh
-
-from .dask_security import client_security
-from .driver_client import DriverClient
-from .errors import BadConfiguration, DriverError
-from .sandbox.scheduler import ISOLATING
-from .testing import MeshHarness
+from computemesh.exceptions import BadConfiguration, DriverError
+from computemesh.net.api_client import DriverClient
+from computemesh.sandbox.scheduler import ISOLATING
+from computemesh.security.dask_tls import client_security
+from computemesh.testing import MeshHarness
 
 CONNECT_TIMEOUT = 30.0
 DRAIN_TIMEOUT = 600.0
@@ -129,7 +128,7 @@ class LocalMesh:
         if self._connection is None or self._connection.closed:
             self._connection = computemesh.connect(home=self.home, timeout=CONNECT_TIMEOUT)
             self._connection.client.cluster = self
-        return self._connection.client
+        return self._connection.client  # type: ignore[no-any-return]
 
     def scale(self, n: int) -> None:
         """Start or stop nodes, and wait until the change is complete.

@@ -7,6 +7,6 @@ from typing import Any
 
 def _jupyter_server_extension_points() -> list[dict[str, Any]]:
     """Return what the Jupyter server loads; called by it."""
-    from .server import MeshExtension
+    from computemesh.jupyterlab_ext.app import MeshExtension
 
-    return [{"module": "computemesh.jupyterlab_ext.server", "app": MeshExtension}]
+    return [{"module": "computemesh.jupyterlab_ext.app", "app": MeshExtension}]

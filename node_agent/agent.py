@@ -11,44 +11,64 @@ import socket
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from random import Random
 
-from computemesh import __version__, protocol
-from computemesh.driver_client import host_and_port
-from computemesh.errors import DriverError
-from computemesh.identity import write_private
-from computemesh.node import Harvest, Network, Sample, Waking
-from computemesh.wake_on_lan import send
-
-from .accounting import Accounting
-from .activity import find_sources, has_desktop, least_age
-from .agent_plan import AgentPlan
-from .cards import cards, waking_of
-from .control import Control, door_here
-from .explorer import Explorer
-from .gpu import Gpus
-from .lending import BY_MESH, Lending, Surface, clock
-from .lent import Lent, held_to
-from .link import Link, hello_of, measure_throughput, smoothed
-from .log_files import OutputLog
-from .outbox import Outbox
-from .owners_desk import OwnersDesk
-from .processes import KILL, adopt_orphans, children_of, end_children
-from .reaching import Reaching
-from .roaming import Roaming
-from .sampler import Sampler
-from .signs_of_use import Signs, find_signs
-from .status_line import View
-from .supervisor import Supervisor
-from .traffic import Traffic
-from .upgrading import Upgrading
-from .waking import Wakefulness
-from .worker_plan import WorkerPlan
+from computemesh import __version__
+from computemesh.exceptions import DriverError
+from computemesh.models.node import Harvest, Network, NodeFacts, Sample, Waking
+from computemesh.net.api_client import host_and_port
+from computemesh.net.wake_on_lan import send
+from computemesh.node_agent.availability.controller import BY_MESH, Lending, Surface, clock
+from computemesh.node_agent.connection.client import Link, Outbox, hello_of, measure_throughput, smoothed
+from computemesh.node_agent.connection.reconnect import Reaching, Roaming, Wakefulness
+from computemesh.node_agent.control_server import Control, OwnersDesk, door_here
+from computemesh.node_agent.deploy.upgrade import Upgrading
+from computemesh.node_agent.logs import OutputLog
+from computemesh.node_agent.monitor.accounting import Accounting
+from computemesh.node_agent.monitor.activity import Signs, find_signs, find_sources, has_desktop, least_age
+from computemesh.node_agent.monitor.gpu import Gpus
+from computemesh.node_agent.monitor.inventory import cards, waking_of
+from computemesh.node_agent.monitor.processes import Explorer
+from computemesh.node_agent.monitor.sampler import Sampler
+from computemesh.node_agent.platforms.processes import KILL, adopt_orphans, children_of, end_children
+from computemesh.node_agent.resources.allocation import Lent, Share, held_to
+from computemesh.node_agent.resources.bandwidth import Traffic
+from computemesh.node_agent.status import View
+from computemesh.node_agent.worker.supervisor import Supervisor, WorkerPlan
+from computemesh.protocol import control as protocol
+from computemesh.sandbox.layers import Sandbox
+from computemesh.security.credentials import Identity, write_private
 
 logger = logging.getLogger("computemesh.node_agent")
+
+# What an agent is told at its start, by the command line and the machine.
+
+
+@dataclass(frozen=True, slots=True)
+class AgentPlan:
+    """What an agent was told at its start."""
+
+    home: Path
+    identity: Identity
+    facts: NodeFacts
+    share: Share
+    memory: int
+    total_memory: int
+    sandbox: Sandbox
+    dedicated: bool
+    sample_seconds: float
+    idle_after: float
+    """Seconds without input before an owner's machine is lent."""
+    displays: tuple[str, ...] | None = None
+    """The only X servers whose input counts; None: all of this machine."""
+    news: tuple[protocol.Report, ...] = ()
+    """What is to be reported first."""
+    trial: bool = False
+    """Lend nothing, and end when the driver has welcomed it."""
+
 
 PRESENT_SECONDS = 60.0
 """Since the last input, for which the owner counts as sitting there, whatever the policy makes of it."""

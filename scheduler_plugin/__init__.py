@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from .plugin import MeshPlugin
+from computemesh.scheduler_plugin.plugin import MeshPlugin
 
 __all__ = ["MeshPlugin", "dask_setup"]
 

@@ -15,46 +15,42 @@ import distributed.scheduler as scheduler_module
 from distributed.diagnostics.plugin import SchedulerPlugin
 from distributed.shuffle._core import id_from_key
 
-from computemesh import config, printed, usage
-from computemesh.gates import Limits
-from computemesh.node import Node
-from computemesh.scores import Weights
-
-from .agreeing import Agreeing
-from .answers import Answers
-from .blame import Blame
-from .checkpoints import ENDED, Checkpoints
-from .constrained import Constrained, Report
-from .copies import Copies
-from .cut_off import CutOff
-from .decisions import Decisions
-from .draining import Draining
-from .executions import Executions
-from .foreign_feed import ForeignFeed
-from .gating import Gating
-from .jobs import Jobs
-from .keeping import Keeping, Worth
-from .losses import Losses
-from .moving import Moving
-from .needs import Need, Needs
-from .observing import Observing
-from .overrides import Overrides, check_signatures
-from .people import People
-from .placements import Placements
-from .preemption import Preemption
-from .quorum import Quorum
-from .replication import Patience, Replication
-from .roster import Place, Roster, executors_of
-from .shadows import Shadows
-from .shuffles import Shuffles
-from .slots import Slots
-from .speeds import SHORTEST, Speeds
-from .stages import Stages
-from .taking_up import TakingUp
-from .task_pages import TaskPages
-from .task_records import TaskRecords
-from .thieves import Stealing
-from .work import Work
+from computemesh import config
+from computemesh.models import usage
+from computemesh.models.node import Node
+from computemesh.placement.filters import Limits
+from computemesh.placement.scoring import Weights
+from computemesh.runtime import output as printed
+from computemesh.scheduler_plugin.compat.patches import Overrides, check_signatures
+from computemesh.scheduler_plugin.compat.shuffle import Shuffles
+from computemesh.scheduler_plugin.diagnostics.attempt_history import Executions
+from computemesh.scheduler_plugin.diagnostics.explain import Placements
+from computemesh.scheduler_plugin.diagnostics.failures import Losses
+from computemesh.scheduler_plugin.diagnostics.job_progress import Jobs, Stages
+from computemesh.scheduler_plugin.diagnostics.observer import Observing
+from computemesh.scheduler_plugin.diagnostics.rpc import Answers
+from computemesh.scheduler_plugin.diagnostics.tasks import TaskPages, TaskRecords, Work
+from computemesh.scheduler_plugin.migration.coordinator import Moving
+from computemesh.scheduler_plugin.placement.constraints import Need, Needs
+from computemesh.scheduler_plugin.placement.policy import Decisions
+from computemesh.scheduler_plugin.placement.queue import Constrained, Report
+from computemesh.scheduler_plugin.placement.slots import Slots
+from computemesh.scheduler_plugin.placement.speed_model import SHORTEST, Speeds
+from computemesh.scheduler_plugin.placement.stealing import Stealing
+from computemesh.scheduler_plugin.recovery.attempts import Shadows
+from computemesh.scheduler_plugin.recovery.checkpoints import ENDED, Checkpoints
+from computemesh.scheduler_plugin.recovery.failure_attribution import Blame
+from computemesh.scheduler_plugin.recovery.partitions import CutOff
+from computemesh.scheduler_plugin.recovery.quorum import Agreeing, Quorum
+from computemesh.scheduler_plugin.recovery.result_replication import Copies, Keeping, Worth
+from computemesh.scheduler_plugin.recovery.speculation import Patience, Replication
+from computemesh.scheduler_plugin.server.auth import People
+from computemesh.scheduler_plugin.workers.drain import Draining
+from computemesh.scheduler_plugin.workers.eligibility import Gating
+from computemesh.scheduler_plugin.workers.external import ForeignFeed
+from computemesh.scheduler_plugin.workers.preemption import Preemption
+from computemesh.scheduler_plugin.workers.reconnect import TakingUp
+from computemesh.scheduler_plugin.workers.registry import Place, Roster, executors_of
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
@@ -359,7 +355,7 @@ class MeshPlugin(SchedulerPlugin):
         for listener in self.reports:
             listener(kind, text, node, data)
 
-    def transition(self, key: Any, start: str, finish: str, stimulus_id: str = "", **details: Any) -> None:
+    def transition(self, key: Any, start: str, finish: str, stimulus_id: str = "", **details: Any) -> None:  # type: ignore[override]
         """Called by Dask after each step of a task."""
         if self._scheduler is None:
             return

@@ -15,11 +15,10 @@ from typing import Any
 
 import psutil
 
+from computemesh.chaos.cluster import MEMORY, ChaosMesh
+from computemesh.chaos.schedule import Fault, Strike
 from computemesh.testing import DRIVER, command_line, run_cli, wait_for
 from computemesh.testing.relay import Weather
-
-from .mesh import MEMORY, ChaosMesh
-from .schedule import Fault, Strike
 
 HOG = 1.5
 """Times the memory that is lent."""

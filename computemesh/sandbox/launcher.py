@@ -16,7 +16,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
-from .confinement import Confinement, confine
+from computemesh.sandbox.confinement import Confinement, confine
 
 
 def _check(modules: list[str]) -> None:

@@ -23,10 +23,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlparse
 
-from . import scratch
-from .confinement import Confinement
-from .paths import contains_user_home
-from .scratch import FOLDERS
+from computemesh.sandbox import scratch
+from computemesh.sandbox.confinement import Confinement
+from computemesh.sandbox.paths import contains_user_home
+from computemesh.sandbox.scratch import FOLDERS
 
 ETC = tuple(
     f"/etc/{name}"

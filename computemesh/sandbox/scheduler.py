@@ -14,13 +14,12 @@ from dataclasses import asdict, dataclass, replace
 from functools import cache
 from pathlib import Path
 
-from computemesh.errors import BadConfiguration
-
-from . import landlock
-from .confinement import Confinement
-from .layers import SYSTEM, Layer, Limits, Sandbox, editable, guest_user, python_paths
-from .paths import contains_user_home, exclude, private_paths
-from .selection import AUTO, TRIAL_SECONDS, Means, candidates, folders, means
+from computemesh.exceptions import BadConfiguration
+from computemesh.sandbox import landlock
+from computemesh.sandbox.confinement import Confinement
+from computemesh.sandbox.layers import SYSTEM, Layer, Limits, Sandbox, editable, guest_user, python_paths
+from computemesh.sandbox.paths import contains_user_home, exclude, private_paths
+from computemesh.sandbox.selection import AUTO, TRIAL_SECONDS, Means, candidates, folders, means
 
 ISOLATING = (Layer.BUBBLEWRAP, Layer.LANDLOCK)
 """The layers that hide files."""
@@ -28,7 +27,7 @@ _LIMITS = Limits(disk=1 << 40, memory=0, open_files=1 << 16, processes=2048)
 _DEVICES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
 _CONFIG_SECTIONS = ("distributed", "computemesh", "admin", "array", "dataframe", "optimization", "tokenize")
 """Other sections of Dask's configuration belong to third-party packages and can hold credentials."""
-_MODULES = ("distributed", "computemesh.guard", "computemesh.sandbox.launcher")
+_MODULES = ("distributed", "computemesh.security.dask_authorization", "computemesh.sandbox.launcher")
 
 
 @dataclass(frozen=True)

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh.config import value
-from computemesh.errors import BadConfiguration
-
-from . import landlock, system_calls
-from .landlock import LINUX
-from .layers import Layer
+from computemesh.exceptions import BadConfiguration
+from computemesh.sandbox import landlock
+from computemesh.sandbox import seccomp as system_calls
+from computemesh.sandbox.landlock import LINUX
+from computemesh.sandbox.layers import Layer
 
 AUTO = "auto"
 TRIAL_SECONDS = 60.0

@@ -9,10 +9,10 @@ These modules have further requirements, so they are imported by name:
 - `browser`: JupyterLab and Chromium.
 """
 
-from .harness import DRIVER, MeshHarness, run_cli
-from .ports import reserved_port
-from .processes import ProcessExitedError, ProcessGroup, command_line, is_alive
-from .waiting import WaitTimeoutError, async_wait_for, wait_for
+from computemesh.testing.harness import DRIVER, MeshHarness, run_cli
+from computemesh.testing.ports import reserved_port
+from computemesh.testing.processes import ProcessExitedError, ProcessGroup, command_line, is_alive
+from computemesh.testing.waiting import WaitTimeoutError, async_wait_for, wait_for
 
 __all__ = [
     "DRIVER",

@@ -12,10 +12,9 @@ from pathlib import Path
 
 from playwright.sync_api import Page, sync_playwright
 
-from computemesh.identity import HOME_VARIABLE
-
-from .processes import ProcessGroup
-from .waiting import DEFAULT_TIMEOUT, wait_for
+from computemesh.security.credentials import HOME_VARIABLE
+from computemesh.testing.processes import ProcessGroup
+from computemesh.testing.waiting import DEFAULT_TIMEOUT, wait_for
 
 BASE_URL = "/some/base/"
 """Not the root, as behind a proxy. A panel that ignores the base URL then fails."""

@@ -71,7 +71,7 @@ class InProcessCluster:
             The registered worker.
         """
         options = {"host": HOST, **options}
-        worker = Worker(self.scheduler.address, name=name, nthreads=nthreads, plugins=tuple(plugins), **options)
+        worker = Worker(self.scheduler.address, name=name, nthreads=nthreads, plugins=tuple(plugins), **options)  # type: ignore[arg-type]
         return await self.start_worker(worker)
 
     async def start_worker(self, worker: Worker) -> Worker:

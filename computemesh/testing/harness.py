@@ -14,16 +14,15 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from computemesh.driver_client import DEFAULT_PORT, DriverClient, enrol
-from computemesh.identity import Identity, load_identity
-
-from .processes import ProcessGroup, command_line
-from .waiting import DEFAULT_TIMEOUT, wait_for
+from computemesh.net.api_client import DEFAULT_PORT, DriverClient, enrol
+from computemesh.security.credentials import Identity, load_identity
+from computemesh.testing.processes import ProcessGroup, command_line
+from computemesh.testing.waiting import DEFAULT_TIMEOUT, wait_for
 
 if TYPE_CHECKING:
     from distributed import Client
 
-    from .network import Host
+    from computemesh.testing.network import Host
 
 DRIVER = "driver"
 """Name of the driver's process."""
@@ -191,7 +190,7 @@ class MeshHarness(ProcessGroup):
         """Return a new Dask client with this identity, by default the administrator's."""
         from distributed import Client
 
-        from computemesh.dask_security import client_security
+        from computemesh.security.dask_tls import client_security
 
         status = self.api.status()
         security = client_security(identity or self.api.identity, status)
@@ -199,7 +198,7 @@ class MeshHarness(ProcessGroup):
 
     def scheduler_process(self) -> psutil.Process:
         """Return the scheduler's outermost process, waiting for it if necessary."""
-        return self._find(DRIVER, "computemesh.scheduler_plugin.child")
+        return self._find(DRIVER, "computemesh.scheduler_plugin.server")
 
     def worker_process(self, name: str) -> psutil.Process:
         """Return the outermost process of a node's worker, waiting for it if necessary."""

@@ -15,7 +15,7 @@ from ipaddress import ip_interface
 from pathlib import Path
 from typing import TypeVar
 
-from .relay import Relay, Weather, new_tap
+from computemesh.testing.relay import Relay, Weather, new_tap
 
 Answer = TypeVar("Answer")
 CLONE_NEWNET, CLONE_NEWNS = 0x40000000, 0x00020000

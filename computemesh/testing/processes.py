@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 import psutil
 
-from . import watchdog
-from .ports import reserved_port
+from computemesh.testing import watchdog
+from computemesh.testing.ports import reserved_port
 
 if TYPE_CHECKING:
-    from .network import Host
+    from computemesh.testing.network import Host
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from computemesh.errors import ComputeMeshError
+from computemesh.exceptions import ComputeMeshError
 
 T = TypeVar("T")
 

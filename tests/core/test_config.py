@@ -4,7 +4,7 @@ import dask.config
 import pytest
 
 from computemesh import config
-from computemesh.errors import BadConfiguration
+from computemesh.exceptions import BadConfiguration
 
 
 @pytest.fixture

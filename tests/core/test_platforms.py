@@ -10,9 +10,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from computemesh.kernel import local_modules
-from computemesh.node_agent import service
-from computemesh.node_agent.worker_plan import WorkerPlan
+from computemesh.kernel.serialization import modules as local_modules
+from computemesh.node_agent.platforms import services as service
+from computemesh.node_agent.worker.supervisor import WorkerPlan
 from computemesh.sandbox import scratch
 
 
@@ -66,7 +66,7 @@ mesh([{command!r}])
 
 @pytest.mark.parametrize(("platform", "status"), [("win32", 0), ("linux", 1)])
 def test_worker_behind_launcher(platform, status):
-    code = f"from computemesh.node_agent.processes import *; sys.platform = {platform!r}; die_with_parent(-1)"
+    code = f"from computemesh.node_agent.platforms.processes import *; sys.platform = {platform!r}; die_with_parent(-1)"
     done = python(code)
     assert (done.returncode, done.stderr) == (status, "")
 
@@ -74,7 +74,7 @@ def test_worker_behind_launcher(platform, status):
 def test_children_without_waitid():
     done = python("""
 import os, subprocess
-from computemesh.surroundings import Surroundings
+from computemesh.runtime.process_state import Surroundings
 vars(os).pop("waitid", None)
 state = Surroundings()
 with subprocess.Popen("cat", stdin=subprocess.PIPE):

@@ -13,10 +13,10 @@ from jupyter_server.serverapp import ServerApp
 from tornado import httpclient, websocket
 from traitlets.config import Config
 
-from computemesh.certificates import Role
-from computemesh.errors import Refused
-from computemesh.identity import HOME_VARIABLE
-from computemesh.jupyterlab_ext import acting
+from computemesh.exceptions import Refused
+from computemesh.jupyterlab_ext import handlers as acting
+from computemesh.security.certificates import Role
+from computemesh.security.credentials import HOME_VARIABLE
 
 KNOWN = {"Authorization": "token right"}
 GETS = ("act", "glance", "plots/", "plots/individual-progress")

@@ -19,8 +19,8 @@ from IPython.utils.capture import capture_output
 from traitlets.config import Config
 
 from computemesh import config
-from computemesh.kernel import connection
-from computemesh.kernel.extension import load_ipython_extension_into, unload_ipython_extension_from
+from computemesh.kernel.client import connection
+from computemesh.kernel.magics.extension import load_ipython_extension_into, unload_ipython_extension_from
 from computemesh.testing import wait_for
 from computemesh.testing.dask_cluster import process_cluster
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -164,7 +164,7 @@ def notebook(shell, mesh) -> Notebook:
 @pytest.fixture(scope="session")
 def capsule_cluster() -> Iterator[LocalCluster]:
     """Two workers that run cells in capsules, and the mesh's plugin in the scheduler, as on a real mesh."""
-    from computemesh.node_agent.capsule_plugin import CapsulePlugin
+    from computemesh.node_agent.executors.process.plugin import CapsulePlugin
     from computemesh.scheduler_plugin import MeshPlugin
 
     with process_cluster(2, 2, plugins=[MeshPlugin(foreign_sampling=False), CapsulePlugin(1)]) as made:

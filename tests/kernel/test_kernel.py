@@ -12,10 +12,9 @@ import pytest
 from jupyter_client.manager import KernelManager, start_new_kernel
 from nbclient import NotebookClient
 
-from computemesh.kernel.kernel_install import install_kernelspec, spec_for
+from computemesh.kernel.cli import install_kernelspec, spec_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
-
-from .conftest import blocked_on
+from tests.kernel.conftest import blocked_on
 
 REPOSITORY = Path(__file__).parents[2]
 

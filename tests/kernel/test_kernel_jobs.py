@@ -10,9 +10,8 @@ import pytest
 from nbclient import NotebookClient
 
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
-
-from .conftest import blocked_on
-from .test_kernel import Kernel, shown, started, stop, text_of
+from tests.kernel.conftest import blocked_on
+from tests.kernel.test_kernel import Kernel, shown, started, stop, text_of
 
 
 @pytest.fixture(scope="module")

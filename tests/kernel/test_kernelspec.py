@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.kernel import kernel_install
+from computemesh.kernel import cli as kernel_install
 
 SPEC = Path(kernel_install.__file__).with_name("kernelspec")
 

@@ -14,15 +14,14 @@ import dask
 import pytest
 from distributed import Client, Scheduler, Worker
 
-from computemesh.node_agent import capsules
-from computemesh.node_agent.capsule_plugin import CapsulePlugin
-from computemesh.node_agent.capsules import CapsuleExecutor
-from computemesh.node_agent.spares import Spares
+from computemesh.node_agent.executors.process import executor as capsules
+from computemesh.node_agent.executors.process.executor import CapsuleExecutor
+from computemesh.node_agent.executors.process.plugin import CapsulePlugin
+from computemesh.node_agent.executors.process.pool import Spares
 from computemesh.testing import async_wait_for
 from computemesh.testing.dask_cluster import in_process_cluster
-
-from .real_agent import Mesh, running_mesh
-from .waiting import BOUND, needed
+from tests.node_agent.real_agent import Mesh, running_mesh
+from tests.node_agent.waiting import BOUND, needed
 
 
 @dataclass

@@ -15,8 +15,8 @@ from tornado.netutil import bind_sockets
 from tornado.web import Application, RequestHandler
 from tornado.websocket import WebSocketHandler
 
-from computemesh import protocol
-from computemesh.certificates import (
+from computemesh.protocol import control as protocol
+from computemesh.security.certificates import (
     Role,
     certificate_digest,
     certificate_pem,
@@ -28,9 +28,9 @@ from computemesh.certificates import (
     peer_of,
     sign,
 )
-from computemesh.dask_security import MeshSecurity
-from computemesh.identity import Identity, load_identity, save_identity
-from computemesh.peer_verification import PeerVerifier
+from computemesh.security.credentials import Identity, load_identity, save_identity
+from computemesh.security.dask_tls import MeshSecurity
+from computemesh.security.peer_verification import PeerVerifier
 
 
 class Authority:

@@ -14,20 +14,19 @@ import dask
 import psutil
 from distributed import Client, Scheduler
 
-from computemesh import protocol
-from computemesh.certificates import Role
-from computemesh.dask_security import MeshSecurity
+from computemesh.protocol import control as protocol
+from computemesh.security.certificates import Role
+from computemesh.security.dask_tls import MeshSecurity
 from computemesh.testing import async_wait_for
 from computemesh.testing.dask_cluster import InProcessCluster, in_process_cluster
 from computemesh.testing.harness import SETTINGS
 from tests.directories import REPOSITORY, make_accessible
-
-from .fake_driver import FakeDriver, scheduler_security
-from .waiting import BOUND
+from tests.node_agent.fake_driver import FakeDriver, scheduler_security
+from tests.node_agent.waiting import BOUND
 
 JOIN = """
 from computemesh.cli import MeshGroup
-from computemesh.node_agent.commands import join
+from computemesh.node_agent.cli.commands import join
 MeshGroup(commands={"join": join})()
 """
 

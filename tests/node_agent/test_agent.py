@@ -10,18 +10,17 @@ import signal
 import psutil
 import pytest
 
-from computemesh import protocol
-from computemesh.certificates import Role, lifetime_of
-from computemesh.dask_security import MeshSecurity
-from computemesh.errors import Interrupted, TaskDied
-from computemesh.node import Harvest
-from computemesh.node_agent.cgroups import OWN, ROOT, Wanted, group_name, make_group, mechanism, places
-from computemesh.peer_verification import PeerVerifier
+from computemesh.exceptions import Interrupted, TaskDied
+from computemesh.models.node import Harvest
+from computemesh.node_agent.platforms.linux.cgroups import OWN, ROOT, Wanted, group_name, make_group, mechanism, places
+from computemesh.protocol import control as protocol
+from computemesh.security.certificates import Role, lifetime_of
+from computemesh.security.dask_tls import MeshSecurity
+from computemesh.security.peer_verification import PeerVerifier
 from computemesh.testing import async_wait_for
-
-from .fake_driver import FakeDriver
-from .real_agent import Mesh, tls_cluster
-from .waiting import BOUND
+from tests.node_agent.fake_driver import FakeDriver
+from tests.node_agent.real_agent import Mesh, tls_cluster
+from tests.node_agent.waiting import BOUND
 
 
 def square(value: int) -> int:
@@ -249,7 +248,8 @@ if "join" in sys.orig_argv:
 
 
 WITHOUT_CGROUP = """
-from computemesh.node_agent import pacing, supervisor
+from computemesh.node_agent.resources import cpu as pacing
+from computemesh.node_agent.worker import supervisor
 supervisor.make_group = lambda name, wanted: (None, None)
 def logged(root, part, *arguments, take_turns=pacing.take_turns):
     pacing.logger.info("duty cycle %.2f", part)

@@ -11,11 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.errors import BadConfiguration, Interrupted, TaskDied
-from computemesh.node import Harvest
-from computemesh.node_agent.accounting import Accounting, Member, too_large
-from computemesh.node_agent.backoff import BackOff
-from computemesh.node_agent.endings import (
+from computemesh.exceptions import BadConfiguration, Interrupted, TaskDied
+from computemesh.models.node import Harvest
+from computemesh.node_agent.cli.join import check_name, default_name
+from computemesh.node_agent.connection.backoff import BackOff
+from computemesh.node_agent.connection.client import smoothed
+from computemesh.node_agent.executors.process.outcomes import (
     Deliver,
     Died,
     Elsewhere,
@@ -29,13 +30,12 @@ from computemesh.node_agent.endings import (
     how_it_died,
     verdict,
 )
-from computemesh.node_agent.joining import check_name, default_name
-from computemesh.node_agent.link import smoothed
-from computemesh.node_agent.log_files import OutputLog
-from computemesh.node_agent.processes import ProcessTimes
-from computemesh.node_agent.sampler import cpu_percent
-from computemesh.node_agent.share import memory_of, share_of
-from computemesh.node_agent.status_line import View, line
+from computemesh.node_agent.logs import OutputLog
+from computemesh.node_agent.monitor.accounting import Accounting, Member, too_large
+from computemesh.node_agent.monitor.sampler import cpu_percent
+from computemesh.node_agent.platforms.processes import ProcessTimes
+from computemesh.node_agent.resources.allocation import memory_of, share_of
+from computemesh.node_agent.status import View, line
 
 ENDS = st.one_of(
     st.just(Returned()),

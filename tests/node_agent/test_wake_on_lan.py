@@ -8,13 +8,12 @@ import socket
 
 import pytest
 
-from computemesh import protocol
-from computemesh.node import Card
+from computemesh.models.node import Card
+from computemesh.net.wake_on_lan import PORT, magic_packet
+from computemesh.protocol import control as protocol
 from computemesh.testing import async_wait_for
-from computemesh.wake_on_lan import PORT, magic_packet
-
-from .real_agent import Mesh
-from .waiting import BOUND
+from tests.node_agent.real_agent import Mesh
+from tests.node_agent.waiting import BOUND
 
 NEIGHBOUR = Card("52:54:00:12:34:56", "127.0.0.0/8")
 

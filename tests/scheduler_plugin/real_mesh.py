@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from random import Random
 from typing import Any
 
-from computemesh.node import GpuFacts, Node, NodeFacts, Sample
+from computemesh.models.node import GpuFacts, Node, NodeFacts, Sample
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.testing.dask_cluster import TEST_CONFIG, InProcessCluster, in_process_cluster
 from computemesh.testing.waiting import DEFAULT_TIMEOUT

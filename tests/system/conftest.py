@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from computemesh.node_agent.control import ask_agent
+from computemesh.node_agent.control_server import ask_agent
 from computemesh.testing import MeshHarness, wait_for
 from tests.directories import REPOSITORY, make_accessible
 

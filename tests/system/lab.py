@@ -9,7 +9,7 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from computemesh.certificates import Role, certificate_pem, key_pem, new_authority, new_key, new_request, sign
+from computemesh.security.certificates import Role, certificate_pem, key_pem, new_authority, new_key, new_request, sign
 from computemesh.testing import MeshHarness
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from computemesh.driver.own_wheel import packed
+from computemesh.driver.deploy.installer import packed
 
 EXTRA = "what_tasks_need"
 """A package that ComputeMesh does not need."""

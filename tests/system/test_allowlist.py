@@ -16,14 +16,14 @@ from distributed.comm import CommClosedError, connect, listen
 from distributed.core import send_recv
 from distributed.protocol.serialize import ToPickle
 
-from computemesh.certificates import Role, key_pem, new_key, new_request
-from computemesh.dask_security import client_security
-from computemesh.driver.authority import open_authority
-from computemesh.driver_client import DriverClient, enrol, host_and_port, renew
-from computemesh.errors import NotTrusted
-from computemesh.identity import Identity, load_identity, save_identity
+from computemesh.driver.auth.ca import open_authority
+from computemesh.exceptions import NotTrusted
+from computemesh.net.api_client import DriverClient, enrol, host_and_port, renew
+from computemesh.security.certificates import Role, key_pem, new_key, new_request
+from computemesh.security.credentials import Identity, load_identity, save_identity
+from computemesh.security.dask_tls import client_security
 from computemesh.testing import async_wait_for
-from tests.core.test_peer_verification import Exploit
+from tests.core.security.test_peer_verification import Exploit
 
 
 def issue(cluster, role, name):

@@ -15,13 +15,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from computemesh.certificates import Role
-from computemesh.driver_client import DriverClient, enrol, host_and_port
-from computemesh.errors import DriverError, DriverUnreachable, NotTrusted, Refused
-from computemesh.identity import load_identity
+from computemesh.exceptions import DriverError, DriverUnreachable, NotTrusted, Refused
+from computemesh.net.api_client import DriverClient, enrol, host_and_port
+from computemesh.security.certificates import Role
+from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
-
-from .conftest import new_cluster
+from tests.system.conftest import new_cluster
 
 pytestmark = pytest.mark.e2e
 
@@ -112,7 +111,7 @@ def test_a_guesser_is_slowed_down(tmp_path):
 
 
 def test_another_version_or_clock_is_named(up: MeshHarness, tmp_path, monkeypatch):
-    import computemesh.driver_client as client_module
+    import computemesh.net.api_client as client_module
 
     made = up.token("user", name="old")
     ours = client_module.own_versions()
@@ -268,7 +267,7 @@ def test_a_nodes_certificate_cannot_be_used_as_a_client(up: MeshHarness, tmp_pat
     """Neither at the driver, nor at the scheduler; and a pickle that it sends is not read."""
     from distributed import Client
 
-    from computemesh.dask_security import MeshSecurity
+    from computemesh.security.dask_tls import MeshSecurity
 
     made = up.token("node")
     node = enrol(up.address, made["ca"], made["token"], tmp_path / "node", "spy")
@@ -290,8 +289,8 @@ async def test_a_pickle_from_a_node_is_not_read(up: MeshHarness, tmp_path):
     from distributed.protocol import to_serialize
     from distributed.protocol.serialize import ToPickle
 
-    from computemesh.dask_security import MeshSecurity
-    from computemesh.peer_verification import PeerVerifier
+    from computemesh.security.dask_tls import MeshSecurity
+    from computemesh.security.peer_verification import PeerVerifier
 
     evidence = tmp_path / "evidence"
     made = up.token("node")
@@ -312,7 +311,7 @@ async def test_a_pickle_from_a_node_is_not_read(up: MeshHarness, tmp_path):
 def test_a_revoked_user_is_out_at_once(up: MeshHarness, tmp_path):
     from distributed import Client
 
-    from computemesh.dask_security import MeshSecurity
+    from computemesh.security.dask_tls import MeshSecurity
 
     made = up.token("user", name="mallory")
     mallory = enrol(up.address, made["ca"], made["token"], tmp_path / "user")
@@ -330,7 +329,7 @@ def test_a_revoked_user_is_out_at_once(up: MeshHarness, tmp_path):
 def test_a_user_may_not_run_code_in_the_scheduler(up: MeshHarness, tmp_path):
     from distributed import Client
 
-    from computemesh.dask_security import MeshSecurity
+    from computemesh.security.dask_tls import MeshSecurity
 
     made = up.token("user", name="curious")
     curious = enrol(up.address, made["ca"], made["token"], tmp_path / "user")
@@ -372,7 +371,7 @@ def test_no_file_of_the_driver_is_readable_by_others(up: MeshHarness):
 def test_notebooks_that_renew_one_identity_at_the_same_moment_do_not_spoil_it(up: MeshHarness, tmp_path):
     from concurrent.futures import ThreadPoolExecutor
 
-    from computemesh.driver_client import renew
+    from computemesh.net.api_client import renew
 
     made = up.token("user", name="dana")
     dana = enrol(up.address, made["ca"], made["token"], tmp_path / "user")
@@ -404,7 +403,7 @@ async def test_an_agent_of_another_version_or_name_is_turned_away_with_the_reaso
 async def test_an_agent_with_another_dask_is_heard_but_gets_no_scheduler_until_it_is_upgraded(
     up: MeshHarness, tmp_path
 ):
-    from computemesh.protocol import DriverOrder, heard
+    from computemesh.protocol.control import DriverOrder, heard
 
     connection = await greeted(up, tmp_path, distributed="2025.1.0")
     assert heard(await connection.read_message(), DriverOrder).scheduler == ""
@@ -418,9 +417,9 @@ async def greeted(up: MeshHarness, tmp_path, **changes):
     from tornado.httpclient import HTTPRequest
     from tornado.websocket import websocket_connect
 
-    from computemesh.driver_client import own_versions
-    from computemesh.node import NodeFacts
-    from computemesh.protocol import VERSION, Hello, encode
+    from computemesh.models.node import NodeFacts
+    from computemesh.net.api_client import own_versions
+    from computemesh.protocol.control import VERSION, Hello, encode
 
     made = up.token("node")
     name = "old-" + made["identifier"]

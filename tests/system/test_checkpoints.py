@@ -17,8 +17,7 @@ from distributed import Client
 import computemesh as mesh_api
 from computemesh.sandbox import landlock
 from computemesh.testing import MeshHarness, run_cli, wait_for
-
-from .conftest import new_cluster, restore_nodes, wait_for_new_worker
+from tests.system.conftest import new_cluster, restore_nodes, wait_for_new_worker
 
 pytestmark = pytest.mark.e2e
 

@@ -9,11 +9,12 @@ import nbformat
 import pytest
 
 import computemesh as mesh
-from computemesh.errors import Refused
-from computemesh.identity import HOME_VARIABLE
-from computemesh.kernel.connection import disconnect
-from computemesh.node_agent.migration import CannotMove, proving
-from computemesh.node_agent.sandbox_choice import choose
+from computemesh.exceptions import Refused
+from computemesh.kernel.client.connection import disconnect
+from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import self_test as proving
+from computemesh.node_agent.resources.sandbox import choose
+from computemesh.security.credentials import HOME_VARIABLE
 
 NOTEBOOK = """
 import dataclasses, multiprocessing, os, subprocess, threading

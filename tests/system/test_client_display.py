@@ -6,11 +6,10 @@ from dataclasses import replace
 import pytest
 
 import computemesh
-from computemesh.kernel.connection import disconnect
-from computemesh.kernel.dashboard import sign_in_url
+from computemesh.kernel.client.connection import disconnect
+from computemesh.kernel.client.dashboard import sign_in_url
 from computemesh.testing.browser import chromium
-
-from .lab import log_in, row
+from tests.system.lab import log_in, row
 
 
 @pytest.fixture

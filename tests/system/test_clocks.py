@@ -9,8 +9,7 @@ import pytest
 
 from computemesh.testing import wait_for
 from computemesh.testing.clock import Clock
-
-from .conftest import new_cluster
+from tests.system.conftest import new_cluster
 
 pytestmark = pytest.mark.e2e
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import nbformat
 import pytest
 
-from computemesh.certificates import key_pem, new_key, new_request
-from computemesh.driver_client import renew
-from computemesh.errors import Refused
-from computemesh.identity import HOME_VARIABLE, Identity, Role, save_identity
+from computemesh.exceptions import Refused
+from computemesh.net.api_client import renew
+from computemesh.security.certificates import key_pem, new_key, new_request
+from computemesh.security.credentials import HOME_VARIABLE, Identity, Role, save_identity
 from computemesh.testing import MeshHarness, run_cli
 
 pytestmark = pytest.mark.e2e

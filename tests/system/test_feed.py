@@ -10,10 +10,11 @@ import dask
 import pytest
 from tornado import httpclient, websocket
 
-from computemesh.certificates import Role
-from computemesh.driver_client import DriverClient
-from computemesh.errors import ComputeMeshError, Interrupted, NoMesh, Refused
-from computemesh.feed import (
+from computemesh.dashboard.feed_client import Upstream
+from computemesh.exceptions import ComputeMeshError, Interrupted, NoMesh, Refused
+from computemesh.net.api_client import DriverClient
+from computemesh.protocol.control import decode, encode
+from computemesh.protocol.dashboard import (
     FEED_VERSION,
     FeedLook,
     FeedNotice,
@@ -23,13 +24,11 @@ from computemesh.feed import (
     Picture,
     picture_after,
 )
-from computemesh.identity import Identity, load_identity
-from computemesh.output import emit, topic_of
-from computemesh.protocol import decode, encode
+from computemesh.runtime.output import emit, topic_of
+from computemesh.security.certificates import Role
+from computemesh.security.credentials import Identity, load_identity
 from computemesh.testing import MeshHarness, run_cli
-from computemesh.upstream import Upstream
-
-from .conftest import waiting_for
+from tests.system.conftest import waiting_for
 
 pytestmark = pytest.mark.e2e
 

@@ -7,12 +7,12 @@ import pytest
 from tornado.httpclient import HTTPRequest
 from tornado.websocket import websocket_connect
 
-from computemesh.certificates import Role
-from computemesh.driver.tokens import new_token
-from computemesh.driver_client import enrol, own_versions
-from computemesh.errors import DriverError
-from computemesh.node import NodeFacts
-from computemesh.protocol import VERSION, Hello, Report, encode, plain
+from computemesh.driver.auth.tokens import new_token
+from computemesh.exceptions import DriverError
+from computemesh.models.node import NodeFacts
+from computemesh.net.api_client import enrol, own_versions
+from computemesh.protocol.control import VERSION, Hello, Report, encode, plain
+from computemesh.security.certificates import Role
 from computemesh.testing import async_wait_for, wait_for
 
 

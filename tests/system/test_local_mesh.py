@@ -13,10 +13,9 @@ import pytest
 from distributed import Client
 
 import computemesh as mesh
-from computemesh.errors import BadConfiguration
+from computemesh.exceptions import BadConfiguration
 from computemesh.testing import ProcessExitedError, command_line, is_alive, wait_for
-
-from .conftest import REPOSITORY
+from tests.system.conftest import REPOSITORY
 
 
 def descendants() -> set[psutil.Process]:

@@ -17,8 +17,8 @@ from jupyter_client.manager import start_new_kernel
 from nbclient import NotebookClient
 from nbclient.exceptions import CellExecutionError
 
-from computemesh.identity import HOME_VARIABLE
-from computemesh.kernel.completion import ask_mesh
+from computemesh.kernel.magics.completion import ask_mesh
+from computemesh.security.credentials import HOME_VARIABLE
 from computemesh.testing import MeshHarness, run_cli, wait_for
 
 pytestmark = pytest.mark.e2e

@@ -17,15 +17,14 @@ from pathlib import Path
 import psutil
 import pytest
 
-from computemesh.driver_client import DriverClient, enrol
-from computemesh.identity import load_identity
-from computemesh.node_agent import rate_program
+from computemesh.net.api_client import DriverClient, enrol
+from computemesh.node_agent.platforms.linux import ebpf_rate_limit as rate_program
+from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, wait_for
 from computemesh.testing.network import Wiring
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
-
-from .conftest import new_cluster, restore_nodes, waiting_for
-from .hosts import wired
+from tests.system.conftest import new_cluster, restore_nodes, waiting_for
+from tests.system.hosts import wired
 
 pytestmark = pytest.mark.netns
 

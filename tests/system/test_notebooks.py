@@ -17,11 +17,10 @@ from nbclient import NotebookClient
 from papermill.iorw import load_notebook_node
 from papermill.parameterize import parameterize_notebook
 
-from computemesh.identity import HOME_VARIABLE
+from computemesh.security.credentials import HOME_VARIABLE
 from computemesh.testing import MeshHarness
 from computemesh.testing.browser import JupyterLab, chromium
-
-from .conftest import new_cluster
+from tests.system.conftest import new_cluster
 
 pytestmark = pytest.mark.e2e
 

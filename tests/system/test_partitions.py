@@ -10,12 +10,11 @@ from pathlib import Path
 import dask
 import pytest
 
-from computemesh.chaos.mesh import SETTINGS
+from computemesh.chaos.cluster import SETTINGS
 from computemesh.testing import MeshHarness, wait_for
 from computemesh.testing.relay import Weather
-
-from .conftest import new_cluster
-from .hosts import wired
+from tests.system.conftest import new_cluster
+from tests.system.hosts import wired
 
 pytestmark = pytest.mark.netns
 

@@ -6,12 +6,11 @@ from contextlib import closing
 
 import pytest
 
-from computemesh.driver_client import DriverClient, enrol
-from computemesh.errors import NotTrusted, Refused
+from computemesh.exceptions import NotTrusted, Refused
+from computemesh.net.api_client import DriverClient, enrol
 from computemesh.testing import run_cli
-
-from .conftest import new_cluster
-from .test_allowlist import issue
+from tests.system.conftest import new_cluster
+from tests.system.test_allowlist import issue
 
 
 def test_restore_and_recover(cluster, tmp_path):

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from computemesh.certificates import Role, names_in
-from computemesh.driver_client import DriverClient, enrol, renew
-from computemesh.errors import NotTrusted, Refused
-from computemesh.identity import load_identity
+from computemesh.exceptions import NotTrusted, Refused
+from computemesh.net.api_client import DriverClient, enrol, renew
+from computemesh.security.certificates import Role, names_in
+from computemesh.security.credentials import load_identity
 
 
 def test_api_refuses_scheduler(cluster):

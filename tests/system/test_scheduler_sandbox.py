@@ -9,11 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.certificates import Role
 from computemesh.sandbox.scheduler import ISOLATING, available_sandboxes
+from computemesh.security.certificates import Role
 from computemesh.testing import is_alive, wait_for
-
-from .conftest import new_cluster
+from tests.system.conftest import new_cluster
 
 ATTACKS = {
     "read the CA key": "open(f'{home}/driver/authority.key').read()",
@@ -126,9 +125,9 @@ def test_graph_is_confined(stopped_cluster, layer):
 def test_warns_without_sandbox(stopped_cluster):
     cluster = stopped_cluster
     (cluster.folder / "sitecustomize.py").write_text(
-        "from computemesh.sandbox import landlock, system_calls\n"
+        "from computemesh.sandbox import landlock, seccomp\n"
         "landlock.version = lambda: 0\n"
-        "system_calls.library = lambda: None\n"
+        "seccomp.library = lambda: None\n"
     )
     cluster.start_driver(PATH=os.devnull, PYTHONPATH=str(cluster.folder), DASK_COMPUTEMESH__DRIVER__SANDBOX="auto")
     assert cluster.api.status().scheduler_sandbox == "off"

@@ -20,12 +20,11 @@ from distributed import Client, Future
 from nbclient import NotebookClient
 from nbformat.v4 import new_code_cell, new_notebook
 
-from computemesh.driver_client import DriverClient
-from computemesh.errors import NotTrusted
-from computemesh.identity import HOME_VARIABLE, find_identity
+from computemesh.exceptions import NotTrusted
+from computemesh.net.api_client import DriverClient
+from computemesh.security.credentials import HOME_VARIABLE, find_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
-
-from .conftest import REPOSITORY, new_cluster
+from tests.system.conftest import REPOSITORY, new_cluster
 
 NODES = ("desk", "rack")
 

@@ -1,0 +1,163 @@
+"""Dask's own plots on their way to a browser: pages and their files by GET, what changes in them by WebSocket.
+
+The scheduler draws them, the driver passes them on to people of the mesh, and a Jupyter server or `mesh ui` to one
+person's browser. Nothing else goes that way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+from dataclasses import dataclass
+from typing import Any
+
+from tornado import httpclient, netutil, web, websocket
+from tornado.simple_httpclient import SimpleAsyncHTTPClient
+
+from computemesh.exceptions import ComputeMeshError, DriverUnreachable, Refused
+from computemesh.net.api_client import url_of
+from computemesh.security.certificates import Role
+from computemesh.security.credentials import Identity
+
+PAGES = r"plots/((?:individual-[a-z-]+|static/(?:[\w-]+[./])*\w+)?)"
+"""Paths of plots and their files; the empty one tells the plots' names."""
+SOCKETS = r"plots/(individual-[a-z-]+/ws)"
+HEADERS = ("content-type", "cache-control", "content-security-policy")
+"""Those of the driver's that a browser gets."""
+LARGEST_MESSAGE = 64 * 2**20
+
+
+class _Behind(netutil.Resolver):
+    """Finds one Unix socket behind every name."""
+
+    def initialize(self, path: str) -> None:
+        """Keep its path; called by tornado."""
+        self._path = path
+
+    async def resolve(self, host: str, port: int, family: socket.AddressFamily = socket.AF_UNSPEC) -> Any:
+        """Return it."""
+        return [(socket.AF_UNIX, self._path)]
+
+
+@dataclass(frozen=True, slots=True)
+class PlotServer:
+    """Whoever is asked for plots: at `url`, by `tls` or through a Unix socket."""
+
+    url: str
+    tls: ssl.SSLContext | None = None
+    socket: str = ""
+
+    async def fetch(self, path: str) -> httpclient.HTTPResponse:
+        """Return the answer to a GET.
+
+        Raises:
+            DriverUnreachable: nobody answers.
+            Refused: the answer is no, in its own words.
+        """
+        client = SimpleAsyncHTTPClient(force_instance=True, resolver=self._resolver())
+        try:
+            found = await client.fetch(self._request(self.url, path), raise_error=False)
+        except (OSError, httpclient.HTTPError) as error:
+            raise self._unreachable(error) from None
+        finally:
+            client.close()
+        if found.code != 200:
+            raise Refused(_said(found), found.code)
+        return found
+
+    async def connect(self, path: str, subprotocols: list[str]) -> websocket.WebSocketClientConnection:
+        """Open a WebSocket.
+
+        Raises:
+            DriverUnreachable: it does not open.
+        """
+        request = self._request(self.url.replace("http", "ws", 1), path)
+        try:
+            return await websocket.websocket_connect(
+                request, subprotocols=subprotocols, resolver=self._resolver(), max_message_size=LARGEST_MESSAGE
+            )
+        except (OSError, httpclient.HTTPError, websocket.WebSocketError) as error:
+            raise self._unreachable(error) from None
+
+    def _request(self, url: str, path: str) -> httpclient.HTTPRequest:
+        # The first look has the scheduler load what draws.
+        return httpclient.HTTPRequest(f"{url}/{path}", ssl_options=self.tls, connect_timeout=10, request_timeout=90)
+
+    def _resolver(self) -> netutil.Resolver | None:
+        return _Behind(self.socket) if self.socket else None
+
+    def _unreachable(self, error: Exception) -> DriverUnreachable:
+        return DriverUnreachable(f"Dask's plots cannot be reached ({error}): is the driver up?")
+
+
+def _said(answer: httpclient.HTTPResponse) -> str:
+    import json
+
+    with contextlib.suppress(ValueError, KeyError, TypeError):
+        return str(json.loads(answer.body)["error"])
+    return f"Dask's plots answer with status {answer.code}"
+
+
+def plots_of(identity: Identity) -> PlotServer:
+    """Return where the driver passes plots on, to be asked as `identity`."""
+    return PlotServer(f"{url_of(identity.driver)}/v1/plots", identity.client_context((Role.DRIVER,)))
+
+
+async def pass_on(handler: web.RequestHandler, server: PlotServer, path: str) -> None:
+    """Answer a request with what `server` answers.
+
+    Raises:
+        DriverError: there is no good answer.
+    """
+    found = await server.fetch(path)
+    for name in HEADERS:
+        if name in found.headers:
+            handler.set_header(name, found.headers[name])
+    handler.write(found.body)
+
+
+class PlotSocket(websocket.WebSocketHandler):
+    """A page in a browser at one end, its plot at the other. Who may open it is for the subclass to say."""
+
+    _offered: list[str]
+    _plot: websocket.WebSocketClientConnection | None = None
+    _listening: asyncio.Task[None] | None = None
+
+    async def plots(self) -> PlotServer:
+        """Return who is asked for the plot."""
+        raise NotImplementedError
+
+    def select_subprotocol(self, subprotocols: list[str]) -> str | None:
+        """Take the first and keep all: Bokeh's pages send a token as the second; called by tornado."""
+        self._offered = subprotocols
+        return subprotocols[0] if subprotocols else None
+
+    async def open(self, *args: str, **kwargs: str) -> None:
+        """Open the other end; called by tornado, which hears the browser only afterwards."""
+        super().open(*args, **kwargs)
+        try:
+            self._plot = await (await self.plots()).connect(args[0], getattr(self, "_offered", []))
+        except ComputeMeshError as error:
+            self.close(1011, str(error).encode()[:120].decode(errors="ignore"))
+            return
+        self._listening = asyncio.create_task(self._listen(self._plot))
+
+    async def _listen(self, plot: websocket.WebSocketClientConnection) -> None:
+        with contextlib.suppress(websocket.WebSocketClosedError):
+            while (said := await plot.read_message()) is not None:
+                await self.write_message(said, binary=isinstance(said, bytes))
+        self.close()
+
+    def on_message(self, message: str | bytes) -> None:
+        """Pass on what the page says; called by tornado."""
+        if self._plot is not None:
+            with contextlib.suppress(websocket.WebSocketClosedError):
+                self._plot.write_message(message, binary=isinstance(message, bytes))
+
+    def on_close(self) -> None:
+        """Close the other end; called by tornado."""
+        super().on_close()
+        if self._plot is not None:
+            self._plot.close()

@@ -1,0 +1,1 @@
+"""Data models that all components share."""

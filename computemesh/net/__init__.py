@@ -1,0 +1,1 @@
+"""Clients for the driver's API and for discovery."""

@@ -1,0 +1,1 @@
+"""Messages between the driver, agents, schedulers, workers and dashboards."""

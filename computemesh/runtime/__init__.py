@@ -1,0 +1,1 @@
+"""Services available inside a running task."""

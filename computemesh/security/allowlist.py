@@ -1,0 +1,56 @@
+"""A local copy of the driver's list of valid certificates.
+
+The CA's signature does not show that the driver issued a certificate, or that the certificate is still valid. The
+scheduler, agents and workers therefore keep this list. It stays in effect while the driver is down.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from computemesh.protocol.codec import Message
+from computemesh.security.certificates import Peer
+
+
+class AllowlistUpdate(Message, frozen=True, kw_only=True, tag="allowlist"):
+    """Driver → scheduler, driver → agent, agent → worker: the valid certificates."""
+
+    valid: dict[str, str] = msgspec.field(default_factory=dict)
+    """The holder's name for each certificate digest."""
+    revoked: tuple[int, ...] = ()
+    """Serial numbers. They distinguish a revoked certificate from one whose update is still in transit."""
+    incremental: bool = False
+    """Whether to add to the list instead of replacing it."""
+
+
+class Allowlist:
+    """The certificates that may open a connection. A new list is empty."""
+
+    def __init__(self) -> None:
+        self._valid: dict[str, str] = {}
+        self._names: set[str] = set()
+        self.revoked: frozenset[int] = frozenset()
+
+    def apply(self, update: AllowlistUpdate) -> None:
+        """Extend or replace the list."""
+        if not update.incremental:
+            self._valid, self._names, self.revoked = {}, set(), frozenset()
+        self._valid.update(update.valid)
+        self._names.update(update.valid.values())
+        self.revoked = self.revoked.union(update.revoked)
+
+    def snapshot(self) -> AllowlistUpdate:
+        """Return an update that reproduces this list."""
+        return AllowlistUpdate(valid=dict(self._valid), revoked=tuple(self.revoked))
+
+    def may_connect(self, peer: Peer) -> bool:
+        """Return whether `peer` may open a connection."""
+        return peer.digest in self._valid and peer.serial not in self.revoked
+
+    def may_stay(self, peer: Peer) -> bool:
+        """Return whether `peer` may keep a connection that it opened earlier.
+
+        A connection can outlive its certificate, which leaves the list after it expires. The connection stays open
+        while the same name has a renewed certificate.
+        """
+        return peer.name in self._names and peer.serial not in self.revoked

@@ -1,0 +1,111 @@
+"""Dask's TLS from a mesh identity."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from typing import Any
+
+from distributed.security import Security
+
+from computemesh.exceptions import BadConfiguration, ComputeMeshError
+from computemesh.net.api_client import DriverClient, Status
+from computemesh.security.allowlist import Allowlist, AllowlistUpdate
+from computemesh.security.certificates import MeshContext, Role
+from computemesh.security.credentials import Identity
+from computemesh.security.peer_verification import PeerVerifier
+
+STATUS_TIMEOUT = 2.0
+"""Seconds that a client's new connection waits for the driver before it uses the previous allowlist."""
+
+
+class MeshSecurity(Security):
+    """A `distributed.Security` whose contexts check roles and pick up renewed certificates by themselves.
+
+    A client's connections accept the driver's scheduler only; the scheduler and workers check the other end's role
+    in the role guard, since they talk to both.
+
+    Parameters
+    ----------
+    identity : Identity
+        The certificate and key of this process.
+    verifier : PeerVerifier, optional
+        Checks each peer before the first read. Required for a worker or scheduler. Without it, a client accepts
+        any scheduler certificate of the mesh, even a revoked one. See `client_security`.
+    """
+
+    def __init__(self, identity: Identity, verifier: PeerVerifier | None = None) -> None:
+        super().__init__(  # type: ignore[no-untyped-call]
+            require_encryption=True,
+            tls_ca_file=str(identity.authority),
+            tls_client_cert=str(identity.certificate),
+            tls_client_key=str(identity.key),
+            tls_worker_cert=str(identity.certificate),
+            tls_worker_key=str(identity.key),
+            tls_scheduler_cert=str(identity.certificate),
+            tls_scheduler_key=str(identity.key),
+        )
+        self.identity = identity
+        self._client_only = verifier is None
+        self.verifier = verifier or PeerVerifier(allowlist=None)
+        self._contexts: dict[tuple[str, bool], MeshContext] = {}
+
+    def _context(self, role: str, server: bool) -> ssl.SSLContext:
+        if self._client_only and (server or role != "client"):
+            raise BadConfiguration(
+                f"A {role} without a verifier would accept revoked nodes: start it with `mesh join` or `mesh up`"
+            )
+        found = self._contexts.get((role, server))
+        if found is None:
+            expected = (Role.SCHEDULER,) if role == "client" else (Role.SCHEDULER, Role.NODE)
+            found = self.identity.server_context() if server else self.identity.client_context(expected)
+            self._contexts[role, server] = found
+        return found
+
+    def get_connection_args(self, role: str) -> dict[str, Any]:
+        """Return what Dask needs to connect as `role` (``client``, ``worker`` or ``scheduler``)."""
+        return {
+            "ssl_context": self._context(role, server=False),
+            "require_encryption": True,
+            "extra_conn_args": {},
+            **self.verifier.connection_args(),
+        }
+
+    def get_listen_args(self, role: str) -> dict[str, Any]:
+        """Return what Dask needs to listen as `role`."""
+        return {
+            "ssl_context": self._context(role, server=True),
+            "require_encryption": True,
+            **self.verifier.connection_args(),
+        }
+
+
+def client_security(identity: Identity, status: Status) -> MeshSecurity:
+    """Return the security of a client that checks the scheduler's certificate with the driver.
+
+    Parameters
+    ----------
+    identity : Identity
+        The user's identity.
+    status : Status
+        A recent status of the driver. The last known status applies while the driver is unreachable.
+
+    Returns
+    -------
+    MeshSecurity
+    """
+    driver = DriverClient(identity, timeout=STATUS_TIMEOUT, search=False)
+
+    async def fetch() -> AllowlistUpdate | None:
+        try:
+            return _scheduler_allowlist(await asyncio.to_thread(driver.status))
+        except (ComputeMeshError, OSError, RuntimeError):  # RuntimeError: no thread starts during interpreter shutdown
+            return None
+
+    verifier = PeerVerifier(Allowlist(), fetch=fetch)
+    verifier.update(_scheduler_allowlist(status))
+    return MeshSecurity(identity, verifier)
+
+
+def _scheduler_allowlist(status: Status) -> AllowlistUpdate:
+    return AllowlistUpdate(valid=dict.fromkeys(status.scheduler_certificates, "scheduler"))

@@ -1,0 +1,118 @@
+"""What people ask about and order on screens: one table, for certificates and for the sessions of browsers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from computemesh.driver.api.rest import Handler, Migrate, NodeAction
+from computemesh.driver.core import Driver
+from computemesh.driver.nodes.processes import with_use
+from computemesh.exceptions import Refused
+from computemesh.protocol.dashboard import FOR_NODES, FOR_OWNERS, QUESTIONS
+from computemesh.security.certificates import Role
+
+SLOWED = 0.25
+"""Part of the time for which a slowed task runs, where nobody says another."""
+DONE = {"stop": "stopped", "kill": "killed", "pause": "paused", "slow": "slowed", "resume": "let go on"}
+
+
+class TaskOrder(Handler):
+    """Stops, kills, pauses or slows a running task, or lets it go on; its owner may, and an administrator."""
+
+    async def post(self, what: str) -> None:
+        """Do it to the task ``key``, and write down who said so."""
+        asked = self.body()
+        key, part = asked.get("key"), asked.get("part", SLOWED)
+        if not isinstance(key, str) or not key:
+            raise Refused("Give the task's key", 400)
+        if not isinstance(part, int | float) or not 0 < part < 1:
+            raise Refused(f"part={part!r} is not usable: give a part of the time, such as 0.25", 400)
+        user = "" if self.peer.role is Role.ADMIN else self.peer.name
+        if what in ("stop", "kill"):
+            said = await self.driver.child.ask(what, key, user=user)
+        else:
+            said = await self._pace(key, {"pause": 0.0, "resume": 1.0}.get(what, float(part)), user)
+        text = f"{self.peer.name} {DONE[what]} {said['key']} on {said['node']}"
+        if what == "resume":
+            text = f"{self.peer.name} let {said['key']} go on at {said['node']}"
+        self.driver.record(f"task-{what}", text, said["node"], key=said["key"])
+        self.answer(said)
+
+    async def _pace(self, key: str, part: float, user: str) -> dict[str, Any]:
+        ask = self.driver.child.ask
+        said = await ask("hold-back" if part < 1 else "let-go-on", key, user=user)
+        try:
+            await self.driver.processes.pace(said["node"], said["key"], part)
+        except Refused:
+            await ask("let-go-on", key, user=user)
+            raise
+        return said
+
+
+class OwnersWord(Handler):
+    """The owner of a machine pauses its lending from elsewhere, or ends that pause."""
+
+    async def post(self, name: str, what: str) -> None:
+        """Tell the machine's agent, and write it down."""
+        owner = self.driver.about(name)["facts"]["owner"]
+        if not owner or owner != self.peer.name:
+            raise Refused(f"Only the owner of {name} may {what} its lending: `mesh cordon {name}` is for others", 403)
+        await self.driver.processes.owner_says(name, what == "pause")
+        self.driver.record(f"owner-{what}", f"{owner} {what}d the lending of {name}, from elsewhere", name)
+        self.answer({"node": name, "action": what})
+
+
+class About(Handler):
+    """One thing whole, for who opens its page: what no stream tells to everybody."""
+
+    async def post(self, what: str) -> None:
+        """Return what is known of the task, stage or node ``name``, or what the jobs of who asks are called."""
+        name = self.body().get("name")
+        if not isinstance(name, str) or not name:
+            raise Refused(f"Give the {what}'s name", 400)
+        if what == "node":
+            self.answer(machine(self.driver, name, self.peer.name))
+            return
+        user = "" if self.peer.role is Role.ADMIN else self.peer.name
+        found = await self.driver.child.ask("whole-task" if what == "task" else what, name, user=user)
+        if found.get("running"):
+            (found["running"],) = with_use([found["running"]], self.driver.processes.on)
+        self.answer(found)
+
+
+def machine(driver: Driver, name: str, who: str) -> dict[str, Any]:
+    """Return of a node what its page shows beside the stream: addresses, versions, libraries; and if it is `who`'s.
+
+    Raises:
+        Refused: no such node.
+    """
+    facts, live, enrolled = driver.about(name)["facts"], driver.registry.live(name), driver.books.nodes[name]
+    return {
+        "addresses": sorted({address for address in (live.address, live.worker) if address}),
+        "owner": facts["owner"],
+        "yours": bool(facts["owner"]) and facts["owner"] == who,
+        "cpu": facts["cpu_model"],
+        "system": facts["system"],
+        "architecture": facts["architecture"],
+        "container": facts["container"],
+        "kept_back": facts["priority"],
+        "sandbox": facts["sandbox"],
+        "versions": {
+            "Python": facts["python"],
+            "ComputeMesh": facts["computemesh"],
+            "distributed": facts["distributed"],
+            "CUDA": ".".join(map(str, facts["cuda"])) if any(facts["cuda"]) else "",
+        },
+        "packages": (enrolled.facts.packages if enrolled.facts else None) or {},
+        "labels": {"site": enrolled.site, "pools": list(enrolled.pools)},
+    }
+
+
+SCREENS: list[tuple[str, type[Handler]]] = [
+    (rf"/v1/nodes/([^/]+)/({'|'.join(FOR_NODES)})", NodeAction),
+    (rf"/v1/nodes/([^/]+)/({'|'.join(FOR_OWNERS)})", OwnersWord),
+    (rf"/v1/({'|'.join(DONE)})", TaskOrder),
+    (r"/v1/migrate", Migrate),
+    (rf"/v1/about/({'|'.join(QUESTIONS)})", About),
+]
+"""All that a screen may ask and order beside the feed."""

@@ -1,0 +1,486 @@
+"""The driver itself: books, journal, registry and scheduler child put together, with one method an action.
+
+No HTTP here: `http` and `agent_socket` call these methods, and so do the tests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from computemesh import config
+from computemesh.driver.accounting.savings import prices_of, summary
+from computemesh.driver.accounting.usage import Ledger
+from computemesh.driver.auth.ca import Granted
+from computemesh.driver.auth.service import LOCAL_ADMIN, Rights, RightsSettings
+from computemesh.driver.deploy.installer import Offer
+from computemesh.driver.nodes.policy import OwnerRules
+from computemesh.driver.nodes.pools import pool_rows, pools_of, rules_of
+from computemesh.driver.nodes.processes import Processes
+from computemesh.driver.nodes.reachability import answers, until_it_answers
+from computemesh.driver.nodes.registry import Agents, HealthChange, Line, Patience, Registry, described, whole
+from computemesh.driver.nodes.sites import Sites
+from computemesh.driver.nodes.sites import rules_of as site_rules
+from computemesh.driver.nodes.wake_on_lan import WakeOnLan
+from computemesh.driver.scheduler.migration_relay import Moves
+from computemesh.driver.scheduler.supervisor import ChildSettings, SchedulerChild
+from computemesh.driver.state.model import Books, Record
+from computemesh.driver.state.reported_events import may_record
+from computemesh.driver.state.sqlite import Journal
+from computemesh.exceptions import Refused
+from computemesh.models.node import Health, Node
+from computemesh.net.api_client import Status, Versions, own_versions
+from computemesh.placement import scoring as scores
+from computemesh.placement.filters import Limits, closed_gates
+from computemesh.protocol.control import Beat, Hello, SchedulerEvent, Started, WorkerSeen, plain
+from computemesh.security.certificates import Peer, Role
+from computemesh.security.credentials import Identity
+from computemesh.versions import difference
+
+logger = logging.getLogger("computemesh.driver")
+CHECK_SECONDS = 0.5
+"""How often health is judged and changed nodes are told to the scheduler."""
+RETURN_SECONDS = 20.0
+"""In which agents have found a driver that was started again."""
+RENEWAL_SECONDS = 3600.0
+"""How often the age of the driver's own certificates is looked at."""
+
+
+@dataclass(frozen=True)
+class DriverSettings:
+    """What a driver is made of."""
+
+    identity: Identity
+    rights: RightsSettings
+    child: ChildSettings
+    patience: Patience
+    history: int
+    """Samples kept per node."""
+    ledger: Path
+    owner_rules: Path
+    """The administrator's policy file."""
+
+
+class Driver:
+    """One control plane.
+
+    `renew_own` signs the driver's own certificates anew where due or denied; `wall` gives seconds since the epoch,
+    `clock` monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        settings: DriverSettings,
+        journal: Journal,
+        renew_own: Callable[[datetime.datetime, frozenset[str]], list[tuple[Granted, Role, str]]],
+        wall: Callable[[], float] = time.time,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.settings = settings
+        self._journal = journal
+        self._wall, self._clock = wall, clock
+        self._term = journal.lead()
+        self.books = Books()
+        self.rights = Rights(settings.rights, self.books, self.record, renew_own, wall, clock)
+        self.offer = Offer(settings.identity, settings.rights.authority.pin, 2 * settings.rights.enrol_per_minute)
+        self.registry = Registry(settings.patience, settings.history)
+        self.ledger = Ledger(settings.ledger)
+        self._ledger_kept, self._events_kept = config.seconds("savings.kept"), config.seconds("driver.events-kept")
+        self.prices = prices_of(config.value("savings"))
+        self.owner_rules = OwnerRules(settings.owner_rules, self.record)
+        self._versions = own_versions()
+        self._listeners: set[Callable[[Record], None]] = set()
+        self.agents = Agents()
+        self.processes = Processes(self.agents.tell)
+        self.child = SchedulerChild(
+            settings.child,
+            self._on_scheduler_event,
+            self._on_worker,
+            self._on_child_started,
+            self._on_child_died,
+            self.rights.delegate,
+        )
+        self.moves = Moves(lambda name: self.registry.live(name).carrier, self.agents.tell, self.child.send_moved)
+        self.child.on_move = self.moves.hear
+        self.follow(self._forward_certificate)
+        self._scheduler_starts = 0
+        self._scheduler_started = 0.0
+        self._changed = True
+        self._unheard: set[str] = set()
+        """Nodes of which only the scheduler knows how they are: they have not spoken since the driver started."""
+        self._rounds: list[asyncio.Task[None]] = []
+        self._probes: set[asyncio.Task[None]] = set()
+        self.limits = Limits(**config.section("gates"))
+        self.pool_rules = rules_of(config.value("pools"))
+        self.wake_on_lan = WakeOnLan(self.nodes, self.agents.tell, self.child.ask, self.record)
+        self.sites = Sites(site_rules(config.value("sites")))
+        self.weights = scores.Weights(**config.section("scores"))
+        self._read_journal()
+        self._seen = self.nodes()
+
+    def _read_journal(self) -> None:
+        self._journal.replay(self.books)
+        for name in self.books.nodes:
+            self.registry.live(name)
+
+    # ------------------------------------------------------------ life
+
+    async def start(self) -> None:
+        """Start the scheduler child and the health rounds."""
+        self.record("driver-started", f"The driver started, version {self._versions.computemesh}, term {self._term}")
+        self.rights.renew_own()
+        self.owner_rules.look()
+        logger.info("Scheduler sandbox: %s", self.settings.child.sandbox)
+        await self.child.start()
+        self._rounds = [
+            asyncio.create_task(each)
+            for each in (self._go_round(), self.sites.follow_tags(), self.wake_on_lan.follow())
+        ]
+
+    async def stop(self) -> None:
+        """Stop in order; the journal is whole at any moment."""
+        for task in (*self._rounds, *self._probes):
+            task.cancel()
+        await self.child.stop()
+        self.record("driver-stopped", "The driver was stopped")
+        self._journal.close()
+        self.ledger.close()
+
+    async def _go_round(self) -> None:
+        renewal = self._clock() + RENEWAL_SECONDS
+        while True:
+            await asyncio.sleep(CHECK_SECONDS)
+            if self._clock() > renewal:
+                renewal = self._clock() + RENEWAL_SECONDS
+                self.ledger.forget(self._wall() - self._ledger_kept)
+                self._save_snapshot()
+                self._journal.forget(self._wall() - self._events_kept)
+                self.rights.renew_own()
+            self.ledger.flush()
+            self.owner_rules.look()
+            for change in self.registry.check(self._clock(), CHECK_SECONDS):
+                self._on_health(change)
+            if self._changed:
+                self._changed = False
+                self._tell_nodes()
+            if self._journal.snapshot_due():
+                self._save_snapshot()
+
+    def _save_snapshot(self) -> None:
+        self._journal.save_snapshot(self._journal.last_sequence(), self.books.snapshot())
+
+    def record(self, kind: str, text: str, node: str = "", **data: Any) -> Record:
+        """Write one record, take it into the books, and tell whoever follows the events."""
+        record = self._journal.append(self._term, self._wall(), kind, text, node, data)
+        self.books.apply(record)
+        if (update := self.books.allowlist_update(record)) is not None:
+            self.child.send_allowlist(update)
+        for listener in tuple(self._listeners):
+            listener(record)
+        return record
+
+    def follow(self, listener: Callable[[Record], None]) -> Callable[[], None]:
+        """Call `listener` with each new record; returns what ends that."""
+        self._listeners.add(listener)
+        return lambda: self._listeners.discard(listener)
+
+    def events(self, count: int, node: str = "") -> list[Record]:
+        """Return the newest `count` events, oldest first."""
+        return self._journal.newest(count, node)
+
+    # ------------------------------------------------------------ enrolment and rights
+
+    def revoke(self, name: str, by: str) -> dict[str, Any]:
+        """Turn all certificates of a node or person away from now on, and cut its connections.
+
+        The administrator of the driver's own machine gets a new certificate there at once: only its copies are lost.
+
+        Raises:
+            Refused: nobody of that name holds a certificate that counts, or it is the caller's own.
+        """
+        if name == by and name != LOCAL_ADMIN:
+            raise Refused(f"You are {name}: revoking yourself would lock you out; ask another administrator", 409)
+        serials = self.rights.deny(name, by)
+        if name in self.books.nodes:
+            self._end_loan(name, kept=True)
+            self.record("node-removed", f"{name} was removed from the mesh", name)
+            self.registry.forget(name)
+        self._changed = True
+        self.agents.send_away(name, "it was revoked by an administrator")
+        return {"revoked": name, "certificates": len(serials)}
+
+    # ------------------------------------------------------------ nodes
+
+    def nodes(self) -> list[Node]:
+        """Return all nodes as they are now, by name."""
+        return [self._node(name) for name in sorted(self.books.nodes)]
+
+    def lately(self) -> list[Node]:
+        """Return all nodes as the last round found them, at most a moment ago: for screens, which ask all the time."""
+        return self._seen
+
+    def _node(self, name: str) -> Node:
+        enrolled = self.books.nodes[name]
+        if enrolled.facts is not None:
+            address = self.registry.live(name).address or enrolled.address
+            facts = enrolled.facts
+            if enrolled.site and enrolled.site != facts.site:
+                facts = replace(facts, site=enrolled.site)
+            placed = self.sites.placed(facts, address)
+            enrolled = enrolled if placed is enrolled.facts else replace(enrolled, facts=placed)
+        if not self.pool_rules or enrolled.facts is None:
+            return self.registry.node(enrolled)
+        now = datetime.datetime.fromtimestamp(self._wall(), datetime.UTC)
+        return self.registry.node(enrolled, pools_of(self.pool_rules, enrolled.facts, now))
+
+    def pools(self) -> list[dict[str, Any]]:
+        """Return a row a pool."""
+        return pool_rows(self.pool_rules, self.nodes())
+
+    def described(self) -> list[dict[str, Any]]:
+        """Return all nodes as plain data with score parts and closed gates."""
+        return described(self.nodes(), self.weights, self.limits)
+
+    def node(self, name: str) -> dict[str, Any]:
+        """Return one node whole, with an hour of samples and its last events.
+
+        Raises:
+            Refused: no such node.
+        """
+        return whole(self.about(name), self.books.nodes[name], self.registry.live(name), self.events(20, name))
+
+    def about(self, name: str) -> dict[str, Any]:
+        """Return one node as plain data with its score's parts and why it gets no tasks.
+
+        Raises:
+            Refused: no such node.
+        """
+        self._known(name)
+        return described(self.nodes(), self.weights, self.limits, only=name)[0]
+
+    def gates(self, name: str) -> tuple[str, ...]:
+        """Return why the node gets no tasks now; empty when it gets some."""
+        return closed_gates(self._node(name), self.limits)
+
+    def cordon(self, name: str, by: str) -> None:
+        """Give a node no more tasks; what runs there ends there."""
+        self._known(name)
+        self.record("node-cordoned", f"{name} was cordoned by {by}", name)
+        self._changed = True
+
+    def uncordon(self, name: str, by: str) -> None:
+        """Undo `cordon`, and a drain."""
+        self._known(name)
+        self.record("node-uncordoned", f"{name} was uncordoned by {by}", name)
+        self._changed = True
+
+    async def empty(self, name: str, timeout: float) -> dict[str, Any]:
+        """Have all work and results taken off a node whose gate is closed; return when they are.
+
+        Raises:
+            Refused: they are not within `timeout` seconds, or the scheduler is not there.
+        """
+        self._tell_nodes()
+        answer = await self.child.ask("drain", name, timeout + 10, seconds=timeout)
+        if running := answer.get("running", 0):
+            raise Refused(f"{name} still runs {running} task{'s' * (running != 1)} after {timeout:g} s", 504)
+        return answer
+
+    def rules_for_agents(self) -> dict[str, dict[str, Any]]:
+        """Return what owners' policies are read with: defaults, ceilings, and where the sites are."""
+        subnets = self.sites.subnets()
+        return {**self.owner_rules.rules, **({"sites": subnets} if subnets else {})}
+
+    async def savings(self, since: float, by: str) -> dict[str, Any]:
+        """Return what was harvested and saved since a time (seconds since the epoch), by node, pool, site or day."""
+        return await asyncio.to_thread(lambda: summary(self.ledger.rows(since, by), by, self.prices))
+
+    async def metrics(self) -> bytes:
+        """Return the mesh as Prometheus reads it, and what Dask tells of the scheduler while that answers."""
+        from computemesh.driver.api.metrics import SCHEDULER_SECONDS, Metrics, exposition
+
+        try:
+            dask = str((await self.child.ask("metrics", timeout=SCHEDULER_SECONDS))["text"])
+        except Refused:
+            dask = ""
+        return exposition(Metrics(self.nodes(), self.ledger.total, self._scheduler_starts)) + dask.encode()
+
+    def _known(self, name: str) -> None:
+        if name not in self.books.nodes:
+            raise Refused(f"No node is named {name!r}: `mesh nodes` shows them", 404)
+
+    # ------------------------------------------------------------ what agents say
+
+    def agent_hello(self, peer: Peer, hello: Hello, line: Line) -> bool:
+        """Admit an agent's connection; return whether its worker can serve here.
+
+        Raises:
+            Refused: not in the books, too different a version, or an older incarnation than the one that is connected.
+        """
+        name, facts, incarnation = peer.name, hello.facts, hello.incarnation
+        if name not in self.books.nodes:
+            raise Refused(f"{name} is not in this mesh any more: join again with a new token", 403)
+        if facts.name != name:
+            raise Refused(f"The certificate is {name}'s and may not speak for {facts.name}", 403)
+        theirs = Versions(facts.computemesh, facts.distributed, facts.python, hello.version)
+        differs = difference(theirs, self._versions)
+        if differs.text and not differs.mendable:
+            raise Refused(differs.text, 426)
+        live = self.registry.live(name)
+        if live.connected and incarnation < live.incarnation:
+            raise Refused(f"A newer agent of {name} is connected: stop one of the two", 409)
+        if self.books.nodes[name].facts != facts:
+            self.record("node-facts", f"{name} said what it is", name, facts=plain(facts))
+        self.agents.came(name, line)
+        self.ledger.connected(name)
+        self.registry.connected(name, incarnation, self._clock(), line.address)
+        if differs.text:
+            live.worker, live.refused = "", f"{differs.text}, or `mesh upgrade --node {name}`"
+        self._changed = True
+        return not differs.text
+
+    def agent_beat(self, name: str, beat: Beat) -> None:
+        """Take one beat in."""
+        live = self.registry.live(name)
+        self._unheard.discard(name)
+        if beat.worker != live.worker:
+            live.refused = ""
+        self.registry.beat(name, self._clock(), beat)
+        facts = self._node(name).facts
+        self.ledger.take(facts, live.incarnation, beat.sequence, beat.samples, self._wall())
+        self._changed = True
+
+    def agent_gone(self, name: str, incarnation: int, line: Line, reason: str | None) -> None:
+        """Take note that an agent's connection ended: by plan with a `reason`, else cut (None)."""
+        if not self.agents.went(name, line) or name not in self.books.nodes:
+            return
+        self._changed = True
+        if reason is None:
+            change = self.registry.cut(name, incarnation)
+            if change is not None:
+                self._on_health(change)
+            return
+        self.registry.left(name)
+        self._end_loan(name, kept=True)
+        self.record("node-left", f"{name} left: {reason}", name)
+
+    def taken_back(self, name: str) -> None:
+        """Its owner took a node out of the mesh: it is not to be woken any more."""
+        facts = self.books.nodes[name].facts
+        if facts is not None and facts.waking is not None:
+            self.record("node-facts", f"{name} is not to be woken", name, facts=plain(replace(facts, waking=None)))
+
+    def _on_health(self, change: HealthChange) -> None:
+        self._changed = True
+        node = change.node
+        if change.after is Health.ALIVE:
+            back = " again" if change.before is Health.SUSPECTED else ""
+            self.record("node-alive", f"{node} is alive{back}", node)
+            self.registry.live(node).on_loan = True
+            return
+        silent = f"after {change.silence:.1f} s of silence" if change.silence else "its connection was cut"
+        self.record(f"node-{change.after}", f"{node} is {change.after}, {silent}", node)
+        if change.after is Health.DEAD:
+            self._end_loan(node, kept=False)
+
+    def _end_loan(self, name: str, kept: bool) -> None:
+        live = self.registry.live(name)
+        if live.on_loan:
+            live.on_loan = False
+            self.record(
+                "loan-ended", f"The loan of {name} ended {'by plan' if kept else 'without notice'}", name, kept=kept
+            )
+
+    # ------------------------------------------------------------ what the scheduler child says
+
+    def status(self, host: str) -> Status:
+        """Return where the scheduler is, as seen by somebody who reached the driver as `host`."""
+        port = self.child.address.rpartition(":")[2]
+        address = f"tls://{f'[{host}]' if ':' in host else host}:{port}" if self.child.started.is_set() else ""
+        return Status(
+            self.settings.rights.authority.pin,
+            address,
+            self._versions,
+            self._scheduler_started,
+            self._scheduler_starts,
+            self.settings.child.sandbox.layer,
+            tuple(self.books.allowlist(Role.SCHEDULER).valid),
+        )
+
+    def _on_child_started(self, child: Started) -> None:
+        self._scheduler_starts += 1
+        self._scheduler_started = child.since
+        if child.outlived:
+            self._unheard = set(self.books.nodes)
+            asyncio.get_running_loop().call_later(RETURN_SECONDS, self._all_heard)
+        else:
+            self.moves.forget(self.books.nodes)
+        self.child.send_allowlist(self.books.allowlist())
+        self._tell_nodes()
+        goes_on = ", and has outlived the driver before with all that runs" if child.outlived else ""
+        self.record("scheduler-started", f"The scheduler listens at {self.child.address}{goes_on}")
+
+    def _tell_nodes(self) -> None:
+        """Tell the scheduler how the nodes are; one that knows them hears nothing of those that have yet to speak."""
+        self._seen = self.nodes()
+        self.child.send_nodes(node for node in self._seen if node.name not in self._unheard)
+
+    def _all_heard(self) -> None:
+        """Whoever has not spoken by now is gone."""
+        self._unheard.clear()
+        self._changed = True
+
+    def _forward_certificate(self, record: Record) -> None:
+        if record.kind == "certificate-issued" and record.data["role"] == Role.SCHEDULER:
+            self.child.update_identity()
+
+    def _on_child_died(self, how: str) -> None:
+        self.record("scheduler-died", f"The scheduler ended with {how}; it is started again")
+
+    def _on_scheduler_event(self, event: SchedulerEvent) -> None:
+        if not may_record(event):
+            logger.warning("Dropped an event that the scheduler may not report: %.80r", event.kind)
+            return
+        self.record(event.kind, event.text, event.node, **event.data)
+
+    def _on_worker(self, seen: WorkerSeen) -> None:
+        if seen.node not in self.books.nodes:
+            return
+        live = self.registry.live(seen.node)
+        live.speed = seen.speed or live.speed
+        address = "" if seen.gone else seen.address
+        if address == live.registered:
+            return
+        live.registered = address
+        self._changed = True
+        if seen.gone:
+            self.record("worker-left", f"The worker of {seen.node} left", seen.node)
+            return
+        self.record("worker-joined", f"The worker of {seen.node} registered as {seen.address}", seen.node)
+        reached = until_it_answers(
+            lambda: answers(self.settings.identity, seen.address),
+            lambda fault: self._probed(seen.node, seen.address, fault),
+        )
+        probe = asyncio.create_task(reached)
+        self._probes.add(probe)
+        probe.add_done_callback(self._probes.discard)
+
+    def _probed(self, name: str, address: str, fault: str) -> bool:
+        """Admit a node only while its worker can be reached: half-reachable laptops make Dask hang.
+
+        Returns whether that is still its worker.
+        """
+        live = self.registry.live(name)
+        is_news = bool(fault and not live.refused)
+        if self.registry.probed(name, address, fault):
+            self._changed = True
+            if is_news:
+                text = f"{name} gets no tasks: its worker at {address} does not answer ({fault})"
+                self.record("node-refused", text, name)
+        return live.registered == address

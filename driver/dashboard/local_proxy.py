@@ -1,0 +1,146 @@
+"""`mesh ui`: the page on this machine's loopback alone, for whoever started it and with their identity.
+
+Certificate and key stay in this process, which passes on the driver's feed, Dask's plots and a fixed list of orders.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+
+from tornado import httpserver, netutil, web
+
+from computemesh.dashboard.bokeh_proxy import PAGES, SOCKETS, PlotServer, PlotSocket, pass_on, plots_of
+from computemesh.dashboard.broadcast import ScreenSocket
+from computemesh.dashboard.feed_client import Upstream
+from computemesh.driver.api.base import JsonHandler
+from computemesh.driver.auth.sessions import SignedIn
+from computemesh.driver.dashboard.page import browser_peer, page_routes
+from computemesh.exceptions import BadConfiguration, Refused
+from computemesh.net.api_client import DriverClient
+from computemesh.protocol.dashboard import FOR_NODES, FOR_OWNERS, FOR_TASKS, QUESTIONS
+from computemesh.security.certificates import Peer
+from computemesh.security.credentials import Identity, find_identity
+from computemesh.utils.concurrency import in_a_thread
+
+HOST = "127.0.0.1"
+PORT = 8792
+"""The usual one: the installed app looks for its page where it was."""
+PATIENCE_SECONDS = 900.0
+"""A drain waits for tasks, and a move reads and writes all of a task's memory."""
+LASTS = 30 * 86400.0
+"""Of a session, in seconds: it ends with this process."""
+HOW = "open the address that `mesh ui` printed, or start it again"
+
+
+class RelayedFeed(ScreenSocket, JsonHandler):
+    """Tells a browser of the mesh."""
+
+    def initialize(self, upstream: Upstream, signed_in: SignedIn) -> None:  # type: ignore[override]
+        """Keep both; called by tornado."""
+        super().initialize(upstream)
+        self._signed_in = signed_in
+
+    def prepare(self) -> None:
+        """Let only the person who started this pass."""
+        browser_peer(self.request, self._signed_in)
+
+
+class RelayedOrder(JsonHandler):
+    """Passes one order or question on to the driver, which decides whether they may."""
+
+    def initialize(self, home: Path, signed_in: SignedIn) -> None:
+        """Keep both; called by tornado."""
+        self._home, self._signed_in = home, signed_in
+
+    async def post(self) -> None:
+        """Answer what the driver answers."""
+        browser_peer(self.request, self._signed_in)
+        client = DriverClient(find_identity(self._home), timeout=PATIENCE_SECONDS)
+        path, body = self.request.path.removeprefix("/ui"), self.body()
+        self.answer(await in_a_thread(lambda: client.post(path, body)))
+
+
+class RelayedPlotPage(JsonHandler):
+    """Passes on Dask's plots, as the driver gives them."""
+
+    def initialize(self, home: Path, signed_in: SignedIn) -> None:
+        """Keep both; called by tornado."""
+        self._home, self._signed_in = home, signed_in
+
+    async def get(self, path: str) -> None:
+        """Answer what the driver answers."""
+        browser_peer(self.request, self._signed_in)
+        await pass_on(self, plots_of(find_identity(self._home)), path)
+
+
+class RelayedPlot(PlotSocket, JsonHandler):
+    """Passes on what changes in a plot."""
+
+    def initialize(self, home: Path, signed_in: SignedIn) -> None:
+        """Keep both; called by tornado."""
+        self._home, self._signed_in = home, signed_in
+
+    def prepare(self) -> None:
+        """Let only the person who started this pass."""
+        browser_peer(self.request, self._signed_in)
+
+    async def plots(self) -> PlotServer:
+        """Return the driver's."""
+        return plots_of(find_identity(self._home))
+
+
+class Elsewhere(JsonHandler):
+    """All other paths, and all other names of this machine: one that a stranger's domain has been given, say."""
+
+    def prepare(self) -> None:
+        """Say so."""
+        raise Refused(f"Nothing is served here: {HOW}", 403)
+
+
+def application(home: Path, upstream: Upstream, signed_in: SignedIn) -> web.Application:
+    """Return what answers browsers."""
+    served = web.Application(default_handler_class=Elsewhere, log_function=lambda _: None)
+    order = (
+        rf"/ui/v1/(?:nodes/[^/]+/(?:{'|'.join((*FOR_NODES, *FOR_OWNERS))})|{'|'.join(FOR_TASKS)}"
+        rf"|about/(?:{'|'.join(QUESTIONS)}))"
+    )
+    served.add_handlers(
+        r"(?:127\.0\.0\.1|localhost)",
+        [
+            (r"/ui/feed", RelayedFeed, {"upstream": upstream, "signed_in": signed_in}),
+            (order, RelayedOrder, {"home": home, "signed_in": signed_in}),
+            (rf"/ui/{PAGES}", RelayedPlotPage, {"home": home, "signed_in": signed_in}),
+            (rf"/ui/{SOCKETS}", RelayedPlot, {"home": home, "signed_in": signed_in}),
+            *page_routes(signed_in),
+        ],
+    )
+    return served
+
+
+async def serve_page(home: Path, port: int | None, ready: Callable[[Identity, str], None]) -> None:
+    """Serve the page until cancelled; `ready` is told as whom, and the address that signs a browser in once.
+
+    Raises:
+        NoMesh: nobody has logged in here.
+        BadConfiguration: `port` is in use; without one, the usual or else a free one is taken.
+    """
+    identity = find_identity(home)
+    try:
+        sockets = netutil.bind_sockets(port or PORT, HOST)
+    except OSError as error:
+        if port is not None:
+            raise BadConfiguration(f"Port {port} cannot be used ({error.strerror}): give another with --port") from None
+        sockets = netutil.bind_sockets(0, HOST)
+    signed_in = SignedIn(lambda peer: peer, HOW, LASTS)
+    upstream = Upstream(lambda: find_identity(home))
+    server = httpserver.HTTPServer(application(home, upstream, signed_in))
+    server.add_sockets(sockets)
+    secret = signed_in.invite(Peer(identity.role, identity.name, 0))
+    ready(identity, f"http://{HOST}:{sockets[0].getsockname()[1]}/ui/#{secret}")
+    try:
+        await asyncio.Event().wait()
+    finally:
+        server.stop()
+        upstream.close()

@@ -1,0 +1,280 @@
+"""The nodes as they are now: what the books say, what their agents said last, and an hour of samples each."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from operator import attrgetter
+from typing import Any, Protocol
+
+from computemesh.driver.nodes.history import History
+from computemesh.driver.state.model import Enrolled, Record
+from computemesh.models.node import ANY_TASK, Harvest, Health, Network, Node, NodeFacts, Terms
+from computemesh.placement import scoring as scores
+from computemesh.placement.filters import Limits, closed_gates
+from computemesh.protocol.control import Beat, Message, plain
+
+# Whether a node is there, decided from the silence since its last beat. Pure: time comes as an argument.
+
+
+@dataclass(frozen=True, slots=True)
+class Patience:
+    """How long silence is borne."""
+
+    beat: float = 2.0
+    """Seconds between beats."""
+    suspected_after: int = 3
+    """Missed beats."""
+    dead_after: int = 5
+    """Missed beats."""
+
+
+def health_of(silence: float, patience: Patience) -> Health:
+    """Return a node's health after `silence` seconds without a beat."""
+    missed = silence / patience.beat
+    if missed >= patience.dead_after:
+        return Health.DEAD
+    return Health.SUSPECTED if missed >= patience.suspected_after else Health.ALIVE
+
+
+def forgiven(late: float, patience: Patience) -> float:
+    """Return by how many seconds every node's last beat is moved forward after the check itself ran `late`.
+
+    A driver that slept or was starved has heard nobody: it gives everyone a fresh window before it judges.
+    """
+    return late if late > patience.beat else 0.0
+
+
+_TOLD = attrgetter(
+    "harvest", "harvest_reason", "terms", "health", "network", "worker", "carrier", "refused", "speed"
+)  # fmt: skip
+"""What of `Live` is in a node beside its newest sample."""
+
+
+@dataclass
+class Live:
+    """A node's changing part. `heard` is in monotonic seconds; -inf before the first beat."""
+
+    history: History
+    incarnation: int = 0
+    address: str = ""
+    """From which its agent came last."""
+    connected: bool = False
+    heard: float = float("-inf")
+    health: Health = Health.DEAD
+    harvest: Harvest = Harvest.IDLE
+    harvest_reason: str = ""
+    terms: Terms = ANY_TASK
+    network: Network = field(default_factory=Network)
+    worker: str = ""
+    """Address of its worker, as its agent says."""
+    carrier: str = ""
+    """``host:port`` at which its agent takes capsules of other nodes; empty while it cannot."""
+    registered: str = ""
+    """Address of its worker, as the scheduler says."""
+    refused: str = ""
+    speed: float = 0.0
+    on_loan: bool = False
+    seen: tuple[Any, Node] | None = None
+    """The node as it was asked for last, and all that it was made of."""
+
+
+@dataclass(frozen=True, slots=True)
+class HealthChange:
+    """A node's health was decided anew."""
+
+    node: str
+    before: Health
+    after: Health
+    silence: float
+    """Seconds since its last beat."""
+
+
+class Registry:
+    """Joins the books' nodes with what is heard of them."""
+
+    def __init__(self, patience: Patience, kept_samples: int) -> None:
+        self._patience = patience
+        self._kept = kept_samples
+        self._live: dict[str, Live] = {}
+        self._checked: float | None = None
+
+    def live(self, name: str) -> Live:
+        """Return the changing part of a node, made on first use."""
+        found = self._live.get(name)
+        if found is None:
+            found = self._live[name] = Live(History(self._kept))
+        return found
+
+    def forget(self, name: str) -> None:
+        """Drop what was heard of a node that left for good."""
+        self._live.pop(name, None)
+
+    def connected(self, name: str, incarnation: int, now: float, address: str = "") -> None:
+        """Take note that a node's agent has said hello from an address."""
+        live = self.live(name)
+        live.address = address
+        live.incarnation, live.connected, live.heard = incarnation, True, now
+        live.refused = ""
+
+    def beat(self, name: str, now: float, beat: Beat) -> None:
+        """Take one beat in."""
+        live = self.live(name)
+        live.heard = now
+        live.harvest, live.harvest_reason = beat.harvest, beat.reason
+        live.terms, live.network, live.worker = beat.terms, beat.network, beat.worker
+        live.carrier = beat.carrier
+        live.history.extend(beat.samples)
+
+    def cut(self, name: str, incarnation: int) -> HealthChange | None:
+        """Take note that an agent's connection ended without a word: suspected at once."""
+        live = self.live(name)
+        if live.incarnation != incarnation:
+            return None
+        live.connected = False
+        if live.health is not Health.ALIVE:
+            return None
+        live.health = Health.SUSPECTED
+        return HealthChange(name, Health.ALIVE, Health.SUSPECTED, 0.0)
+
+    def left(self, name: str) -> None:
+        """Take note that a node went by plan."""
+        live = self.live(name)
+        live.connected, live.health, live.worker = False, Health.DEAD, ""
+        live.refused = "has left"
+        live.heard = float("-inf")
+
+    def probed(self, name: str, address: str, fault: str) -> bool:
+        """Take note whether a worker answers at its address; return whether that still says anything of the node."""
+        live = self.live(name)
+        if not live.connected or live.registered != address:
+            return False
+        live.refused = f"cannot be reached: {fault}" if fault else ""
+        return True
+
+    def check(self, now: float, every: float) -> list[HealthChange]:
+        """Judge every node at `now`, being called each `every` seconds; return what changed."""
+        late = 0.0 if self._checked is None else max(0.0, now - self._checked - every)
+        grace = forgiven(late, self._patience)
+        self._checked = now
+        changes = []
+        for name, live in self._live.items():
+            live.heard += grace
+            silence = now - live.heard
+            health = health_of(silence, self._patience)
+            if health is Health.ALIVE and not live.connected:
+                health = Health.SUSPECTED
+            if health is not live.health:
+                changes.append(HealthChange(name, live.health, health, silence))
+                live.health = health
+                if health is Health.DEAD:
+                    live.worker = ""
+        return changes
+
+    def node(self, enrolled: Enrolled, pools: frozenset[str] = frozenset()) -> Node:
+        """Return a node as it is now, the same object while it is as before; `pools` are those that it is in by rule.
+
+        Asked for thousands of nodes twice a second, most of which have no news: who compares them sees that at once.
+        """
+        live = self.live(enrolled.name)
+        made_of = (enrolled, pools, live.history.newest, _TOLD(live))
+        if live.seen is None or live.seen[0] != made_of:
+            live.seen = made_of, self._made(enrolled, pools, live)
+        return live.seen[1]
+
+    def _made(self, enrolled: Enrolled, pools: frozenset[str], live: Live) -> Node:
+        facts = enrolled.facts or NodeFacts(enrolled.name, pools=enrolled.pools)
+        all_pools = tuple(sorted({*facts.pools, *enrolled.pools, *pools}))
+        return Node(
+            facts=facts if facts.pools == all_pools else replace(facts, pools=all_pools),
+            sample=live.history.newest,
+            harvest=live.harvest,
+            harvest_reason=live.harvest_reason,
+            terms=live.terms,
+            health=live.health,
+            cordoned=enrolled.cordoned,
+            draining=enrolled.draining,
+            network=live.network,
+            reliability=enrolled.reliability,
+            worker=live.worker,
+            carries=bool(live.carrier),
+            refused=live.refused,
+            speed=live.speed,
+        )
+
+
+# The agents that are connected now, each by the newest of its connections.
+
+
+class Line(Protocol):
+    """One connection of an agent."""
+
+    @property
+    def address(self) -> str:
+        """From which the agent comes."""
+
+    def tell(self, message: Message) -> None:
+        """Send a message, if the connection still stands."""
+
+    def send_away(self, reason: str) -> None:
+        """Have the agent leave the mesh for good."""
+
+    def hang_up(self) -> None:
+        """Close the connection; the agent may come again, or has already."""
+
+
+class Agents:
+    """Who is connected. A machine that slept or has another address comes again before its old connection ends."""
+
+    def __init__(self) -> None:
+        self._lines: dict[str, Line] = {}
+
+    def came(self, name: str, line: Line) -> None:
+        """Let `line` be the node's from now on; an earlier one is closed."""
+        earlier, self._lines[name] = self._lines.get(name), line
+        if earlier is not None and earlier is not line:
+            earlier.hang_up()
+
+    def went(self, name: str, line: Line) -> bool:
+        """Take note that a connection has ended; return whether the node has no other."""
+        if self._lines.get(name) is not line:
+            return False
+        del self._lines[name]
+        return True
+
+    def tell(self, name: str, message: Message) -> bool:
+        """Send a node's agent a message; return whether it is connected."""
+        line = self._lines.get(name)
+        if line is not None:
+            line.tell(message)
+        return line is not None
+
+    def send_away(self, name: str, reason: str) -> None:
+        """Have a node leave for good, if it is connected."""
+        if name in self._lines:
+            self._lines[name].send_away(reason)
+
+
+# Nodes as people and screens are told of them: plain data, with scores and closed gates.
+
+
+def described(nodes: Sequence[Node], weights: scores.Weights, limits: Limits, only: str = "") -> list[dict[str, Any]]:
+    """Return the nodes, or `only` one of them, with their score's parts and why they get no tasks."""
+    largest = scores.largest_of(node for node in nodes if node.health is not Health.DEAD)
+    found = []
+    for node in nodes if not only else [node for node in nodes if node.facts.name == only]:
+        about = plain(node)
+        about["score"] = plain(scores.score(node, largest, weights))
+        about["gates"] = list(closed_gates(node, limits))
+        # The package list is long and asked for alone (`mesh node NAME`).
+        about["facts"]["packages"] = None
+        found.append(about)
+    return found
+
+
+def whole(about: dict[str, Any], enrolled: Enrolled, live: Live, events: Iterable[Record]) -> dict[str, Any]:
+    """Return a described node with its packages, its past, and `events`."""
+    about["facts"]["packages"] = plain(enrolled.facts.packages) if enrolled.facts else None
+    about["history"] = [past._asdict() for past in live.history.past()]
+    about["events"] = [plain(record) for record in events]
+    return about

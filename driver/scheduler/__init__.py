@@ -1,0 +1,1 @@
+"""Supervision of the Dask scheduler process."""

@@ -1,0 +1,117 @@
+"""Carries the scheduler's and the agents' words about tasks that move from node to node, and about images of them.
+
+It decides nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from computemesh.driver.scheduler.supervisor import SchedulerChild
+from computemesh.protocol.control import (
+    AboutMoves,
+    Depart,
+    Expect,
+    ImagesWanted,
+    KeepImages,
+    Message,
+    MoveHeard,
+    MoveSaid,
+    MoveSettled,
+    MoveSettledFor,
+    MoveWanted,
+    Save,
+    SaveWanted,
+)
+
+MIGRATE_SECONDS = 900.0
+"""How long somebody may wait for a move that they asked for."""
+UNTOLD = 100
+"""Words that wait for one node's agent to connect again; of more, the oldest are dropped with it."""
+
+
+class Moves:
+    """The go-between.
+
+    `carrier_of` says at which address a node takes capsules, empty for none; `tell` speaks to a node's agent and
+    returns whether it is connected; `answer` speaks to the scheduler.
+    """
+
+    def __init__(
+        self,
+        carrier_of: Callable[[str], str],
+        tell: Callable[[str, Message], bool],
+        answer: Callable[[MoveHeard], None],
+    ) -> None:
+        self._carrier_of, self._tell, self._answer = carrier_of, tell, answer
+        self._untold: dict[str, list[Message]] = {}
+        """By node: a copy stands still until its agent hears this."""
+
+    def hear(self, message: AboutMoves) -> None:
+        """Take what the scheduler says."""
+        match message:
+            case MoveWanted():
+                self._begin(message)
+            case MoveSettledFor():
+                self._pass_on(message.node, MoveSettled(ticket=message.ticket, stays=message.stays))
+            case SaveWanted():
+                self._begin_image(message)
+            case ImagesWanted():
+                self._pass_on(message.node, KeepImages(name=message.name, keep=message.keep))
+
+    def _pass_on(self, node: str, order: Message) -> None:
+        """Tell a node's agent something, now or when it is there again."""
+        if not self._tell(node, order):
+            self._untold[node] = [*self._untold.get(node, ())[-UNTOLD:], order]
+
+    def _begin(self, wanted: MoveWanted) -> None:
+        ticket, target = wanted.ticket, wanted.target
+        to = self._carrier_of(target)
+        # Who is to take it hears of it first: it takes nothing that was not announced.
+        if not to or not self._tell(target, Expect(ticket=ticket, name=wanted.name, source=wanted.source)):
+            self._answer(MoveHeard(ticket=ticket, node=target, what="failed", text=f"{target} cannot take it just now"))
+        elif not self._tell(wanted.source, self._departure(wanted, to)):
+            self._say_away(ticket, wanted.source)
+
+    def _departure(self, wanted: MoveWanted, to: str) -> Depart:
+        return Depart(ticket=wanted.ticket, name=wanted.name, to=to, follows=wanted.follows, images=wanted.images)
+
+    def _begin_image(self, wanted: SaveWanted) -> None:
+        ticket, name, target = wanted.ticket, wanted.name, wanted.target
+        to = self._carrier_of(target) if target else ""
+        if to and not self._tell(target, Expect(ticket=ticket, name=name, source=wanted.source, keep=True)):
+            to = ""
+        if target and not to:
+            # It is taken all the same.
+            self._say_away(ticket, target)
+        if not self._tell(wanted.source, Save(ticket=ticket, name=name, to=to)):
+            self._say_away(ticket, wanted.source)
+
+    def _say_away(self, ticket: str, node: str) -> None:
+        self._answer(MoveHeard(ticket=ticket, node=node, what="failed", text=f"{node} is not connected"))
+
+    def said(self, node: str, message: MoveSaid) -> None:
+        """Take what a node's agent says."""
+        about: dict[str, Any] = message.data
+        self._answer(MoveHeard(ticket=message.ticket, node=node, what=message.what, text=message.text, data=about))
+
+    def came(self, node: str) -> None:
+        """A node's agent is there again: tell it what it has missed."""
+        for settled in self._untold.pop(node, ()):
+            self._tell(node, settled)
+
+    def forget(self, nodes: Iterable[str]) -> None:
+        """Another scheduler begins: it knows of no moves and images, and no worker of before is left."""
+        self._untold.clear()
+        for node in nodes:
+            self._pass_on(node, KeepImages(name="", keep=()))
+
+
+async def migrate(child: SchedulerChild, key: str, node: str, user: str) -> dict[str, Any]:
+    """Have a running task moved to `node`, empty for the best, for `user`, empty for an administrator.
+
+    Raises:
+        Refused: it cannot, or did not; it goes on where it was.
+    """
+    return await child.ask("migrate", key, MIGRATE_SECONDS, node=node, user=user)

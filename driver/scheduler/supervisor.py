@@ -1,0 +1,349 @@
+"""Keeps the Dask scheduler running as a child process, and speaks with it over a Unix socket.
+
+The scheduler is a process of its own because one large graph blocks its event loop for seconds, in which the driver
+must go on hearing its agents (docs/decisions/0001-driver-and-scheduler-are-two-processes.md).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from computemesh import __version__
+from computemesh.driver.scheduler.process import SchedulerProcess
+from computemesh.exceptions import ComputeMeshError, Refused
+from computemesh.models.node import Node
+from computemesh.protocol.control import (
+    AboutMoves,
+    AllowlistUpdate,
+    Answer,
+    Ask,
+    DelegateAnswer,
+    DelegateRequest,
+    FromChild,
+    ImagesWanted,
+    Logged,
+    Message,
+    MoveHeard,
+    MoveSettledFor,
+    MoveWanted,
+    Nodes,
+    SaveWanted,
+    SchedulerEvent,
+    Started,
+    WorkerEnded,
+    WorkerSeen,
+    decode,
+    encode,
+    nodes_changed,
+    with_measures_later,
+)
+from computemesh.sandbox.scheduler import SchedulerSandbox
+
+logger = logging.getLogger("computemesh.driver")
+LINE_LIMIT = 64 * 2**20
+"""Longest message in bytes."""
+ANSWER_SECONDS = 10.0
+"""For how long a scheduler that has outlived its driver may be too busy to answer the next one."""
+STOP_SECONDS = 5.0
+"""Between SIGTERM and SIGKILL."""
+LARGE, MEASURES_SECONDS = 50, 2.0
+"""On a mesh of more nodes than that, their samples are told together, every so many seconds."""
+
+
+@dataclass(frozen=True)
+class ChildSettings:
+    """How the child is started."""
+
+    identity: Path
+    """Folder of the scheduler's identity."""
+    listen: str
+    """Such as ``tls://0.0.0.0:8791``."""
+    socket: Path
+    log: logging.Logger
+    """Gets what the child writes to its standard error."""
+    sandbox: SchedulerSandbox
+    state: Path
+    """File that records the process for the next driver."""
+
+    @property
+    def plots(self) -> Path:
+        """Where the child serves Dask's own plots, once somebody looks."""
+        return self.socket.with_name("plots")
+
+
+class SchedulerChild:
+    """The child, restarted when it dies. One that has outlived another driver is taken over with all that runs.
+
+    `on_event`, `on_worker` and `on_started` are called with what it says; `on_died` with how it ended; `on_delegate`
+    answers a task that asks for a certificate.
+    """
+
+    def __init__(
+        self,
+        settings: ChildSettings,
+        on_event: Callable[[SchedulerEvent], None],
+        on_worker: Callable[[WorkerSeen], None],
+        on_started: Callable[[Started], None],
+        on_died: Callable[[str], None],
+        on_delegate: Callable[[DelegateRequest], DelegateAnswer],
+    ) -> None:
+        self._settings = settings
+        self._on_event, self._on_worker = on_event, on_worker
+        self._on_started, self._on_died = on_started, on_died
+        self._on_delegate = on_delegate
+        self.on_move: Callable[[AboutMoves], None] = lambda message: None
+        """Called with what it says of tasks that move."""
+        self._numbers = itertools.count(1)
+        self._waiting: dict[int, asyncio.Future[Answer]] = {}
+        self._writer: asyncio.StreamWriter | None = None
+        self._told: dict[str, Node] | None = None
+        """What this child knows of the nodes; None before the first word."""
+        self._measures_due = 0.0
+        self._process: SchedulerProcess | None = None
+        self._keeper: asyncio.Task[None] | None = None
+        self.started = asyncio.Event()
+        self.address = ""
+
+    async def start(self) -> None:
+        """Adopt or start the child, and keep it running."""
+        self._process = SchedulerProcess.find(self._settings.state)
+        self._keeper = asyncio.create_task(self._keep())
+
+    async def stop(self) -> None:
+        """End the child and close the socket."""
+        if self._keeper is not None:
+            self._keeper.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await self._keeper
+        if self._process is not None:
+            await self._process.stop(0)
+        self._settings.socket.unlink(missing_ok=True)
+        self._settings.plots.unlink(missing_ok=True)
+
+    def update_identity(self) -> None:
+        """Pass a renewed certificate to the running scheduler."""
+        if self._process is not None and self._process.running:
+            try:
+                self._process.update_identity(self._settings.identity)
+            except OSError:
+                logger.exception("The scheduler cannot get its new certificate: restart `mesh up`")
+
+    # ------------------------------------------------------------ what the driver says
+
+    def send_nodes(self, nodes: Iterable[Node]) -> None:
+        """Tell the child how the nodes are now: all of it once, then what is different."""
+        found, moment = list(nodes), time.monotonic()
+        if self._told is not None and len(found) > LARGE and moment < self._measures_due:
+            found = with_measures_later(self._told, found)
+        else:
+            self._measures_due = moment + MEASURES_SECONDS
+        now = {node.name: node for node in found}
+        if self._told is None:
+            self._send(Nodes(nodes=tuple(now.values())))
+        elif change := nodes_changed(self._told, now.values()):
+            self._send(change)
+        if self._writer is not None:
+            self._told = now
+
+    def send_allowlist(self, update: AllowlistUpdate) -> None:
+        """Send a change of the valid certificates to the scheduler."""
+        self._send(update)
+
+    def tell_end(self, node: str, about: Mapping[str, Any]) -> None:
+        """Tell the child how the worker of `node` ended, as its agent reports it."""
+        if about.get("worker") and about.get("how"):
+            self._send(WorkerEnded(node=node, address=str(about["worker"]), how=str(about["how"])))
+
+    def send_moved(self, said: MoveHeard) -> None:
+        """Tell the child what is heard of a task that moves."""
+        self._send(said)
+
+    async def ask(
+        self, what: str, argument: str = "", timeout: float = 10.0, seconds: float = 0, **about: str
+    ) -> dict[str, Any]:
+        """Return the child's answer to a question, which may take it `seconds` where it has to do something.
+
+        `about` are further fields of `Ask`.
+
+        Raises:
+            Refused: the scheduler is being restarted, is too busy to answer, or has no answer.
+        """
+        if self._writer is None:
+            raise Refused("The scheduler is being started: try again in a few seconds", 503)
+        number = next(self._numbers)
+        waiter = self._waiting[number] = asyncio.get_running_loop().create_future()
+        try:
+            self._send(Ask(number=number, what=what, argument=argument, seconds=seconds, **about))
+            answer = await asyncio.wait_for(waiter, timeout)
+        except TimeoutError:
+            raise Refused(f"The scheduler did not answer within {timeout:g} s: it is busy; try again", 504) from None
+        finally:
+            self._waiting.pop(number, None)
+        if answer.error:
+            raise Refused(answer.error, 404)
+        data: dict[str, Any] = answer.data
+        return data
+
+    def _send(self, message: Message) -> None:
+        if self._writer is not None and not self._writer.is_closing():
+            self._writer.write(encode(message) + b"\n")
+
+    # ------------------------------------------------------------ keeping it alive
+
+    async def _keep(self) -> None:
+        await self._take_over()
+        pause = 0.5
+        while True:
+            begun = asyncio.get_running_loop().time()
+            await self._run_once()
+            lived = asyncio.get_running_loop().time() - begun
+            pause = 0.5 if lived > 30 else min(30.0, pause * 2)
+            await asyncio.sleep(pause)
+
+    async def _take_over(self) -> None:
+        """Go on with a scheduler that has outlived its driver, if there is one, until it ends."""
+        process = self._process
+        if process is None:
+            return
+        if not process.running:
+            await process.stop(0)
+            return
+        if process.state.layer is not self._settings.sandbox.layer:
+            logger.warning("Stopping the previous driver's scheduler: its sandbox is %s", process.state.layer)
+            process.kill()
+        self.update_identity()
+
+        def check_answered() -> None:
+            if not self.started.is_set():
+                logger.warning("The scheduler of the driver before does not answer, and is ended")
+                process.kill()
+
+        timer = asyncio.get_running_loop().call_later(ANSWER_SECONDS, check_answered)
+        try:
+            await self._supervise(process)
+        finally:
+            timer.cancel()
+        self._on_died("the driver that had started it")
+
+    async def _run_once(self) -> None:
+        settings = self._settings
+        try:
+            self._process = SchedulerProcess.start(
+                settings.state, settings.sandbox, settings.identity, settings.listen, settings.socket, settings.plots
+            )
+        except OSError as error:
+            self._on_died(f"an error at its start ({error})")
+            return
+        status = await self._supervise(self._process) or 0
+        self._on_died(f"signal {-status}" if status < 0 else f"status {status}")
+
+    async def _supervise(self, process: SchedulerProcess) -> int | None:
+        """Serve the link and the log until the process exits; stop the process when cancelled."""
+        link, log = asyncio.create_task(self._stay_connected()), asyncio.create_task(self._log(process))
+        try:
+            await process.wait()
+        finally:
+            grace = STOP_SECONDS if self.started.is_set() else 0
+            self._lost()
+            try:
+                status = await process.stop(grace)
+                await asyncio.wait({log}, timeout=1)
+            finally:
+                link.cancel()
+                log.cancel()
+                self._lost()  # a message that was still buffered may have announced the scheduler again
+        return status
+
+    async def _stay_connected(self) -> None:
+        while True:
+            with contextlib.suppress(OSError):
+                await self._converse(*await asyncio.open_unix_connection(self._settings.socket, limit=LINE_LIMIT))
+            await asyncio.sleep(0.1)
+
+    async def _log(self, process: SchedulerProcess) -> None:
+        if process.stderr is None:
+            return
+        stream = asyncio.StreamReader()
+        loop = asyncio.get_running_loop()
+        transport, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stream), process.stderr)
+        with contextlib.closing(transport):
+            while line := await _line(stream):
+                self._settings.log.info("%s", line.decode(errors="replace").rstrip())
+
+    def _lost(self) -> None:
+        self.started.clear()
+        self._writer = None
+        for waiter in self._waiting.values():
+            if not waiter.done():
+                waiter.set_exception(Refused("The scheduler was restarted while it was asked: try again", 503))
+
+    async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            while line := await reader.readline():
+                # The connection succeeds before the scheduler accepts it. Its first message shows that it has.
+                if self._writer is not writer:
+                    self._writer, self._told = writer, None
+                try:
+                    self._hear(decode(line, FromChild))
+                except ComputeMeshError as error:
+                    # One message that cannot be read is no reason to end the scheduler and all that runs there.
+                    logger.warning("The scheduler said what cannot be read: %s", error)
+                except Exception:
+                    # User code can send anything here, and must not end the supervision.
+                    logger.exception("A message from the scheduler could not be handled")
+        except (ConnectionError, asyncio.IncompleteReadError, ValueError):
+            logger.warning("The link to the scheduler was cut")
+        finally:
+            if self._writer is writer:
+                self._writer = None
+            writer.close()
+
+    def _fits(self, started: Started) -> bool:
+        """Return whether a scheduler is as this driver would start it."""
+        port = self._settings.listen.rpartition(":")[2]
+        # A new scheduler runs the installed version, which can be newer than this process.
+        return started.address.endswith(f":{port}") and (started.version == __version__ or not started.outlived)
+
+    def _hear(self, message: Message) -> None:
+        match message:
+            case Answer():
+                waiter = self._waiting.get(message.number)
+                if waiter is not None and not waiter.done():
+                    waiter.set_result(message)
+            case Started() if not self._fits(message):
+                logger.warning("Stopping the scheduler: it reports another version or port")
+                if self._process is not None:
+                    self._process.kill()
+            case Started():
+                if message.outlived:
+                    # It knows the nodes: what it is told from now on is what has changed.
+                    self._told = {}
+                self.address = message.address
+                self.started.set()
+                self._on_started(message)
+            case Logged():
+                self._settings.log.info("%s", message.text)
+            case SchedulerEvent():
+                self._on_event(message)
+            case WorkerSeen():
+                self._on_worker(message)
+            case MoveWanted() | MoveSettledFor() | SaveWanted() | ImagesWanted():
+                self.on_move(message)
+            case DelegateRequest():
+                self._send(self._on_delegate(message))
+
+
+async def _line(stream: asyncio.StreamReader) -> bytes:
+    """Return the next line, or the next piece of one that is too long."""
+    try:
+        return await stream.readline()
+    except ValueError:
+        return await stream.read(65536)

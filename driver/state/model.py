@@ -1,0 +1,249 @@
+"""The driver's books: what is true, as a fold over the journal's records.
+
+Every fact that must survive a restart is a record; `Books.apply` is the only place that changes the books, and it is
+the same at run time and when a driver reads its journal again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from computemesh.driver.auth.sessions import Pass
+from computemesh.driver.auth.tokens import Token
+from computemesh.models.node import LOANS_HALF_LIFE, NodeFacts, Reliability
+from computemesh.protocol.control import AllowlistUpdate, plain, typed
+from computemesh.security.certificates import Role
+
+BROWSERS = 20
+"""In which one person can be signed in: the next one ends the oldest."""
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """One entry of the journal, which is also what `mesh events` shows."""
+
+    sequence: int
+    time: float
+    """Wall clock, seconds since the epoch."""
+    kind: str
+    text: str
+    """In words."""
+    node: str = ""
+    data: dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Issued:
+    """A certificate that the CA signed."""
+
+    role: Role
+    name: str
+    expires: float
+    delegated: bool = False
+    """It was lent to a task and cannot be renewed."""
+    digest: str = ""
+    """See `certificate_digest`. Empty in records of older versions, whose certificates are refused."""
+    node: str = ""
+    """The node that has the key of a delegated certificate."""
+
+    @property
+    def holders(self) -> set[str]:
+        """The names whose revocation includes this certificate."""
+        return {self.name, self.node} - {""}
+
+
+@dataclass(frozen=True, slots=True)
+class Enrolled:
+    """A node that belongs to the mesh, whether it is here now or not."""
+
+    name: str
+    enrolled: float
+    address: str = ""
+    pools: tuple[str, ...] = ()
+    """Those of its token, or that an administrator gave it since."""
+    site: str = ""
+    """Where it stands, as an administrator says; empty: its owner or the rules say it."""
+    facts: NodeFacts | None = None
+    """As it last said."""
+    cordoned: bool = False
+    draining: bool = False
+    reliability: Reliability = field(default_factory=Reliability)
+    reliability_at: float = 0.0
+
+
+def _handler_name(kind: str) -> str:
+    return "_on_" + kind.replace("-", "_")
+
+
+class Books:
+    """What the journal's records add up to."""
+
+    def __init__(self) -> None:
+        self.nodes: dict[str, Enrolled] = {}
+        self.tokens: dict[str, Token] = {}
+        self.certificates: dict[int, Issued] = {}
+        self.denied: set[int] = set()
+        self.browsers: dict[str, Pass] = {}
+        """Who is signed in with a browser, by its cookie's hash."""
+
+    def apply(self, record: Record) -> None:
+        """Take one record in; a kind that changes nothing is merely an event."""
+        change = getattr(self, _handler_name(record.kind), None)
+        if change is not None:
+            change(record)
+
+    @classmethod
+    def is_changed_by(cls, kind: str) -> bool:
+        """Return whether records of this kind change the state."""
+        return hasattr(cls, _handler_name(kind))
+
+    def holder_of(self, name: str, now: float) -> Role | None:
+        """Return the role of whoever holds a certificate of this name that still counts."""
+        for serial, issued in self.certificates.items():
+            if issued.name == name and issued.expires > now and serial not in self.denied:
+                return issued.role
+        return None
+
+    def serials_of(self, name: str) -> tuple[int, ...]:
+        """Return the unrevoked certificates of a name. Expired ones count, because their connections can be open."""
+        return tuple(
+            serial
+            for serial, issued in self.certificates.items()
+            if name in issued.holders and serial not in self.denied
+        )
+
+    def tokens_of(self, name: str) -> tuple[str, ...]:
+        """Return the identifiers of the unused tokens that are bound to `name`."""
+        return tuple(key for key, token in self.tokens.items() if name and token.name == name and token.uses > 0)
+
+    def allowlist(self, role: Role | None = None) -> AllowlistUpdate:
+        """Return the certificates that were issued and not revoked, optionally of one role. TLS checks expiry."""
+        valid = {
+            issued.digest: issued.name
+            for serial, issued in self.certificates.items()
+            if issued.digest and serial not in self.denied and role in (None, issued.role)
+        }
+        return AllowlistUpdate(valid=valid, revoked=tuple(self.denied))
+
+    def allowlist_update(self, record: Record) -> AllowlistUpdate | None:
+        """Return the change of the allowlist that an applied record caused, if any."""
+        if record.kind not in ("certificate-issued", "certificates-denied"):
+            return None
+        # The scheduler's certificate is renewed every few days. A complete list then drops the expired entries.
+        if record.kind == "certificates-denied" or record.data["role"] == Role.SCHEDULER:
+            return self.allowlist()
+        return AllowlistUpdate(valid={record.data["digest"]: record.data["name"]}, incremental=True)
+
+    def snapshot(self) -> dict[str, Any]:
+        """Return all of it as plain data."""
+        return {
+            "nodes": [plain(node) for node in self.nodes.values()],
+            "tokens": [plain(token) for token in self.tokens.values()],
+            "certificates": [[str(serial), plain(issued)] for serial, issued in self.certificates.items()],
+            "denied": [str(serial) for serial in self.denied],
+            "browsers": plain(self.browsers),
+        }
+
+    def restore(self, snapshot: dict[str, Any]) -> None:
+        """Become what `snapshot` says."""
+        self.nodes = {node["name"]: typed(node, Enrolled) for node in snapshot["nodes"]}
+        self.tokens = {token["identifier"]: typed(token, Token) for token in snapshot["tokens"]}
+        self.certificates = {int(serial): typed(issued, Issued) for serial, issued in snapshot["certificates"]}
+        self.denied = {int(serial) for serial in snapshot["denied"]}
+        self.browsers = {digest: typed(each, Pass) for digest, each in snapshot.get("browsers", {}).items()}
+
+    # ------------------------------------------------------------ one method a kind of record
+
+    def _on_token_created(self, record: Record) -> None:
+        token = typed(record.data["token"], Token)
+        # Dead tokens are of no more use than unknown ones; forgetting them here bounds the books.
+        self.tokens = {key: kept for key, kept in self.tokens.items() if kept.expires > record.time - 86400}
+        self.tokens[token.identifier] = token
+
+    def _on_token_used(self, record: Record) -> None:
+        token = self.tokens.get(record.data["identifier"])
+        if token is not None:
+            self.tokens[token.identifier] = replace(token, uses=token.uses - 1)
+
+    def _on_token_revoked(self, record: Record) -> None:
+        self.tokens.pop(record.data["identifier"], None)
+
+    def _on_certificate_issued(self, record: Record) -> None:
+        issued = Issued(
+            Role(record.data["role"]),
+            record.data["name"],
+            record.data["expires"],
+            bool(record.data.get("delegated")),
+            record.data.get("digest", ""),
+            record.data.get("delegated_to", ""),
+        )
+        self.certificates = {serial: old for serial, old in self.certificates.items() if old.expires > record.time}
+        self.certificates[int(record.data["serial"])] = issued
+
+    def _on_certificates_denied(self, record: Record) -> None:
+        self.denied &= set(self.certificates)
+        self.denied |= {int(serial) for serial in record.data["serials"]}
+
+    def _on_browser_signed_in(self, record: Record) -> None:
+        new = typed(record.data["session"], Pass)
+        self.browsers = {key: old for key, old in self.browsers.items() if old.until > record.time}
+        own = [key for key, old in self.browsers.items() if old.peer.name == new.peer.name]
+        for key in own[: max(0, len(own) + 1 - BROWSERS)]:
+            del self.browsers[key]
+        self.browsers[record.data["digest"]] = new
+
+    def _on_node_enrolled(self, record: Record) -> None:
+        known = self.nodes.get(record.node)
+        self.nodes[record.node] = Enrolled(
+            record.node,
+            record.time,
+            record.data.get("address", ""),
+            tuple(record.data.get("pools", ())),
+            known.site if known else "",
+            reliability=known.reliability if known else Reliability(),
+            reliability_at=known.reliability_at if known else 0.0,
+        )
+
+    def _on_node_removed(self, record: Record) -> None:
+        self.nodes.pop(record.node, None)
+
+    def _on_node_facts(self, record: Record) -> None:
+        self._change(record.node, facts=typed(record.data["facts"], NodeFacts))
+
+    def _on_node_labelled(self, record: Record) -> None:
+        self._change(record.node, site=record.data["site"], pools=tuple(record.data["pools"]))
+
+    def _on_node_cordoned(self, record: Record) -> None:
+        self._change(record.node, cordoned=True, draining=False)
+
+    def _on_node_draining(self, record: Record) -> None:
+        self._change(record.node, cordoned=True, draining=True)
+
+    def _on_node_drained(self, record: Record) -> None:
+        self._change(record.node, cordoned=True, draining=False)
+
+    def _on_node_uncordoned(self, record: Record) -> None:
+        self._change(record.node, cordoned=False, draining=False)
+
+    def _on_loan_ended(self, record: Record) -> None:
+        self._count(record, kept=bool(record.data["kept"]))
+
+    def _on_quorum_odd(self, record: Record) -> None:
+        # A wrong result is worth as little as one that never came.
+        self._count(record, kept=False)
+
+    def _count(self, record: Record, kept: bool) -> None:
+        node = self.nodes.get(record.node)
+        if node is None:
+            return
+        since = max(0.0, record.time - node.reliability_at) if node.reliability_at else 0.0
+        faded = 0.5 ** (since / LOANS_HALF_LIFE)
+        loans = Reliability(
+            kept=node.reliability.kept * faded + kept, broken=node.reliability.broken * faded + (not kept)
+        )
+        self._change(record.node, reliability=loans, reliability_at=record.time)
+
+    def _change(self, name: str, **changes: Any) -> None:
+        if name in self.nodes:
+            self.nodes[name] = replace(self.nodes[name], **changes)

@@ -1,0 +1,143 @@
+"""Detects a lost, damaged or outdated journal at startup, and recovers from it on the administrator's request."""
+
+from __future__ import annotations
+
+import sqlite3
+import tempfile
+import time
+from collections.abc import Collection
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+
+from computemesh.driver.auth.service import RESERVED
+from computemesh.driver.state.model import Books
+from computemesh.driver.state.sqlite import Journal, unusable
+from computemesh.exceptions import BadConfiguration
+
+JOURNAL = Path("driver", "journal.sqlite")
+HEAD = Path("journal.head")
+"""Outside ``driver/``, so that restoring a backup of that directory does not roll it back too."""
+
+
+def open_journal(home: Path) -> Journal:
+    """Return the verified journal of the driver in `home`. Call this before the CA of a new mesh is created.
+
+    Raises
+    ------
+    BadConfiguration
+        The mesh has a CA, and its journal is missing, damaged or outdated.
+    """
+    existing = _has_authority(home)
+    if existing and not (home / JOURNAL).exists():
+        raise unusable(home / JOURNAL, "it is missing")
+    journal = Journal(home / JOURNAL, head=home / HEAD)
+    try:
+        # A journal with certificates belongs to an existing mesh, even if the CA's files are missing.
+        if journal.replay(Books()).certificates or existing:
+            journal.check_head(home / HEAD)
+        else:
+            journal.reset_head(home / HEAD)
+    except BadConfiguration:
+        journal.close()
+        raise
+    return journal
+
+
+def _has_authority(home: Path) -> bool:
+    return any((home / "driver").glob("authority.*"))
+
+
+@dataclass(frozen=True)
+class RecoveryPlan:
+    """The changes that a recovery makes."""
+
+    unreadable: bool = False
+    """Whether the journal is replaced by an empty one."""
+    kept: tuple[str, ...] = ()
+    """Role and name of each holder that keeps its access."""
+    revoked_serials: tuple[int, ...] = ()
+    revoked_tokens: tuple[str, ...] = ()
+    removed_nodes: tuple[str, ...] = ()
+
+    def describe(self) -> str:
+        """Return the plan as text for the administrator."""
+        lines = ["The journal cannot be read. It will be moved to driver/damaged-journal-*."] if self.unreadable else []
+        if self.kept:
+            lines.append("These nodes and users will have access, even if you revoked them after the journal's end:")
+            lines.extend(f"  {holder}" for holder in self.kept)
+            lines.append("To exclude one, run this command with --revoke NAME.")
+        else:
+            lines.append("No node or user will have access. Each needs a new token.")
+        lines.append("All tokens will be revoked. The certificates on this machine will be replaced.")
+        return "\n".join(lines)
+
+
+def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
+    """Return the plan to recover the journal in `home` and to revoke the names in `revoke`.
+
+    Raises
+    ------
+    BadConfiguration
+        `home` has no mesh, or the journal is readable and does not contain a name in `revoke`.
+    """
+    if not _has_authority(home):
+        raise BadConfiguration(f"{home / 'driver'} has no CA: restore it from a backup, or give another --home")
+    try:
+        with closing(Journal(home / JOURNAL)) as journal:
+            books = journal.replay(Books())
+    except BadConfiguration:
+        return RecoveryPlan(unreadable=True)
+    if unknown := set(revoke) - {issued.name for issued in books.certificates.values()} - set(books.nodes):
+        raise BadConfiguration(
+            f"The journal does not contain {', '.join(sorted(unknown))}: check the spelling, or omit the name. "
+            "A name that is not in the journal has no access"
+        )
+    # The missing records may have revoked copies of the driver's own certificates, or used up any token.
+    excluded, valid = RESERVED.union(revoke), books.allowlist().valid
+    kept = {
+        serial: issued
+        for serial, issued in books.certificates.items()
+        if issued.digest in valid and excluded.isdisjoint(issued.holders) and issued.expires > time.time()
+    }
+    return RecoveryPlan(
+        kept=tuple(sorted({f"{issued.role} {issued.name}" for issued in kept.values()})),
+        revoked_serials=tuple(books.certificates.keys() - kept.keys()),
+        revoked_tokens=tuple(books.tokens),
+        removed_nodes=tuple(name for name in books.nodes if name in revoke),
+    )
+
+
+def apply_recovery(home: Path, plan: RecoveryPlan) -> None:
+    """Apply `plan`. The head file is written last, so the driver refuses to start after an interrupted recovery.
+
+    Raises
+    ------
+    BadConfiguration
+        The files in `home` cannot be written.
+    """
+    try:
+        (home / HEAD).unlink(missing_ok=True)
+        if plan.unreadable:
+            archive = Path(tempfile.mkdtemp(prefix="damaged-journal-", dir=home / "driver"))
+            for file in list(home.glob(f"{JOURNAL}*")):
+                file.rename(archive / file.name)
+        with closing(Journal(home / JOURNAL)) as journal:
+            _record_plan(journal, plan)
+            journal.reset_head(home / HEAD)
+    except (OSError, sqlite3.Error) as error:
+        raise BadConfiguration(f"Cannot write to {home} ({error}): fix that and run `mesh recover` again") from None
+
+
+def _record_plan(journal: Journal, plan: RecoveryPlan) -> None:
+    term = journal.lead()
+
+    def record(kind: str, text: str, node: str = "", **data: object) -> None:
+        journal.append(term, time.time(), kind, f"{text} by `mesh recover`", node, data)
+
+    record("certificates-denied", "Certificates were revoked", serials=[str(each) for each in plan.revoked_serials])
+    for identifier in plan.revoked_tokens:
+        record("token-revoked", f"Token {identifier} was revoked", identifier=identifier)
+    for name in plan.removed_nodes:
+        record("node-removed", f"{name} was removed", name)
+    record("journal-recovered", "The journal was accepted", kept=plan.kept)

@@ -1,0 +1,37 @@
+"""The Jupyter server's side of the panel, under Jupyter's own base URL: WebSockets and GETs to watch, a POST to act."""
+
+from __future__ import annotations
+
+from jupyter_server.extension.application import ExtensionApp
+
+from computemesh.dashboard.bokeh_proxy import PAGES, SOCKETS
+from computemesh.dashboard.broadcast import ScreenSocket
+from computemesh.dashboard.feed_client import Upstream
+from computemesh.jupyterlab_ext.handlers import ActHandler, ForReaders, GlanceHandler, PlotHandler, PlotSocketHandler
+from computemesh.security.credentials import find_identity, home_folder
+
+
+class FeedHandler(ForReaders, ScreenSocket):
+    """One panel in one browser."""
+
+
+class MeshExtension(ExtensionApp):
+    """Loaded by the Jupyter server; does nothing until a panel opens."""
+
+    name = "computemesh"
+
+    def initialize_settings(self) -> None:
+        """Make the shared connection, closed; called by the Jupyter server."""
+        self._upstream = Upstream(lambda: find_identity(home_folder(None)))
+
+    def initialize_handlers(self) -> None:
+        """Add the routes; called by the Jupyter server."""
+        self.handlers.append((r"/computemesh/feed", FeedHandler, {"upstream": self._upstream}))
+        self.handlers.append((r"/computemesh/act", ActHandler))
+        self.handlers.append((r"/computemesh/glance", GlanceHandler))
+        self.handlers.append((rf"/computemesh/{PAGES}", PlotHandler))
+        self.handlers.append((rf"/computemesh/{SOCKETS}", PlotSocketHandler))
+
+    async def stop_extension(self) -> None:
+        """Close the connection; called by the Jupyter server when it stops."""
+        self._upstream.close()

@@ -1,0 +1,1 @@
+"""Python API for submitting and managing tasks."""

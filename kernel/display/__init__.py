@@ -1,0 +1,1 @@
+"""Display of output and progress in notebooks and terminals."""

@@ -1,0 +1,369 @@
+"""What ``mesh.nodes()`` returns: the nodes as a list that shows itself as a table, in text and in HTML."""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from html import escape
+from typing import Any, SupportsIndex, overload
+
+from computemesh.kernel.remote.context import shown_name
+from computemesh.placement.filters import in_words
+from computemesh.security.credentials import Identity
+from computemesh.utils.formatting import COLUMNS, cells_of
+
+
+@dataclass(frozen=True, slots=True)
+class NodeRow:
+    """One node as a person sees it; None means that nobody knows."""
+
+    name: str
+    state: str
+    """In words: ``takes tasks``, or why it does not."""
+    available: bool
+    cores: float
+    ram: int
+    """Bytes lent to the mesh."""
+    gpus: tuple[str, ...] = ()
+    load: float | None = None
+    """CPU in percent of the machine."""
+    score: float | None = None
+    """NodeScore, 0…1."""
+    site: str = ""
+    worker: str = ""
+    """Address of its Dask worker; empty while it has none."""
+    pools: tuple[str, ...] = ()
+    vram: int = 0
+    """Bytes of memory of its largest GPU."""
+    os: str = ""
+
+
+LIVE_SECONDS = 120.0
+"""For which the newest table of nodes in a notebook follows them."""
+HEADINGS = ("node", "site", "state", "cores", "RAM", "GPU", "load", "score")
+
+
+def node_cells(row: NodeRow) -> tuple[str, ...]:
+    """Return `row` as the texts of a table."""
+    return (
+        row.name,
+        row.site or "-",
+        row.state,
+        f"{row.cores:g}",
+        in_words(row.ram) if row.ram else "-",
+        ", ".join(row.gpus) or "-",
+        "-" if row.load is None else f"{row.load:.0f} %",
+        "-" if row.score is None else f"{row.score:.2f}",
+    )
+
+
+class NodeList(tuple[NodeRow, ...]):
+    """Nodes, in order of their names; index it by number or by a node's name."""
+
+    again: Callable[[], NodeList] | None = None
+    """Asks for them anew, for the output that shows them."""
+
+    def __new__(cls, rows: Iterable[NodeRow]) -> NodeList:  # noqa: D102 - what the class is, it makes
+        return super().__new__(cls, sorted(rows, key=lambda row: row.name))
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The nodes' names."""
+        return tuple(row.name for row in self)
+
+    @overload
+    def __getitem__(self, which: SupportsIndex | str) -> NodeRow: ...
+    @overload
+    def __getitem__(self, which: slice) -> tuple[NodeRow, ...]: ...
+    def __getitem__(self, which: SupportsIndex | str | slice) -> NodeRow | tuple[NodeRow, ...]:
+        """Return one node by number or name, or several by a slice."""
+        if isinstance(which, str):
+            for row in self:
+                if row.name == which:
+                    return row
+            raise KeyError(f"No node is called {which!r}: there are {', '.join(self.names) or 'none'}")
+        return super().__getitem__(which)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return NodeList, (tuple(self),)
+
+    def _ipython_display_(self) -> None:
+        from computemesh.kernel.display.renderers import show_live
+
+        if self.again is None:
+            raise NotImplementedError
+        show_live(self, self.again, lambda _: True, LIVE_SECONDS, "nodes")
+
+    def __repr__(self) -> str:
+        if not self:
+            return "No node has joined the mesh yet."
+        table = [HEADINGS, *(node_cells(row) for row in self)]
+        widths = [max(len(line[column]) for line in table) for column in range(len(HEADINGS))]
+        lines = ["  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)) for line in table]
+        return "\n".join(line.rstrip() for line in lines)
+
+    def _repr_html_(self) -> str:
+        if not self:
+            return "<p>No node has joined the mesh yet.</p>"
+        head = "".join(f"<th style='text-align:left'>{escape(title)}</th>" for title in HEADINGS)
+        return f"<table><thead><tr>{head}</tr></thead><tbody>{''.join(map(_html_row, self))}</tbody></table>"
+
+
+def _html_row(row: NodeRow) -> str:
+    # A dot beside words, not colour alone: the state must be readable without seeing colours.
+    colour = "var(--jp-success-color1, #2e7d32)" if row.available else "var(--jp-warn-color1, #b26a00)"
+    texts = [escape(text) for text in node_cells(row)]
+    texts[2] = f"<span style='color:{colour}'>●</span> {texts[2]}"
+    return "<tr>" + "".join(f"<td style='text-align:left'>{text}</td>" for text in texts) + "</tr>"
+
+
+def rows_from_mesh(nodes: Iterable[Mapping[str, Any]]) -> list[NodeRow]:
+    """Read what the driver answers: the fields of `Node`, with ``score`` and ``gates``."""
+    return [_row_from_mesh(node) for node in nodes]
+
+
+def nodes_of_mesh(identity: Identity) -> NodeList:
+    """Ask the driver for its nodes."""
+    from computemesh.net.api_client import DriverClient
+
+    return NodeList(rows_from_mesh(DriverClient(identity).nodes()))
+
+
+def _row_from_mesh(node: Mapping[str, Any]) -> NodeRow:
+    facts, sample = node["facts"], node.get("sample") or {}
+    gates, score = list(node.get("gates") or ()), node.get("score") or {}
+    if not node.get("worker"):
+        gates.append("has no worker yet")
+    return NodeRow(
+        name=facts["name"],
+        state="; ".join(gates) if gates else "takes tasks",
+        available=not gates,
+        cores=float(facts.get("cores", 1)),
+        ram=int(facts.get("ram", 0)),
+        gpus=tuple(f"{gpu['name']} ({in_words(gpu['vram'])})" for gpu in facts.get("gpus") or ()),
+        load=sample.get("cpu"),
+        score=score.get("total"),
+        site=facts.get("site", ""),
+        worker=node.get("worker", ""),
+        pools=tuple(facts.get("pools") or ()),
+        vram=max((int(gpu["vram"]) for gpu in facts.get("gpus") or ()), default=0),
+        os=str(facts.get("os", "")),
+    )
+
+
+def rows_from_plugin(places: Iterable[Mapping[str, Any]], info: Mapping[str, Any]) -> list[NodeRow]:
+    """Read what the plugin answers, together with what Dask knows of the same workers."""
+    known = {row.worker: row for row in rows_from_dask(info)}
+    rows = []
+    for place in places:
+        gates = list(place.get("gates") or ())
+        row = known.get(place["address"]) or NodeRow(place["node"], "", False, float(place.get("threads", 1)), 0)
+        rows.append(
+            replace(
+                row,
+                name=str(place["node"]),
+                state="; ".join(gates) or row.state or "takes tasks",
+                available=not gates and row.available,
+                score=(place.get("score") or {}).get("total"),
+                worker=place["address"],
+            )
+        )
+    return rows
+
+
+def rows_from_dask(info: Mapping[str, Any], local: bool = False) -> list[NodeRow]:
+    """Read Dask's own `scheduler_info`, where there is no plugin."""
+    return [
+        NodeRow(
+            name=(platform.node() or "this machine") if local else shown_name(worker.get("name", address)),
+            state="local threads, no mesh" if local else _DASK_STATES.get(worker.get("status", "running"), "paused"),
+            available=worker.get("status", "running") == "running",
+            cores=float(worker.get("nthreads", 1)),
+            ram=int(worker.get("memory_limit") or 0),
+            load=(worker.get("metrics") or {}).get("cpu"),
+            worker=address,
+        )
+        for address, worker in info["workers"].items()
+    ]
+
+
+_DASK_STATES = {"running": "takes tasks", "paused": "is paused", "closing_gracefully": "is leaving"}
+
+
+# What ``mesh.executions()`` returns: all executions of one task, as a list that shows itself as a table.
+
+
+@dataclass(frozen=True, slots=True)
+class Execution:
+    """One execution of a task. Times in seconds, moments since the epoch, memory in bytes; None: not measured."""
+
+    node: str
+    began: float
+    seconds: float | None
+    cpu: float | None
+    """Of tasks in a process of their own."""
+    peak: int | None
+    """Likewise, most memory that it used."""
+    end: str
+    """``won``, ``agreed``, ``odd``, ``beaten``, ``erred``, ``called off``, ``lost``, ``running`` or ``given``."""
+    why: str
+    """The cause, where it raised or was lost."""
+    lost: float
+    """Time lost: what had to be run again."""
+    to: str
+    """Where the task went on after it was lost."""
+    after: float
+    recovery: str
+    """How it went on, in words."""
+    checkpoint: float | None
+    """When the checkpoint was saved that it went on from."""
+
+
+_FIELDS = frozenset(field.name for field in fields(Execution))
+
+
+class Executions(tuple[Execution, ...]):
+    """The executions of one task, the oldest first."""
+
+    key: str
+    sentence: str
+    """Where the task is, in a sentence."""
+    lost: float
+    """Time lost in all, in seconds."""
+
+    def __new__(cls, rows: Iterable[Execution], key: str, sentence: str, lost: float = 0.0) -> Executions:  # noqa: D102
+        made = super().__new__(cls, rows)
+        made.key, made.sentence, made.lost = key, sentence, lost
+        return made
+
+    def _rows(self) -> list[tuple[str, ...]]:
+        return [cells_of({name: getattr(each, name) for name in _FIELDS}) for each in self]
+
+    def _total(self) -> str:
+        return f"{self.lost:.1f} s lost in all" if self.lost else ""
+
+    def __repr__(self) -> str:
+        table = [COLUMNS, *self._rows()] if self else []
+        widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+        lines = ["  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)) for line in table]
+        return "\n".join(filter(None, (self.sentence, *(line.rstrip() for line in lines), self._total())))
+
+    def _repr_html_(self) -> str:
+        html = f"<p>{escape(self.sentence)}</p>"
+        if self:
+            lines = [_line("th", COLUMNS), *(_line("td", row) for row in self._rows())]
+            html += f"<table>{''.join(lines)}</table>"
+        return html + (f"<p>{self._total()}</p>" if self.lost else "")
+
+
+def _line(tag: str, texts: Iterable[str]) -> str:
+    return "<tr>" + "".join(f"<{tag} style='text-align:left'>{escape(text)}</{tag}>" for text in texts) + "</tr>"
+
+
+def executions_of(answer: Mapping[str, Any]) -> Executions:
+    """Read the plugin's answer; what a newer one says besides is passed over."""
+    rows = [Execution(**{name: row[name] for name in _FIELDS}) for row in answer["executions"]]
+    return Executions(rows, str(answer["key"]), str(answer["sentence"]), float(answer["lost"]))
+
+
+def executions(task: Any) -> Executions:
+    """Return all executions of the task of a future, job or key: where, for how long, and how each ended.
+
+    Raises:
+        BadRequirement: it is a list of several.
+        DriverError: the mesh cannot be reached.
+    """
+    from computemesh.kernel.client.connection import current
+
+    mesh = current()
+    answer = mesh.about(task, "mesh_task")
+    if answer is not None:
+        return executions_of(answer)
+    return Executions((), str(getattr(task, "key", task)), mesh.why(task).sentence)
+
+
+# What ``mesh.why()`` returns: why a task runs where it does, or why it does not run.
+
+
+PARTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """A node that could have run the task."""
+
+    node: str
+    order: float
+    """What candidates are ordered by: NodeScore × (0.8 + 0.1 battery + 0.1 idleness)."""
+    parts: Mapping[str, float] = field(default_factory=dict)
+    """The score's parts and their ``total``, the NodeScore; each in 0…1."""
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Placement:
+    """The explanation of one task's placement; shows itself as text and as a table."""
+
+    key: str
+    sentence: str
+    chosen: str = ""
+    """The node that got the task; empty while none has."""
+    eligible: tuple[Candidate, ...] = ()
+    excluded: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """The other nodes, and why they could not get it."""
+
+    def __repr__(self) -> str:
+        lines = [self.sentence]
+        width = max((len(candidate.node) for candidate in self.eligible), default=0)
+        for candidate in self.eligible:
+            mark = "→" if candidate.node == self.chosen else " "
+            shown = "  ".join(f"{name} {candidate.parts[name]:.2f}" for name in PARTS if name in candidate.parts)
+            lines.append(f"{mark} {candidate.node:<{width}}  {candidate.order:.2f}   {shown}")
+        lines += [f"  {node}: {'; '.join(reasons)}" for node, reasons in self.excluded.items()]
+        return "\n".join(lines)
+
+    def _repr_html_(self) -> str:
+        html = f"<p>{escape(self.sentence)}</p>"
+        if self.eligible:
+            titles = ("", "node", "order", "score", *PARTS)
+            head = "".join(f"<th>{escape(title)}</th>" for title in titles)
+            html += f"<table><tr>{head}</tr>{''.join(self._html_row(each) for each in self.eligible)}</table>"
+        if self.excluded:
+            points = (
+                f"<li>{escape(node)}: {escape('; '.join(reasons))}</li>" for node, reasons in self.excluded.items()
+            )
+            html += f"<ul>{''.join(points)}</ul>"
+        return html
+
+    def _html_row(self, candidate: Candidate) -> str:
+        numbers = [candidate.order, *(candidate.parts.get(name) for name in ("total", *PARTS))]
+        texts = [
+            "→" if candidate.node == self.chosen else "",
+            escape(candidate.node),
+            *("" if number is None else f"{number:.2f}" for number in numbers),
+        ]
+        return "<tr>" + "".join(f"<td>{text}</td>" for text in texts) + "</tr>"
+
+
+def placement_from_mesh(key: str, answer: Mapping[str, Any]) -> Placement:
+    """Read the plugin's answer."""
+    return Placement(
+        key=key,
+        sentence=str(answer.get("sentence") or f"Nothing is known about {key}"),
+        chosen=str((answer.get("chosen") or {}).get("node", "")),
+        eligible=tuple(
+            Candidate(str(each["node"]), float(each.get("order", 0.0)), dict(each.get("parts") or {}))
+            for each in answer.get("eligible") or ()
+        ),
+        excluded={str(each["node"]): tuple(each["reasons"]) for each in answer.get("excluded") or ()},
+    )
+
+
+def placement_from_dask(key: str, holders: Sequence[str], info: Mapping[str, Any]) -> Placement:
+    """Say what plain Dask knows, where there is no plugin."""
+    names = [shown_name(info["workers"].get(holder, {}).get("name", holder)) for holder in holders]
+    if names:
+        sentence = f"{key} ran on {', '.join(names)}, chosen by Dask alone: this scheduler has no ComputeMesh plugin"
+    else:
+        sentence = f"{key} has no result yet or is unknown; this scheduler has no ComputeMesh plugin to explain it"
+    return Placement(key, sentence, names[0] if names else "")

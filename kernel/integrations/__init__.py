@@ -1,0 +1,1 @@
+"""Backends for concurrent.futures, joblib and papermill."""

@@ -1,0 +1,101 @@
+"""What a whole notebook needs from the folder that it is run in, for ``papermill --engine mesh`` and ``mesh batch``.
+
+The user's own modules go along by themselves, since a notebook that imports one beside it works everywhere else. Data
+files go along when they are named; where one is missing on the node, the notebook's error says how.
+"""
+
+from __future__ import annotations
+
+import pickle
+import re
+import shlex
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from computemesh import config
+from computemesh.exceptions import BadConfiguration
+from computemesh.kernel.client.uploads import uploads_for
+from computemesh.kernel.remote.context import RunFiles, SentFile
+from computemesh.kernel.serialization.blobs import SHARED_BYTES, digest_of, once_a_node
+from computemesh.kernel.serialization.modules import bundle_of
+
+_IMPORT = re.compile(r"^\s*(?:from\s+([A-Za-z_]\w*)[\w.]*\s+import\b|import\s+([^#;\n]+))", re.MULTILINE)
+_MISSING = re.compile(r"No such file or directory: '(.+)'$")
+
+
+def packed_files(mesh: Any, notebook: Any, paths: Iterable[str], here: Path) -> bytes:
+    """Return what goes along with `notebook`, packed; empty when it needs nothing.
+
+    Args:
+        mesh: the mesh, whose uploads go along too.
+        notebook: as nbformat reads it.
+        paths: files and folders that were named, relative to the current folder.
+        here: the folder that the notebook is run in.
+
+    Raises:
+        CannotShip: a file cannot go along, or all are too big; names it.
+    """
+    uploads = uploads_for(mesh, tuple(paths))
+    sources = bundle_of(imports_of(notebook), _folders(notebook, here))
+    # What was named counts over what was found.
+    files = {path: SentFile(path, content) for path, content in (sources.files if sources else ())}
+    files.update({file.path: file for file in uploads.files})
+    return pickle.dumps(RunFiles(tuple(files.values()), uploads.folders)) if files or uploads.folders else b""
+
+
+def configured_files() -> tuple[str, ...]:
+    """Return the files of ``notebook.files``: papermill's command line has no option for them.
+
+    Raises:
+        BadConfiguration: it is neither a path nor a list of paths.
+    """
+    found = config.value("notebook.files")
+    if isinstance(found, str):
+        return (found,)
+    if not isinstance(found, list | tuple) or not all(isinstance(each, str) for each in found):
+        raise BadConfiguration(f"computemesh.notebook.files is {found!r}: set it to a path or a list of paths")
+    return tuple(found)
+
+
+def sent_once(client: Any, files: bytes) -> Any:
+    """Return `files` as an argument for a task; large ones as a future, which notebooks with the same files share."""
+    return files if len(files) < SHARED_BYTES else once_a_node(client, files, f"notebook_files-{digest_of(files)}")
+
+
+def imports_of(notebook: Any) -> frozenset[str]:
+    """Return the top-level modules that a notebook's cells import.
+
+    Line by line: cells with magics are no Python, and a module too many does no harm.
+    """
+    found: set[str] = set()
+    for cell in notebook.cells:
+        if cell.cell_type != "code":
+            continue
+        for match in _IMPORT.finditer(cell.source):
+            names = [match[1]] if match[1] else match[2].split(",")
+            found |= {name.split()[0].partition(".")[0] for name in names if name.strip()}
+    return frozenset(name for name in found if name.isidentifier())
+
+
+def advice_on(kind: str, message: str, here: Path) -> str:
+    """Return what to do about a file that a notebook missed on its node and that is here; empty for all else."""
+    match = _MISSING.search(message) if kind == "FileNotFoundError" else None
+    if match is None:
+        return ""
+    name = match[1]
+    try:
+        if not (here / name).exists():
+            return ""
+    except OSError:
+        return ""
+    return (
+        f"{name} is on this machine and not on the node: send it along with `mesh batch --file {shlex.quote(name)}`, "
+        f"for papermill with DASK_COMPUTEMESH__NOTEBOOK__FILES={shlex.quote(name)}"
+    )
+
+
+def _folders(notebook: Any, here: Path) -> list[Path]:
+    """Return where the notebook's own modules may be: where it is run, as for papermill, and beside it, as in Lab."""
+    source = str(notebook.metadata.get("papermill", {}).get("input_path") or "")
+    return [here] if not source or "://" in source else [here, (here / source).resolve().parent]

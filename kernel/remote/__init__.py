@@ -1,0 +1,1 @@
+"""Code that runs a call or cell on a node."""

@@ -1,0 +1,706 @@
+"""Catches what a cell prints and displays on a node, and sends it to the notebook in small batches."""
+
+from __future__ import annotations
+
+import base64
+import builtins
+import codecs
+import ctypes
+import functools
+import importlib
+import io
+import json
+import linecache
+import os
+import select
+import sys
+import threading
+import time
+import warnings
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import cache
+from typing import Any, TextIO
+
+from computemesh.kernel.remote.context import in_own_process
+from computemesh.kernel.remote.mime import WIDGET, mime_of
+from computemesh.runtime.checkpoints import how_far
+from computemesh.utils.import_hooks import when_imported
+
+# Lets code that imports IPython's ``display`` on a node reach the notebook.  Without a shell IPython's ``display``
+# only prints. Its functions are replaced, once IPython is there, by ones that ask whether a cell is running in this
+# thread; outside cells they do what they always did.
+
+
+_MODULE = "IPython.core.display_functions"
+
+
+@functools.cache
+def watch_ipython() -> None:
+    """Replace IPython's display functions in this process now, or as soon as somebody imports them."""
+    when_imported(_MODULE, _replace)
+
+
+@functools.cache
+def watch_tqdm() -> None:
+    """Let ``tqdm.notebook`` draw its bars as text in this process: its widgets would need a kernel beside them.
+
+    The notebook shows such bars live. Not for the notebook's own process, where widgets work.
+    """
+    when_imported("tqdm.notebook", _draw_as_text)
+
+
+def _draw_as_text() -> None:
+    module, plain = sys.modules["tqdm.notebook"], importlib.import_module("tqdm.std")
+    for name in ("tqdm", "tqdm_notebook"):
+        setattr(module, name, plain.tqdm)
+    for name in ("trange", "tnrange"):
+        setattr(module, name, plain.trange)
+
+
+def _replace() -> None:
+    module = sys.modules[_MODULE]
+    if getattr(module.display, "of_mesh", False):
+        return
+
+    def publish(data: Any, metadata: Any = None, *, transient: Any = None, **extra: Any) -> Any:
+        return display(data, raw=True, metadata=metadata, transient=transient, update=bool(extra.get("update")))
+
+    def update_display(value: Any, *, display_id: str, **extra: Any) -> Any:
+        return display(value, display_id=display_id, update=True, **extra)
+
+    def clear_output(wait: bool = False) -> None:
+        sink = current_sink()
+        if sink is not None:
+            sink.clear(wait)
+
+    replacements: dict[str, Callable[..., Any]] = {
+        "display": display,
+        "publish_display_data": publish,
+        "update_display": update_display,
+        "clear_output": clear_output,
+    }
+    for name, ours in replacements.items():
+        stock = getattr(module, name)
+        chosen = _either(stock, ours)
+        for holder in (module, sys.modules.get("IPython.display"), sys.modules.get("IPython.core.display")):
+            if holder is not None and getattr(holder, name, None) is stock:
+                setattr(holder, name, chosen)
+
+
+def _either(stock: Callable[..., Any], ours: Callable[..., Any]) -> Callable[..., Any]:
+
+    @functools.wraps(stock)
+    def chosen(*args: Any, **kwargs: Any) -> Any:
+        return (stock if current_sink() is None else ours)(*args, **kwargs)
+
+    chosen.of_mesh = True  # type: ignore[attr-defined]
+    return chosen
+
+
+# Catches what a capsule's process writes past Python: C libraries and subprocesses, on descriptors 1 and 2.  Only for
+# a process that has one task: the descriptors belong to the whole process.
+
+
+_CHUNK = 65_536
+_LINE_BUFFERED = 1
+
+
+class DescriptorCapture:
+    """Passes what is written to descriptors 1 and 2 to `text`, as (``stdout`` or ``stderr``, text)."""
+
+    def __init__(self, text: Callable[[str, str], None]) -> None:
+        self._text = text
+        self._lock = threading.RLock()
+        self._saved: dict[int, int] = {}
+        self._pipes: dict[int, str] = {}
+        self._decoders: dict[str, codecs.IncrementalDecoder] = {}
+        self._wake = os.pipe()
+        self._reader = threading.Thread(target=self._read, name="cell-descriptors", daemon=True)
+
+    def start(self) -> None:
+        """Take both descriptors over."""
+        for descriptor, stream in ((1, "stdout"), (2, "stderr")):
+            self._saved[descriptor] = os.dup(descriptor)
+            read, write = os.pipe()
+            os.set_blocking(read, False)
+            os.dup2(write, descriptor)
+            os.close(write)
+            self._pipes[read] = stream
+            self._decoders[stream] = codecs.getincrementaldecoder("utf-8")("replace")
+        _line_buffer_c()
+        self._reader.start()
+
+    def drain(self) -> None:
+        """Pass on what has been written so far; called before Python's own text, so that the order stays."""
+        with self._lock:
+            for pipe, stream in self._pipes.items():
+                while data := _available(pipe):
+                    self._text(stream, self._decoders[stream].decode(data))
+
+    def flush(self) -> None:
+        """Pass on all that has been written, C's own buffers too."""
+        _flush_c()
+        self.drain()
+
+    def stop(self) -> None:
+        """Give the descriptors back and pass on the rest."""
+        _flush_c()
+        for descriptor, saved in self._saved.items():
+            os.dup2(saved, descriptor)
+            os.close(saved)
+        os.write(self._wake[1], b".")
+        self._reader.join(5.0)
+        self.drain()
+        # A process that the cell has left running may still hold the other ends; it ends with the capsule.
+        for pipe in (*self._pipes, *self._wake):
+            os.close(pipe)
+        self._pipes = {}
+
+    def _read(self) -> None:
+        while True:
+            ready, _, _ = select.select([*self._pipes, self._wake[0]], [], [])
+            if self._wake[0] in ready:
+                return
+            self.drain()
+
+
+def _available(pipe: int) -> bytes:
+    try:
+        return os.read(pipe, _CHUNK)
+    except BlockingIOError:
+        return b""
+
+
+def _line_buffer_c() -> None:
+    """Let C's printf arrive line by line, as on a terminal; into a pipe it would wait for 4 KB."""
+    with suppress(OSError, AttributeError, ValueError):
+        _libc().setvbuf(ctypes.c_void_p.in_dll(_libc(), "stdout"), None, _LINE_BUFFERED, 1024)
+
+
+def _flush_c() -> None:
+    with suppress(OSError, AttributeError):
+        _libc().fflush(None)
+
+
+@cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None)
+
+
+# Sends Python's warnings from a cell to the notebook as such, so that it can show each once however many runs.
+
+
+def watch_warnings() -> None:
+    """Replace `warnings.showwarning` once for this process; outside cells it does what it always did."""
+    stock: Any = warnings.showwarning
+    if getattr(stock, "of_mesh", False):
+        return
+
+    def show(
+        message: Warning | str,
+        category: type[Warning],
+        filename: str,
+        lineno: int,
+        file: TextIO | None = None,
+        line: str | None = None,
+    ) -> None:
+
+        sink = current_sink()
+        if sink is None or file is not None:
+            stock(message, category, filename, lineno, file, line)
+            return
+        source = linecache.getline(filename, lineno) if line is None else line
+        sink.send(
+            {
+                "kind": "warning",
+                "category": category.__name__,
+                "text": str(message),
+                "file": filename,
+                "line": lineno,
+                "source": source.strip(),
+            }
+        )
+
+    show.of_mesh = True  # type: ignore[attr-defined]
+    warnings.showwarning = show
+
+
+# Lets Jupyter widgets that are made on a node be seen in the notebook.  A widget speaks with its model in the page
+# through a comm: messages ``comm_open``, ``comm_msg`` and ``comm_close`` of Jupyter's messaging protocol. A node has
+# no kernel to send them, so they travel with the run's output, and the notebook's own kernel says them to the page
+# (`page_widgets`). One way only: the node hears nothing of what somebody does with the widget.
+
+
+@functools.cache
+def watch_widgets() -> None:
+    """Do so in this process, once widgets are imported. Not for the notebook's own, where they have a kernel."""
+    when_imported("comm", _replace_comms)
+
+
+def _replace_comms() -> None:
+
+    comm: Any = sys.modules["comm"]
+    stock = comm.create_comm
+
+    class NodeComm(comm.BaseComm):
+        """A comm whose messages go with the output of the run that says them."""
+
+        def publish_msg(
+            self, msg_type: str, data: Any = None, metadata: Any = None, buffers: Any = None, **about: Any
+        ) -> None:
+            sink = current_sink()
+            if sink is not None:
+                sink.widget(
+                    {
+                        "kind": "widget",
+                        "says": msg_type,
+                        "comm": self.comm_id,
+                        "target": about.get("target_name") or self.target_name,
+                        "data": data or {},
+                        "metadata": metadata or {},
+                        "buffers": [base64.b64encode(buffer).decode() for buffer in buffers or ()],
+                    }
+                )
+
+    def create_comm(*args: Any, **kwargs: Any) -> Any:
+        return (stock if current_sink() is None else NodeComm)(*args, **kwargs)
+
+    comm.create_comm = create_comm
+
+
+BATCH_SECONDS = 0.05
+BATCH_CHARACTERS = 16_000
+"""A live message is at most about this long, since the scheduler keeps the last thousand of a topic."""
+LIVE_BYTES = 64_000
+"""A larger display travels with the result instead."""
+
+_sink: ContextVar[Sink | None] = ContextVar("computemesh_sink", default=None)
+_process_sink: Sink | None = None
+_process_descriptors: DescriptorCapture | None = None
+
+
+class Sink:
+    """Where the output of one run goes."""
+
+    def __init__(
+        self, emit: Callable[[str, Mapping[str, Any]], None], topic: str, run: str, index: int, node: str
+    ) -> None:
+        self._emit = emit
+        self._node = node
+        self.process = os.getpid()
+        self._topic = topic
+        self._about = {"run": run, "index": index}
+        self._lock = threading.RLock()
+        self._pending: list[tuple[str, str]] = []
+        self._characters = 0
+        self._timer: threading.Timer | None = None
+        self._sent_at = 0.0
+        self._said_start = False
+        self._figures_before: frozenset[int] = _open_figures()
+        self.sent = 0
+        self._said: Counter[str] = Counter()
+        """Characters of each stream, and displays: by that it is known what comes twice (`said_again`)."""
+        self.late: list[dict[str, Any]] = []
+        self._renewed: dict[str, dict[str, Any]] = {}
+        """The newest states of widgets that were not sent yet, by comm."""
+        self._late_widgets = False
+        """A widget was too large to be sent live: what follows it comes after it."""
+
+    def start(self) -> None:
+        """Say that the run has begun, unless that is known."""
+        with self._lock:
+            self._say_start()
+
+    def send(self, message: dict[str, Any]) -> None:
+        """Send one message now, after what was printed before it."""
+        with self._lock:
+            self._flush()
+            self._put(message)
+
+    def text(self, stream: str, text: str) -> None:
+        """Take printed text; it leaves within a twentieth of a second."""
+        with self._lock:
+            self._pending.append((stream, text))
+            self._characters += len(text)
+            now = time.monotonic()
+            if self._characters >= BATCH_CHARACTERS or (now - self._sent_at >= BATCH_SECONDS and "\n" in text):
+                self._flush()
+            else:
+                self._flush_soon()
+
+    def flush(self) -> None:
+        """Send what waits."""
+        with self._lock:
+            self._flush()
+
+    def display(
+        self, data: dict[str, Any], metadata: dict[str, Any], display_id: str | None = None, update: bool = False
+    ) -> None:
+        """Send a rich display; a large one waits for the result."""
+        message: dict[str, Any] = {"kind": "display", "data": data, "metadata": metadata}
+        if display_id:
+            message |= {"display_id": display_id, "update": update}
+        if _size(data) > LIVE_BYTES or (self._late_widgets and WIDGET in data):
+            with self._lock:
+                self.late.append(message)
+        else:
+            self.send({**message, "at": self._said["display"]})
+            self._said["display"] += 1
+
+    def widget(self, message: dict[str, Any]) -> None:
+        """Send what a widget says; of states that follow each other quickly, the newest."""
+        with self._lock:
+            data = message["data"]
+            if message["says"] != "comm_msg" or data.get("method") != "update" or message["buffers"]:
+                self._flush()
+                self._say_widget(message)
+                return
+            waiting = self._renewed.get(message["comm"])
+            if waiting is not None:
+                data["state"] = {**waiting["data"]["state"], **data["state"]}
+            self._renewed[message["comm"]] = message
+            self._flush_soon()
+
+    def _say_widget(self, message: dict[str, Any]) -> None:
+        said = {**message, "data": json.dumps(message["data"], default=str)}
+        size = len(said["data"]) + sum(map(len, said["buffers"]))
+        self._late_widgets = self._late_widgets or size > LIVE_BYTES
+        if self._late_widgets:
+            self.late.append(said)
+        else:
+            self._put(said)
+
+    def clear(self, wait: bool) -> None:
+        """Clear the cell's output."""
+        self.send({"kind": "clear", "wait": wait})
+
+    def note(self, text: str) -> None:
+        """Say something that the notebook shows once, however many runs say it."""
+        self.send({"kind": "note", "text": text})
+
+    def progress(self, done: float, total: float) -> None:
+        """Tell how far the run is."""
+        self.send({"kind": "progress", "text": how_far(done, total)})
+
+    def figures(self) -> None:
+        """Display and close the matplotlib figures that the cell has left open."""
+        pyplot = sys.modules.get("matplotlib.pyplot")
+        if pyplot is None:
+            return
+        for number in sorted(_open_figures() - self._figures_before):
+            figure = pyplot.figure(number)
+            self.display(*mime_of(figure))
+            pyplot.close(figure)
+
+    def close(self) -> None:
+        """Send the rest."""
+        self.flush()
+
+    def _flush_soon(self) -> None:
+        if self._timer is None:
+            self._timer = threading.Timer(BATCH_SECONDS, self.flush)
+            self._timer.daemon = True
+            self._timer.name = "computemesh-flush"
+            self._timer.start()
+
+    def _flush(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        renewed, self._renewed = self._renewed, {}
+        for message in renewed.values():
+            self._say_widget(message)
+        if not self._pending:
+            return
+        pending, self._pending, self._characters = self._pending, [], 0
+        for stream, text in _merged(pending):
+            for start in range(0, len(text), BATCH_CHARACTERS):
+                part = text[start : start + BATCH_CHARACTERS]
+                self._put({"kind": "text", "stream": stream, "text": part, "at": self._said[stream]})
+                self._said[stream] += len(part)
+        self._sent_at = time.monotonic()
+
+    def _say_start(self) -> None:
+        if not self._said_start:
+            self._said_start = True
+            self._put({"kind": "start", "node": self._node})
+
+    def _put(self, message: dict[str, Any]) -> None:
+        self._say_start()
+        self._emit(self._topic, {**self._about, "number": self.sent, **message})
+        self.sent += 1
+
+
+def _merged(pending: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Join neighbouring pieces of the same stream."""
+    merged: list[tuple[str, list[str]]] = []
+    for stream, text in pending:
+        if merged and merged[-1][0] == stream:
+            merged[-1][1].append(text)
+        else:
+            merged.append((stream, [text]))
+    return [(stream, "".join(pieces)) for stream, pieces in merged]
+
+
+def _size(data: Mapping[str, Any]) -> int:
+    return sum(len(value) if isinstance(value, str | bytes) else 1000 for value in data.values())
+
+
+def _open_figures() -> frozenset[int]:
+    pyplot = sys.modules.get("matplotlib.pyplot")
+    return frozenset(pyplot.get_fignums()) if pyplot is not None else frozenset()
+
+
+# ---------------------------------------------------------------- streams
+
+
+class _Stream(io.TextIOBase):
+    """Stands for ``sys.stdout`` or ``sys.stderr``: a task's text goes to its sink, all else where it went before."""
+
+    def __init__(self, name: str, stock: Any) -> None:
+        self._name = name
+        self._rest = ""
+        self.stock = stock
+
+    def write(self, text: str) -> int:
+        sink = current_sink()
+        if sink is None:
+            self._write_past(text)
+        elif text:
+            if _process_descriptors is not None:
+                _process_descriptors.drain()
+            sink.text(self._name, str(text))
+        return len(text)
+
+    def flush(self) -> None:
+        if current_sink() is None:
+            rest, self._rest = self._rest, ""
+            self.stock.write(rest)
+            self.stock.flush()
+
+    def _write_past(self, text: str) -> None:
+        """Write outside a cell, or in a process that a cell has forked: there whole lines, as others write too."""
+        if _process_descriptors is None:
+            self.stock.write(text)
+            return
+        lines, end, rest = (self._rest + text).rpartition("\n")
+        self._rest = rest
+        if end:
+            self.stock.write(lines + end)
+            self.stock.flush()
+
+    def writable(self) -> bool:
+        return True
+
+    def isatty(self) -> bool:
+        return False
+
+    def fileno(self) -> int:
+        return int(self.stock.fileno())
+
+    @property
+    def encoding(self) -> str:  # type: ignore[override]
+        return "utf-8"
+
+    @property
+    def buffer(self) -> Any:
+        return self.stock.buffer
+
+
+_captures = 0
+_captures_lock = threading.Lock()
+
+
+def current_sink() -> Sink | None:
+    """Return the sink of the run that this thread belongs to.
+
+    A process that the cell has forked has none: its copy would write into the middle of the parent's messages. What
+    it prints goes to its descriptors, which the parent reads.
+    """
+    found = _sink.get() or _process_sink
+    return found if found is None or found.process == os.getpid() else None
+
+
+@contextmanager
+def one_capture() -> Iterator[None]:
+    """Let the runs within the block take the process's descriptors over once, not each for itself."""
+    global _process_descriptors  # as in `capturing`
+    if not in_own_process():
+        yield
+        return
+    # Before anybody notes the environment, or each run would seem to have changed it.
+    _headless_figures(alone=True)
+    _process_descriptors = DescriptorCapture(_to_current)
+    _process_descriptors.start()
+    ended = threading.Event()
+    threading.Thread(target=_say_starts, args=(ended,), name="computemesh-starts", daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()
+        _process_descriptors.stop()
+        _process_descriptors = None
+
+
+def _say_starts(ended: threading.Event) -> None:
+    """Say of the run that is going on that it has begun; most have ended before the notebook would care."""
+    while not ended.wait(BATCH_SECONDS):
+        sink = _process_sink
+        if sink is not None:
+            sink.start()
+
+
+def _to_current(stream: str, text: str) -> None:
+    sink = _process_sink
+    if sink is not None:
+        sink.text(stream, text)
+
+
+@contextmanager
+def capturing(sink: Sink) -> Iterator[None]:
+    """Send what is printed and displayed within the block to `sink`.
+
+    In a process of its own, all threads' output counts, and that of C libraries and subprocesses; in a shared one,
+    only this thread's.
+    """
+    global _process_sink, _process_descriptors  # one process, one task: that is what a capsule is
+    alone = in_own_process()
+    token = _sink.set(sink)
+    shared = _process_descriptors
+    if alone:
+        _process_sink = sink
+        if shared is None:
+            _process_descriptors = DescriptorCapture(sink.text)
+            _process_descriptors.start()
+    _replace_streams()
+    _headless_figures(alone)
+    watch_ipython()
+    if not _in_a_notebook():
+        watch_tqdm()
+        watch_widgets()
+    watch_warnings()
+    try:
+        yield
+    finally:
+        if _process_descriptors is not None and alone:
+            _flush_stock()
+            if shared is None:
+                _process_descriptors.stop()
+                _process_descriptors = None
+            else:
+                _process_descriptors.flush()
+        _restore_streams()
+        if alone:
+            _process_sink = None
+        _sink.reset(token)
+
+
+def _flush_stock() -> None:
+    """Send what went past us into Python's own streams, such as ``sys.stdout.buffer``."""
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError, AttributeError):
+            (stream.stock if isinstance(stream, _Stream) else stream).flush()
+
+
+def _replace_streams() -> None:
+    global _captures  # counted for the process: the streams are its own
+    with _captures_lock:
+        _captures += 1
+        if _captures == 1:
+            sys.stdout = _Stream("stdout", sys.stdout)
+            sys.stderr = _Stream("stderr", sys.stderr)
+
+
+def _restore_streams() -> None:
+    global _captures
+    with _captures_lock:
+        _captures -= 1
+        if _captures == 0:
+            if isinstance(sys.stdout, _Stream):
+                sys.stdout = sys.stdout.stock
+            if isinstance(sys.stderr, _Stream):
+                sys.stderr = sys.stderr.stock
+
+
+def _in_a_notebook() -> bool:
+    """Return whether this process is a notebook's own, as where there is no mesh; others may have IPython imported."""
+    module = sys.modules.get("IPython")
+    return module is not None and module.get_ipython() is not None
+
+
+def _headless_figures(alone: bool) -> None:
+    """Let matplotlib draw for the notebook, unless this process has chosen its backend already."""
+    if alone or ("matplotlib.pyplot" not in sys.modules and not _in_a_notebook()):
+        os.environ["MPLBACKEND"] = "module://computemesh.kernel.remote.mpl_backend"
+    if "plotly" not in sys.modules:
+        # Else `fig.show()` would look for a browser on the node.
+        os.environ.setdefault("PLOTLY_RENDERER", "plotly_mimetype")
+
+
+# IPython's ``display`` for code that runs on a node.
+
+
+def display(
+    *values: Any,
+    include: Any = None,
+    exclude: Any = None,
+    metadata: dict[str, Any] | None = None,
+    transient: dict[str, Any] | None = None,
+    display_id: Any = None,
+    raw: bool = False,
+    clear: bool = False,
+    update: bool = False,
+    **_: Any,
+) -> Any:
+    """IPython's ``display`` for code that runs on a node: what it shows appears in the notebook."""
+    sink = current_sink()
+    if sink is None:
+        # In a process that the cell has forked: its prints come home, its pictures do not.
+        print(*values)
+        return None
+    if clear:
+        sink.clear(wait=True)
+    identity = None
+    if display_id is not None:
+        identity = os.urandom(8).hex() if display_id is True else str(display_id)
+    elif transient:
+        identity = transient.get("display_id")
+    for value in values:
+        data, own = (dict(value), {}) if raw else mime_of(value)
+        if include:
+            data = {mime: shown for mime, shown in data.items() if mime in include}
+        if exclude:
+            data = {mime: shown for mime, shown in data.items() if mime not in exclude}
+        sink.display(data, {**own, **(metadata or {})}, identity, update)
+    return DisplayHandle(identity) if identity and not update else None
+
+
+class DisplayHandle:
+    """What ``display(…, display_id=True)`` returns."""
+
+    def __init__(self, display_id: str) -> None:
+        self.display_id = display_id
+
+    def display(self, value: Any, **extra: Any) -> None:
+        """Show `value` anew under the same id."""
+        display(value, display_id=self.display_id, **extra)
+
+    def update(self, value: Any, **extra: Any) -> None:
+        """Show `value` in place of what was shown."""
+        display(value, display_id=self.display_id, update=True, **extra)
+
+
+def builtins_for_cell() -> dict[str, Any]:
+    """Return the builtins that a cell sees: Python's, `display` as in a notebook, and nothing that waits for keys."""
+    return {**vars(builtins), "display": display, "input": _no_input, "breakpoint": _no_breakpoint}
+
+
+def _no_input(*_: Any) -> str:
+    raise RuntimeError("input() cannot ask on a node: ask in a cell of its own, and use the answer in the mesh cell")
+
+
+def _no_breakpoint(*_: Any, **__: Any) -> None:
+    raise RuntimeError("breakpoint() cannot stop on a node: run the cell without %%mesh to step through it")

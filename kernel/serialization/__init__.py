@@ -1,0 +1,1 @@
+"""Serialization of functions, values and local modules."""

@@ -1,0 +1,1 @@
+"""Node availability under the owner's policy."""

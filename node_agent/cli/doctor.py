@@ -1,0 +1,90 @@
+"""The command `mesh doctor`: whether running tasks can move to and from this machine, why not, and what to do.
+
+Imports only click at the top: ``mesh --help`` loads this module.
+"""
+
+from __future__ import annotations
+
+import click
+
+
+@click.command()
+@click.option("--install", "wanted", is_flag=True, help="Bring CRIU, which moves them, where it is missing or too old.")
+@click.option("--enable-migration", "enable", is_flag=True, help="As root: let agents of ordinary users move them too.")
+@click.option("--for", "users", multiple=True, help="For whom; may be repeated.  [default: who calls sudo]")
+@click.option("--key", default="", help="That of the machines to exchange tasks with, as the first one printed it.")
+@click.option("--disable-migration", "disable", is_flag=True, help="As root: remove all that was enabled.")
+def doctor(wanted: bool, enable: bool, users: tuple[str, ...], key: str, disable: bool) -> None:
+    """Say whether running tasks can move to and from this machine, by moving one to itself.
+
+    The exit status is 1 where they cannot. All else that ComputeMesh does works without it.
+    """
+    from computemesh.node_agent.migration import CannotMove
+
+    try:
+        if enable or disable:
+            _change(enable, users, key)
+        else:
+            _prove(wanted)
+    except CannotMove as error:
+        what = "That did not work" if enable or disable else "Running tasks cannot move to or from this machine"
+        click.echo(f"{what}: {error}.")
+        raise SystemExit(1) from None
+
+
+def _change(enable: bool, users: tuple[str, ...], key: str) -> None:
+    """Let agents that are not root have the mover's service, or remove it."""
+    import os
+    import sys
+
+    from computemesh.node_agent.migration import CannotMove
+
+    if sys.platform != "linux" or os.geteuid() != 0:
+        raise CannotMove("only root can do that, on Linux: put `sudo` before the command")
+    from computemesh.node_agent.migration.helper import install as enabling
+
+    if not enable:
+        enabling.disable()
+        click.echo("Agents that are not root can move no tasks any more; all that was installed for it is gone.")
+        return
+    caller = os.environ.get("SUDO_USER", "")
+    if not (users or caller or key):
+        raise CannotMove("say for whom: `--for USER`")
+    # With a key alone an agent that is root can exchange tasks with those that are not.
+    enabling.enable(users or ((caller,) if caller else ()), key, click.echo)
+
+
+def _prove(wanted: bool) -> None:
+    import sys
+    import tempfile
+    from pathlib import Path
+
+    import psutil
+
+    from computemesh.node_agent.migration import CannotMove
+
+    # The modules below import fcntl and other modules that Windows lacks.
+    if sys.platform != "linux":
+        raise CannotMove("only Linux can save running processes")
+    from computemesh.node_agent.migration import self_test as proving
+    from computemesh.node_agent.migration.criu import install as installing
+    from computemesh.node_agent.migration.helper import settings as enabled
+    from computemesh.node_agent.migration.postcopy import session as pipes
+    from computemesh.node_agent.resources.sandbox import choose
+
+    with tempfile.TemporaryDirectory(prefix="computemesh-doctor-") as home:
+        sandbox = choose(Path(home), psutil.virtual_memory().total // 2)
+        try:
+            found = proving.find(sandbox, anew=True)
+        except CannotMove:
+            if not wanted or not proving.might():
+                raise
+            installing.install(say=click.echo)
+            found = proving.find(sandbox, anew=True)
+    click.echo(
+        f"Running tasks can move to and from this machine, by CRIU {found.version}: a small process was saved in "
+        f"{found.dump:.2f} s and made anew in {found.restore:.2f} s, as user {found.user}."
+        + (f" {found.graphics}" if found.graphics else "")
+    )
+    if not enabled.is_service(found.program):
+        click.echo(pipes.about(wanted))

@@ -1,0 +1,189 @@
+"""Changes this agent's version when the driver says so, and back when the driver does not welcome the new one.
+
+The new version is made beside the old one and must start. When the driver has emptied the node, the agent ends, and the
+new version is tried: an agent of its own that says hello, is welcomed, and ends. Then this process becomes the new
+version, or, failing that, the old one again, which reports why. Its process id stays, so that a service goes on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import http.client
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NoReturn
+
+from computemesh import __version__
+from computemesh.config import value
+from computemesh.exceptions import BadConfiguration, ComputeMeshError, DriverUnreachable
+from computemesh.net.api_client import host_and_port
+from computemesh.node_agent.deploy.install import own_installation, program_of
+from computemesh.node_agent.monitor.accounting import Accounting
+from computemesh.protocol import control as protocol
+from computemesh.security.certificates import Role
+from computemesh.security.credentials import Identity, write_private
+
+FETCH_SECONDS = 120.0
+TRIAL_SECONDS = 90.0
+"""From the new version's start to the driver's welcome."""
+
+
+class Upgrading:
+    """The part that happens while the agent serves. `report` writes into the journal: a kind, and words."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        dedicated: bool,
+        accounting: Accounting,
+        report: Callable[[str, str], None],
+    ) -> None:
+        self._identity, self._dedicated, self._accounting, self._report = identity, dedicated, accounting, report
+        self._installing = asyncio.Lock()
+        self.ready: Path | None = None
+        """Environment of a version that was made ready."""
+        self.successor: Path | None = None
+        """The same, once this agent is to end for it."""
+
+    async def prepare(self, order: protocol.Upgrade) -> None:
+        """Make a version ready, and report that, or why not."""
+        installation = own_installation()
+        if not value("agent.upgrade"):
+            self._report("upgrade-declined", "its owner upgrades it: computemesh.agent.upgrade is false there")
+        elif installation is None:
+            where = f"it runs from {sys.prefix}, which the driver's install script did not make"
+            self._report("upgrade-declined", f"{where}: whoever made that upgrades it")
+        elif not os.access(installation.folder, os.W_OK):
+            self._report("upgrade-declined", f"its agent may not write to {installation.folder}: install anew as root")
+        else:
+            try:
+                async with self._installing:
+                    self.ready = await self._install(order)
+            except (ComputeMeshError, OSError) as error:
+                self._report("upgrade-failed", f"{order.wheel} cannot be used: {error}")
+            else:
+                self._report("upgrade-ready", f"{order.wheel} is installed beside {__version__}")
+
+    async def _install(self, order: protocol.Upgrade) -> Path:
+        """Fetch the wheel and make its environment; return that."""
+        data = await asyncio.to_thread(fetched, self._identity, f"/install/{order.wheel}")
+        if hashlib.sha256(data).hexdigest() != order.digest:
+            raise DriverUnreachable("what arrived has another SHA-256 than the driver's order says")
+        with tempfile.TemporaryDirectory() as folder:
+            wheel = Path(folder, Path(order.wheel).name)
+            wheel.write_bytes(data)  # noqa: ASYNC240 - half a megabyte
+            how = ["--beside", *(["--dedicated"] if self._dedicated else [])]
+            command = [sys.executable, "-P", "-m", f"{__package__}.install", *how, str(wheel)]
+            # Counted as ours before anything else can happen: the agent ends children that it does not know, and the
+            # load would be taken for the owner's.
+            process = subprocess.Popen(  # noqa: ASYNC220 - and at once
+                command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
+            )
+            self._accounting.follow(process.pid)
+            try:
+                said, errors = await asyncio.to_thread(process.communicate)
+            finally:
+                process.kill()
+                self._accounting.forget(process.pid)
+        if process.returncode:
+            raise BadConfiguration(errors.strip().removeprefix("Error: "))
+        return Path(said.strip())
+
+    def change(self) -> bool:
+        """Return whether the agent is to end now, for the version that was made ready."""
+        self.successor = self.ready
+        return self.successor is not None
+
+
+def fetched(identity: Identity, path: str) -> bytes:
+    """Return a file of the driver's."""
+    host, port = host_and_port(identity.driver)
+    context = identity.client_context((Role.DRIVER,))
+    connection = http.client.HTTPSConnection(host, port, context=context, timeout=FETCH_SECONDS)
+    try:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        data = response.read()
+    except (OSError, http.client.HTTPException) as error:
+        raise DriverUnreachable(f"it cannot be fetched from {identity.driver}: {error}") from None
+    finally:
+        connection.close()
+    if response.status != 200:
+        raise DriverUnreachable(f"{identity.driver} answered with status {response.status}")
+    return data
+
+
+# ---------------------------------------------------------------- between two agents
+
+
+def change_to(successor: Path, home: Path, *, service: bool) -> NoReturn:
+    """Become the version in the environment `successor` if the driver welcomes it, else start as this one again."""
+    installation = own_installation()
+    assert installation is not None  # noqa: S101 - else nothing was made ready
+    options = ["join", *(["--service"] if service else []), "--home", str(home)]
+    version, own = successor.name.partition("-")[0], Path(sys.prefix)
+    fault = tried([str(program_of(successor, "mesh")), "join", "--service", "--trial", "--home", str(home)])
+    if not fault:
+        try:
+            installation.choose(successor)
+        except OSError as error:
+            fault = f"{installation.command} cannot be changed ({error.strerror})"
+    if fault:
+        shutil.rmtree(successor, ignore_errors=True)
+        news = protocol.Report(
+            kind="upgrade-failed", text=f"{version} is not welcome, {__version__} runs again: {fault}"
+        )
+    else:
+        installation.keep_only(successor, own)
+        news = protocol.Report(kind="upgrade-done", text=f"it runs {version} now, it was {__version__}")
+    # Nothing may keep an agent from running again, a full disk neither.
+    with contextlib.suppress(OSError):
+        write_private(home / "node" / "news.json", protocol.encode(news))
+    become([str(program_of(own if fault else successor, "mesh")), *options])
+
+
+def tried(command: Sequence[str], patience: float = TRIAL_SECONDS) -> str:
+    """Run an agent's trial; return why it failed, empty when the driver has welcomed it."""
+    with tempfile.TemporaryFile() as printed:
+        try:
+            ran = subprocess.run(
+                list(command), stdin=subprocess.DEVNULL, stdout=printed, stderr=printed, timeout=patience, check=False
+            )
+        except subprocess.TimeoutExpired:
+            return f"the driver had not welcomed it after {patience:g} s"
+        except OSError as error:
+            return f"it does not start: {error}"
+        if ran.returncode == 0:
+            return ""
+        printed.seek(0)
+        lines = printed.read().decode(errors="replace").strip().splitlines()
+        return f"it ended with code {ran.returncode}: {lines[-1] if lines else 'without a word'}"
+
+
+def become(command: Sequence[str]) -> NoReturn:
+    """Go on as another program."""
+    sys.stdout.flush()
+    if sys.platform == "win32":
+        # There a process cannot become another; it stays for as long as that runs.
+        sys.exit(subprocess.call(list(command)))
+    os.execv(command[0], list(command))  # noqa: S606 - a program of our own
+
+
+def news_of(home: Path) -> tuple[protocol.Report, ...]:
+    """Return, once, what the agent before this one left to be reported."""
+    file = home / "node" / "news.json"
+    try:
+        told = protocol.decode(file.read_bytes(), protocol.Report)
+    except FileNotFoundError:
+        return ()
+    except ComputeMeshError:
+        told = None
+    file.unlink()
+    return (told,) if told is not None else ()

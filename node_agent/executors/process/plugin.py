@@ -1,0 +1,158 @@
+"""Brings capsules and checkpoints to a Dask worker."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from dask.utils import key_split
+from distributed.diagnostics.plugin import WorkerPlugin
+
+from computemesh.exceptions import BadRequirement
+from computemesh.models.task_annotations import ANNOTATION, Reader
+from computemesh.node_agent.checkpoints.plugin import Checkpoints
+from computemesh.node_agent.executors.process.executor import NAME, CapsuleExecutor
+from computemesh.node_agent.executors.process.migratable import Movables
+from computemesh.protocol.control import ADOPT, CAPSULE_SIGNAL, SECEDE
+from computemesh.protocol.worker import Place
+from computemesh.sandbox.confinement import Confinement
+
+logger = logging.getLogger("computemesh.node_agent")
+
+# Has every task on a node run so that it can leave, also those of plain Dask, where the node's policy says so.  What
+# a task asks for itself is read as the scheduler reads it. Left alone are tasks that insist on a thread, actors, and
+# what is a part of Dask itself, such as of a shuffle: those speak with the worker that they run in. So are tasks of a
+# kind that has been done within seconds: to begin such a one again costs less than a process of its own for each.
+
+
+ASKED = {"migrate": True}
+SHORT = 5.0
+"""Seconds; a process that can leave takes one or two to be there."""
+KINDS = 10_000
+"""Most kinds of tasks whose times are remembered."""
+
+
+class EveryTask:
+    """Stands before one worker's tasks as they begin. `movable` says whether the policy asks for it now."""
+
+    def __init__(self) -> None:
+        self.movable = False
+        self._reader = Reader()
+        self._seconds: dict[str, float] = {}
+        """What tasks took lately, by kind."""
+
+    def install(self, worker: Any) -> None:
+        """Look at each task that begins on `worker`, which has capsules that travel."""
+        stock, tasks = worker.execute, worker.state.tasks
+
+        async def execute(key: Any, *, stimulus_id: str) -> Any:
+            if not self.movable:
+                return await stock(key, stimulus_id=stimulus_id)
+            ts, kind = tasks[key], key_split(key)
+            if self.is_worth_it(kind):
+                ts.annotations = self.annotated(ts.run_spec, ts.annotations or {}, key in worker.state.actors)
+            ended = await stock(key, stimulus_id=stimulus_id)
+            if getattr(ended, "stop", None) and ended.start:
+                self.note(kind, ended.stop - ended.start)
+            return ended
+
+        worker.execute = execute
+
+    def is_worth_it(self, kind: str) -> bool:
+        """Return whether tasks of this kind take long, as far as is known."""
+        return self._seconds.get(kind, SHORT) >= SHORT
+
+    def note(self, kind: str, seconds: float) -> None:
+        """One has run for so long."""
+        if len(self._seconds) >= KINDS:
+            self._seconds.clear()
+        self._seconds[kind] = (self._seconds.get(kind, seconds) + seconds) / 2
+
+    def annotated(self, run_spec: Any, annotations: Mapping[str, Any], actor: bool) -> Mapping[str, Any]:
+        """Return a task's annotations, so that it runs in a capsule that travels if it can."""
+        if actor or ADOPT in annotations:
+            return annotations
+        try:
+            asked = self._reader.spec_of(run_spec, annotations)
+            if not self._reader.with_usual(asked, run_spec, ASKED).travels:
+                return annotations
+        except BadRequirement:
+            # Only on a stock scheduler: ours had refused it.
+            return annotations
+        own = annotations.get(ANNOTATION)
+        return {
+            **annotations,
+            "executor": "capsule",
+            ANNOTATION: {**(own if isinstance(own, Mapping) else {}), **ASKED},
+        }
+
+
+RUNNING = frozenset({"executing", "long-running", "cancelled", "resumed"})
+"""States of Dask's worker in which a task may run, also when nobody wants it any more."""
+
+
+class CapsulePlugin(WorkerPlugin):
+    """Puts the executor and the checkpoints into a worker; ends the capsule of a task that the scheduler takes away.
+
+    Another worker of the same process, after the first has lost its scheduler, goes on with the same capsules.
+    """
+
+    name = "computemesh-capsules"
+
+    def __init__(
+        self, spares: int | None = None, confinement: Confinement | None = None, movables: Movables | None = None
+    ) -> None:
+        self._wanted = spares
+        self._confinement = confinement
+        self._movables = movables
+        self.every_task = EveryTask()
+        self.executor: CapsuleExecutor | None = None
+        self.checkpoints: Checkpoints | None = None
+
+    def setup(self, worker: Any) -> None:
+        """Called by Dask with the worker."""
+        if self.checkpoints is None:
+            # Among the capsules' folders none but its own can be read by a task.
+            home = self._confinement.tasks if self._confinement is not None else worker.local_directory
+            self.checkpoints = Checkpoints(worker, str(Path(home, "checkpoints")))
+        self.checkpoints.worker = worker
+        self.checkpoints.install()
+        if not hasattr(os, "fork"):
+            logger.warning("this platform has no capsules yet; tasks run in threads")
+            worker.metrics["mesh"] = lambda _worker: {"executors": []}
+            return
+        if self.executor is None:
+            self.executor = CapsuleExecutor(worker, self.checkpoints, self._wanted, self._confinement, self._movables)
+        self.executor.serve(worker)
+        worker.executors[NAME] = self.executor
+        worker.metrics["mesh"] = self.executor.metrics
+        if self._movables is not None:
+            self.every_task.install(worker)
+        worker.stream_handlers[CAPSULE_SIGNAL] = self.executor.signal
+        worker.stream_handlers[SECEDE] = self.executor.secede
+
+    def end(self, key: Any) -> None:
+        """End the capsule of `key`, if it runs in one: nobody wants its result."""
+        if self.executor is not None:
+            self.executor.cancel(key)
+        if self.checkpoints is not None:
+            self.checkpoints.ended(key)
+
+    def places(self) -> tuple[Place, ...]:
+        """Return where tasks run that have a process of their own, and which processes wait for one."""
+        return () if self.executor is None else self.executor.places()
+
+    def close(self) -> None:
+        """End all capsules, and wait until they are gone."""
+        if self.executor is not None:
+            self.executor.spares.close()
+
+    def transition(self, key: Any, start: str, finish: str, **kwargs: Any) -> None:
+        """Called by Dask on each of a task's steps; `finish` is what was recommended, so a cancel says released."""
+        if start in RUNNING and finish not in RUNNING and self.checkpoints is not None:
+            self.checkpoints.ended(key)
+        if finish == "released" and start in ("executing", "long-running"):
+            self.end(key)

@@ -1,0 +1,1 @@
+"""Namespaces for migratable task processes."""

@@ -1,0 +1,139 @@
+"""Brings CRIU to a machine whose own packages have none, or one that is too old for its kernel.
+
+Debian's newest packages are unpacked into a folder beside the system, with the libraries that they need: nothing of
+the system's own is changed, and to remove the folder is to uninstall it.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from computemesh.node_agent.migration import CannotMove
+
+SUITE = "forky"
+"""Of Debian: the oldest whose CRIU can save a process with a socket on kernels since 6.16."""
+KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
+NOT_NEEDED = ("python3", "libpython3", "perl", "libperl", "gcc-", "media-types", "tzdata", "netbase")
+"""Packages that Debian installs along with it and that it can do without."""
+PATIENCE_SECONDS = 300.0
+
+
+def place() -> Path:
+    """Return the folder where CRIU is unpacked: one for all agents as root, else this user's."""
+    if os.geteuid() == 0:
+        return Path("/var/cache/computemesh/criu")
+    import platformdirs
+
+    return platformdirs.user_cache_path("computemesh", appauthor=False) / "criu"
+
+
+def install(folder: Path | None = None, say: Callable[[str], None] = lambda text: None) -> Path:
+    """Unpack CRIU into `folder`, replacing what is there, and return the program.
+
+    Raises:
+        CannotMove: this system's packages cannot bring it; the text says what can.
+    """
+    for program in ("apt-get", "dpkg", "dpkg-deb"):
+        if shutil.which(program) is None:
+            raise CannotMove(
+                f"CRIU is installed by itself on Debian only, and there is no {program} here. Install your system's "
+                "package: `dnf install criu` (Fedora 43 and later), `apt install criu` (Ubuntu 26.04 and later)"
+            )
+    if not KEYRING.exists():
+        raise CannotMove(
+            f"CRIU comes from Debian's packages, and the key to check them, {KEYRING}, is not here: "
+            "`sudo apt install debian-archive-keyring` brings it, on Ubuntu too"
+        )
+    target = folder or place()
+    target.parent.mkdir(parents=True, exist_ok=True)
+    mirror = _mirror()
+    say(f"Fetching CRIU from {mirror} ({SUITE}) into {target}")
+    with tempfile.TemporaryDirectory(prefix=".criu-", dir=target.parent) as draft:
+        made = Path(draft, "made")
+        for package in _fetched(Path(draft, "apt"), mirror):
+            if not package.name.startswith(NOT_NEEDED):
+                _run("dpkg-deb", "-x", str(package), str(made))
+        _write_starter(made, target)
+        made.chmod(0o755)
+        shutil.rmtree(target, ignore_errors=True)
+        made.rename(target)
+    return target / "criu"
+
+
+def _mirror() -> str:
+    """Return from where this machine takes its own Debian packages."""
+    sites = _run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages").split()
+    own = [site for site in sites if site.rstrip("/").endswith("/debian")]
+    return own[0] if own else "http://deb.debian.org/debian/"
+
+
+def _fetched(state: Path, mirror: str) -> list[Path]:
+    """Return the packages of CRIU and all that it needs, checked by apt and downloaded below `state`."""
+    for part in ("lists/partial", "cache/archives/partial"):
+        (state / part).mkdir(parents=True)
+    architecture = _run("dpkg", "--print-architecture").strip()
+    # Apt takes this for an empty machine, so it brings every library.
+    (state / "status").touch()
+    sources = state / "sources.list"
+    sources.write_text(f"deb [arch={architecture} signed-by={KEYRING}] {mirror} {SUITE} main\n", "utf-8")
+    options = {
+        "Dir::State": state,
+        "Dir::State::status": state / "status",
+        "Dir::State::lists": state / "lists",
+        "Dir::Cache": state / "cache",
+        "Dir::Etc::sourcelist": sources,
+        "Dir::Etc::sourceparts": "-",
+        "Dir::Etc::preferences": "-",
+        "Dir::Etc::preferencesparts": "-",
+        "Dir::Etc::parts": "-",
+        "APT::Architecture": architecture,
+        "APT::Architectures": architecture,
+        "APT::Install-Recommends": "false",
+        "APT::Sandbox::User": "root" if os.geteuid() == 0 else "_apt",
+        "Acquire::Languages": "none",
+        "Acquire::Retries": 3,
+        "Debug::NoLocking": "true",
+    }
+    get = ["apt-get", "-qq", *(word for name, value in options.items() for word in ("-o", f"{name}={value}"))]
+    _run(*get, "update")
+    _run(*get, "--yes", "--download-only", "install", "criu", "python3-pycriu-")
+    return sorted((state / "cache" / "archives").glob("*.deb"))
+
+
+def _write_starter(made: Path, target: Path) -> None:
+    """Write the command that runs the unpacked program with its own libraries, once it lies at `target`."""
+    loader = next(made.glob("usr/lib/*/ld-linux*.so.*"), None)
+    if loader is None or not (made / "usr/sbin/criu").exists():
+        raise CannotMove(f"Debian's package of CRIU in {SUITE} is not what it was: tell the authors of ComputeMesh")
+    (made / "usr/lib/criu").mkdir(parents=True, exist_ok=True)  # where it looks for plugins; without it a dump fails
+    at = target / loader.relative_to(made)
+    starter = made / "criu"
+    starter.write_text(
+        f'#!/bin/sh\nexec "{at}" --library-path "{at.parent}" "{target}/usr/sbin/criu" '
+        f'--libdir "{target}/usr/lib/criu" "$@"\n',
+        "utf-8",
+    )
+    starter.chmod(0o755)
+
+
+def _run(*command: str) -> str:
+    try:
+        done = subprocess.run(
+            command,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_SECONDS,
+            check=False,
+            env={**os.environ, "LC_ALL": "C", "DEBIAN_FRONTEND": "noninteractive"},
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise CannotMove(f"CRIU could not be fetched: {error}") from None
+    if done.returncode:
+        said = (done.stderr or done.stdout).strip().splitlines() or [f"exit code {done.returncode}"]
+        raise CannotMove(f"CRIU could not be fetched: {command[0]}: {said[-1]}")
+    return done.stdout

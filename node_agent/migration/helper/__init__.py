@@ -1,0 +1,1 @@
+"""The privileged helper process that runs CRIU."""

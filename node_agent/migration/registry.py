@@ -1,0 +1,360 @@
+"""The movable capsules that are on this machine: started for its worker, one kept ready, frozen and ended with it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import shutil
+import signal
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+from typing import Any, TypeVar
+
+from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration.container.mounts import WORKER, House
+from computemesh.node_agent.migration.helper import settings as owned
+from computemesh.node_agent.migration.helper.client import MoverLink, ServiceLink, link
+from computemesh.node_agent.migration.helper.protocol import Ended, Verb
+from computemesh.node_agent.platforms import processes as reins
+from computemesh.node_agent.platforms.processes import KILL
+from computemesh.protocol import control as protocol
+
+logger = logging.getLogger("computemesh.node_agent")
+
+Answer = TypeVar("Answer")
+MOVED = "moved"
+"""What the worker hears of a capsule that goes on elsewhere."""
+MOST_THREADS = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What a carrier needs of its agent."""
+
+    house: Callable[[], House | None]
+    """The house for capsules of the worker that runs now; None while there is none."""
+    host: Callable[[], str]
+    """Under which address other nodes reach this one."""
+    to_driver: Callable[[protocol.Message], bool]
+    """Says whether it could be sent."""
+    to_worker: Callable[[protocol.Message], None]
+    follow: Callable[[int], None]
+    """Count this process and all below it as ours."""
+    forget: Callable[[int], None]
+    joins: Callable[[int], None]
+    """A capsule's first process is there: hold it to what the worker is held to."""
+    room: Callable[[], int]
+    """Bytes of the memory that is lent which nobody uses yet; takes a moment."""
+    rate: Callable[[], float]
+    """Bits per second that the machine's owner lets tasks send; infinity: any."""
+
+
+@dataclass
+class Capsule:
+    """One that is here. Its `ticket` is that of the move that it is on."""
+
+    name: str
+    pid: int
+    ticket: str = ""
+    still: bool = False
+    """It is stopped because it moves; nobody but the move may let it go on."""
+    arrived: bool = False
+    """It came from another node, and has not gone on yet."""
+    heavy: bool = False
+    """It has tried to leave without its memory: should it be here yet, it takes that along the next time."""
+    follows: bool = False
+    """It came without its memory, which follows it: till all is there the move is not over."""
+    paused: bool = False
+    """Somebody lets it stand still; that ends with its leaving for another node."""
+    moved: bool = False
+    """It goes on at another node."""
+    graphics: bool = False
+    """What it has on GPUs may have been taken from it, to be saved."""
+    said: protocol.MoveSaid | None = None
+    """What the driver was told of its move last."""
+    images: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held by the move that uses the folder of its images: it may have to leave again before they are removed."""
+
+
+def has_ended(process: int) -> bool:
+    """Return whether a process is gone, or waits to be."""
+    return reins.state_of(process) in "ZXx"
+
+
+def must_live(capsule: Capsule) -> None:
+    """Let a capsule that has just come pass.
+
+    Raises:
+        CannotMove: it has ended already, and that was told before it was known.
+    """
+    if has_ended(capsule.pid):
+        raise CannotMove("it ended as it arrived")
+
+
+class Stock:
+    """The capsules of one agent; all methods are called on its loop."""
+
+    def __init__(self, around: Surroundings, random: Random) -> None:
+        self._around, self._random = around, random
+        self.program = ""
+        """CRIU; empty while it is not known to work."""
+        self.capsules: dict[str, Capsule] = {}
+        self.removing: Counter[str] = Counter()
+        """Names whose last capsule here is not all gone yet."""
+        self.held = False
+        self._spare: Capsule | None = None
+        self._stocking = False
+        self._mover: MoverLink | None = None
+        self._threads = ThreadPoolExecutor(MOST_THREADS, thread_name_prefix="carrier")
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def everyone(self) -> list[Capsule]:
+        """Return all capsules, the one that waits too."""
+        return [*self.capsules.values(), *([self._spare] if self._spare is not None else [])]
+
+    # ------------------------------------------------------------ for the worker
+
+    async def start(self, name: str) -> None:
+        """Give the worker a capsule in the folder `name`, and have the next one ready."""
+        try:
+            mover, (spare, self._spare) = self.mover(), (self._spare, None)
+            if spare is not None:
+                await self.ask(mover, Verb.RENAME, spare.name, name)
+                spare.name = name
+            self.capsules[name] = spare or await self._launched(mover, name)
+        except CannotMove as error:
+            self._around.to_worker(protocol.CapsuleEnded(name=name, code=1, text=str(error)))
+            return
+        self._around.to_worker(protocol.CapsuleStarted(name=name))
+        if has_ended(self.capsules[name].pid):
+            # Its end may have been told before it was known here.
+            self._ended(Ended(name, 1, 0.0), "it ended as it started")
+        await self._refill()
+
+    async def _launched(self, mover: MoverLink, name: str) -> Capsule:
+        said, _ = await self.ask(mover, Verb.LAUNCH, name)
+        capsule = Capsule(name, said["pid"])
+        self._around.joins(capsule.pid)
+        if self.held:
+            mover.freeze({name: capsule.pid})
+        return capsule
+
+    async def _refill(self) -> None:
+        if self._spare is not None or self._stocking or self.held:
+            return
+        self._stocking = True
+        try:
+            self._spare = await self._launched(self.mover(), f"m-{self._random.getrandbits(32):08x}")
+        except CannotMove as error:
+            logger.warning("no movable capsule is ready: %s", error)
+        finally:
+            self._stocking = False
+
+    def signal(self, name: str, number: int) -> None:
+        """Interrupt a capsule's task, or end the capsule."""
+        capsule = self.capsules.get(name)
+        if number == KILL:
+            self.begin(self.remove(name))
+        elif capsule is not None and number == signal.SIGINT and self._mover is not None:
+            self._mover.interrupt(name, capsule.pid)
+
+    def remove(self, name: str) -> Coroutine[Any, Any, None]:
+        """End a capsule, and remove all that is left of it; until then nothing else may have its name."""
+        self.removing[name] += 1
+        return self._remove(name)
+
+    async def _remove(self, name: str) -> None:
+        try:
+            await self._remove_all_of(name)
+        finally:
+            self.removing -= Counter([name])
+
+    async def _remove_all_of(self, name: str) -> None:
+        if self._mover is not None:
+            with contextlib.suppress(CannotMove):
+                await self.ask(self._mover, Verb.END, name)
+                return
+        # The mover has ended, and all processes with it.
+        house = self._around.house()
+        if house is not None:
+            await self.in_thread(lambda: shutil.rmtree(Path(house.tasks, name), ignore_errors=True))
+
+    def go_on(self, capsule: Capsule) -> None:
+        """Let a capsule go on that a move had stopped, unless the machine's owner is there."""
+        # What came may have to be said again; who stayed has nothing more to say.
+        capsule.said = capsule.said if capsule.arrived else None
+        capsule.ticket = capsule.ticket if capsule.follows else ""
+        capsule.arrived = False
+        self.let_run(capsule)
+
+    def let_run(self, capsule: Capsule) -> None:
+        """Let a capsule go on that stood still to be saved, unless the machine's owner is there."""
+        capsule.still = False
+        if self.held or capsule.paused:
+            self._freeze([capsule])
+        else:
+            self._thaw(capsule)
+
+    def pause(self, name: str, paused: bool) -> None:
+        """Have a capsule stand still because somebody says so, or no longer; moves and the owner come first."""
+        capsule = self.capsules.get(name)
+        if capsule is None:
+            return
+        capsule.paused = paused
+        if not self.held and not capsule.still:
+            if paused:
+                self._freeze([capsule])
+            else:
+                self._thaw(capsule)
+
+    def _freeze(self, capsules: Iterable[Capsule]) -> None:
+        if self._mover is not None:  # with it all capsules have ended
+            self._mover.freeze({capsule.name: capsule.pid for capsule in capsules})
+
+    def _thaw(self, capsule: Capsule) -> None:
+        if self._mover is not None:
+            self._mover.thaw(capsule.name, capsule.pid)
+            if capsule.graphics:
+                capsule.graphics = False
+                self.begin(self._give_back_graphics(self._mover, capsule))
+
+    def kill(self, capsule: Capsule) -> None:
+        """End a capsule's processes."""
+        if self._mover is not None:
+            self._mover.kill(capsule.name, capsule.pid)
+
+    async def _give_back_graphics(self, mover: MoverLink, capsule: Capsule) -> None:
+        try:
+            await self.ask(mover, Verb.GRAPHICS, capsule.name)
+        except CannotMove as error:
+            # It would wait for its GPU for ever; so it begins anew.
+            mover.kill(capsule.name, capsule.pid)
+            self._ended(Ended(capsule.name, -KILL, 0.0), f"it did not get its GPU back: {error}")
+
+    # ------------------------------------------------------------ for the machine's owner
+
+    def freeze(self) -> None:
+        """Stop all at once; those that move stand still already."""
+        self.held = True
+        self._freeze(capsule for capsule in self.everyone() if not capsule.still)
+
+    def thaw(self) -> None:
+        """Let all go on but those that move."""
+        self.held = False
+        for capsule in self.everyone():
+            if not capsule.still and not capsule.paused:
+                self._thaw(capsule)
+        if self.capsules:
+            self.begin(self._refill())
+
+    # ------------------------------------------------------------ the mover
+
+    async def ask(self, mover: MoverLink, verb: Verb, name: str, to: str = "") -> tuple[dict[str, Any], list[int]]:
+        """Have the mover do something.
+
+        Raises:
+            CannotMove: it cannot, or has ended.
+        """
+        return await self.in_thread(mover.ask, verb, name, to)
+
+    def mover(self) -> MoverLink:
+        """Return the mover of the worker that runs now, started when it is first needed.
+
+        Raises:
+            CannotMove: there is no worker, or no CRIU.
+        """
+        if self._mover is not None:
+            return self._mover
+        house = self._around.house()
+        if house is None or not self.program:
+            raise CannotMove("this machine moves no tasks now")
+        loop = asyncio.get_running_loop()
+
+        def later(act: Callable[..., None], *arguments: object) -> None:
+            with contextlib.suppress(RuntimeError):  # the agent has ended
+                loop.call_soon_threadsafe(act, *arguments)
+
+        try:
+            # What users upload lies there.
+            for bind in house.binds:
+                if bind.target == WORKER:
+                    owned.open_for(Path(bind.source), house.user, owned.READ)
+        except OSError as error:
+            logger.warning("tasks that may travel do not see modules that are uploaded: %s", error)
+        mover = self._mover = link(
+            self.program, house, lambda end: later(self._ended, end), lambda: later(self._lost, mover)
+        )
+        if isinstance(mover, ServiceLink):
+            mover.follow(lambda process: later(self._around.follow, process))
+        else:
+            # At once: what the agent does not follow is ended as a stray.
+            self._around.follow(mover.pid)
+        return mover
+
+    def _ended(self, end: Ended, why: str = "") -> None:
+        if self._spare is not None and self._spare.name == end.name:
+            self._spare = None
+            return
+        capsule = self.capsules.pop(end.name, None)
+        if end.disk:
+            text = (
+                f"tasks that may travel had {end.disk / 1e9:.2f} GB on this machine's disk; the one with most was ended"
+            )
+            logger.warning("%s", text)
+            self._around.to_driver(protocol.Report(kind="disk-exceeded", text=text, data={"bytes": end.disk}))
+        if capsule is not None:
+            text = MOVED if capsule.moved else why or end.why
+            self._around.to_worker(protocol.CapsuleEnded(name=end.name, code=end.code, cpu=end.cpu, text=text))
+            self.begin(self.remove(end.name))
+
+    def _lost(self, mover: MoverLink) -> None:
+        """The mover has ended; unless that was our wish, end what it has left to us, and tell the worker."""
+        if self._mover is not mover:
+            return
+        logger.warning("the program that moves capsules has ended, and all movable capsules with it")
+        self._mover = None
+        self._around.forget(mover.pid)
+        for capsule in self.everyone():
+            with contextlib.suppress(OSError):
+                os.kill(capsule.pid, KILL)
+            # No task is to blame: theirs begin anew.
+            self._ended(Ended(capsule.name, -KILL, 0.0), "the program that moves capsules has ended")
+
+    async def end(self) -> None:
+        """End all: their worker has ended."""
+        mover, self._mover = self._mover, None
+        if mover is not None:
+            await self.in_thread(mover.close)
+            self._around.forget(mover.pid)
+        self.capsules.clear()
+        self._spare, self.held = None, False
+
+    async def close(self) -> None:
+        """End for good."""
+        await self.end()
+        for task in self._tasks:
+            task.cancel()
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    # ------------------------------------------------------------ work beside the loop
+
+    def begin(self, work: Coroutine[Any, Any, None]) -> None:
+        """Do something in the background."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._done)
+
+    def _done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            logger.error("movable capsules: %s: %s", type(error).__name__, error, exc_info=error)
+
+    async def in_thread(self, act: Callable[..., Answer], *arguments: Any) -> Answer:
+        """Wait for something that blocks."""
+        return await asyncio.get_running_loop().run_in_executor(self._threads, act, *arguments)

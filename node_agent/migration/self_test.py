@@ -1,0 +1,159 @@
+"""Finds out whether this machine can move running tasks: by saving a process here, and making it anew.
+
+CRIU's own check says that all is well where it then cannot save a process with a socket.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import tempfile
+import time
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+from computemesh.config import value
+from computemesh.node_agent.executors.process.channel import OUT
+from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration.container.mounts import NOBODYS, House, house_of
+from computemesh.node_agent.migration.criu import runner as criu
+from computemesh.node_agent.migration.criu.install import place
+from computemesh.node_agent.migration.helper import settings as enabled
+from computemesh.node_agent.migration.helper.client import MoverLink, close_all, link
+from computemesh.node_agent.migration.helper.protocol import Verb
+from computemesh.node_agent.platforms.processes import LINUX, state_of
+from computemesh.sandbox.layers import Layer, Sandbox
+from computemesh.security.credentials import write_private
+
+NAME = "m-00000000"
+BEATS = """
+import socket, time
+with socket.socket() as server:
+    server.bind(("127.0.0.1", 0))
+    server.listen()
+    while True:
+        with open("../out", "w") as file:
+            file.write(str(time.monotonic()))
+        time.sleep(0.005)
+"""
+BEAT_SECONDS = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class Ability:
+    """By what this machine moves tasks, and how long it took with a small process, in seconds."""
+
+    program: str
+    version: str
+    user: int
+    """Who capsules are."""
+    dump: float
+    restore: float
+    graphics: str = ""
+    """Whether tasks that use its GPUs can move, in words."""
+
+
+def find(sandbox: Sandbox, anew: bool = False) -> Ability:
+    """Return by what this machine moves tasks that are confined like `sandbox`.
+
+    How the trial went is remembered until the machine boots or what moves them changes, but for who asks `anew`.
+
+    Raises:
+        CannotMove: it cannot, and why.
+    """
+    if why := _hopeless():
+        raise CannotMove(why)
+    if sandbox.layer is Layer.OFF:
+        raise CannotMove("tasks are not confined here (computemesh.agent.sandbox)")
+    program = criu.find() if os.geteuid() == 0 else str(enabled.SOCKET)
+    about = [_boot(), program, Path(program).stat().st_mtime_ns, str(sandbox.layer)]
+    memory = place().parent / "migration.json"
+    try:
+        known = json.loads(memory.read_text("utf-8"))
+        if known["about"] == about and not anew:
+            if known["why"]:
+                raise CannotMove(f"{known['why']} (found earlier: `mesh doctor` tries again)")
+            return Ability(**known["ability"])
+    except (OSError, ValueError, KeyError, TypeError):
+        pass  # never tried, or by another version
+    found, why = None, ""
+    try:
+        found = _tried(sandbox, program)
+    except CannotMove as error:
+        why = str(error)
+        raise
+    finally:
+        about_trial = {"about": about, "why": why, "ability": found and asdict(found)}
+        write_private(memory, json.dumps(about_trial).encode())
+    return found
+
+
+def might() -> bool:
+    """Return whether all that could be missing is a CRIU that works here."""
+    return not _hopeless() and os.geteuid() == 0
+
+
+def _hopeless() -> str:
+    if not LINUX:
+        return "only Linux can save running processes"
+    if not value("agent.migration"):
+        return "its owner has turned that off (computemesh.agent.migration)"
+    if not Path("/proc/self/ns/time").exists():
+        return "this machine's kernel has no clock for each process (time namespaces, Linux 5.6)"
+    if os.geteuid() != 0 and not enabled.SOCKET.exists():
+        mesh = Path(sys.prefix, "bin", "mesh")
+        return f"an agent that is not root needs root's help for it, once: `sudo {mesh} doctor --enable-migration`"
+    return ""
+
+
+def _tried(sandbox: Sandbox, program: str) -> Ability:
+    with tempfile.TemporaryDirectory(prefix="computemesh-trial-") as folder:
+        work = Path(folder, "work")
+        for name in ("tasks", "worker"):
+            (work / name).mkdir(parents=True)
+        program_in = (sys.executable, "-I", "-S", "-c", BEATS)
+        house = house_of(replace(sandbox, work=work), Path(folder, "place"), NOBODYS, os.environ, True, program_in)
+        mover = link(program, house, ended=lambda _end: None, gone=lambda: None)
+        try:
+            return _moved(mover, house, program)
+        finally:
+            mover.close()
+
+
+def _moved(mover: MoverLink, house: House, program: str) -> Ability:
+    beat = Path(house.tasks, NAME, OUT)
+    process = mover.ask(Verb.LAUNCH, NAME)[0]["pid"]
+    if state_of(process) == "X":
+        raise CannotMove("other users' processes cannot be seen here (/proc is mounted with hidepid)")
+    _next_beat(beat)
+    close_all(mover.ask(Verb.EXAMINE, NAME)[1])
+    began = time.monotonic()
+    mover.ask(Verb.DUMP, NAME)
+    dumped = time.monotonic()
+    mover.kill(NAME, process)
+    while mover.ask(Verb.ALIVE, NAME)[0]["alive"]:
+        time.sleep(0.002)
+    again = time.monotonic()
+    restored = mover.ask(Verb.RESTORE, NAME)[0]["pid"]
+    ended = time.monotonic()
+    mover.thaw(NAME, restored)
+    _next_beat(beat)
+    about = mover.about()
+    return Ability(program, about["version"], about["user"], dumped - began, ended - again, about["graphics"])
+
+
+def _next_beat(beat: Path) -> None:
+    before, deadline = _changed(beat), time.monotonic() + BEAT_SECONDS
+    while _changed(beat) == before:
+        if time.monotonic() > deadline:
+            raise CannotMove("a process that was saved and made anew does not run")
+        time.sleep(0.002)
+
+
+def _changed(file: Path) -> int:
+    return file.stat().st_mtime_ns if file.exists() else 0
+
+
+def _boot() -> str:
+    return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()

@@ -1,0 +1,389 @@
+"""Takes images of this machine's movable capsules, keeps copies of others' images, and has tasks go on from them.
+
+When, where to and from which is the scheduler's to say. Never while the machine's owner is there: what was begun then
+is given up at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from socket import socketpair
+from typing import IO, Any, cast
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from computemesh.config import size
+from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration.compatibility import Manifest
+from computemesh.node_agent.migration.container import mounts as capsule_folder
+from computemesh.node_agent.migration.helper import settings as enabled
+from computemesh.node_agent.migration.helper.client import MoverLink
+from computemesh.node_agent.migration.helper.protocol import Verb
+from computemesh.node_agent.migration.registry import Capsule, Stock, Surroundings
+from computemesh.node_agent.migration.snapshots import replication as images_travel
+from computemesh.node_agent.migration.snapshots.store import Shelf, checked
+from computemesh.node_agent.migration.snapshots.writer import Step, Task
+from computemesh.node_agent.migration.transfer import protocol as crossing
+from computemesh.node_agent.migration.transfer import relay as courier
+from computemesh.node_agent.migration.transfer.protocol import Offer
+from computemesh.node_agent.migration.transfer.stream import Wire
+from computemesh.protocol import control as protocol
+from computemesh.sandbox.scratch import size_below
+
+logger = logging.getLogger("computemesh.node_agent")
+
+# The agent's end of the program that takes an image (`saving_program`).
+
+
+class Saver:
+    """The program for one image of a capsule that `mover` saves; what it reads is open in this process."""
+
+    def __init__(self, task: Task, mover: MoverLink) -> None:
+        self._name, self._mover = task.name, mover
+        self._process = subprocess.Popen(
+            [sys.executable, "-m", "computemesh.node_agent.migration.snapshots.writer"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            pass_fds=[task.images],
+        )
+        self.pid = self._process.pid
+        self._orders, self._answers = cast(IO[bytes], self._process.stdin), cast(IO[bytes], self._process.stdout)
+        self._order = msgspec.json.encode(task)
+        """What it is told next: after its task only that it may go on."""
+
+    def next(self, step: Step) -> dict[str, Any]:
+        """Have it go on, and wait until it has done that `step`; return its figures.
+
+        Raises:
+            CannotMove: it could not, or was ended.
+        """
+        try:
+            order, self._order = self._order, b""
+            self._orders.write(order + b"\n")
+            self._orders.flush()
+            said = msgspec.json.decode(self._answers.readline(), type=dict[str, Any])
+        except (OSError, ValueError):
+            raise CannotMove("the program that saves it was ended") from None
+        if said.get("done") != step:
+            raise CannotMove(str(said.get("error")))
+        return said
+
+    def save(self) -> None:
+        """Stop the capsule, and have saved what must be of one moment.
+
+        Raises:
+            CannotMove: it cannot be saved, or not now. Nothing stops it any more, then too.
+        """
+        self._mover.ask(Verb.DUMP, self._name)
+        self.next(Step.FOLDER)
+
+    def end(self) -> None:
+        """End it, wherever it is."""
+        self._process.kill()
+
+    def close(self) -> None:
+        """End it, and let go of all that it had; blocks."""
+        self.end()
+        with contextlib.suppress(OSError), self._process:
+            pass  # leaving it closes the pipes and waits
+
+
+class SaverBeside(Saver):
+    """One for an agent that is not root: the machine's service saves, and the program keeps what that writes."""
+
+    def __init__(self, task: Task, mover: MoverLink, manifest: Manifest) -> None:
+        ours, theirs = socketpair()
+        with ours:
+            needs = msgspec.json.encode(manifest).decode()
+            super().__init__(msgspec.structs.replace(task, images=ours.fileno(), manifest=needs), mover)
+        self._service = ThreadPoolExecutor(1, "image")
+        work = partial(mover.ask, Verb.FILE, task.name, task.image)
+        self._saving = self._service.submit(courier.done, work, theirs)
+
+    def next(self, step: Step) -> dict[str, Any]:
+        """Have it go on, as above; the service's reason is the better one where that gave up."""
+        try:
+            return super().next(step)
+        except CannotMove as error:
+            self.end()
+            why = self._saving.exception()
+            raise (why if why is not None and courier.SERVICE.name in str(error) else error) from None
+
+    def save(self) -> None:
+        """Have the service do both."""
+        self.next(Step.FOLDER)
+
+    def close(self) -> None:
+        """End it, and wait for the service, which has lost its reader then."""
+        super().close()
+        self._service.shutdown()
+
+
+SPARE_DISK = 0.5
+"""The part of the disk's free room that images leave."""
+OWNER = "the owner of its machine is back"
+
+
+class Saving:
+    """The images on one machine, in `folder`; what was there before is gone. Its methods are called on the loop.
+
+    `connect` speaks to the agent at an address, and blocks; `tell` reaches the driver.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        stock: Stock,
+        around: Surroundings,
+        connect: Callable[[str], Wire],
+        tell: Callable[[protocol.MoveSaid], None],
+    ) -> None:
+        self._folder, self._stock, self._around = folder, stock, around
+        self._connect, self._tell = connect, tell
+        shutil.rmtree(folder, ignore_errors=True)
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """By capsule: one thing at a time happens to its images."""
+        self._own: dict[str, Shelf] = {}
+        """Where images lie that were taken here, by capsule."""
+        self._savers: dict[str, Saver] = {}
+        self._copies: dict[Wire, str] = {}
+        """Conversations about copies, and of which capsule they are."""
+
+    def hear(self, order: protocol.Save | protocol.KeepImages | protocol.Depart) -> None:
+        """Do what the driver says."""
+        match order:
+            case protocol.Save():
+                self._stock.begin(self._save(order))
+            case protocol.Depart():
+                self._stock.begin(self._revive(order))
+            case protocol.KeepImages(name=name, keep=keep):
+                for each in [name] if name else self._capsules():
+                    self._stock.begin(self._keep_only(each, keep))
+
+    def ask(self) -> None:
+        """Ask the driver, which was away, whether what is kept here is still wanted."""
+        for name in self._capsules():
+            self._say("", "has", name=name)
+
+    def stop(self, name: str = "") -> None:
+        """Give up what is being done for images of a capsule; without a name, for all."""
+        for of in self._savers:
+            if name in (of, ""):
+                self.give_way(of)
+        for wire, of in self._copies.items():
+            if name in (of, ""):
+                wire.hang_up()
+
+    def give_way(self, name: str) -> None:
+        """Give up the image that is being taken of a capsule, if one is: it is to move."""
+        if name in self._savers:
+            self._savers[name].end()
+
+    def close(self) -> None:
+        """Leave nothing behind."""
+        self.stop()
+        shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _turn(self, name: str) -> asyncio.Lock:
+        return self._turns.setdefault(name, asyncio.Lock())
+
+    def _capsules(self) -> list[str]:
+        with contextlib.suppress(OSError):
+            return [each.name for each in self._folder.iterdir()]
+        return []
+
+    def _room(self) -> int:
+        """Return how many bytes images may still take here; blocks."""
+        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        free = shutil.disk_usage(self._folder).free * SPARE_DISK
+        return max(0, min(size("checkpoints.images") - size_below(str(self._folder)), int(free)))
+
+    def _say(self, ticket: str, what: str, text: str = "", **data: Any) -> None:
+        self._tell(protocol.MoveSaid(ticket=ticket, what=what, text=text, data=data))
+
+    def _say_why(self, ticket: str, name: str, error: Exception) -> None:
+        why = str(error) or type(error).__name__
+        logger.log(logging.INFO if isinstance(error, CannotMove) else logging.ERROR, "no image of %s: %s", name, why)
+        self._say(ticket, "failed", why)
+
+    # ------------------------------------------------------------ taking one
+
+    async def _save(self, order: protocol.Save) -> None:
+        try:
+            capsule_folder.check(order.name)
+            async with self._turn(order.name):
+                shelf = self._own.setdefault(order.name, Shelf(self._folder / order.name / checked(order.ticket)))
+                self._say(order.ticket, "saved", name=order.name, **await self._take(order, shelf))
+                if order.to:
+                    await self._copy(order, shelf)
+        except Exception as error:  # whatever it is, the task goes on
+            self._say_why(order.ticket, order.name, error)
+
+    async def _take(self, order: protocol.Save, shelf: Shelf) -> dict[str, Any]:
+        """Take an image; return figures."""
+        stock, house = self._stock, self._around.house()
+        capsule = stock.capsules.get(order.name)
+        if capsule is None or house is None or capsule.ticket:
+            raise CannotMove("it has ended, or is on its way to another machine")
+        async with capsule.images:
+            mover = stock.mover()
+            said, given = await stock.ask(mover, Verb.EXAMINE, order.name)
+            with crossing.opened(given) as images:
+                try:
+                    if said["memory"] > (room := await stock.in_thread(self._around.room)):
+                        raise CannotMove(
+                            f"for a moment it needs its memory twice, {said['memory'] >> 20} MB more, and {room >> 20} "
+                            "MB are left of what its machine lends"
+                        )
+                    most = await stock.in_thread(self._room)
+                    manifest = await stock.in_thread(courier.needs_in, images) if mover.apart else None
+                    if stock.held or capsule.ticket:
+                        raise CannotMove(OWNER)
+                    capsule.graphics = bool(said["graphics"])
+                    folder, place = str(Path(house.tasks, order.name)), str(shelf.folder)
+                    task = Task(order.ticket, place, order.name, folder, images, said["memory"], most, house.dedicated)
+                    saver = Saver(task, mover) if manifest is None else SaverBeside(task, mover, manifest)
+                    return await self._taken_by(saver, capsule, shelf)
+                finally:
+                    with contextlib.suppress(CannotMove):
+                        await stock.ask(mover, Verb.CLEAR, order.name)
+
+    async def _taken_by(self, saver: Saver, capsule: Capsule, shelf: Shelf) -> dict[str, Any]:
+        stock = self._stock
+        self._savers[capsule.name] = saver
+        self._around.follow(saver.pid)
+        self._around.joins(saver.pid)
+        whole = False
+        try:
+            await stock.in_thread(saver.next, Step.READY)
+            frozen = await self._stand_still(saver, capsule)
+            figures = await stock.in_thread(saver.next, Step.MEMORY)
+            whole = True
+        finally:
+            del self._savers[capsule.name]
+            await stock.in_thread(saver.close)
+            self._around.forget(saver.pid)
+            if not whole:
+                await stock.in_thread(shelf.trim)
+        del figures["done"]
+        return {**figures, "frozen": frozen}
+
+    async def _stand_still(self, saver: Saver, capsule: Capsule) -> float:
+        """Save what must be of one moment; return for how many seconds the task stood still for it."""
+        began = time.monotonic()
+        capsule.still = True
+        try:
+            await self._stock.in_thread(saver.save)
+            if not capsule.still:
+                raise CannotMove("a move let it go on while it was saved")
+        finally:
+            self._stock.let_run(capsule)
+        return time.monotonic() - began
+
+    async def _copy(self, order: protocol.Save, shelf: Shelf) -> None:
+        """Have the agent that was named keep the image too; that one tells the driver."""
+        if self._stock.held:
+            raise CannotMove(OWNER)
+        in_thread = self._stock.in_thread
+        wire = await in_thread(self._connect, order.to)
+        self._copies[wire] = order.name
+        try:
+            offered = Offer(order.name, order.ticket)
+            await in_thread(images_travel.send_copy, wire, offered, shelf, order.ticket)
+        finally:
+            del self._copies[wire]
+            wire.close()
+
+    # ------------------------------------------------------------ others'
+
+    async def keep_copy(self, wire: Wire, offered: Offer) -> None:
+        """Keep an image that another agent sends.
+
+        Raises:
+            CannotMove: there is no room, or the owner is there.
+        """
+        if self._stock.held:
+            raise CannotMove("its owner is there")
+        in_thread, images = self._stock.in_thread, self._folder / offered.name
+        self._copies[wire] = offered.name
+        try:
+            async with self._turn(offered.name):
+                room = await in_thread(self._room)
+                found = await in_thread(images_travel.keep_copy, wire, images, checked(offered.ticket), room)
+        finally:
+            del self._copies[wire]
+        self._say(offered.ticket, "kept", name=offered.name, **found)
+        await in_thread(wire.say)
+
+    async def _keep_only(self, name: str, keep: tuple[str, ...]) -> None:
+        """Remove what is of no use any more."""
+        capsule_folder.check(name)
+        if not keep:
+            self.stop(name)
+        async with self._turn(name):
+            await self._stock.in_thread(_keep, self._folder / name, keep)
+            if name in self._own and not self._own[name].folder.exists():
+                # The next one begins with blocks of its own: a copy of this shelf may still be somewhere.
+                del self._own[name]
+
+    # ------------------------------------------------------------ going on
+
+    async def _revive(self, order: protocol.Depart) -> None:
+        """Send a task to another agent, or to this one, from the first of its images here that is whole."""
+        in_thread, apart = self._stock.in_thread, enabled.is_service(self._stock.program)
+        try:
+            capsule_folder.check(order.name)
+            async with self._turn(order.name):
+                shelf, image = await in_thread(_first_whole, self._folder / order.name, order.images)
+                wire = await in_thread(self._connect, order.to)
+                try:
+                    offered = Offer(order.name, order.ticket)
+                    await in_thread(images_travel.revive, wire, offered, shelf, image, apart)
+                finally:
+                    wire.close()
+        except Exception as error:  # somebody waits for it
+            self._say_why(order.ticket, order.name, error)
+
+
+def _shelves(folder: Path) -> list[Shelf]:
+    with contextlib.suppress(OSError):
+        return [Shelf(each) for each in folder.iterdir()]
+    return []
+
+
+def _keep(folder: Path, images: tuple[str, ...]) -> None:
+    for shelf in _shelves(folder):
+        shelf.keep(images)
+    with contextlib.suppress(OSError):  # there is one left
+        folder.rmdir()
+
+
+def _first_whole(folder: Path, images: tuple[str, ...]) -> tuple[Shelf, str]:
+    """Return the first of these images that is whole, and where it lies.
+
+    Raises:
+        CannotMove: none of them is.
+    """
+    why = "its images are not here any more"
+    for image in images:
+        for shelf in _shelves(folder):
+            if image in shelf.images():
+                try:
+                    shelf.check(image)
+                except CannotMove as error:
+                    logger.warning("%s: %s", folder.name, error)
+                    why = str(error)
+                else:
+                    return shelf, image
+    raise CannotMove(why)

@@ -1,0 +1,1 @@
+"""Transfer of process snapshots between agents."""

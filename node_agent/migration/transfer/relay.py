@@ -1,0 +1,139 @@
+"""Carries capsules for an agent that is not root: what root's own program writes and reads goes through unread.
+
+Each function does what its namesake in `crossing` does for an agent that is root.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import compatibility as preflight
+from computemesh.node_agent.migration.compatibility import Manifest
+from computemesh.node_agent.migration.helper import client as mover_link
+from computemesh.node_agent.migration.helper.protocol import Revival
+from computemesh.node_agent.migration.snapshots.store import Piece, pieces_of
+from computemesh.node_agent.migration.transfer.archive import END
+from computemesh.node_agent.migration.transfer.protocol import Offer
+from computemesh.node_agent.migration.transfer.stream import Wire
+from computemesh.security.certificates import Peer, Role
+
+SERVICE = Peer(Role.NODE, "this machine's service for moving", 0)
+Work = Callable[[int], tuple[dict[str, Any], list[int]]]
+"""Has the service write to, or read from, a descriptor, and returns when it is done."""
+
+
+def offer(wire: Wire, offered: Offer, manifest: int) -> dict[str, Any]:
+    """Ask the target whether it can take the capsule that the open file `manifest` describes; return its welcome.
+
+    Raises:
+        CannotMove: it cannot, with its reason; as all functions here, also when the connection breaks.
+    """
+    wire.say(name=offered.name, ticket=offered.ticket, follows=offered.follows, sealed=True)
+    wire.say(manifest=msgspec.to_builtins(needs_in(manifest)))
+    return wire.hear()
+
+
+def needs_in(manifest: int) -> Manifest:
+    """Return what the capsule needs that the open file `manifest` describes.
+
+    Root's own program does not know what is installed for tasks: that is added.
+    """
+    with open(manifest, "rb", closefd=False) as file:
+        found = msgspec.json.decode(file.read(), type=Manifest)
+    return replace(found, packages=preflight.packages())
+
+
+def keep_manifest(manifest: int, wanted: Manifest) -> None:
+    """Write down what a capsule that comes needs, if what is installed here is what it had.
+
+    Raises:
+        CannotMove: it is not.
+    """
+    if why := preflight.other_package(wanted.packages, preflight.packages()):
+        raise CannotMove(why)
+    with open(manifest, "wb", closefd=False) as file:
+        file.write(msgspec.json.encode(replace(wanted, packages={})))
+
+
+def send(wire: Wire, save: Work, follows: bool) -> tuple[dict[str, Any], Wire]:
+    """Have the service save a capsule, and pass on what it writes.
+
+    Return figures of it, and the stream by which its memory `follows`, closed if it does not.
+    """
+    return _beside(save, lambda local: _pass_on(local, wire, wait=not follows), follows)
+
+
+def take(wire: Wire, seal: str, read: Work, follows: bool) -> Wire:
+    """Welcome a capsule, and pass on what comes of it, which must carry that `seal`; return such a stream."""
+    wire.say(seal=seal, follows=follows)
+    return _beside(read, lambda local: _pass_on(wire, local, wait=False), follows)[1]
+
+
+def revive(wire: Wire, wanted: Revival, pieces: Iterable[Piece]) -> None:
+    """Have the service make a move of an image, whose `pieces` it reads, and pass on what it writes."""
+
+    def feed(local: Wire) -> None:
+        last = b""
+        try:
+            for piece in pieces:
+                local.send(*piece)
+                last = piece[0]
+            if last != END:
+                local.send(END)
+        except CannotMove:
+            local.hang_up()
+
+    def carry(local: Wire) -> None:
+        with ThreadPoolExecutor(1) as feeder:
+            feeder.submit(feed, local)
+            try:
+                _pass_on(local, wire, wait=False)
+            finally:
+                local.hang_up()
+
+    _beside(partial(mover_link.revive, wanted), carry)
+
+
+def _beside(work: Work, carry: Callable[[Wire], None], stays: bool = False) -> tuple[dict[str, Any], Wire]:
+    """Have the service work at one end of a stream, and carry at the other, which `stays` open if all goes well."""
+    ours, theirs = socket.socketpair()
+    local = Wire(ours, SERVICE)
+    with ThreadPoolExecutor(1) as service, contextlib.ExitStack() as held:
+        held.callback(local.close)
+        working = service.submit(done, work, theirs)
+        try:
+            carry(local)
+        except CannotMove as error:
+            local.close()
+            # Where the service gave up first its reason is the better one.
+            why = working.exception()
+            raise (why if why is not None and SERVICE.name in str(error) else error) from None
+        if not stays:
+            local.close()
+        figures = working.result()
+        held.pop_all()
+        return figures, local
+
+
+def done(work: Work, theirs: socket.socket) -> dict[str, Any]:
+    """Have the service work at its end of a stream, close that, and return figures."""
+    with theirs:
+        return work(theirs.fileno())[0]
+
+
+def _pass_on(source: Wire, target: Wire, wait: bool) -> None:
+    """Pass all records on, and then, if the source waits for it, the target's word that it has them."""
+    for piece in pieces_of(source):
+        target.send(*piece)
+    if wait:
+        target.hear()
+        source.say()

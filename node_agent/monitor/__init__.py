@@ -1,0 +1,1 @@
+"""Hardware, load and user activity monitoring."""

@@ -1,0 +1,1 @@
+"""Sandboxing and resource limits."""

@@ -1,0 +1,1 @@
+"""The Dask worker process and its supervisor."""

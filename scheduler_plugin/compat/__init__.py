@@ -1,0 +1,1 @@
+"""Adapter for Dask's scheduler internals."""

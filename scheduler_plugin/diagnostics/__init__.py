@@ -1,0 +1,1 @@
+"""Task history, progress and placement explanations."""

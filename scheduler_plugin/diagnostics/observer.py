@@ -1,0 +1,80 @@
+"""What is kept of tasks that were placed or have run: where and why, for `mesh why`, and how fast, for estimates."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from distributed import metrics
+
+from computemesh.protocol.control import SERIES
+from computemesh.scheduler_plugin.diagnostics.explain import Placements
+from computemesh.scheduler_plugin.placement.policy import Decisions
+from computemesh.scheduler_plugin.placement.speed_model import SHORTEST, Speeds
+from computemesh.scheduler_plugin.workers.registry import Roster
+
+PUT_TOGETHER = 1.0
+"""Seconds under which a task of a loop's series may be several items, now more, now fewer: no measure of a node."""
+
+
+class Observing:
+    """Notes placements and learns from run times."""
+
+    def __init__(
+        self,
+        scheduler: Any,
+        roster: Roster,
+        speeds: Speeds,
+        decisions: Decisions,
+        placements: Placements,
+    ) -> None:
+        self._scheduler, self._roster, self._speeds, self._decisions = (
+            scheduler,
+            roster,
+            speeds,
+            decisions,
+        )
+        self._places, self._tasks = roster.places, scheduler.tasks
+        self._placements = placements
+        self._learned = False
+        self.timed: Callable[[str, float], None] = lambda prefix, seconds: None
+        """Told the run time of each task that is not short."""
+
+    def placement(self, key: Any) -> None:
+        """`key` was just given to a worker."""
+        ws = self._tasks[key].processing_on
+        place = self._places.get(ws.address) if ws is not None else None
+        if place is not None:
+            newer = self._placements.newer
+            newer[key] = (place.name, place.parts, place.penalty, metrics.time(), self._decisions.considered)
+            if len(newer) >= self._placements.half:
+                self._placements.turn()
+
+    def run(self, key: Any, details: dict[str, Any]) -> float:
+        """`key` has ended well; `details` are those of Dask's message. Return for how many seconds it ran."""
+        seconds = 0.0
+        for startstop in details.get("startstops") or ():
+            if startstop["action"] == "compute":
+                seconds += startstop["stop"] - startstop["start"]
+        if seconds < SHORTEST:
+            return seconds
+        place = self._places.get(details.get("worker", ""))
+        if place is None:
+            return seconds
+        ts = self._tasks[key]
+        if seconds < PUT_TOGETHER and ts.annotations and SERIES in ts.annotations:
+            return seconds
+        prefix = ts.prefix
+        self._speeds.observe(prefix.name, place.name, seconds)
+        self.timed(prefix.name, seconds)
+        self._learned = True
+        if self._roster.uneven:
+            # Dask's mean follows whichever node ran last; this one has the nodes' speeds taken out.
+            prefix.duration_average = self._speeds.work[prefix.name].value / self._roster.mean_speed
+        return seconds
+
+    def apply(self) -> None:
+        """Let what was learned count; called once a second, since it compares all nodes."""
+        if self._learned:
+            self._learned = False
+            self._roster.relearn()

@@ -1,0 +1,434 @@
+"""Answers `mesh task`: all executions of one task, from what is kept of placements, endings and losses."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from dask.utils import key_split
+
+from computemesh.exceptions import ComputeMeshError
+from computemesh.runtime.output import CHARACTERS, topic_of
+from computemesh.scheduler_plugin.compat.patches import Overrides
+from computemesh.scheduler_plugin.diagnostics.attempt_history import End, Execution, Executions, kind_of
+from computemesh.scheduler_plugin.diagnostics.explain import Placements
+from computemesh.scheduler_plugin.diagnostics.failures import Loss, Losses
+from computemesh.scheduler_plugin.diagnostics.job_progress import Jobs
+from computemesh.scheduler_plugin.diagnostics.rpc import Answers
+from computemesh.scheduler_plugin.diagnostics.task_logs import Printed, plain
+from computemesh.scheduler_plugin.migration.coordinator import Moving
+from computemesh.scheduler_plugin.migration.snapshots import Images
+from computemesh.scheduler_plugin.placement.speed_model import SHORTEST
+from computemesh.scheduler_plugin.recovery.attempts import Shadows, in_capsule
+from computemesh.scheduler_plugin.recovery.checkpoints import Checkpoints, progress_at
+from computemesh.scheduler_plugin.recovery.speculation import Replication
+from computemesh.scheduler_plugin.server.auth import People
+from computemesh.scheduler_plugin.workers.registry import Roster
+from computemesh.security.certificates import Role, peer_behind
+
+AT_A_TIME = 5_000
+"""Keys that are compared in one turn of the scheduler's loop: there may be a million."""
+SHOWN = 3
+"""Keys that are named when several begin alike."""
+
+
+def beginning_alike(text: str, keys: Iterable[Any]) -> dict[str, Any]:
+    """Return those of `keys` that begin with `text`, by how they are written; a tuple's may begin with its name."""
+    bare = text.removeprefix("('")
+    found = ((str(key), key) for key in keys)
+    return {shown: key for shown, key in found if shown.removeprefix("('").startswith(bare)}
+
+
+class TaskRecords:
+    """Handler ``mesh_task`` of one scheduler."""
+
+    def __init__(
+        self,
+        scheduler: Any,
+        people: People,
+        answers: Answers,
+        placements: Placements,
+        executions: Executions,
+        losses: Losses,
+        shadows: Shadows,
+    ) -> None:
+        self._scheduler, self._people, self._answers, self._placements = scheduler, people, answers, placements
+        self._executions, self._losses, self._shadows = executions, losses, shadows
+
+    def install(self, overrides: Overrides, checkpoints: Checkpoints, images: Images) -> None:
+        """Add the handler, and hear of what becomes of lost tasks."""
+        overrides.entry(self._scheduler.handlers, "mesh_task", self.asked)
+        self._losses.install(overrides)
+        self._losses.beside = lambda: self._shadows.left
+        checkpoints.resumed = images.resumed = self._resumed
+
+        def stopped(key: Any) -> None:
+            checkpoints.stopped(key)
+            images.end(key)
+
+        self._losses.stopped = stopped
+
+    def _resumed(self, key: Any, worker: str, saved: float, lost: float, image: bool = False) -> float:
+        ts = self._scheduler.tasks.get(key)
+        run = self._shadows.of.get(key, {}).get(worker, ts.run_id if ts is not None else None)
+        if run is not None:
+            self._executions.keep(self._executions.resumed, run, saved)
+            if image:
+                # Its process began elsewhere, but this execution here.
+                self._executions.doubled(run)
+        return self._losses.resumed(key, lost, "an image of its process" if image else "a checkpoint")
+
+    async def named(self, text: str) -> Any:
+        """Return the key that a person means by `text`: the whole key, or a beginning that only one task has.
+
+        Raises:
+            ComputeMeshError: no task is known by it, or several are.
+        """
+        key, tasks = self._answers.known(text), self._scheduler.tasks
+        remembered = [*self._placements, *self._executions.keys(), *self._losses.keys()]
+        if key in tasks or key in remembered:
+            return key
+        keys, found = [*tasks, *remembered], dict[str, Any]()
+        for start in range(0, len(keys), AT_A_TIME):
+            found |= beginning_alike(text, keys[start : start + AT_A_TIME])
+            await asyncio.sleep(0)
+        if not found:
+            raise ComputeMeshError(
+                f"No task is known whose key begins with {text!r}: it was never submitted, or so long ago that the "
+                "scheduler remembers nothing of it. `future.key` shows a task's key"
+            )
+        if len(found) > 1:
+            some = ", ".join(sorted(found)[:SHOWN])
+            raise ComputeMeshError(
+                f"{len(found)} tasks have keys that begin with {text!r}, such as {some}: give more of it"
+            )
+        return next(iter(found.values()))
+
+    def asked(self, comm: Any, key: Any) -> dict[str, Any]:
+        """Answer a client, as far as it may read; where there are no certificates everybody may read all."""
+        peer = peer_behind(comm)
+        return self.task(key, "" if peer is None or peer.role is Role.ADMIN else peer.name)
+
+    def owns(self, user: str, key: Any) -> bool:
+        """Return whether a task runs or ran for `user`, so that they may read what it printed and raised."""
+        ts = self._scheduler.tasks.get(key)
+        return (ts is not None and user in self._people.of_task(ts)) or any(
+            each.user == user for _, each in self._executions.of(key)
+        )
+
+    def task(self, key: Any, user: str = "") -> dict[str, Any]:
+        """Return all executions of a task that are known, the oldest first, and the time lost; see `sentence` first.
+
+        `user` is who will read it, empty for an administrator; others than the task's own are told errors' types only.
+        """
+        key = self._answers.known(key)
+        own = not user or self.owns(user, key)
+        about = self._answers.why(key)
+        ts = self._scheduler.tasks.get(key)
+        losses, ended = {loss.run: loss for loss in self._losses.of(key)}, dict(self._executions.of(key))
+        rows = [self._lost(loss, ended.get(loss.run) if own else None) for loss in losses.values()]
+        for run, each in ended.items():
+            if run not in losses:
+                why = each.why if own or each.end is not End.ERRED else kind_of(each.why)
+                rows.append(self._row(run, each.node, each.began, each.seconds, each.end, why))
+        rows += self._going_on(ts)
+        if not any(row["end"] == End.WON for row in rows) and about["state"] in ("memory", "released", "forgotten"):
+            rows += self._brief(key, -1 if ts is None else ts.run_id, rows)
+        if rows and about["state"] == "unknown":
+            about = {"state": "forgotten", "sentence": f"{key} ran, and its result has been released"}
+        return {
+            "key": str(key),
+            "state": about["state"],
+            "sentence": about["sentence"],
+            "retries_left": ts.retries if ts is not None else 0,
+            "lost": round(sum(loss.seconds for loss in losses.values()), 3),
+            "executions": sorted(rows, key=lambda row: row["began"]),
+        }
+
+    def _row(self, run: int, node: str, began: float, seconds: float | None, end: End, why: str = "") -> dict[str, Any]:
+        used = self._executions.used.get(run)
+        if used is not None and end not in (End.WON, End.ERRED):
+            # The worker has measured what was only estimated here.
+            began, seconds = began + (seconds or used.seconds) - used.seconds, used.seconds
+        return {
+            "node": node,
+            "began": round(began, 3),
+            "seconds": None if seconds is None else round(seconds, 3),
+            "cpu": None if used is None else round(used.cpu, 3),
+            "peak": None if used is None else used.peak,
+            "end": str(end),
+            "why": why,
+            "lost": 0.0,
+            "to": "",
+            "after": 0.0,
+            "recovery": "",
+            "checkpoint": self._executions.resumed.get(run),
+        }
+
+    def _lost(self, loss: Loss, raised: Execution | None) -> dict[str, Any]:
+        cause = f"it raised {raised.why}" if raised is not None and raised.why else loss.cause
+        row = self._row(loss.run, loss.node, loss.when - loss.ran, loss.ran, End.LOST, cause)
+        return {**row, "lost": loss.seconds, "to": loss.to, "after": loss.after, "recovery": loss.recovery}
+
+    def _going_on(self, ts: Any) -> list[dict[str, Any]]:
+        workers = self._scheduler.workers
+        rows = []
+        for address, run in self._shadows.runs(ts).items() if ts is not None else ():
+            ws = workers.get(address)
+            if ws is not None:
+                began, seconds = self._executions.since(ts, run, ws)
+                end = End.GIVEN if seconds is None else End.RUNNING
+                rows.append(self._row(run, str(ws.name), began, seconds, end))
+        return rows
+
+    def _brief(self, key: Any, run: int, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Return the one execution that was too short for a record of its own: where and when it was placed."""
+        placed = self._placements.get(key)
+        if placed is None or any(row["end"] in (End.CALLED_OFF, End.ERRED) for row in rows):
+            return []
+        return [self._row(run, placed[0], placed[3], None, End.WON, f"within {1000 * SHORTEST:g} ms")]
+
+
+# Answers whoever opens a stage or a task on a screen: its tasks, or why it runs there, what it printed and raised.
+
+
+MAX_PAGE_ROWS = 100
+"""Tasks of a stage that are named, and nodes of a placement."""
+LOOKED_AT = 5_000
+"""Newest placements that are looked through for tasks of a stage."""
+STATES = {"memory": "done", "released": "done", "erred": "failed", "processing": "given"}
+"""What screens call a task's state; all others wait."""
+ENDS = {End.WON: "done", End.ERRED: "failed"}
+Row = tuple[Any, str, str, float | None]
+"""A task of a stage: key, state, node, seconds."""
+
+
+class TaskPages:
+    """The pages of one scheduler's stages and tasks. `running` returns how a task runs now, if it does."""
+
+    def __init__(
+        self,
+        scheduler: Any,
+        roster: Roster,
+        people: People,
+        placements: Placements,
+        answers: Answers,
+        records: TaskRecords,
+        jobs: Jobs,
+        executions: Executions,
+        running: Callable[[Any], dict[str, Any] | None],
+        shadows: Shadows,
+        losses: Losses,
+    ) -> None:
+        self._scheduler, self._roster, self._people = scheduler, roster, people
+        self._placements, self._answers, self._records = placements, answers, records
+        self._jobs, self._executions, self._running_now = jobs, executions, running
+        self.printed = Printed(scheduler, people, shadows)
+        losses.erred = self.printed.save
+
+    def stage(self, name: str) -> dict[str, Any]:
+        """Return tasks of a job's stage: those that run, those that failed, then the newest that were placed.
+
+        The tasks themselves are never gone through: there may be a million.
+
+        Raises:
+            ComputeMeshError: nothing is known of it any more.
+        """
+        stage = self._jobs.stage(name)
+        rows: dict[Any, dict[str, Any]] = {}
+        found = itertools.chain(self._running(name), self._failed(name), self._ended(name), self._placed(name))
+        for key, state, node, seconds in found:
+            if len(rows) >= MAX_PAGE_ROWS:
+                break
+            rows.setdefault(key, {"key": str(key), "state": state, "node": node, "seconds": seconds})
+        return {"name": stage.group.prefix.name, "tasks": list(rows.values()), "more": max(0, stage.sent - len(rows))}
+
+    def _running(self, stage: str) -> Iterator[Row]:
+        for place in self._roster.places.values():
+            for ts, seconds in place.worker.executing.items():
+                if ts in place.worker.processing and self._jobs.stage_of(ts) == stage:
+                    yield ts.key, "running", place.name, round(seconds, 1)
+
+    def _failed(self, stage: str) -> Iterator[Row]:
+        for erred in self._scheduler.erred_tasks:
+            ts = self._scheduler.tasks.get(erred.key)
+            if ts is not None and ts.state == "erred" and self._jobs.stage_of(ts) == stage:
+                placed = self._placements.get(erred.key)
+                yield erred.key, "failed", placed[0] if placed is not None else "", None
+
+    def _ended(self, stage: str) -> Iterator[Row]:
+        """Yield what is forgotten: a cell lets go of its runs as soon as they have ended."""
+        for _, each in self._executions.newest(LOOKED_AT):
+            if each.stage == stage and each.end in ENDS and each.key not in self._scheduler.tasks:
+                yield each.key, ENDS[each.end], each.node, round(each.seconds, 3)
+
+    def _placed(self, stage: str) -> Iterator[Row]:
+        for key, placed in self._placements.newest(LOOKED_AT):
+            ts = self._scheduler.tasks.get(key)
+            if ts is not None and self._jobs.stage_of(ts) == stage:
+                yield key, STATES.get(ts.state, "waiting"), placed[0], None
+
+    async def task(self, key: Any, user: str) -> dict[str, Any]:
+        """Return a task whole for `user`, empty for an administrator; what it said is its owner's alone."""
+        printed = self._of_cell(key, user) + await self.printed.page(key, user)
+        why, ts = self._answers.why(key), self._scheduler.tasks.get(key)
+        found = self._records.task(key, user)
+        own = not user or self._records.owns(user, key)
+        return {
+            **found,
+            "name": key_split(key),
+            "asks": why["requirement"],
+            "eligible": why["eligible"][:MAX_PAGE_ROWS],
+            "excluded": why["excluded"][:MAX_PAGE_ROWS],
+            "chosen": why["chosen"],
+            "yours": own or bool(printed),
+            "running": self._running_now(key),
+            "log": printed,
+            "traceback": self._raised(key, ts) if own else "",
+        }
+
+    def _raised(self, key: Any, ts: Any) -> str:
+        if ts is not None and ts.state == "erred":
+            # One that failed by another that it reads from has that one's.
+            return str((ts.exception_blame or ts).traceback_text or (ts.exception_blame or ts).exception_text or "")
+        for erred in self._scheduler.erred_tasks:
+            if erred.key == key:
+                return str(erred.traceback_text or erred.exception_text)
+        return ""
+
+    def _of_cell(self, key: Any, user: str) -> str:
+        """Return what a cell's run has printed lately, as its notebook heard it; of others' notebooks nothing."""
+        name, pieces = str(key), list[str]()
+        for client in list(self._scheduler.clients):
+            if user and self._people.of_client(client) != user:
+                continue
+            for _, message in self._scheduler.get_events(topic_of(client)):
+                if isinstance(message, dict) and message.get("key") == name and message.get("kind") == "text":
+                    pieces.append(str(message.get("text", "")))
+        return plain("".join(pieces))[-CHARACTERS:]
+
+
+# The tasks that run: what screens are told of them, and what people do to them.  Cheap on purpose: screens have it
+# asked once a second, also in the middle of graphs of 100,000 tasks. So no list of tasks is gone through but those
+# that run.
+
+
+MOST = 200
+"""Rows of one answer."""
+
+
+class Work:
+    """The work on one scheduler.
+
+    `signal` has tasks that run in processes of their own interrupted or killed, and returns those that are.
+    """
+
+    def __init__(
+        self,
+        scheduler: Any,
+        roster: Roster,
+        people: People,
+        moving: Moving,
+        replication: Replication,
+        signal: Callable[[Iterable[Any], str], list[Any]],
+    ) -> None:
+        self._scheduler, self._roster, self._people = scheduler, roster, people
+        self._moving, self._signal = moving, signal
+        self._slowed: dict[Any, int] = {}
+        """Tasks that somebody has slowed or paused, with Dask's number of the execution."""
+        replication.slowed = self._slowed
+
+    def running(self, node: str = "") -> dict[str, Any]:
+        """Return the tasks that run now, on all nodes or on one, those that have run for longest first."""
+        found = [
+            (seconds, place, ts)
+            for place in self._roster.places.values()
+            if node in ("", place.name)
+            for ts, seconds in place.worker.executing.items()
+            if ts in place.worker.processing
+        ]
+        rows = [
+            self._row(ts, place.worker, seconds)
+            for seconds, place, ts in heapq.nlargest(MOST, found, key=lambda each: each[0])
+        ]
+        return {"tasks": rows, "more": len(found) - len(rows)}
+
+    def one(self, key: Any) -> dict[str, Any] | None:
+        """Return one task as `running` has it; None: it does not run."""
+        ts = self._scheduler.tasks.get(key)
+        ws = ts.processing_on if ts is not None else None
+        seconds = ws.executing.get(ts) if ws is not None else None
+        return None if seconds is None else self._row(ts, ws, seconds)
+
+    def _row(self, ts: Any, ws: Any, seconds: float) -> dict[str, Any]:
+        return {
+            "key": str(ts.key),
+            "name": ts.prefix.name,
+            "node": str(ws.name),
+            "user": ", ".join(sorted(self._people.for_whom(ts))),
+            "seconds": round(seconds, 1),
+            "own_process": self._is_confined(ts),
+            "movable": ts.key in self._moving.of and ts.key not in self._moving.going,
+            "progress": self._progress(ws, ts),
+        }
+
+    def running_for(self, user: str) -> dict[str, int]:
+        """Return how many tasks run for `user`, those whose results only others of theirs read included."""
+        groups: dict[Any, list[Any]] = {}
+        for place in self._roster.places.values():
+            for ts in place.worker.executing:
+                if ts in place.worker.processing:
+                    groups.setdefault(ts.group, []).append(ts)
+        # What is in one group was submitted together.
+        return {"running": sum(len(tasks) for tasks in groups.values() if self._people.first_of_task(tasks[0]) == user)}
+
+    def stop(self, key: Any, user: str, how: str) -> dict[str, Any]:
+        """Interrupt or kill a running task for `user`, empty for an administrator; return it and its node.
+
+        Raises:
+            ComputeMeshError: it is another's, does not run, or cannot be stopped.
+        """
+        about = self._own_process(key, user)
+        if not self._signal([key], how):
+            raise ComputeMeshError(f"{key} has just ended, or is on its way to another node: look again")
+        return about
+
+    def hold_back(self, key: Any, user: str, slowed: bool) -> dict[str, Any]:
+        """Somebody slows or pauses a running task, or ends that: while they do its being late says nothing.
+
+        Raises:
+            ComputeMeshError: as `stop`.
+        """
+        about, tasks = self._own_process(key, user), self._scheduler.tasks
+        for old, run in list(self._slowed.items()):
+            if old == key or old not in tasks or tasks[old].run_id != run:
+                del self._slowed[old]
+        if slowed:
+            self._slowed[key] = tasks[key].run_id
+        return about
+
+    def _own_process(self, key: Any, user: str) -> dict[str, Any]:
+        ts = self._scheduler.tasks.get(key)
+        if ts is not None and user and user not in self._people.of_task(ts):
+            raise ComputeMeshError(f"{key} is not {user}'s: only they and administrators may do that")
+        if ts is None or ts.processing_on is None:
+            raise ComputeMeshError(f"{key} does not run at the moment: `mesh task` says what became of it")
+        node = str(ts.processing_on.name)
+        if not self._is_confined(ts):
+            raise ComputeMeshError(
+                f"{key} runs in a thread of the worker of {node}, which nobody can stop: ask for a process of its own "
+                'with executor="capsule"'
+            )
+        return {"key": str(key), "node": node}
+
+    def _is_confined(self, ts: Any) -> bool:
+        # A node's own policy puts there also what did not ask for it.
+        return in_capsule(ts) or ts.key in self._moving.of
+
+    def _progress(self, ws: Any, ts: Any) -> float | None:
+        """Return which part of its work a task says that it has done."""
+        told = progress_at(ws, ts)
+        return None if not told or not told[1] else round(min(1.0, told[0] / told[1]), 3)

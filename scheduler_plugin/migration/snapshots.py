@@ -1,0 +1,411 @@
+"""Images of running tasks: when one is taken, who has it, and what goes on from it.
+
+A task that asks for it (``checkpoint="5 min"``) is saved as a whole process every so often; its own node and another
+one keep the image. Agents take and carry them, here are the books. Should the task begin anew, whatever ended it, its
+worker asks first: then the newest image is sent there as a move whose source has gone, and the worker goes on with what
+arrives.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from computemesh.models.node import LOANS_HALF_LIFE, Harvest, Health, Reliability
+from computemesh.protocol.control import (
+    IMAGED,
+    ImagesWanted,
+    Message,
+    MoveHeard,
+    MoveSettledFor,
+    MoveWanted,
+    SaveWanted,
+)
+from computemesh.scheduler_plugin.compat.patches import Overrides
+from computemesh.scheduler_plugin.placement.constraints import Need, Needs
+from computemesh.scheduler_plugin.placement.queue import Report
+from computemesh.scheduler_plugin.recovery.checkpoints import Saved, speaker, to_keep
+from computemesh.scheduler_plugin.server.auth import tell_users
+from computemesh.scheduler_plugin.workers.registry import Place, Roster
+
+# How often an image of a running task is worth what it costs, after Young and Daly.
+
+
+FIRST = 60.0
+"""Seconds until a task is saved for the first time where nobody said how often: most are done by then."""
+SHORTEST, LONGEST = 30.0, 3600.0
+"""Between two images."""
+DEAREST = 0.02
+"""The part of a task's time that its images may take."""
+UNSEEN = 0.5
+"""Losses that a node is taken to have had beside those that were seen: of a new one nothing is known."""
+
+
+def between_losses(loans: Reliability | None) -> float:
+    """Return the mean number of seconds between two losses of a node, from how its loans ended."""
+    broken = UNSEEN + (loans.broken if loans is not None else 0.0)
+    # What happens at a steady rate adds up to that number while the old fades.
+    return LOANS_HALF_LIFE / math.log(2) / broken
+
+
+def interval(asked: float, cost: float, between: float) -> float:
+    """Return the seconds from one image to the next: as `asked`, or for 0 so that images and losses cost least in all.
+
+    An image costs the task `cost` seconds, and `between` pass from one loss to the next.
+    """
+    if asked:
+        return asked
+    return max(SHORTEST, min(LONGEST, math.sqrt(2 * cost * between)), cost / DEAREST)
+
+
+TRAVEL_SECONDS = 900.0
+"""How long an image may be on its way, to who keeps a copy or to who goes on from it."""
+ADOPTED_SECONDS = 60.0
+"""Within which a worker takes over what arrived for it."""
+AGAIN, AVOIDED = 10.0, 600.0
+"""Seconds until an image that nobody else kept is followed by another, and for how long that node is not asked."""
+ENDED = frozenset({"memory", "erred", "forgotten"})
+"""States of a task whose images are of no use. What led to an error is in them too."""
+
+
+@dataclass(slots=True)
+class Image(Saved):
+    """One image; its holders are nodes, by name."""
+
+    ran: float = 0.0
+    """Seconds that the task had run."""
+    cost: float = 0.0
+    """Seconds for which it stood still, and those for which the program that saves it computed beside it."""
+    size: int = 0
+    """Bytes that were new in it."""
+
+
+@dataclass(slots=True, eq=False)
+class Book:
+    """The images of one task. Times are monotonic."""
+
+    key: Any
+    ts: Any
+    name: str
+    """Of its capsule."""
+    every: float
+    """Seconds between two images, 0: as often as is worth it."""
+    node: str
+    """Where it runs, or ran last."""
+    begun: float
+    due: float
+    saved: list[Image] = field(default_factory=list)
+    """Newest first."""
+    taking: str = ""
+    """The image that is being taken or copied, since when, and who is to have the copy."""
+    since: float = 0.0
+    buddy: str = ""
+    avoid: dict[str, float] = field(default_factory=dict)
+    """Nodes that could not keep one, and until when they are not asked."""
+    told: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """By node, what each was last told to keep."""
+    why_not: str = ""
+    """Why the last one could not be taken; empty when it could."""
+    lost: float = 0.0
+    """When what it ran last came to nothing."""
+
+
+@dataclass(slots=True, eq=False)
+class Coming:
+    """An image on its way to a worker whose task is to go on from it."""
+
+    book: Book
+    holder: str
+    target: Place
+    ended: asyncio.Future[MoveHeard]
+    due: float
+    """When it must have arrived, and then when it must have been taken over."""
+    image: Image | None = None
+    """Which it was, once it has arrived."""
+
+
+def _useful(book: Book) -> tuple[str, ...]:
+    """Return the names of the images that are still of use, and of the one that is being taken."""
+    found = to_keep(book.saved, book.node, "")
+    return found if book.taking in ("", *found) else (*found, book.taking)
+
+
+class Images:
+    """The books of one scheduler.
+
+    `running` and `going` are the capsules that can be saved and those that are moving, by key; `tell` reaches the
+    driver.
+    """
+
+    def __init__(
+        self,
+        scheduler: Any,
+        roster: Roster,
+        needs: Needs,
+        running: Mapping[Any, Any],
+        going: Mapping[Any, Any],
+        report: Report,
+        tell: Callable[[Message], None],
+        clock: Callable[[], float],
+    ) -> None:
+        self._scheduler, self._roster, self._needs = scheduler, roster, needs
+        self._running, self._going = running, going
+        self._report, self._tell, self._clock = report, tell, clock
+        self.of: dict[Any, Book] = {}
+        """By key."""
+        self.kept: set[Any] = set()
+        """Keys of tasks that have an image."""
+        self._coming: dict[str, Coming] = {}
+        """By ticket."""
+        self.resumed: Callable[[Any, str, float, float, bool], float] = lambda key, worker, saved, lost, image: lost
+        """Told of each task that goes on, as `Checkpoints.resumed` is; returns the time lost."""
+
+    def install(self, overrides: Overrides) -> None:
+        """Add the handler by which workers ask."""
+        overrides.entry(self._scheduler.handlers, "mesh_image", self.ask)
+
+    # ------------------------------------------------------------ a task's life
+
+    def is_at(self, ts: Any, name: str, place: Place) -> None:
+        """A task runs in the capsule `name` there: newly, since it moved, or since it went on from an image."""
+        need, book, now = self._needs.of.get(ts.key), self.of.get(ts.key), self._clock()
+        if not isinstance(need, Need) or (every := need.spec.images) is None:
+            return
+        if book is not None and (book.ts is not ts or book.name != name):
+            self.end(ts.key)
+            book = None
+        if book is None:
+            self.of[ts.key] = Book(ts.key, ts, name, every, place.name, now, now + (every or FIRST))
+            return
+        book.node = place.name
+        for ticket, coming in list(self._coming.items()):
+            if coming.book is book and coming.image is not None:
+                del self._coming[ticket]
+                self._goes_on(coming, coming.image)
+
+    def step(self, key: Any, finish: str) -> None:
+        """A task went to `finish`."""
+        if finish in ENDED:
+            self.end(key)
+        elif finish == "released" and key in self.of:
+            # What it ran has come to nothing.
+            self.of[key].lost = self._clock()
+
+    def end(self, key: Any) -> None:
+        """The images of a task go."""
+        self.kept.discard(key)
+        book = self.of.pop(key, None)
+        if book is None:
+            return
+        if IMAGED in (book.ts.annotations or {}):
+            book.ts.annotations = {name: about for name, about in book.ts.annotations.items() if name != IMAGED}
+        for coming in self._coming.values():
+            if coming.book is book:
+                self._fail(coming, "nobody wants it any more")
+                coming.due = 0.0
+        for node in book.told:
+            self._tell(ImagesWanted(node=node, name=book.name, keep=()))
+
+    def lose(self, place: Place) -> None:
+        """A worker is about to go."""
+        for book in self.of.values():
+            if book.node == place.name:
+                book.taking = ""
+        for coming in self._coming.values():
+            if coming.target is place:
+                self._fail(coming, f"{place.name} has left")
+
+    # ------------------------------------------------------------ taking them
+
+    def look(self) -> None:
+        """Called once a second: have images taken that are due, and see what does not come."""
+        now = self._clock()
+        for key, capsule in self._running.items():
+            book, place = self.of.get(key), self._roster.places.get(capsule.address)
+            if book is None or place is None or place.node is None or key in self._going:
+                continue
+            if now < (book.since + TRAVEL_SECONDS if book.taking else book.due):
+                continue
+            if place.node.harvest is Harvest.LENDING and place.node.health is Health.ALIVE:
+                self._begin(book, place, now)
+        for ticket, coming in list(self._coming.items()):
+            if coming.image is None and not self._is_there(coming.holder):
+                self._fail(coming, f"{coming.holder} has left")
+            elif now > coming.due and coming.image is not None:
+                del self._coming[ticket]
+                self._tell(MoveSettledFor(ticket=ticket, node=coming.target.name, stays=False))
+            elif now > coming.due:
+                self._fail(coming, "it did not arrive in time")
+
+    def _begin(self, book: Book, place: Place, now: float) -> None:
+        book.taking, book.since = secrets.token_hex(8), now
+        book.due = now + AGAIN
+        book.buddy = self._buddy(book, place, now)
+        for node in filter(None, (place.name, book.buddy)):
+            book.told.setdefault(node, ())
+        self._tell(SaveWanted(ticket=book.taking, name=book.name, source=place.name, target=book.buddy))
+
+    def _buddy(self, book: Book, place: Place, now: float) -> str:
+        """Return the node that is to have a copy: who has the last one, else another machine, at another site."""
+        able = [
+            each
+            for each in self._roster.places.values()
+            if each is not place
+            and each.node is not None
+            and each.node.carries
+            and not each.gates
+            and book.avoid.get(each.name, 0.0) < now
+        ]
+        site = place.node.facts.site if place.node is not None else ""
+
+        def cost(each: Place) -> tuple[Any, ...]:
+            near = each.node is not None and bool(site) and each.node.facts.site == site
+            return each.worker.host == place.worker.host, each.name not in book.told, near, each.penalty, each.name
+
+        return min(able, key=cost).name if able else ""
+
+    def hear(self, said: MoveHeard) -> bool:
+        """Take what an agent says of an image; return False if it is about something else."""
+        if (coming := self._coming.get(said.ticket)) is not None:
+            if said.what in ("arrived", "failed") and not coming.ended.done():
+                coming.ended.set_result(said)
+            return True
+        book = next((book for book in self.of.values() if book.taking == said.ticket != ""), None)
+        if book is None and said.what in ("saved", "kept", "has"):
+            # Its task may have ended, or it took too long.
+            name = str(said.data.get("name"))
+            known = next((book for book in self.of.values() if book.name == name), None)
+            self._tell(ImagesWanted(node=said.node, name=name, keep=_useful(known) if known is not None else ()))
+        if book is None:
+            return said.what in ("saved", "kept", "has")
+        image = next((each for each in book.saved if each.name == said.ticket), None)
+        if said.what in ("saved", "kept"):
+            self._has(book, image or self._new(book), said)
+        elif said.what == "failed" and image is None and said.node == book.node:
+            self._not_saved(book, said.text)
+        elif said.what == "failed":
+            self._not_copied(book, image)
+        self._arrange(book)
+        return True
+
+    def _new(self, book: Book) -> Image:
+        image = Image(book.taking, set(), book.since, book.since - book.begun)
+        book.saved.insert(0, image)
+        book.why_not = ""
+        self.kept.add(book.key)
+        if IMAGED not in (book.ts.annotations or {}):
+            book.ts.annotations = {**(book.ts.annotations or {}), IMAGED: True}
+        return image
+
+    def _has(self, book: Book, image: Image, said: MoveHeard) -> None:
+        """A node has an image: the task's own, or the one with the copy."""
+        image.holders.add(said.node)
+        if "frozen" in said.data:
+            image.cost = float(said.data["frozen"]) + float(said.data.get("busy", 0.0))
+            image.size = int(said.data.get("kept", 0))
+            node = self._roster.nodes.get(said.node)
+            between = between_losses(node.reliability if node is not None else None)
+            book.due = book.since + interval(book.every, image.cost, between)
+        if len(image.holders) > 1 or not book.buddy:
+            book.taking = ""
+
+    def _not_saved(self, book: Book, why: str) -> None:
+        """Say it once, however often it is tried."""
+        book.taking, book.due = "", book.since + (book.every or FIRST)
+        if not book.why_not:
+            text = f"{book.key} cannot be saved at the moment, and goes on without a new image: {why}"
+            self._report("not-saved", text, book.node, {"key": str(book.key), "why": why})
+            tell_users(self._scheduler, book.ts, text)
+        book.why_not = why
+
+    def _not_copied(self, book: Book, image: Image | None) -> None:
+        now = self._clock()
+        if book.buddy:
+            book.avoid[book.buddy], book.buddy = now + AVOIDED, ""
+            # Until somebody else has one the loss of one machine would cost all.
+            book.due = min(book.due, now + AGAIN)
+        if image is not None:
+            book.taking = ""
+
+    def _arrange(self, book: Book) -> None:
+        """Have removed what is of no more use."""
+        keep = _useful(book)
+        book.saved = [each for each in book.saved if each.name in keep]
+        for node, told in book.told.items():
+            if told != keep:
+                book.told[node] = keep
+                self._tell(ImagesWanted(node=node, name=book.name, keep=keep))
+
+    # ------------------------------------------------------------ going on from them
+
+    async def ask(self, comm: Any, worker: str, key: Any) -> dict[str, Any]:
+        """Answer a worker that is about to begin `key`: which capsule has come to its node with the task in it.
+
+        Empty: it is to begin anew.
+        """
+        key = tuple(key) if isinstance(key, list) else key
+        book, place = self.of.get(key), self._roster.places.get(worker)
+        if book is None or place is None or speaker(self._scheduler, comm, worker) is None:
+            return {}
+        why = "" if place.node is not None and place.node.carries else f"{place.name} takes no running tasks"
+        for holder in [] if why else self._holders(book, place):
+            if book.ts.processing_on is not place.worker:
+                return {}
+            said = await self._brought(book, holder, place)
+            if said.what == "arrived":
+                return {"name": book.name, "ran": self._landed(said)}
+            why = said.text
+        if self.of.get(key) is book:
+            text = f"{key} does not go on from an image of it: {why or 'nobody who has one is there'}"
+            self._report("image-unused", text, place.name, {"key": str(key), "why": why})
+        return {}
+
+    def _is_there(self, node: str) -> bool:
+        known = self._roster.nodes.get(node)
+        return known is not None and known.health is not Health.DEAD
+
+    def _holders(self, book: Book, place: Place) -> list[str]:
+        """Return who can send an image there, the best first: the node itself, then who is not in its owner's way."""
+        there = {node for image in book.saved for node in image.holders if self._is_there(node)}
+        lent = {node: self._roster.nodes[node].harvest is Harvest.LENDING for node in there}
+        return sorted(there, key=lambda node: (node != place.name, not lent[node], node))
+
+    async def _brought(self, book: Book, holder: str, place: Place) -> MoveHeard:
+        """Have an image sent to a node; return how that ended."""
+        ticket, images = secrets.token_hex(8), tuple(each.name for each in book.saved if holder in each.holders)
+        ended: asyncio.Future[MoveHeard] = asyncio.get_running_loop().create_future()
+        self._coming[ticket] = Coming(book, holder, place, ended, self._clock() + TRAVEL_SECONDS)
+        self._tell(MoveWanted(ticket=ticket, name=book.name, source=holder, target=place.name, images=images))
+        said = await ended
+        if said.what != "arrived":
+            del self._coming[ticket]
+            # Whoever still waits for it need not any more.
+            self._tell(MoveSettledFor(ticket=ticket, node=place.name, stays=False))
+        return said
+
+    def _landed(self, said: MoveHeard) -> float:
+        """A capsule stands still at its target until the worker takes it over; return for how long it had run."""
+        coming = self._coming[said.ticket]
+        coming.due = self._clock() + ADOPTED_SECONDS
+        coming.image = next(each for each in coming.book.saved if each.name == said.data["image"])
+        return coming.image.ran
+
+    def _fail(self, coming: Coming, why: str) -> None:
+        if not coming.ended.done():
+            coming.ended.set_result(MoveHeard(ticket="", node=coming.target.name, what="failed", text=why))
+
+    def _goes_on(self, coming: Coming, image: Image) -> None:
+        book, node, now = coming.book, coming.target.name, self._clock()
+        saved = time.time() - (now - image.when)
+        lost = self.resumed(book.key, coming.target.address, saved, max(0.0, book.lost - image.when), True)
+        # Later images are of a life that it has not had.
+        book.saved = [each for each in book.saved if each.when <= image.when]
+        book.begun, book.due = now - image.ran, now + (book.every or FIRST)
+        self._arrange(book)
+        text = f"{book.key} goes on from an image of its process on {node}; {lost:.1f} s of its work are lost"
+        self._report("checkpoint", text, node, {"key": str(book.key), "lost": round(lost, 3)})

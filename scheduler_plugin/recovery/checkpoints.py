@@ -1,0 +1,322 @@
+"""Which worker holds which checkpoint of a task: the books, and the few decisions that follow from them.
+
+The scheduler knows nothing of what is in a checkpoint. It hears from workers that they keep one, has another machine
+copy the newest, names both to whoever runs the task next, and says what can go. A task costs nothing here until it asks
+for its checkpoints.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from computemesh.protocol.control import CHECKPOINT, SAVED
+from computemesh.runtime.checkpoints import EXTENSION, LAST_ORDER, how_far
+from computemesh.scheduler_plugin.compat.patches import Overrides
+from computemesh.scheduler_plugin.workers.registry import Roster
+from computemesh.security.certificates import peer_behind
+
+MOST = 10_000
+"""Tasks whose checkpoints are known; of more, the oldest are let go."""
+GENERATIONS = 2
+"""Checkpoints of a task that are kept: the newest, and one in case that cannot be read."""
+NOTHING = ("", "", "")
+ENDED = frozenset({"memory", "forgotten"})
+"""States of a task that needs its checkpoints no more. One that failed may be tried again."""
+
+
+@dataclass(slots=True)
+class Saved:
+    """One checkpoint."""
+
+    name: str
+    holders: set[str]
+    """Addresses of the workers that have it; none where all share one store."""
+    when: float
+    """Monotonic seconds."""
+
+
+@dataclass(slots=True, eq=False)
+class Book:
+    """The checkpoints of one task."""
+
+    key: Any
+    ts: Any
+    """Dask's own; a task that is sent anew under the same key is another one, with other code or arguments."""
+    task: str
+    """The word under which workers keep them. Nobody can guess it, so that no other task comes by them."""
+    runner: str = ""
+    """Address of the worker that runs the task, or ran it last."""
+    saved: list[Saved] = field(default_factory=list)
+    """Newest first."""
+    copying: tuple[str, str, str] = NOTHING
+    """The name of one that is being copied, to which worker, and from which."""
+    unable: set[str] = field(default_factory=set)
+    """Workers that could not take a copy."""
+    told: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """By address, what each worker was last told to keep."""
+    shared: bool = False
+    orders: int = 0
+    """How often workers were told what to keep: what is overtaken on the way is void."""
+    lost: float = 0.0
+    """When its runner was lost, in monotonic seconds."""
+
+
+def to_keep(saved: Sequence[Saved], runner: str, copying: str) -> tuple[str, ...]:
+    """Return the names of the checkpoints that are still of use, newest first.
+
+    Beside the newest ones those are the newest on other machines than the runner's: a network that is slower than the
+    task copies only some, and these are all that a lost node leaves.
+    """
+    elsewhere = [each for each in saved if each.holders - {runner}]
+    wanted = {each.name for each in (*saved[:GENERATIONS], *elsewhere[:GENERATIONS])}
+    return tuple(each.name for each in saved if each.name in wanted or each.name == copying)
+
+
+def speaker(scheduler: Any, comm: Any, worker: str) -> Any:
+    """Return the worker at an address if it is the one that speaks; where there are no certificates, believe it."""
+    ws = scheduler.workers.get(worker)
+    peer = peer_behind(comm)
+    return ws if ws is not None and (peer is None or str(ws.name) == peer.name) else None
+
+
+class Checkpoints:
+    """The books of one scheduler.
+
+    `sampled` returns the workers of a pool that a decision looks at, `shadows` the addresses of those that run a task
+    beside its official execution and may go on from the same checkpoints.
+    """
+
+    def __init__(
+        self,
+        scheduler: Any,
+        roster: Roster,
+        sampled: Callable[[Collection[Any]], Collection[Any]],
+        shadows: Callable[[Any], Iterable[str]],
+        report: Callable[[str, str, str, dict[str, Any]], None],
+    ) -> None:
+        self._scheduler, self._roster, self._sampled = scheduler, roster, sampled
+        self._shadows, self._report = shadows, report
+        self.of: dict[Any, Book] = {}
+        """By key, only tasks that have asked."""
+        self.resumed: Callable[[Any, str, float, float], float] = lambda key, worker, saved, lost: lost
+        """Told of each task that goes on: where, from when its checkpoint is (seconds since the epoch), and how long
+        before the task was given up that was. Returns the time lost."""
+        self.safe: Callable[[Any], None] = lambda key: None
+        """Told of each task whose newest checkpoint outlives its machine."""
+        self._alone: set[Any] = set()
+        """Tasks whose newest checkpoint nobody else could take."""
+
+    def install(self, overrides: Overrides) -> None:
+        """Add the handlers."""
+        overrides.entry(self._scheduler.handlers, "mesh_checkpoints", self.ask)
+        overrides.entry(self._scheduler.handlers, "mesh_checkpoint_told", self.hear)
+
+    # ------------------------------------------------------------ what workers ask and tell
+
+    async def ask(self, comm: Any, worker: str, key: Any) -> dict[str, Any]:
+        """Answer a worker that runs `key`: the word for its checkpoints, and those that there are, with holders.
+
+        Empty for anybody else.
+        """
+        key = tuple(key) if isinstance(key, list) else key
+        ts = self._scheduler.tasks.get(key)
+        ws = speaker(self._scheduler, comm, worker)
+        if ts is None or ws is None or (ts.processing_on is not ws and worker not in self._shadows(key)):
+            return {}
+        book = self.of.get(key)
+        if book is None or book.ts is not ts:
+            self.end(key)
+            book = self.of[key] = Book(key, ts, secrets.token_hex(16))
+            if len(self.of) > MOST:
+                self.end(next(iter(self.of)))
+        if ts.processing_on is ws:
+            book.runner = worker
+            book.unable.clear()
+        # Its own copy first: the task may have come to where one lies.
+        found = [[each.name, sorted(each.holders, key=lambda holder: holder != worker)] for each in book.saved]
+        return {"task": book.task, "kept": [[name, holders or [""]] for name, holders in found]}
+
+    async def hear(
+        self, comm: Any, worker: str, what: str, key: Any, task: str, name: str, shared: bool = False
+    ) -> dict[str, Any] | None:
+        """Note what became of a checkpoint at a worker.
+
+        ``kept``: it is there. ``missing``: it was to be copied, and was not where it should be. ``unable``: it cannot
+        be copied there. ``goes-on``: its task goes on from it.
+
+        Returns:
+            What that worker is to ``keep`` of the task, in names: none once the task has ended. None: as it is.
+        """
+        book = self.of.get(tuple(key) if isinstance(key, list) else key)
+        if speaker(self._scheduler, comm, worker) is None:
+            return None
+        if book is None or book.task != task:
+            return {"keep": [], "order": LAST_ORDER}
+        book.shared = shared
+        if book.ts.processing_on is not None:
+            # A shadow may have taken the place of the one that began.
+            book.runner = book.ts.processing_on.address
+        if what == "goes-on":
+            self._say_that_it_goes_on(book, worker, name)
+            return None
+        if what in ("missing", "unable"):
+            self._not_copied(book, worker, what)
+        elif not self._kept(book, worker, name) and shared:
+            # It is behind the times, and could remove what the task's new worker is just writing.
+            return None
+        keep = to_keep(book.saved, book.runner, book.copying[0])
+        book.saved = [each for each in book.saved if each.name in keep]
+        book.told[worker] = keep
+        book.orders += 1
+        answer = {"keep": list(keep), "order": book.orders}
+        self._arrange(book, keep)
+        if what == "kept" and (shared or worker != book.runner):
+            self.safe(book.key)
+        return answer
+
+    def _kept(self, book: Book, worker: str, name: str) -> bool:
+        """Note a checkpoint; return False for a new one of a worker that does not run the task any more."""
+        if book.copying[:2] == (name, worker):
+            book.copying = NOTHING
+        known = next((each for each in book.saved if each.name == name), None)
+        if known is None:
+            if worker != book.runner:
+                return False
+            known = Saved(name, set(), time.monotonic())
+            book.saved.insert(0, known)
+            if SAVED not in (book.ts.annotations or {}):
+                book.ts.annotations = {**(book.ts.annotations or {}), SAVED: True}
+        if not book.shared:
+            known.holders.add(worker)
+        return True
+
+    def _not_copied(self, book: Book, worker: str, what: str) -> None:
+        name, to, source = book.copying
+        if to != worker:
+            return
+        book.copying = NOTHING
+        if what == "unable":
+            book.unable.add(worker)
+            return
+        for each in book.saved:
+            if each.name == name:
+                each.holders.discard(source)
+        book.saved = [each for each in book.saved if each.holders]
+
+    def _say_that_it_goes_on(self, book: Book, worker: str, name: str) -> None:
+        since = next((each.when for each in book.saved if each.name == name), book.lost)
+        saved = time.time() - (time.monotonic() - since)
+        lost = self.resumed(book.key, worker, saved, max(0.0, book.lost - since) if book.lost else 0.0)
+        node = str(self._scheduler.workers[worker].name)
+        text = f"{book.key} goes on from its last checkpoint on {node}; {lost:.1f} s of its work are lost"
+        self._report("checkpoint", text, node, {"key": str(book.key), "lost": round(lost, 3)})
+
+    # ------------------------------------------------------------ what follows
+
+    def _arrange(self, book: Book, keep: tuple[str, ...]) -> None:
+        """Have the newest on two machines, and what is of no more use removed."""
+        self._alone.discard(book.key)
+        newest = book.saved[0] if book.saved and not book.shared else None
+        if newest is not None and len(newest.holders) == 1 and not book.copying[1]:
+            buddy = self._buddy(book, newest.holders)
+            if buddy:
+                source = next(iter(newest.holders))
+                book.copying = (newest.name, buddy, source)
+                book.told[buddy] = keep
+                self._tell(book, buddy, keep, copy=newest.name, source=source)
+            else:
+                self._alone.add(book.key)
+        for address, told in list(book.told.items()):
+            if told != keep and not book.shared:
+                book.told[address] = keep
+                self._tell(book, address, keep)
+
+    def look(self) -> None:
+        """Called once a second: have copied what nobody could take before."""
+        for key in list(self._alone):
+            book = self.of.get(key)
+            if book is None:
+                self._alone.discard(key)
+            else:
+                self._arrange(book, to_keep(book.saved, book.runner, book.copying[0]))
+
+    def _buddy(self, book: Book, holders: set[str]) -> str:
+        """Return the worker that is to have a copy: who has the last one, else one on another machine with room."""
+        runner = self._scheduler.workers.get(book.runner)
+        places = self._roster.places
+        known = {ws for address in book.told if (ws := self._scheduler.workers.get(address))}
+        able = {
+            ws
+            for ws in {*self._sampled(self._scheduler.running), *(known & self._scheduler.running)}
+            if ws is not runner
+            and ws.address not in holders
+            and EXTENSION in ws.metrics
+            and ws.address not in book.unable
+            and (ws.address not in places or not places[ws.address].gates)
+        }
+        if not able:
+            return ""
+        host = runner.host if runner is not None else ""
+        best = min(able, key=lambda ws: (ws.host == host, ws.address not in book.told, _bytes_at(ws), ws.address))
+        address: str = best.address
+        return address
+
+    def _tell(self, book: Book, worker: str, keep: Sequence[str], **further: Any) -> None:
+        if worker in self._scheduler.workers:
+            book.orders += 1
+            about = {"key": book.key, "task": book.task, "keep": list(keep), "order": book.orders}
+            self._scheduler.worker_send(worker, {"op": CHECKPOINT, **about, **further})
+
+    def end(self, key: Any) -> None:
+        """The task has its result, or nobody wants it: its checkpoints go."""
+        book = self.of.pop(key, None)
+        if book is None:
+            return
+        holders = {address for address in book.told if address in self._scheduler.workers}
+        if book.shared and not holders:
+            # Whoever kept them has gone; anybody can remove them from a shared store.
+            holders = {ws.address for ws in self._scheduler.running if EXTENSION in ws.metrics}
+        for address in sorted(holders)[: 1 if book.shared else None]:
+            self._tell(book, address, (), order=LAST_ORDER)
+
+    def stopped(self, key: Any) -> None:
+        """The task has raised, and runs again."""
+        book = self.of.get(key)
+        if book is not None:
+            book.lost = time.monotonic()
+
+    def lose(self, address: str) -> None:
+        """A worker has gone, with all that it kept."""
+        for book in self.of.values():
+            if book.runner == address:
+                book.lost = time.monotonic()
+            if book.told.pop(address, None) is None and book.copying[1] != address:
+                continue
+            if book.copying[1] == address or book.runner == address:
+                book.copying = NOTHING
+            for each in book.saved:
+                each.holders.discard(address)
+            if not book.shared:
+                book.saved = [each for each in book.saved if each.holders]
+            # Also where it was the runner: the task may wait for long, and the one machine left may go too.
+            self._arrange(book, to_keep(book.saved, book.runner, book.copying[0]))
+
+
+def _bytes_at(ws: Any) -> int:
+    return int(ws.metrics.get(EXTENSION, {}).get("bytes", 0))
+
+
+def progress_at(ws: Any, ts: Any) -> Sequence[Any]:
+    """Return how far a task says that it is on a worker: done, total and a note; empty when it says nothing."""
+    told: Sequence[Any] = ws.metrics.get(EXTENSION, {}).get("progress", {}).get(str(ts.key)) or ()
+    return told
+
+
+def progress_of(ts: Any) -> str:
+    """Return how far a running task says that it is, in words; empty when it says nothing."""
+    told = progress_at(ts.processing_on, ts) if ts is not None and ts.processing_on is not None else ()
+    return how_far(*told) if told else ""

@@ -1,0 +1,168 @@
+"""Whose fault the end of a worker is, and which tasks have ended too many of them.
+
+Dask counts for each task the workers that died while they had it, and gives it up after `allowed-failures`. Here the
+end of a whole machine or of its loan counts for nothing, and a task that is given up names the nodes and how each
+worker ended. Both show a moment after Dask has missed the worker: its agent sees the process end, and says so by the
+driver. Until then such a task, and no other, is run nowhere.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from distributed.scheduler import KilledWorker
+
+from computemesh.models.node import Harvest, Health, Node
+from computemesh.scheduler_plugin.diagnostics.failures import Losses, cause_of
+from computemesh.scheduler_plugin.placement.queue import Constrained, Report
+from computemesh.scheduler_plugin.workers.registry import Place, Roster
+
+logger = logging.getLogger("computemesh.scheduler_plugin")
+
+VERDICT_SECONDS = 15.0
+"""After which a machine whose worker vanished, and that still speaks, is taken for well: its tasks stay blamed."""
+LAST_WORD_SECONDS = 3.0
+"""How long a task that is about to be given up waits for the word on how its workers ended."""
+EARLY = 100
+"""Most words on ends that the scheduler has not noticed yet."""
+
+
+def expected_to_go(node: Node | None) -> bool:
+    """Return whether the end of a node's worker is its owner's doing rather than a task's."""
+    return node is not None and node.harvest is not Harvest.LENDING
+
+
+@dataclass(slots=True, eq=False)
+class Death:
+    """The end of a worker that nobody had expected."""
+
+    node: str
+    worker: Any
+    since: float
+    """Monotonic seconds."""
+    keys: list[Any]
+    """The tasks that it had."""
+    how: str = ""
+    """In words, such as ``was killed by SIGSEGV``; empty while nobody has said."""
+
+
+def in_words(deaths: Iterable[Death]) -> str:
+    """Return on which nodes workers ended, and how, the first one first."""
+    return ", then ".join(f"the worker of {death.node} {death.how or 'vanished'}" for death in deaths)
+
+
+class Blame:
+    """The blame on one scheduler.
+
+    `told` says whether there is a driver that passes on how workers ended, `soon` asks for a call of `judge`.
+    """
+
+    def __init__(
+        self,
+        scheduler: Any,
+        roster: Roster,
+        losses: Losses,
+        constrained: Constrained,
+        report: Report,
+        told: Callable[[], bool],
+        soon: Callable[[], None],
+    ) -> None:
+        self._scheduler, self._roster, self._losses, self._constrained = scheduler, roster, losses, constrained
+        self._report, self._told, self._soon = report, told, soon
+        self._open: dict[str, Death] = {}
+        """Deaths of which it may still turn out that no task did it, by the worker's address."""
+        self._of: dict[Any, list[Death]] = {}
+        """By key, the deaths that a task is blamed for."""
+        self._early: dict[str, tuple[str, str]] = {}
+        """By address: node and last word of workers that the scheduler still believes in."""
+        self.held: dict[Any, bool] = {}
+        """Tasks that have ended one worker too many, and whether one of those turned out not to be their fault."""
+
+    def add(self, place: Place) -> None:
+        """A worker is about to go that nobody expected to; Dask is about to blame its tasks."""
+        address, limit = place.address, self._scheduler.allowed_failures
+        tasks = list(place.worker.processing)
+        death = Death(place.name, place.worker, time.monotonic(), [ts.key for ts in tasks])
+        self._open[address] = death
+        for ts in tasks:
+            self._of.setdefault(ts.key, []).append(death)
+            if ts.suspicious >= limit:
+                # With this one Dask would give it up at once.
+                ts.suspicious = limit - 1
+                self.held[ts.key] = False
+                self._constrained.hold(ts.key)
+        node, how = self._early.pop(address, ("", ""))
+        if how:
+            self.hear(node, address, how)
+        if self.held:
+            self._soon()
+
+    def hear(self, node: str, address: str, how: str) -> None:
+        """The agent of `node` says how its worker at `address` ended."""
+        death = self._open.get(address)
+        if death is None:
+            self._early[address] = node, how
+            if len(self._early) > EARLY:
+                del self._early[next(iter(self._early))]
+        elif death.node == node:
+            death.how = how
+            self._losses.amend(node, f"its worker {how}", death.keys)
+            self._soon()
+
+    def look(self) -> None:
+        """Called once a second: take back the blame for what was no task's fault.
+
+        The word of that comes by the driver, a little later than the end itself.
+        """
+        now = time.monotonic()
+        for address, death in list(self._open.items()):
+            node = self._roster.nodes.get(death.node)
+            innocent = node is None or node.health is not Health.ALIVE or expected_to_go(node)
+            if innocent or now - death.since >= VERDICT_SECONDS:
+                del self._open[address]
+            if innocent:
+                self._absolve(death, cause_of(node, False) if expected_to_go(node) else "its machine is gone")
+        if self._of:
+            self._of = {key: deaths for key, deaths in self._of.items() if key in self._scheduler.tasks}
+        self.judge()
+
+    def _absolve(self, death: Death, cause: str) -> None:
+        self._losses.amend(death.node, cause, death.keys)
+        for ts in filter(None, map(self._scheduler.tasks.get, death.keys)):
+            if death not in (deaths := self._of.get(ts.key, [])):
+                continue  # another task of that name
+            deaths.remove(death)
+            if self.held.get(ts.key) is False:
+                self.held[ts.key] = True
+            elif ts.suspicious:
+                ts.suspicious -= 1
+            ts.prefix.suspicious -= 1
+
+    def judge(self) -> None:
+        """Let those tasks fail whose workers' ends are all known, or will not be, and the others run again."""
+        now = time.monotonic()
+        for key, innocent in list(self.held.items()):
+            ts, deaths = self._scheduler.tasks.get(key), self._of.get(key, [])
+            may_hear = self._told() and any(not death.how and now - death.since < LAST_WORD_SECONDS for death in deaths)
+            if ts is not None and not innocent and may_hear:
+                continue
+            del self.held[key]
+            if ts is None:
+                continue
+            if not innocent:
+                self._give_up(ts, deaths)
+            self._constrained.let_go(ts)
+
+    def _give_up(self, ts: Any, deaths: list[Death]) -> None:
+        limit = ts.suspicious = self._scheduler.allowed_failures + 1
+        error = KilledWorker(ts.key, deaths[-1].worker.clean(), limit - 1)
+        text = in_words(deaths)
+        # A note travels with Dask's own exception to clients that have no computemesh.
+        error.add_note(f"How they ended: {text}.")
+        logger.error("%s is given up, %d workers died while they had it: %s", ts.key, limit, text)
+        self._report("task-given-up", f"{ts.key} is given up: {text}", deaths[-1].node, {"task": str(ts.key)})
+        self._constrained.fail(ts, error)

@@ -1,0 +1,313 @@
+"""Quorum: a result counts once as many machines as asked have come to the same one (after BOINC's validator).
+
+The results stay where they are. Each worker says a digest of its own; the scheduler compares digests and never reads a
+result. Where the user has a function by which results agree, a node asks it about those whose digests differ
+(`agreeing`). A machine that disagrees is reported, and its result dropped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from distributed.protocol import pickle as dask_pickle
+
+from computemesh.exceptions import ComputeMeshError, NoAgreement
+from computemesh.models.task_options import Agree, Agreement, packed
+from computemesh.placement.filters import in_words
+from computemesh.scheduler_plugin.diagnostics.attempt_history import End
+from computemesh.scheduler_plugin.placement.constraints import Need, Needs
+from computemesh.scheduler_plugin.placement.queue import Report
+from computemesh.scheduler_plugin.recovery.attempts import Shadows
+from computemesh.scheduler_plugin.recovery.speculation import Replication
+from computemesh.scheduler_plugin.workers.registry import Roster
+
+logger = logging.getLogger("computemesh.scheduler_plugin")
+
+# Has results compared by a user's function (``agree=``), on a node that has one of them: the scheduler reads none.
+
+
+COMPARING_SECONDS = 120.0
+"""How long one comparison may take, the copying of a result included."""
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """One machine's."""
+
+    worker: str
+    """Its address."""
+    size: int
+    """Bytes."""
+    group: str = ""
+    """The results that agree have the same; empty while it is in none."""
+
+
+class Agreeing:
+    """Compares results on one scheduler. At most `largest` bytes are copied for it."""
+
+    def __init__(self, scheduler: Any, largest: int) -> None:
+        self._scheduler, self._largest = scheduler, largest
+
+    async def group_of(self, key: Any, new: Result, others: Iterable[Result], agree: Agree | Agreement) -> str | None:
+        """Return the group of the first of `others` that agrees with `new`; empty: none does; None: nobody could tell.
+
+        Raises:
+            NoAgreement: the function cannot compare such results, or they are too large to be copied.
+        """
+        name, function = packed(agree)
+        apart, unsure = set[str](), False
+        for other in others:
+            if other.group in apart:
+                continue
+            said = await self._compared(key, new, other, name, function)
+            if said:
+                return other.group
+            if said is None:
+                unsure = True
+            else:
+                apart.add(other.group)
+        return None if unsure else ""
+
+    async def _compared(self, key: Any, one: Result, other: Result, name: str, function: bytes) -> bool | None:
+        """Return whether two results agree; None when neither machine could have the other's."""
+        small, large = sorted((one, other), key=lambda result: result.size)
+        if small.size > self._largest:
+            raise NoAgreement(
+                f"agree={name} would need a copy of {in_words(small.size)} to compare what {key} came to, and at most "
+                f"{in_words(self._largest)} are copied for that (computemesh.results.compared): return something "
+                "smaller, or leave agree out, which compares without copying"
+            )
+        # The smaller one travels; where it cannot, the other.
+        for there, source in ((large, small), (small, large)):
+            if source.size > self._largest:
+                continue
+            try:
+                async with asyncio.timeout(COMPARING_SECONDS + 5):
+                    rpc = self._scheduler.rpc(there.worker)
+                    answer = await rpc.mesh_agree(
+                        key=key, other=source.worker, function=function, seconds=COMPARING_SECONDS
+                    )
+            except Exception as failure:  # of the network, or of a worker that cannot say: the other is asked
+                logger.info("%s could not be compared at %s: %r", key, there.worker, failure)
+                continue
+            answer = answer or {}  # of a worker that does not know the question
+            if error := answer.get("error"):
+                raise NoAgreement(
+                    f"agree={name} cannot compare what {key} came to: {error}. It is called with two results, and "
+                    "returns True or False"
+                )
+            if "agree" in answer:
+                return bool(answer["agree"])
+        return None
+
+
+FURTHER = 3
+"""How many executions beyond the quorum a task may take until its results agree."""
+UNREAD = "none: "
+"""How the digest of a result begins that its worker could not tell."""
+ASKING_SECONDS = 60.0
+"""How long a worker may take to read its result through."""
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """What follows from the digests so far: the `agreed` one; or else whether `more` executions are needed."""
+
+    agreed: str = ""
+    more: bool = False
+
+
+def verdict(digests: Mapping[str, str], quorum: int, running: int) -> Verdict:
+    """Judge the digests by machine, an empty one being still asked for, while `running` executions go on."""
+    known = Counter(digest for digest in digests.values() if digest)
+    if known:
+        digest, count = known.most_common(1)[0]
+        if count >= quorum:
+            return Verdict(agreed=digest)
+    most = max(known.values(), default=0)
+    coming = running + sum(not digest for digest in digests.values())
+    return Verdict(more=most + coming < quorum)
+
+
+@dataclass(slots=True)
+class _Vote:
+    message: dict[str, Any]
+    digest: str = ""
+    """Of the first result that agrees with this one; empty while that is being found out."""
+    own: str = ""
+    """Its own digest."""
+    unsure: bool = False
+    """Whether nobody could compare it with another."""
+
+
+class Quorum:
+    """Holds results back until enough machines agree."""
+
+    def __init__(
+        self,
+        scheduler: Any,
+        roster: Roster,
+        needs: Needs,
+        shadows: Shadows,
+        replication: Replication,
+        agreeing: Agreeing,
+        report: Report,
+    ) -> None:
+        self._scheduler, self._roster, self._needs = scheduler, roster, needs
+        self._shadows, self._replication, self._report = shadows, replication, report
+        self._agreeing = agreeing
+        self._turns: dict[Any, asyncio.Lock] = {}
+        """By key: results are compared by functions one after another, so that each meets all before it."""
+        self._votes: dict[Any, dict[str, _Vote]] = {}
+        """By key and worker address."""
+        self._asking: set[asyncio.Task[None]] = set()
+        shadows.judge = self.hear
+
+    def step(self, key: Any, start: str, finish: str) -> None:
+        """A task that asks for something took a step."""
+        need = self._needs.of.get(key)
+        if finish == "processing" and isinstance(need, Need) and need.spec.quorum > 1:
+            self._shadows.stand_before_dask()
+        elif start == "processing":
+            self._votes.pop(key, None)
+            self._turns.pop(key, None)
+
+    def judging(self) -> bool:
+        """Return whether any task wants a quorum."""
+        return any(need.spec.quorum > 1 for need in self._needs.kinds())
+
+    def hear(self, ts: Any, worker: str, message: dict[str, Any]) -> bool:
+        """An execution has ended well; return whether its result must wait for others."""
+        need = self._needs.of.get(ts.key)
+        if not isinstance(need, Need) or need.spec.quorum < 2:
+            return False
+        self._votes.setdefault(ts.key, {})[worker] = _Vote(message)
+        ws, place = self._scheduler.workers[worker], self._roster.places.get(worker)
+        if place is not None:
+            # It runs no more: what it held there is free for others, whose results may be waited for.
+            self._needs.release_at(ts.key, place)
+        if ts.processing_on is ws and ts not in ws.long_running:
+            ws.add_to_long_running(ts)
+            self._scheduler.check_idle_saturated(ws)
+        asking = asyncio.create_task(self._ask(ts.key, worker, message["run_id"]))
+        self._asking.add(asking)
+        asking.add_done_callback(self._asking.discard)
+        return True
+
+    async def _ask(self, key: Any, worker: str, run: int) -> None:
+        try:
+            async with asyncio.timeout(ASKING_SECONDS):
+                answer = await self._scheduler.rpc(worker).mesh_digest(key=key)
+            digest = str(answer["digest"])
+        except Exception as error:  # of the network, or of a worker that cannot say: the task runs once more elsewhere
+            digest = f"{UNREAD}{worker}: {error!r}"
+        vote = self._votes.get(key, {}).get(worker)
+        if vote is None or vote.message["run_id"] != run:
+            return
+        vote.own, vote.unsure = digest, digest.startswith(UNREAD)
+        need = self._needs.of.get(key)
+        if not isinstance(need, Need) or need.spec.agree is None or vote.unsure:
+            vote.digest = digest
+        else:
+            async with self._turns.setdefault(key, asyncio.Lock()):
+                if self._votes.get(key, {}).get(worker) is not vote:
+                    return
+                try:
+                    await self._find_group(key, worker, vote, need.spec.agree)
+                except ComputeMeshError as error:
+                    self._fail(key, NoAgreement(str(error)))
+                    return
+        self._judge(key)
+
+    async def _find_group(self, key: Any, worker: str, vote: _Vote, agree: Agree | Agreement) -> None:
+        """Find a result that agrees with that of `vote`: one of the same contents, else one by the user's function."""
+        known = self._votes.get(key, {})
+        votes = {other: each for other, each in known.items() if each.digest and not each.own.startswith(UNREAD)}
+        same = next((each.digest for each in votes.values() if each.own == vote.own), "")
+        if not same:
+            there = self._scheduler.workers
+            others = [Result(each, *_size(votes[each])) for each in votes if each in there]
+            group = await self._agreeing.group_of(key, Result(worker, *_size(vote)), others, agree)
+            vote.unsure = group is None
+            same = group or vote.own
+        vote.digest = same
+
+    def _judge(self, key: Any) -> None:
+        ts, need, votes = self._scheduler.tasks.get(key), self._needs.of.get(key), self._votes.get(key)
+        if ts is None or ts.state != "processing" or not isinstance(need, Need) or not votes:
+            return
+        there = set(self._shadows.runs(ts))
+        found = verdict(
+            {worker: vote.digest for worker, vote in votes.items()}, need.spec.quorum, len(there - votes.keys())
+        )
+        if found.agreed:
+            self._deliver(ts, found.agreed, there)
+        elif found.more and len(there) < self._replication.wanted(key):
+            # One has left, and another is to take its place.
+            self._replication.is_short(key)
+        elif found.more and self._replication.further.get(key, 0) < FURTHER:
+            self._replication.further[key] = self._replication.further.get(key, 0) + 1
+            self._replication.is_short(key)
+        elif found.more:
+            self._give_up(ts, need.spec.quorum)
+
+    def _deliver(self, ts: Any, digest: str, there: set[str]) -> None:
+        key, votes = ts.key, self._votes[ts.key]
+        agreeing = [worker for worker in votes if votes[worker].digest == digest and worker in there]
+        if not agreeing:
+            # Those who agreed have left, and their results with them: whoever comes next needs to agree with them.
+            self._replication.is_short(key)
+            return
+        for worker, vote in votes.items():
+            if vote.digest != digest and vote.digest and not vote.unsure:
+                self._say_odd(ts, worker, vote.message["run_id"])
+        official = ts.processing_on.address
+        winner = official if official in agreeing else agreeing[0]
+        if winner != official:
+            self._shadows.promote(ts, winner)
+        copies = [worker for worker in agreeing if worker != winner]
+        for worker in copies:
+            self._shadows.let_be(key, worker)
+        self._shadows.pass_on(**votes[winner].message)
+        for worker in copies:
+            # Their results are good: the mesh has copies of this one at once.
+            self._scheduler.add_keys(worker=worker, keys=[key])
+
+    def _say_odd(self, ts: Any, worker: str, run: int) -> None:
+        place = self._roster.places.get(worker)
+        self._shadows.executions.ended(ts, worker, run, End.ODD)
+        text = f"{self._name(worker)} came to another result than the others for {ts.key}"
+        self._report("quorum-odd", text, place.name if place is not None else "", {"key": str(ts.key)})
+
+    def _give_up(self, ts: Any, quorum: int) -> None:
+        names = ", ".join(sorted(self._name(worker) for worker in self._votes[ts.key]))
+        text = (
+            f"{ts.key} ran on {len(self._votes[ts.key])} machines ({names}), and no {quorum} of them came to the same "
+            "result: does it use randomness, time or the machine's name? Seed it, say by agree= what is close enough, "
+            "or leave quorum out"
+        )
+        self._fail(ts.key, NoAgreement(text))
+
+    def _fail(self, key: Any, error: NoAgreement) -> None:
+        ts = self._scheduler.tasks.get(key)
+        if ts is None or ts.state != "processing":
+            return
+        stimulus, worker = f"mesh-quorum-{time.time()}", ts.processing_on.address
+        about = {"cause": key, "exception": dask_pickle.dumps(error), "exception_text": str(error), "worker": worker}
+        # What follows is returned: the tasks that depend on it fail with it.
+        self._scheduler.transitions(self._scheduler.transition(key, "erred", stimulus, **about), stimulus)
+
+    def _name(self, worker: str) -> str:
+        place = self._roster.places.get(worker)
+        return place.name if place is not None else worker
+
+
+def _size(vote: _Vote) -> tuple[int, str]:
+    """Return how large a result is, and its group."""
+    return int(vote.message.get("nbytes", 0)), vote.digest

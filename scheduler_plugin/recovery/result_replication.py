@@ -1,0 +1,228 @@
+"""Which results are kept on more than one machine, so that the loss of one makes nobody compute again.
+
+Small results that took some time to compute are copied as they come, unasked; others when somebody asks, as
+`mesh.persist` does. A copy goes to another machine, to another site where there is one.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from computemesh import config
+from computemesh.models.task_options import number_of_machines
+from computemesh.protocol.control import SHARED
+from computemesh.scheduler_plugin.compat.patches import Overrides
+from computemesh.scheduler_plugin.placement.constraints import Need, Needs, terms_against
+from computemesh.scheduler_plugin.placement.policy import Decisions
+from computemesh.scheduler_plugin.recovery.attempts import Shadows
+from computemesh.scheduler_plugin.workers.registry import Place, Roster
+
+MOST = 20_000
+"""Most results that are copied unasked, the newest: Dask's memory manager looks at each copy every two seconds."""
+UNDER_WAY = 60.0
+"""Seconds within which a task comes whose result somebody has asked to keep."""
+AGAIN = 5.0
+"""Seconds after which a copy that has not come is asked for once more."""
+
+
+@dataclass(frozen=True, slots=True)
+class Worth:
+    """Which results are copied unasked, from configuration (``computemesh.results``)."""
+
+    copies: int = 2
+    """On how many machines they are; 1: nothing is copied."""
+    size: int = 1_000_000
+    """Bytes at most."""
+    seconds: float = 0.1
+    """Run time at least: what is quicker is computed again sooner than copied."""
+
+    @classmethod
+    def configured(cls) -> Worth:
+        """Return what is configured."""
+        return cls(int(config.number("results.copies")), config.size("results.small"), config.seconds("results.worth"))
+
+    def covers(self, size: int, seconds: float) -> bool:
+        """Return whether a result of so many bytes, computed in `seconds`, is copied."""
+        return self.copies > 1 and size <= self.size and seconds >= self.seconds
+
+
+class Keeping:
+    """Keeps copies of results on one scheduler. `soon` asks for a call of `copy` in the loop's next turn."""
+
+    def __init__(
+        self,
+        scheduler: Any,
+        roster: Roster,
+        needs: Needs,
+        decisions: Decisions,
+        worth: Worth,
+        soon: Callable[[], None],
+    ) -> None:
+        self._scheduler, self._roster, self._needs, self._decisions = scheduler, roster, needs, decisions
+        self.worth, self._soon = worth, soon
+        self.wanted: dict[Any, int] = {}
+        """On how many machines a result is to be, by key, oldest first."""
+        self._asked: dict[Any, float] = {}
+        """Of them those that somebody asked for, which count when they are computed anew too; by key, and until when a
+        task may be unknown."""
+        self._short: dict[Any, float] = {}
+        """Results with fewer copies than wanted, by key, and when one was last asked for."""
+
+    def install(self, overrides: Overrides) -> None:
+        """Add the handler ``mesh_keep``."""
+        overrides.entry(self._scheduler.handlers, "mesh_keep", self.keep)
+
+    def keep(self, keys: Iterable[Any], copies: int) -> int:
+        """Have these results on so many machines from now on; return how many they are.
+
+        Their tasks may still be to run, and even be under way to the scheduler.
+
+        Raises:
+            BadRequirement: `copies` is no such number.
+        """
+        copies = number_of_machines("copies", copies)
+        asked = [tuple(key) if isinstance(key, list) else key for key in keys]
+        until = time.monotonic() + UNDER_WAY
+        for key in asked:
+            self.wanted[key] = copies
+            self._asked[key] = until
+            self._short[key] = 0.0
+        self._soon()
+        return len(asked)
+
+    @property
+    def _tasks(self) -> Any:
+        return self._scheduler.tasks
+
+    # ------------------------------------------------------------ what comes and goes
+
+    def finished(self, key: Any, seconds: float) -> None:
+        """`key` has come to a result within `seconds`."""
+        if key in self._asked:
+            self._short[key] = 0.0
+        elif self.worth.covers(self._tasks[key].get_nbytes(), seconds):
+            self.wanted[key] = self.worth.copies
+            self._short[key] = 0.0
+            if len(self.wanted) > MOST + len(self._asked):
+                self._let_go(next(key for key in self.wanted if key not in self._asked))
+        else:
+            return
+        self._soon()
+
+    def ended(self, key: Any, forgotten: bool) -> None:
+        """The result of `key` is not there any more, nor to come if `forgotten`."""
+        if forgotten or key not in self._asked:
+            self._let_go(key)
+
+    def _let_go(self, key: Any) -> None:
+        self.wanted.pop(key, None)
+        self._short.pop(key, None)
+        self._asked.pop(key, None)
+
+    def lost_worker(self) -> None:
+        """A worker has gone, and with it copies."""
+        tasks = self._tasks
+        for key, copies in self.wanted.items():
+            ts = tasks.get(key)
+            if ts is not None and len(ts.who_has or ()) < copies:
+                self._short[key] = 0.0
+        if self._short:
+            self._soon()
+
+    # ------------------------------------------------------------ copying
+
+    def is_kept(self, ts: Any, dropping: int) -> bool:
+        """Return whether no copy of a result may go, while `dropping` of them already do."""
+        copies = self.wanted.get(ts.key, 1)
+        return copies > 1 and len(ts.who_has or ()) - dropping <= copies
+
+    def copy(self) -> None:
+        """Ask for what is missing of copies, one more of each result at a time."""
+        now, tasks = time.monotonic(), self._tasks
+        orders: dict[str, list[Any]] = {}
+        for key, asked in list(self._short.items()):
+            ts = tasks.get(key)
+            if ts is None:
+                if self._asked.get(key, 0.0) < now:
+                    self._let_go(key)
+            elif ts.actor or len(ts.who_has or ()) >= self.wanted[key]:
+                del self._short[key]
+            elif ts.who_has and now - asked >= AGAIN and (ws := self._recipient(ts)) is not None:
+                self._short[key] = now
+                orders.setdefault(ws.address, []).append(key)
+        for address, keys in orders.items():
+            self._scheduler.request_acquire_replicas(address, keys, stimulus_id=f"mesh-keep-{time.time()}")
+
+    def _recipient(self, ts: Any) -> Any:
+        """Return the worker that a copy goes to: on another machine, else nobody."""
+        places = self._roster.places
+        there = [(ws, place.node.facts) for ws in ts.who_has if (place := places.get(ws.address)) and place.node]
+        # Names alone do not tell machines apart: many are called localhost.
+        machines = {(facts.hostname, ws.host) for ws, facts in there if facts.hostname}
+        sites = {facts.site for _, facts in there} - {""}
+        need = self._needs.of.get(ts.key)
+        need = need if isinstance(need, Need) else None
+
+        def takes(place: Place | None) -> bool:
+            if place is None or place.gates or terms_against(need, place.node):
+                return False
+            return place.node is None or (place.node.facts.hostname, place.worker.host) not in machines
+
+        pool = self._decisions.sampled(self._scheduler.running - ts.who_has)
+        fitting = [ws for ws in pool if takes(places.get(ws.address))]
+
+        def cost(ws: Any) -> tuple[float, ...]:
+            node = places[ws.address].node
+            near = node is not None and node.facts.site in sites
+            return near, ws.nbytes, places[ws.address].penalty
+
+        return min(fitting, key=cost, default=None)
+
+
+# Where copies of results go, and which of them stay: what the mesh asks of Dask's active memory manager.
+
+
+class Copies:
+    """Overrides of the memory manager on one scheduler."""
+
+    def __init__(self, scheduler: Any, roster: Roster, shadows: Shadows, keeping: Keeping) -> None:
+        self._scheduler, self._roster, self._shadows, self._keeping = scheduler, roster, shadows, keeping
+        self._amm = scheduler.extensions.get("amm")
+        if self._amm is not None:
+            self._recipient, self._dropper = self._amm._find_recipient, self._amm._find_dropper
+
+    def install(self, overrides: Overrides) -> None:
+        """Put the overrides on, where the scheduler has a memory manager."""
+        if self._amm is not None:
+            overrides.method(self._amm, "_find_recipient", self.find_recipient)
+            overrides.method(self._amm, "_find_dropper", self.find_dropper)
+
+    def find_recipient(self, ts: Any, candidates: Any, pending_repl: Any) -> Any:
+        """Return who gets a copy of a result: among those that Dask would take, one of the better half."""
+        if not self._roster.awake:
+            return self._recipient(ts, candidates, pending_repl)
+        running = self._scheduler.running
+        pool = set(running) if candidates is None else candidates & running
+        free = [ws for ws in pool if ws not in (ts.who_has or ()) and ws not in pending_repl]
+        if len(free) > 1:
+            places = self._roster.places
+            free.sort(key=lambda ws: places[ws.address].penalty if ws.address in places else 0.0)
+            free = free[: (len(free) + 1) // 2]
+        return self._recipient(ts, set(free) if free else pool, pending_repl)
+
+    def find_dropper(self, ts: Any, candidates: Any, pending_drop: Any) -> Any:
+        """Return who drops its copy of a result; nobody of what a notebook shares with all that it sends.
+
+        Dask would drop it between two cells, and send it to the same machines once more. A copy that is kept against
+        the loss of a machine stays too, and one that a shadow reads: its worker would end itself.
+        """
+        if ts.annotations and ts.annotations.get(SHARED):
+            return None
+        if self._keeping.wanted and self._keeping.is_kept(ts, len(pending_drop)):
+            return None
+        if self._shadows.of and (reading := self._shadows.readers(ts)):
+            candidates = set(ts.who_has or () if candidates is None else candidates) - reading
+        return self._dropper(ts, candidates, pending_drop)

@@ -1,0 +1,202 @@
+"""Which tasks run more than once: those that ask for replicas, those on machines that fell silent, and stragglers."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+from statistics import median
+from typing import Any
+
+from distributed import metrics
+
+from computemesh import config
+from computemesh.models.node import Harvest, Health
+from computemesh.models.task_annotations import Reader
+from computemesh.scheduler_plugin.placement.constraints import Need, Needs
+from computemesh.scheduler_plugin.recovery.attempts import Shadows
+from computemesh.scheduler_plugin.workers.registry import Place, Roster
+
+REMEMBERED = 101
+"""Run times of a prefix that its median is taken from."""
+PREFIXES = 1_000
+"""Most prefixes with a median."""
+ENOUGH = 3
+"""Run times from which a median says something."""
+AT_ONCE = 256
+"""Most tasks of one silent machine that get a shadow: each costs the scheduler a message."""
+
+
+@dataclass(frozen=True, slots=True)
+class Patience:
+    """When a task counts as a straggler, from configuration (``computemesh.speculation``)."""
+
+    factor: float = 1.5
+    """Times the median run time of its prefix."""
+    least: float = 0.5
+    """Seconds that it has run at least."""
+    all_tasks: bool = False
+    """Tasks of plain Dask too, not only those of `@mesh.task` and ``%%mesh``."""
+
+    @classmethod
+    def configured(cls) -> Patience:
+        """Return what is configured."""
+        factor, least = config.number("speculation.factor"), config.seconds("speculation.least")
+        return cls(factor, least, bool(config.value("speculation.all-tasks")))
+
+
+def is_straggler(elapsed: float, known: Iterable[float], patience: Patience) -> bool:
+    """Return whether a task that runs for `elapsed` seconds is late, given run times of others of its prefix."""
+    times = tuple(known)
+    return len(times) >= ENOUGH and elapsed > max(patience.least, patience.factor * median(times))
+
+
+class Replication:
+    """Decides which tasks get shadows. `soon` asks for a call of `replenish` in the loop's next turn."""
+
+    def __init__(
+        self,
+        scheduler: Any,
+        roster: Roster,
+        needs: Needs,
+        shadows: Shadows,
+        patience: Patience,
+        soon: Callable[[], None],
+    ) -> None:
+        self._scheduler, self._roster, self._needs, self._shadows = scheduler, roster, needs, shadows
+        self._patience, self._soon = patience, soon
+        self._reader = Reader()
+        self._short: dict[Any, None] = {}
+        """Tasks that run on fewer machines than they ask for, by key, oldest first."""
+        self.further: dict[Any, int] = {}
+        """How many more executions than it asked for a task needs until its results agree, by key."""
+        self.moving: Collection[Any] = ()
+        """Tasks that are on their way to another machine, by key."""
+        self.leave: Callable[[], None] = lambda: None
+        """Sends running tasks away from machines that should not have them."""
+        self.imaged: Collection[Any] = ()
+        """Tasks of which there is an image: they go on from that, and need not begin anew beside a late one."""
+        self.slowed: Collection[Any] = ()
+        """Tasks that somebody has slowed or paused: their being late says nothing of their machines."""
+        self._times: dict[str, deque[float]] = {}
+
+    def look(self) -> None:
+        """Called once a second: see what no event announces."""
+        if self._short:
+            self.replenish()
+        for place in self._roster.places.values():
+            if place.gates:
+                self.fell_silent(place)
+        self._speculate()
+
+    # ------------------------------------------------------------ replicas
+
+    def step(self, key: Any, finish: str) -> None:
+        """A task that asks for something went to `finish`."""
+        if finish == "processing":
+            if self.wanted(key) > 1:
+                self.is_short(key)
+        elif finish == "forgotten":
+            self._short.pop(key, None)
+            self.further.pop(key, None)
+
+    def is_short(self, key: Any) -> None:
+        """`key` should run on one machine more."""
+        self._short[key] = None
+        self._soon()
+
+    def wanted(self, key: Any) -> int:
+        """Return on how many machines `key` is to run."""
+        need = self._needs.of.get(key)
+        asked = need.spec.copies if isinstance(need, Need) else 1
+        return asked + self.further.get(key, 0)
+
+    def replenish(self) -> None:
+        """Start what is missing of replicas, as far as there are machines."""
+        for key in list(self._short):
+            ts = self._scheduler.tasks.get(key)
+            if ts is None or ts.state != "processing":
+                del self._short[key]
+                continue
+            while 1 + len(self._shadows.of.get(key, ())) < self.wanted(key):
+                if not self._shadows.add(ts):
+                    break
+            else:
+                del self._short[key]
+
+    def lost_worker(self) -> None:
+        """A worker has gone, and with it perhaps replicas."""
+        if not any(need.spec.copies > 1 for need in self._needs.kinds()):
+            return
+        for key in self._needs.of:
+            ts = self._scheduler.tasks.get(key)
+            if ts is not None and ts.state == "processing" and self.wanted(key) > 1:
+                self.is_short(key)
+
+    # ------------------------------------------------------------ silent machines
+
+    def fell_silent(self, place: Place) -> bool:
+        """Double all that a machine was given if it is merely silent; return whether it is."""
+        if place.node is None or place.node.health is not Health.SUSPECTED:
+            return False
+        # What can move loses nothing so, should the machine only be slow to answer.
+        self.leave()
+        for ts in sorted(place.worker.processing, key=lambda ts: ts.priority)[:AT_ONCE]:
+            if ts.key not in self._shadows.of and ts.key not in self.imaged and self.may_run_twice(ts):
+                self._shadows.add(ts)
+        return True
+
+    def may_run_twice(self, ts: Any) -> bool:
+        """Return whether nothing forbids a second execution of `ts` beside its first, such as its way elsewhere."""
+        if ts.key in self.moving:
+            return False
+        need = self._needs.of.get(ts.key)
+        spec = need.spec if isinstance(need, Need) else self._reader.spec_of(ts.run_spec, ts.annotations)
+        return bool(spec.speculation)
+
+    def may_go_on_twice(self, ts: Any) -> bool:
+        """Return whether a run of `ts` on a machine that is back may go on beside the one that has begun since.
+
+        Not where that went on from an image: of two copies of one process nobody could tell what each has said.
+        """
+        return ts.key not in self.imaged and self.may_run_twice(ts)
+
+    # ------------------------------------------------------------ stragglers
+
+    def note(self, prefix: str, seconds: float) -> None:
+        """A task has run for so long."""
+        times = self._times.get(prefix)
+        if times is None:
+            if len(self._times) >= PREFIXES:
+                del self._times[next(iter(self._times))]
+            times = self._times[prefix] = deque(maxlen=REMEMBERED)
+        times.append(seconds)
+
+    def times(self, prefix: str) -> Iterable[float]:
+        """Return the newest run times of a prefix, in seconds; none of a prefix whose tasks are short."""
+        return self._times.get(prefix, ())
+
+    def _speculate(self) -> None:
+        """Give stragglers a shadow on machines that are idle."""
+        s = self._scheduler
+        if not s.idle_task_count or s.queued or not self._times:
+            return
+        now = metrics.time()
+        late: list[tuple[float, int, Any]] = []
+        for ws in s.workers.values():
+            place = self._roster.places.get(ws.address)
+            frozen = place is not None and place.node is not None and place.node.harvest is Harvest.SUSPENDED
+            since = 0.0 if frozen else max(0.0, now - ws.last_seen)
+            for ts, seconds in ws.executing.items():
+                if ts.processing_on is not ws or ts.key in self._shadows.of or ts in ws.long_running:
+                    continue
+                if ts.key in self.imaged or ts.key in self.slowed:
+                    continue
+                known = self._times.get(ts.prefix.name, ())
+                if frozen or is_straggler(seconds + since, known, self._patience):
+                    late.append((-seconds, len(late), ts))
+        for _, _, ts in sorted(late)[: len(s.idle_task_count)]:
+            if (self._patience.all_tasks or self._reader.is_ours(ts.run_spec, ts.annotations)) and self.may_run_twice(
+                ts
+            ):
+                self._shadows.add(ts, idle_only=True)

@@ -1,0 +1,1 @@
+"""The scheduler process that the driver starts."""

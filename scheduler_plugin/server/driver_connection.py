@@ -1,0 +1,314 @@
+"""The scheduler's side of its conversation with the driver: one JSON document a line over a Unix socket.
+
+The driver tells the nodes and the certificates that no longer count, and asks; this side answers, and reports events
+and workers. When the driver's end closes, the driver is gone: the scheduler waits a while for the next one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import socket
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from computemesh.config import seconds
+from computemesh.exceptions import ComputeMeshError
+from computemesh.protocol.control import (
+    AllowlistUpdate,
+    Answer,
+    Ask,
+    DelegateAnswer,
+    DelegateRequest,
+    Logged,
+    Message,
+    MoveHeard,
+    Nodes,
+    NodesChanged,
+    SchedulerEvent,
+    Started,
+    ToChild,
+    WorkerEnded,
+    WorkerSeen,
+    decode,
+    encode,
+    nodes_after,
+    plain,
+)
+from computemesh.scheduler_plugin.plugin import MeshPlugin
+from computemesh.scheduler_plugin.workers.registry import Place
+
+logger = logging.getLogger("computemesh.scheduler_plugin")
+
+LINE_LIMIT = 64 * 2**20
+"""Longest message in bytes."""
+EVENTS = 1_000
+"""Reports that wait to be written; the oldest are dropped above, and their number is reported."""
+DELEGATION_SECONDS = 10.0
+LOG_FORMAT = "%(levelname)s %(name)s: %(message)s"
+SPEED_SECONDS = 10.0
+"""How often learned speeds are reported."""
+SPEED_CHANGE = 0.05
+"""Relative change of a learned speed that is worth a report."""
+
+
+class _ToDriver(logging.Handler):
+    """Has the driver write down what this process logs."""
+
+    def __init__(self, send: Callable[[Message], None]) -> None:
+        super().__init__()
+        self._tell = send
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._tell(Logged(text=self.format(record)))
+
+    def replace_stderr(self) -> None:
+        """Write what went there: Dask's own loggers have handlers of their own."""
+        self.setFormatter(logging.Formatter(LOG_FORMAT))
+        for each in (logging.root, *logging.root.manager.loggerDict.values()):
+            if isinstance(each, logging.Logger):
+                to_stderr = (logging.StreamHandler, _ToDriver)
+                each.handlers[:] = [self if type(one) in to_stderr else one for one in each.handlers]
+
+
+class Link:
+    """Connects one plugin with the driver. `update_allowlist` receives changes of the valid certificates."""
+
+    def __init__(self, plugin: MeshPlugin, update_allowlist: Callable[[AllowlistUpdate], None]) -> None:
+        self._plugin, self._update_allowlist = plugin, update_allowlist
+        self._reader: asyncio.StreamReader
+        self._writer: asyncio.StreamWriter
+        self._outgoing: deque[Message] = deque()
+        self._wake = asyncio.Event()
+        self._dropped = 0
+        self._told: dict[str, float] = {}
+        self._asked: set[asyncio.Task[None]] = set()
+        self._delegations: dict[int, asyncio.Future[DelegateAnswer]] = {}
+        self._numbers = itertools.count(1)
+        self._listener: socket.socket
+        self._address, self._since = "", 0.0
+        self.plots: Callable[[], Awaitable[dict[str, Any]]] = _no_plots
+        """Has Dask's own plots served, and returns their names."""
+
+    async def open(self, listener: socket.socket) -> None:
+        """Accept the driver's connection and begin to report."""
+        self._listener = listener
+        listener.setblocking(False)
+        await self._accept()
+        self._plugin.reports.append(self.report)
+        self._plugin.worker_watchers.append(self._on_worker)
+        self._plugin.has_driver = True
+
+    async def _accept(self) -> None:
+        timeout = seconds("driver.alone")
+        try:
+            async with asyncio.timeout(timeout):
+                connection, _ = await asyncio.get_running_loop().sock_accept(self._listener)
+        except TimeoutError:
+            raise TimeoutError(f"no driver connected within {timeout:g} s") from None
+        self._reader, self._writer = await asyncio.open_unix_connection(sock=connection, limit=LINE_LIMIT)
+
+    def started(self, address: str) -> None:
+        """Say where the scheduler listens; from now on tasks can move."""
+        self._plugin.moving.tell = self._send
+        self._address, self._since = address, time.time()
+        self._send(Started(address=address, since=self._since))
+
+    def report(self, kind: str, text: str, node: str, data: dict[str, Any]) -> None:
+        """Report an event for the journal."""
+        self._send(SchedulerEvent(kind=kind, text=text, node=node, data=data))
+
+    async def delegate(self, user: str, node: str, key: str, request: str) -> dict[str, Any]:
+        """Ask the driver for a certificate of `user` for a task.
+
+        Raises:
+            ComputeMeshError: it refuses, or does not answer.
+        """
+        number = next(self._numbers)
+        waiter = self._delegations[number] = asyncio.get_running_loop().create_future()
+        self._send(DelegateRequest(number=number, user=user, node=node, key=key, request=request))
+        try:
+            answer = await asyncio.wait_for(waiter, DELEGATION_SECONDS)
+        except TimeoutError:
+            raise ComputeMeshError(f"The driver did not answer within {DELEGATION_SECONDS:g} s: try again") from None
+        finally:
+            del self._delegations[number]
+        if answer.error:
+            raise ComputeMeshError(answer.error)
+        return {"certificate": answer.certificate, "serial": answer.serial}
+
+    async def run(self) -> None:
+        """Converse with the driver, and with the next one should it die, until none comes in time."""
+        while True:
+            await self._converse()
+            self._plugin.moving.away = True
+            if not await self._found_again():
+                return
+            self._outgoing.appendleft(Started(address=self._address, since=self._since, outlived=True))
+            for place in list(self._plugin.roster.places.values()):
+                self._on_worker(place, gone=False)
+            self._plugin.moving.driver_is_back()
+
+    async def _found_again(self) -> bool:
+        """Wait for the next driver; return whether one has come."""
+        _ToDriver(self._send).replace_stderr()
+        patience = seconds("driver.alone")
+        logger.warning("The driver has gone; what runs goes on, and waits %g s for the next one", patience)
+        with contextlib.suppress(TimeoutError):
+            await self._accept()
+            return True
+        return False
+
+    async def _converse(self) -> None:
+        writing = asyncio.create_task(self._write())
+        speeds = asyncio.create_task(self._tell_speeds())
+        try:
+            while line := await self._reader.readline():
+                self._hear(line)
+        except (ConnectionError, ValueError) as error:
+            logger.warning("The link to the driver was cut: %s", error)
+        finally:
+            for task in (writing, speeds, *self._asked):
+                task.cancel()
+            self._writer.close()
+
+    # ------------------------------------------------------------ hearing
+
+    def _hear(self, line: bytes) -> None:
+        try:
+            message = decode(line, ToChild)
+        except ComputeMeshError as error:
+            logger.warning("%s", error)
+            return
+        match message:
+            case Nodes():
+                self._plugin.set_nodes(message.nodes)
+            case NodesChanged():
+                self._plugin.change_nodes(nodes_after(self._plugin.roster.nodes, message), message.gone)
+            case WorkerEnded():
+                self._plugin.blame.hear(message.node, message.address, message.how)
+            case AllowlistUpdate():
+                self._update_allowlist(message)
+            case DelegateAnswer():
+                waiter = self._delegations.get(message.number)
+                if waiter is not None and not waiter.done():
+                    waiter.set_result(message)
+            case MoveHeard():
+                self._plugin.moving.hear(message)
+            case Ask():
+                task = asyncio.create_task(self._answer(message))
+                self._asked.add(task)
+                task.add_done_callback(self._asked.discard)
+
+    async def _answer(self, ask: Ask) -> None:
+        try:
+            data, error = plain(await self._found(ask)), ""
+        except ComputeMeshError as refusal:
+            data, error = {}, str(refusal)
+        except Exception as failure:
+            logger.exception("The question %r could not be answered", ask.what)
+            data, error = (
+                {},
+                f"The scheduler could not answer {ask.what!r}: {failure!r}",
+            )
+        self._send(Answer(number=ask.number, data=data, error=error))
+
+    async def _found(self, ask: Ask) -> dict[str, Any]:
+        match ask.what:
+            case "why":
+                return self._plugin.answers.why(await self._plugin.records.named(ask.argument))
+            case "task":
+                return self._plugin.records.task(await self._plugin.records.named(ask.argument), ask.user)
+            case "migrate":
+                return await self._plugin.moving.migrate(
+                    await self._plugin.records.named(ask.argument), ask.node, ask.user
+                )
+            case "stop" | "kill" as how:
+                key = await self._plugin.records.named(ask.argument)
+                return self._plugin.work.stop(key, ask.user, "interrupt" if how == "stop" else how)
+            case "hold-back" | "let-go-on" as what:
+                key = await self._plugin.records.named(ask.argument)
+                return self._plugin.work.hold_back(key, ask.user, what == "hold-back")
+            case "whole-task":
+                return await self._plugin.pages.task(await self._plugin.records.named(ask.argument), ask.user)
+            case "stage":
+                return self._plugin.pages.stage(ask.argument)
+            case "placements":
+                return {"placements": self._plugin.answers.placements(int(ask.argument))}
+            case "failures":
+                return {"failures": self._plugin.losses.newest(int(ask.argument))}
+            case "tasks":
+                return self._plugin.answers.tasks()
+            case "running":
+                return self._plugin.answers.running()
+            case "stages":
+                return await self._plugin.stages.work()
+            case "titles":
+                return self._plugin.jobs.titles(ask.user)
+            case "working":
+                return self._plugin.work.running(ask.node)
+            case "running-for":
+                return self._plugin.work.running_for(ask.user)
+            case "plots":
+                return await self.plots()
+            case "demand":
+                return {"kinds": self._plugin.answers.demand()}
+            case "nodes":
+                return {"nodes": self._plugin.answers.nodes()}
+            case "metrics":
+                return {"text": self._plugin.answers.metrics()}
+            case "drain":
+                return await self._plugin.draining.drain(ask.argument, ask.seconds or None)
+            case "draining":
+                return self._plugin.draining.left_at(ask.argument)
+        raise ComputeMeshError(f"The scheduler knows no question {ask.what!r}: is the driver of another version?")
+
+    # ------------------------------------------------------------ saying
+
+    def _send(self, message: Message) -> None:
+        if len(self._outgoing) >= EVENTS and isinstance(message, SchedulerEvent | Logged):
+            self._dropped += 1
+        else:
+            self._outgoing.append(message)
+        self._wake.set()
+
+    async def _write(self) -> None:
+        try:
+            while True:
+                await self._wake.wait()
+                self._wake.clear()
+                while self._outgoing:
+                    self._writer.write(encode(self._outgoing.popleft()) + b"\n")
+                    await self._writer.drain()
+                if self._dropped:
+                    text = f"{self._dropped} events were dropped since the driver did not read them"
+                    self._dropped = 0
+                    self._send(SchedulerEvent(kind="events-dropped", text=text))
+        except ConnectionError:
+            pass  # the reading side sees the same end and says so
+
+    def _on_worker(self, place: Place, gone: bool) -> None:
+        speed = self._observed(place.name)
+        self._told[place.name] = speed
+        self._send(WorkerSeen(node=place.name, address=place.address, gone=gone, speed=speed))
+
+    def _observed(self, node: str) -> float:
+        speeds = self._plugin.speeds
+        return round(speeds.correction(node), 4) if node in speeds.corrections else 0.0
+
+    async def _tell_speeds(self) -> None:
+        while True:
+            await asyncio.sleep(SPEED_SECONDS)
+            for place in list(self._plugin.roster.places.values()):
+                speed = self._observed(place.name)
+                before = self._told.get(place.name, 0.0)
+                if abs(speed - before) > SPEED_CHANGE * max(speed, before):
+                    self._on_worker(place, gone=False)
+
+
+async def _no_plots() -> dict[str, Any]:
+    raise ComputeMeshError("This scheduler draws no plots")

@@ -1,0 +1,123 @@
+"""What becomes of a worker whose machine its owner takes back, or that is gone: its tasks run elsewhere, unblamed.
+
+While it is frozen it is merely paused, and Dask's own limit on silence does not count. Once its node says that all is
+being given back, or both its agent and itself have been silent for too long, it is removed as one that leaves by plan.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Any
+
+from distributed import metrics
+
+from computemesh.models.node import Harvest, Health, Node
+from computemesh.scheduler_plugin.compat.patches import Overrides
+from computemesh.scheduler_plugin.diagnostics.failures import Losses, cause_of
+from computemesh.scheduler_plugin.recovery.failure_attribution import Blame, expected_to_go
+from computemesh.scheduler_plugin.workers.registry import Place, Roster
+
+GIVEN_BACK = frozenset({Harvest.EVICTING, Harvest.OWNER, Harvest.IDLE})
+SILENT_SECONDS = 8.0
+"""Without a heartbeat, after which the worker of a dead node is gone too; Dask's come every 0.5 to 5 s."""
+
+
+def given_back(node: Node | None) -> bool:
+    """Return whether a node has taken its worker away: it says that it has none, and why."""
+    return node is not None and node.harvest in GIVEN_BACK and not node.worker
+
+
+def is_gone(node: Node | None, silence: float) -> bool:
+    """Return whether a machine is not there any more: its agent and its worker, the latter for `silence` seconds.
+
+    A worker whose node is dead to the driver alone goes on; so does one that a task keeps from speaking.
+    """
+    return node is not None and node.health is Health.DEAD and silence > SILENT_SECONDS
+
+
+class Preemption:
+    """Removes the workers of machines that are given back or gone, on one scheduler.
+
+    `may_run_twice` says of a task whether it may begin elsewhere though its first worker may have begun it.
+    """
+
+    def __init__(
+        self, scheduler: Any, roster: Roster, losses: Losses, blame: Blame, may_run_twice: Callable[[Any], bool]
+    ) -> None:
+        self._scheduler, self._roster, self._losses, self._blame = scheduler, roster, losses, blame
+        self._may_run_twice = may_run_twice
+        self._speechless: set[str] = set()
+        """Nodes that were frozen a second ago before their workers could hand back what they had not begun."""
+        self._stock = scheduler.remove_worker
+        self._removals: set[asyncio.Task[Any]] = set()
+        self._named: set[str] = set()
+        """Nodes that have named their worker: only such a one can take it away."""
+
+    def install(self, overrides: Overrides) -> None:
+        """See to it that no task is blamed for its machine's owner."""
+        overrides.method(self._scheduler, "remove_worker", self.remove_worker)
+
+    async def remove_worker(self, address: str, *, stimulus_id: str, expected: bool = False, close: bool = True) -> Any:
+        """Remove a worker as Dask does; one whose owner is back was expected to go."""
+        place = self._roster.places.get(address)
+        if place is not None and place.node is not None:
+            self._losses.add(place.name, cause_of(place.node, expected), place.worker)
+        expected = expected or (place is not None and expected_to_go(place.node))
+        if not expected and place is not None and place.node is not None and place.worker.processing:
+            self._blame.add(place)
+        return await self._stock(address, stimulus_id=stimulus_id, expected=expected, close=close)
+
+    def look(self, places: list[Place]) -> None:
+        """Remove the workers of those nodes that have given them back."""
+        for place in places:
+            if place.node is not None and place.node.worker:
+                self._named.add(place.name)
+            elif given_back(place.node) and place.name in self._named:
+                self._named.discard(place.name)
+                self._remove(place)
+
+    def _remove(self, place: Place, *, gone: bool = False) -> None:
+        if place.address not in self._scheduler.workers:
+            return
+        removal = asyncio.ensure_future(self._removed(place.address, gone))
+        self._removals.add(removal)
+        removal.add_done_callback(self._removals.discard)
+
+    async def _removed(self, address: str, gone: bool) -> None:
+        stream = self._scheduler.stream_comms.get(address)
+        # By the scheduler's own name: whoever stands before this method hears of it.
+        await self._scheduler.remove_worker(
+            address, stimulus_id=f"mesh-evict-{time.time()}", expected=True, close=False
+        )
+        if gone and stream is not None:
+            # Dask would read on: a worker that wakes would speak of what it does not have any more.
+            stream.abort()
+
+    def _take_queue(self, place: Place) -> None:
+        """Place anew what a worker has not begun that was frozen in the middle of a word.
+
+        Should it have begun one after all, that run ends when it wakes, and its result is too old to count.
+        """
+        ws = place.worker
+        for ts in sorted(set(ws.processing) - set(ws.executing) - ws.long_running, key=lambda ts: ts.priority):
+            if not ts.actor and self._may_run_twice(ts):
+                self._scheduler._reschedule(ts.key, ws.address, stimulus_id=f"mesh-frozen-{time.time()}")
+
+    def listen(self) -> None:
+        """Called once a second: let Dask's limit on silence not count for workers whose freezing was announced, see
+        that they keep no queue, and remove those of machines that are gone: Dask itself would wait for the network
+        to give up.
+        """
+        now = metrics.time()
+        speechless, self._speechless = self._speechless, set()
+        for place in list(self._roster.places.values()):
+            if place.node is not None and place.node.harvest is Harvest.SUSPENDED:
+                place.worker.last_seen = now
+                if place.reported == "running" and place.worker.processing:
+                    self._speechless.add(place.name)
+                    if place.name in speechless:
+                        self._take_queue(place)
+            elif is_gone(place.node, now - place.worker.last_seen):
+                self._remove(place, gone=True)

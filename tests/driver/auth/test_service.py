@@ -1,0 +1,56 @@
+"""The driver stops trusting certificates that have expired or were revoked."""
+
+import datetime
+import time
+from unittest.mock import Mock
+
+import pytest
+
+from computemesh.driver.auth.ca import open_authority
+from computemesh.driver.auth.service import Rights, RightsSettings
+from computemesh.driver.state.model import Books, Record
+from computemesh.exceptions import NotTrusted
+from computemesh.protocol.control import DelegateRequest
+from computemesh.security.certificates import Peer, Role, new_key, new_request
+
+
+@pytest.fixture
+def clock():
+    return Mock(return_value=time.time())
+
+
+@pytest.fixture
+def rights(tmp_path, clock):
+    def record(kind, text, node="", **data):
+        books.apply(Record(0, clock(), kind, text, node, data))
+
+    books, authority = Books(), open_authority(tmp_path, datetime.datetime.now(datetime.UTC))
+    settings = RightsSettings("driver", "", authority, datetime.timedelta(days=1), 60, 10)
+    return Rights(settings, books, record, lambda *_: [], clock)
+
+
+def sign_in(rights, name):
+    return rights.sign_in(rights.create_token(Role.USER, 60, 1, name, (), ())["token"], "127.0.0.1")
+
+
+def test_request_after_expiry_refused(rights, clock):
+    peer, lifetime = sign_in(rights, "bob")
+    assert rights.trusted(peer) == peer
+    clock.return_value += lifetime + 1
+    with pytest.raises(NotTrusted, match="expired"):
+        rights.trusted(peer)
+
+
+def test_revoked_node_loses_delegated_certificates(rights):
+    def delegate(node):
+        return rights.delegate(DelegateRequest(number=1, user="bob", node=node, key="task", request=request))
+
+    bob, _ = sign_in(rights, "bob")
+    request = new_request(new_key(), "task").decode()
+    for node in ("desk", "rack"):
+        rights.renew(Peer(Role.NODE, node, 0), {"request": request}, "")
+    on_desk, on_rack = delegate("desk"), delegate("rack")
+    revoked = rights.deny("desk", "admin")
+    assert int(on_desk.serial) in revoked
+    assert {int(on_rack.serial), bob.serial}.isdisjoint(revoked)
+    assert "desk is not in this mesh" in delegate("desk").error

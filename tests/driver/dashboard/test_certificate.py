@@ -1,0 +1,26 @@
+"""What `mesh up` makes of a certificate for the page, now and at its next start."""
+
+import pytest
+
+from computemesh.driver.dashboard.handlers import PORT, PublicPage, page_asked
+from computemesh.exceptions import BadConfiguration
+
+
+@pytest.fixture
+def usual(tmp_path) -> PublicPage:
+    return PublicPage(tmp_path / "gone.crt", tmp_path / "gone.key", 9443)
+
+
+def test_a_certificate_comes_with_its_key_and_goes_when_it_is_said(usual, tmp_path):
+    assert page_asked(None, None, None, None) is None
+    assert page_asked("none", None, None, usual) is None
+    for certificate, key in (("page.crt", None), (None, tmp_path / "page.key")):
+        with pytest.raises(BadConfiguration, match="--ui-cert and --ui-key"):
+            page_asked(certificate, key, None, None)
+    with pytest.raises(BadConfiguration, match="--ui-port is"):
+        page_asked(None, None, PORT, None)
+
+
+def test_files_that_cannot_be_used_are_named_before_the_driver_starts(usual):
+    with pytest.raises(BadConfiguration, match=r"gone\.crt.*--ui-cert none"):
+        page_asked(None, None, None, usual)

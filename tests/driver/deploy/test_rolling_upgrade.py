@@ -1,0 +1,130 @@
+"""How an upgrade rolls over the nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import pytest
+
+from computemesh.driver.deploy.installer import Wheel
+from computemesh.driver.deploy.rolling_upgrade import Outcome, Upgrades, roll
+from computemesh.driver.nodes.history import History
+from computemesh.driver.nodes.registry import Live
+from computemesh.driver.state.model import Record
+from computemesh.exceptions import Refused
+from computemesh.models.node import Node, NodeFacts
+from computemesh.protocol.control import Message
+
+NAMES = ["a", "b", "c", "d", "e"]
+
+
+@pytest.mark.parametrize("at_once", [1, 2, 9])
+async def test_so_many_at_once_and_the_next_when_one_serves_again(at_once):
+    going: set[str] = set()
+    most = 0
+
+    async def upgrade(name: str) -> Outcome:
+        nonlocal most
+        going.add(name)
+        most = max(most, len(going))
+        await asyncio.sleep(0)
+        going.remove(name)
+        return Outcome.DONE
+
+    assert await roll(NAMES, at_once, upgrade) == dict.fromkeys(NAMES, Outcome.DONE)
+    assert most == min(at_once, len(NAMES))
+
+
+@pytest.mark.parametrize(
+    ("second", "begun"), [(Outcome.DECLINED, NAMES), (Outcome.FAILED, ["a", "b"]), (Outcome.DONE, NAMES)]
+)
+async def test_a_version_that_fails_on_one_node_is_not_tried_on_the_next(second, begun):
+    async def upgrade(name: str) -> Outcome:
+        return second if name == "b" else Outcome.DONE
+
+    assert list(await roll(NAMES, 1, upgrade)) == begun
+
+
+class Mesh:
+    """Stands in for a driver with one node, `desk`, whose agent answers each order with the next of `answers`."""
+
+    def __init__(self, answers: list[str], empties: bool = True) -> None:
+        self._answers, self._empties = answers, empties
+        self._listeners: list[Callable[[Record], None]] = []
+        self.events: list[Record] = []
+        self.desk = Live(History(0), connected=True, worker="tls://a", registered="tls://a")
+        self.registry = self.offer = self
+
+    def live(self, name: str) -> Live:
+        return self.desk
+
+    def nodes(self) -> list[Node]:
+        return [Node(NodeFacts("desk", computemesh="0.0.1"))]
+
+    async def wheel(self) -> Wheel:
+        return Wheel("a.whl", b"")
+
+    def record(self, kind: str, text: str, node: str = "", **data: object) -> Record:
+        self.events.append(Record(len(self.events), 0.0, kind, text, node, data))
+        for hear in tuple(self._listeners):
+            hear(self.events[-1])
+        return self.events[-1]
+
+    def follow(self, hear: Callable[[Record], None]) -> Callable[[], None]:
+        self._listeners.append(hear)
+        return lambda: self._listeners.remove(hear)
+
+    @property
+    def agents(self) -> Mesh:
+        return self
+
+    def tell(self, name: str, order: Message) -> bool:
+        answer = self._answers.pop(0)
+        if answer:
+            self.record(answer, "as its agent says", name)
+        return bool(answer)
+
+    async def empty(self, name: str, timeout: float) -> None:
+        assert self.desk.refused, "its gate is closed before it is emptied"
+        if not self._empties:
+            raise Refused("the scheduler did not answer", 504)
+
+
+@pytest.mark.parametrize(
+    ("answers", "empties", "failed", "says"),
+    [
+        (["upgrade-ready", "upgrade-done"], True, False, "1 of 1 node changed"),
+        (["upgrade-declined"], True, False, "0 of 1 node changed"),
+        (["upgrade-failed"], True, True, "0 of 1 node changed"),
+        (["node-dead"], True, False, "desk went away, and keeps its version"),
+        ([""], True, False, "desk went away, and keeps its version"),
+        (["upgrade-ready"], False, False, "desk keeps its version, it is not empty"),
+        (["upgrade-ready", "upgrade-failed"], True, True, "0 of 1 node changed"),
+        (["upgrade-ready", "node-dead"], True, True, "desk: it was to change its version, and has not come back"),
+    ],
+)
+async def test_whatever_becomes_of_a_node_is_said_and_its_gate_is_open_again(answers, empties, failed, says):
+    mesh = Mesh(answers, empties)
+    ended = asyncio.Event()
+    mesh.follow(lambda record: ended.set() if record.kind == "upgrade-ended" else None)
+    began = Upgrades(mesh).begin([], 1)
+    assert began["going"] == ["desk"]
+    await ended.wait()
+    assert says in " ".join(event.text for event in mesh.events)
+    assert mesh.events[-1].data == {"failed": failed}
+    assert not mesh.desk.refused
+
+
+async def test_one_upgrade_at_a_time_and_only_of_nodes_that_are_there():
+    mesh = Mesh(["upgrade-declined"])
+    upgrades = Upgrades(mesh)
+    with pytest.raises(Refused, match="No node is named 'dsek'"):
+        upgrades.begin(["dsek"], 1)
+    mesh.desk.connected = False
+    assert upgrades.begin([], 1)["away"] == ["desk"]
+    mesh.desk.connected = True
+    upgrades.begin([], 1)
+    with pytest.raises(Refused, match="under way"):
+        upgrades.begin([], 1)
+    upgrades.stop()

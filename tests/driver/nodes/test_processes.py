@@ -1,0 +1,103 @@
+"""Agents are asked for their processes only while somebody looks, and a task is all that it has started."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from computemesh.driver.accounting.savings import Prices, by_day_and, day_of
+from computemesh.driver.accounting.usage import Place, Usage
+from computemesh.driver.dashboard.feed import POINTS, plotted
+from computemesh.driver.nodes.history import History
+from computemesh.driver.nodes.processes import WATCH_SECONDS, Processes, others, with_use
+from computemesh.exceptions import Refused
+from computemesh.models.node import Sample
+from computemesh.protocol.control import Obeyed, PaceTask, Process, ProcessesSeen, WatchProcesses
+
+SEEN = (
+    Process(1, role="worker", memory=5),
+    Process(2, parent=1, role="task", task="sum-1", cpu=90.0, memory=7, part=0.5),
+    Process(3, parent=2, task="sum-1", cpu=20.5, memory=1, part=0.5),
+    Process(4, parent=1, role="spare"),
+)
+
+
+class Agents:
+    """Agents that are told things, and a clock in the test's hand."""
+
+    def __init__(self):
+        self.told, self.now, self.connected = [], 100.0, True
+        self.processes = Processes(self.tell, lambda: self.now)
+
+    def tell(self, node, message):
+        self.told.append((node, message))
+        return self.connected
+
+
+def task(key, node="desk", own=True):
+    return {"key": key, "node": node, "own_process": own}
+
+
+def test_an_agent_is_asked_again_only_while_somebody_looks():
+    agents = Agents()
+    assert agents.processes.on("desk") == ()
+    agents.processes.hear("desk", ProcessesSeen(processes=SEEN))
+    for _ in range(4):
+        agents.now += 1
+        assert agents.processes.on("desk") == SEEN
+    assert agents.told == [("desk", WatchProcesses(seconds=WATCH_SECONDS))] * 2
+    agents.now += 2 * WATCH_SECONDS
+    assert agents.processes.on("desk") == (), "what it said long ago is no news"
+
+
+def test_a_running_task_has_what_all_of_its_processes_use():
+    asked = []
+
+    def on(node):
+        asked.append(node)
+        return SEEN
+
+    rows = with_use([task("sum-1"), task("sum-2"), task("plain", "rack", own=False)], on)
+    assert [(row["cpu"], row["memory"], row["part"]) for row in rows] == [
+        (110.5, 8, 0.5),
+        (None, None, 1),
+        (None, None, 1),
+    ]
+    assert asked == ["desk"]
+    assert [each["pid"] for each in others(SEEN, rows)] == [1, 4]
+
+
+async def test_an_order_is_answered_by_the_agent_that_was_told():
+    agents = Agents()
+    order = asyncio.create_task(agents.processes.pace("desk", "sum-1", 0.0))
+    await asyncio.sleep(0)
+    ((_, told),) = agents.told
+    assert isinstance(told, PaceTask)
+    agents.processes.hear("rack", Obeyed(number=told.number))
+    await asyncio.sleep(0)
+    assert not order.done()
+    agents.processes.hear("desk", Obeyed(number=told.number, error="it has ended"))
+    with pytest.raises(Refused, match="it has ended"):
+        await order
+    agents.connected = False
+    with pytest.raises(Refused, match="desk is not connected"):
+        await agents.processes.pace("desk", "sum-1", 0.0)
+
+
+def test_what_is_past_stays_as_it_was_drawn():
+    history = History(3600)
+    history.extend(Sample(float(second), cpu=second % 100, ram_free=second) for second in range(3501))
+    past = history.past()
+    before, after = plotted(past[:-1]), plotted(past)
+    assert 60 < len(before["time"]) <= POINTS + 1
+    assert before["load"][:-1] == after["load"][: len(before["load"]) - 1]
+    assert plotted([])["load"] == []
+
+
+def test_savings_by_pool_count_a_node_in_each_of_its_pools_on_its_day():
+    hours = [0, 86400, 2 * 86400]
+    rows = [(Place(hour, "desk", "london", "night,gpu", ""), Usage(cores_used=3600.0 * (hour > 0))) for hour in hours]
+    days = [day_of(hour) for hour in hours]
+    found = by_day_and(rows, "pool", Prices(core_hour=2.0), days)
+    assert found == {"gpu": [0.0, 2.0, 2.0], "night": [0.0, 2.0, 2.0]}

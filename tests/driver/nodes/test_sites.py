@@ -1,0 +1,75 @@
+"""Where a machine stands, from the address that it comes from or its Tailscale tags."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from computemesh.driver.nodes.sites import Sites, rules_of, site_of
+from computemesh.exceptions import BadConfiguration
+from computemesh.models.node import NodeFacts
+from computemesh.testing import async_wait_for
+
+RULES = rules_of(
+    {
+        "london": "10.1.0.0/16",
+        "london/floor2": ["10.1.2.0/24", "fd00:1:2::/64"],
+        "berlin": "tag:site-berlin",
+        "home": "100.64.0.0/10",
+    }
+)
+
+
+@pytest.mark.parametrize(
+    ("address", "tags", "site"),
+    [
+        ("10.1.9.1", (), "london"),
+        ("10.1.2.7", (), "london/floor2"),
+        ("fd00:1:2::9", (), "london/floor2"),
+        ("100.64.0.9", (), "home"),
+        ("100.64.0.9", ("tag:laptop", "tag:site-berlin"), "berlin"),
+        ("192.168.1.5", ("tag:laptop",), ""),
+        ("", (), ""),
+    ],
+)
+def test_a_tag_counts_over_a_subnet_and_the_narrowest_subnet_over_others(address, tags, site):
+    assert site_of(RULES, address, tags) == site
+
+
+def test_an_owners_word_wins():
+    sites = Sites(RULES)
+    assert sites.placed(NodeFacts("n", site="attic"), "10.1.2.7").site == "attic"
+    assert sites.placed(NodeFacts("n"), "10.1.2.7").site == "london/floor2"
+    assert sites.placed(NodeFacts("n"), "192.168.1.5").site == ""
+
+
+def test_owners_are_told_where_the_sites_are():
+    assert Sites(RULES).subnets() == {
+        "london": ["10.1.0.0/16"],
+        "london/floor2": ["10.1.2.0/24", "fd00:1:2::/64"],
+        "home": ["100.64.0.0/10"],
+    }
+
+
+async def test_tags_are_asked_of_tailscale():
+    peers = {"a": {"TailscaleIPs": ["100.64.0.9", "fd7a::9"], "Tags": ["tag:site-berlin"]}, "b": {"Tags": None}}
+    sites = Sites(RULES, lambda: {"Self": {"TailscaleIPs": ["100.64.0.1"]}, "Peer": peers})
+    assert sites.placed(NodeFacts("n"), "100.64.0.9").site == "home"
+    asking = asyncio.create_task(sites.follow_tags())
+    await async_wait_for(lambda: sites.placed(NodeFacts("n"), "100.64.0.9").site != "home", "the tagged site")
+    assert sites.placed(NodeFacts("n"), "fd7a::9").site == "berlin"
+    asking.cancel()
+
+
+@pytest.mark.parametrize(
+    ("written", "says"),
+    [
+        ({"london": "10.1.0.0/40"}, "sites.london: '10.1.0.0/40' is no subnet"),
+        ({"london": [5.5]}, "nor a Tailscale tag"),
+        ({"London 2": "10.1.0.0/16"}, "name a site in lower case"),
+    ],
+)
+def test_a_rule_that_cannot_be_used_is_named(written, says):
+    with pytest.raises(BadConfiguration, match=says):
+        rules_of(written)

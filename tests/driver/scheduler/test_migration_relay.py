@@ -1,0 +1,62 @@
+"""Words about moving tasks reach whom they are for, also an agent that was away."""
+
+from __future__ import annotations
+
+from computemesh.driver.scheduler.migration_relay import Moves
+from computemesh.protocol.control import (
+    Depart,
+    Expect,
+    Message,
+    MoveHeard,
+    MoveSaid,
+    MoveSettled,
+    MoveSettledFor,
+    MoveWanted,
+)
+
+WANTED = MoveWanted(ticket="t", name="m-1", source="a", target="b")
+
+
+class Wires:
+    """Agents that are connected, and the scheduler."""
+
+    def __init__(self, *connected: str) -> None:
+        self.connected = set(connected)
+        self.told: list[tuple[str, Message]] = []
+        self.answered: list[MoveHeard] = []
+        self.moves = Moves(lambda name: f"{name}:1", self.tell, self.answered.append)
+
+    def tell(self, node: str, message: Message) -> bool:
+        if node in self.connected:
+            self.told.append((node, message))
+        return node in self.connected
+
+
+def test_who_takes_a_capsule_hears_of_it_before_it_leaves() -> None:
+    wires = Wires("a", "b")
+    wires.moves.hear(WANTED)
+    assert wires.told == [
+        ("b", Expect(ticket="t", name="m-1", source="a")),
+        ("a", Depart(ticket="t", name="m-1", to="b:1")),
+    ]
+    wires.moves.said("b", MoveSaid(ticket="t", what="arrived", data={"frozen": 0.5}))
+    assert wires.answered == [MoveHeard(ticket="t", node="b", what="arrived", data={"frozen": 0.5})]
+
+
+def test_a_move_from_or_to_a_node_that_is_away_fails_at_once() -> None:
+    for there, missing in (("a", "b"), ("b", "a")):
+        wires = Wires(there)
+        wires.moves.hear(WANTED)
+        (answer,) = wires.answered
+        assert (answer.what, answer.node) == ("failed", missing)
+        assert missing in answer.text
+
+
+def test_an_agent_that_was_away_hears_what_becomes_of_its_copy() -> None:
+    wires = Wires("b")
+    wires.moves.hear(MoveSettledFor(ticket="t", node="a", stays=True))
+    assert wires.told == []
+    wires.connected.add("a")
+    wires.moves.came("a")
+    wires.moves.came("a")
+    assert wires.told == [("a", MoveSettled(ticket="t", stays=True))]

@@ -1,0 +1,139 @@
+"""The driver refuses a lost, damaged or outdated journal until `mesh recover` has run."""
+
+import datetime
+import os
+import shutil
+import sqlite3
+from contextlib import closing
+
+import pytest
+from click.testing import CliRunner
+
+from computemesh.driver.auth.ca import open_authority
+from computemesh.driver.cli.commands import recover
+from computemesh.driver.state.model import Books
+from computemesh.driver.state.recovery import HEAD, JOURNAL, apply_recovery, open_journal, plan_recovery
+from computemesh.exceptions import BadConfiguration
+
+PAGE = 4096
+
+
+@pytest.fixture
+def home(tmp_path):
+    """A home where eve is revoked. ``backup`` is a copy from before that, ``live`` one with a write-ahead log."""
+    home = tmp_path / "home"
+    with closing(open_journal(home)) as journal:
+        open_authority(home / "driver", datetime.datetime.now(datetime.UTC))
+        for serial, name in enumerate(("eve", "bob", "admin")):
+            data = {"serial": str(serial), "role": "user", "name": name, "expires": 1e12, "digest": name}
+            journal.append(1, 0, "certificate-issued", "", "", data)
+    shutil.copytree(home / "driver", tmp_path / "backup")
+    with closing(open_journal(home)) as journal:
+        journal.append(1, 0, "certificates-denied", "", "", {"serials": ["0"]})
+        shutil.copytree(home / "driver", tmp_path / "live")
+    return home
+
+
+def holders(home):
+    with closing(open_journal(home)) as journal:
+        return set(journal.replay(Books()).allowlist().valid.values())
+
+
+def restore(home, copy="backup"):
+    shutil.rmtree(home / "driver")
+    shutil.copytree(home.parent / copy, home / "driver")
+
+
+def halve(file):
+    os.truncate(file, file.stat().st_size // 2)
+
+
+def truncate_wal(home):
+    restore(home, "live")
+    halve(home / f"{JOURNAL}-wal")
+
+
+def alter(home, old, new):
+    (home / JOURNAL).write_bytes((home / JOURNAL).read_bytes().replace(old, new))
+
+
+def execute(home, script):
+    with closing(sqlite3.connect(home / JOURNAL)) as database:
+        database.executescript(script)
+
+
+def compact(home):
+    with closing(open_journal(home)) as journal:
+        journal.save_snapshot(journal.last_sequence(), journal.replay(Books()).snapshot())
+        journal.forget(before=1)
+    return home
+
+
+LOST = {
+    "kind": lambda home: alter(home, b"-denied", b"-denimd"),
+    "serial": lambda home: alter(home, b'["0"]', b'["8"]'),
+    "schema": lambda home: alter(home, b"value TEXT", b"valte TEXT"),
+    "snapshot": lambda home: alter(compact(home), b'["0"]', b'["8"]'),
+    "no-snapshot": lambda home: execute(compact(home), "DELETE FROM snapshot"),
+    "no-record": lambda home: execute(home, "DELETE FROM records WHERE kind = 'certificates-denied'"),
+    "term": lambda home: execute(home, "INSERT INTO about VALUES ('term', 'x')"),
+    "halved": lambda home: halve(home / JOURNAL),
+    "removed": lambda home: (home / JOURNAL).unlink(),
+    "emptied": lambda home: os.truncate(home / JOURNAL, 0),
+}
+OUTDATED = {"wal": truncate_wal, "backup": restore, "no-head": lambda home: (home / HEAD).unlink()}
+
+
+@pytest.mark.parametrize("damage", [*LOST, *OUTDATED])
+def test_refused_until_recovered(home, damage):
+    (LOST | OUTDATED)[damage](home)
+    for _ in range(2):
+        with pytest.raises(BadConfiguration, match="mesh recover"):
+            open_journal(home)
+    apply_recovery(home, plan_recovery(home, [] if damage in LOST else ["eve"]))
+    assert holders(home) == (set() if damage in LOST else {"bob"})
+
+
+@pytest.mark.parametrize("byte", [b"\x00", b"\xa5"])
+def test_overwritten_page_refused(home, byte):
+    intact = (home / JOURNAL).read_bytes()
+    for start in range(0, len(intact), PAGE):
+        (home / JOURNAL).write_bytes(intact[:start] + byte * PAGE + intact[start + PAGE :])
+        with pytest.raises(BadConfiguration, match="mesh recover"):
+            open_journal(home)
+
+
+def test_compacted_journal_accepted(home):
+    assert holders(compact(compact(home))) == {"bob", "admin"}
+
+
+def test_unwritable_journal_reported(home):
+    with closing(open_journal(home)) as journal:
+        journal._base.execute("PRAGMA query_only=ON")  # root ignores file modes
+        with pytest.raises(BadConfiguration, match="cannot be written"):
+            journal.lead()
+
+
+def test_crash_needs_no_recovery(home):
+    restore(home, "live")
+    assert holders(home) == {"bob", "admin"}
+
+
+def test_copy_from_before_recovery_refused(home):
+    (home / JOURNAL).unlink()
+    apply_recovery(home, plan_recovery(home))
+    restore(home)
+    with pytest.raises(BadConfiguration, match="replaced"):
+        open_journal(home)
+
+
+def test_recovery_needs_consent(home):
+    restore(home)
+    assert "user eve" in CliRunner().invoke(recover, ["--home", str(home)], input="n\n").output
+    with pytest.raises(BadConfiguration):
+        open_journal(home)
+
+
+def test_misspelled_name_refused(home):
+    with pytest.raises(BadConfiguration, match="does not contain eva"):
+        plan_recovery(home, ["eva"])

@@ -1,0 +1,29 @@
+"""The panel can order what is on its list, and nothing else."""
+
+from __future__ import annotations
+
+import pytest
+
+from computemesh.exceptions import Refused
+from computemesh.jupyterlab_ext.handlers import order
+
+
+@pytest.mark.parametrize(
+    ("asked", "path", "body"),
+    [
+        ({"do": "cordon", "node": "desk"}, "/v1/nodes/desk/cordon", {}),
+        ({"do": "drain", "node": "../tokens?x"}, "/v1/nodes/..%2Ftokens%3Fx/drain", {"timeout": 600.0}),
+        ({"do": "stop", "key": "sum-1"}, "/v1/stop", {"key": "sum-1"}),
+        ({"do": "migrate", "key": "sum-1"}, "/v1/migrate", {"key": "sum-1", "node": ""}),
+    ],
+)
+def test_an_order_is_one_request_of_a_fixed_list(asked, path, body):
+    assert order(asked) == (path, body)
+
+
+@pytest.mark.parametrize(
+    "asked", [{}, {"do": "revoke", "node": "desk"}, {"do": "cordon"}, {"do": "stop", "key": ["a"]}, {"do": "stop"}]
+)
+def test_anything_else_is_refused(asked):
+    with pytest.raises(Refused):
+        order(asked)

@@ -1,0 +1,227 @@
+"""Cells in capsules, as on a real mesh: what C and subprocesses print comes home, and anything can be interrupted."""
+
+from __future__ import annotations
+
+import os
+import threading
+
+import pytest
+from distributed import Client
+
+from computemesh.exceptions import BadRequirement
+from computemesh.kernel.client import connection
+from computemesh.testing import wait_for
+
+
+def test_it_runs_in_a_process_of_its_own(capsules):
+    pids = [capsules.value("%%mesh\nimport os\nos.getpid()") for _ in range(2)]
+    assert len({*pids, os.getpid()}) == 3
+
+
+def test_subprocesses_print_into_the_notebook_in_order(capsules):
+    ran = capsules.cell(
+        "%%mesh\nimport subprocess, sys, os\nprint('one')\nsubprocess.run(['echo', 'two'])\nprint('three')\n"
+        "subprocess.run('echo four >&2', shell=True)\nos.write(1, b'five\\n')\nsys.stdout.buffer.write(b'six\\n')\n"
+        "sys.stdout.buffer.flush()\nprint('seven');"
+    )
+    assert ran.error is None
+    assert ran.out == "one\ntwo\nthree\nfive\nsix\nseven\n"
+    assert ran.err == "four\n"
+
+
+def test_c_code_prints_into_the_notebook(capsules):
+    ran = capsules.cell("%%mesh\nimport ctypes\nlibc = ctypes.CDLL(None)\nlibc.printf(b'from %d C\\n', 1)\ndel libc;")
+    assert ran.error is None
+    assert ran.out == "from 1 C\n"
+
+
+def test_much_output_past_python_arrives_whole(capsules):
+    ran = capsules.cell("%%mesh\nimport subprocess\nsubprocess.run(['seq', '50000']);")
+    assert ran.out == "".join(f"{n}\n" for n in range(1, 50_001))
+
+
+def test_a_process_left_behind_does_not_hold_the_cell(capsules):
+    assert capsules.value("%%mesh\nimport subprocess\np = subprocess.Popen(['sleep', '3600'])\np.pid > 0")
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "import time\nstarted.touch()\ntime.sleep(3600)",
+        "started.touch()\nwhile True: pass",
+        "import ctypes\nstarted.touch()\nctypes.CDLL(None).sleep(3600)",
+        "import numpy as np\nm = np.ones((3000, 3000))\nstarted.touch()\nwhile True: m @ m",
+        "import subprocess\nsubprocess.run(['sh', '-c', f'touch {started}; exec sleep 3600'])",
+    ],
+    ids=["sleep", "python loop", "C call", "matmul", "subprocess"],
+)
+def test_interrupt_stops_whatever_runs(capsules, interrupt_when, code, tmp_path):
+    started = capsules.names["started"] = tmp_path / "started"
+    interrupt_when(lambda: started.exists() and capsules.running())
+    ran = capsules.cell(f"%%mesh\n{code}")
+    assert isinstance(ran.error, KeyboardInterrupt)
+    assert "Interrupted" in ran.err
+    assert capsules.value("%%mesh\n6 * 7") == 42
+
+
+def test_an_interrupt_does_not_disturb_another_notebook(capsules, capsule_cluster, interrupt_when, gate):
+    started = gate.with_name("started")
+
+    def other_task() -> str:
+        started.touch()
+        wait_for(gate.exists)
+        return "whole"
+
+    with Client(capsule_cluster, set_as_default=False) as other:
+        theirs = other.submit(other_task, pure=False)
+        interrupt_when(lambda: started.exists() and capsules.running())
+        ran = capsules.cell("%%mesh\nimport time\ntime.sleep(3600)")
+        assert isinstance(ran.error, KeyboardInterrupt)
+        gate.touch()
+        assert theirs.result(timeout=60) == "whole"
+
+
+def test_a_timeout_ends_a_blocking_call(capsules):
+    from computemesh.exceptions import ComputeMeshError
+
+    ran = capsules.cell("%%mesh --timeout 0.5\nimport time\ntime.sleep(3600)")
+    assert isinstance(ran.error, ComputeMeshError)
+
+
+def test_warnings_and_logging_in_a_capsule(capsules):
+    ran = capsules.cell(
+        "%%mesh for i in range(4)\nimport warnings, logging\nlogging.basicConfig(level=logging.INFO, force=True)\n"
+        "warnings.warn('careful')\nlogging.getLogger('mine').info('step %d', i)"
+    )
+    assert ran.error is None
+    assert ran.err.count("careful") == 2, "once as a warning, once as its source line"
+    assert f"Cell In[{capsules.shell.execution_count - 1}], line 4: UserWarning: careful" in ran.err
+    assert sorted(line[-1] for line in ran.err.splitlines() if "INFO:mine:step" in line) == list("0123")
+
+
+def test_kept_values_are_made_in_capsules_and_stay_on_the_mesh(capsules):
+    capsules.value("import computemesh as mesh\nk = 3")
+    capsules.value("%%mesh --keep\nimport os\nbig = list(range(1000))\ndef f(x): return x * k + len(big)\nf(1)")
+    assert "MeshFuture" in type(capsules.names["big"]).__name__
+    assert capsules.value("mesh.gather([big])[0][-1]") == 999
+    assert capsules.value("%%mesh\nsum(big)") == 499_500
+    assert capsules.value("mesh.submit(len, big).result()") == 1000
+
+
+def test_what_is_persisted_is_on_several_machines(capsules):
+    capsules.value("import computemesh as mesh, dask.bag\nbag = mesh.persist(dask.bag.range(10, npartitions=3))")
+    client, bag = connection.current().client, capsules.names["bag"]
+    wait_for(lambda: {len(where) for where in client.who_has(bag).values()} == {2}, "two copies of each partition")
+    assert capsules.value("bag.sum().compute()") == 45
+    assert isinstance(capsules.cell("mesh.persist(bag, copies=0)").error, BadRequirement)
+
+
+def test_processes_that_the_cell_forks_print_into_the_notebook(capsules):
+    ran = capsules.cell(
+        "%%mesh\nimport multiprocessing, os\ndef work(n):\n    print('child', n)\n    display(n)\n    return n * 2\n"
+        "with multiprocessing.get_context('fork').Pool(2) as pool:\n    doubled = pool.map(work, range(6))\n"
+        "print('parent')"
+    )
+    assert ran.error is None
+    assert capsules.names["doubled"] == [0, 2, 4, 6, 8, 10]
+    lines = ran.out.splitlines()
+    assert sorted(line for line in lines if line.startswith("child")) == [f"child {n}" for n in range(6)]
+    assert lines[-1] == "parent"
+
+
+def test_objects_whose_class_uses_a_module_while_it_is_made_come_back(capsules):
+    capsules.value(
+        "%%mesh\nimport threading as t\nclass Safe:\n    def __init__(self): self.lock = t.Lock()\n"
+        "    def __getstate__(self): return {}\n    def __setstate__(self, state): self.lock = t.Lock()\na = Safe()"
+    )
+    assert capsules.value("a.lock.locked()") is False
+
+
+def test_objects_whose_class_uses_a_module_while_it_is_made_go_in(capsules):
+    capsules.value(
+        "import threading\nclass Safe:\n    def __init__(self): self.lock = threading.Lock()\n"
+        "    def __getstate__(self): return {}\n    def __setstate__(self, state): self.lock = threading.Lock()\n"
+        "a_safe = Safe()\ndef use(): return a_safe.lock.locked()"
+    )
+    assert capsules.value("%%mesh\na_safe.lock.locked()") is False
+    assert capsules.value("%%mesh\nuse()") is False
+
+
+def test_where_holds_with_the_meshs_plugin_too(capsules):
+    names = capsules.value("import computemesh as mesh\n[row.name for row in mesh.nodes()]")
+    workers = []
+    for name in names:
+        # A capsule's parent is the worker's zygote, and that one's the worker.
+        found = capsules.value(
+            f"%%mesh for i in range(4) --where \"name == '{name}'\"\nimport os, psutil\n"
+            "psutil.Process(os.getppid()).ppid()"
+        )
+        assert len(set(found)) == 1
+        workers += found
+    assert len(set(workers)) == 2
+
+
+CONTINUED = """%%mesh{line}
+import os, psutil, time
+import computemesh as mesh
+total, processes = 0, []
+for i in mesh.resume(range(10), every="0.1 s"):
+    processes.append(os.getpid())
+    time.sleep(0.1)
+    if i == 6 and not copied.exists():
+        waits.touch()
+        while not copied.exists():
+            time.sleep(0.01)
+        psutil.Process().parent().parent().kill()  # the worker, and so this process too
+    total += i
+[total, len(processes), len(set(processes))]"""
+
+
+@pytest.fixture
+def when_copied(capsules, capsule_cluster, tmp_path):
+    """Let the cell above know when its newest checkpoint is on both nodes."""
+    waits, copied = tmp_path / "waits", tmp_path / "copied"
+    capsules.names.update(waits=waits, copied=copied)
+    ended = threading.Event()
+
+    def watch() -> None:
+        with Client(capsule_cluster, set_as_default=False) as client:
+            wait_for(lambda: ended.is_set() or (waits.exists() and client.run_on_scheduler(_on_both)))
+            copied.touch()
+
+    watching = threading.Thread(target=watch)
+    watching.start()
+    yield
+    ended.set()
+    watching.join()
+
+
+def _on_both(dask_scheduler=None) -> bool:
+    books = dask_scheduler.plugins["computemesh"].checkpoints.of.values()
+    return bool(books) and all(book.saved and len(book.saved[0].holders) == 2 for book in books)
+
+
+def test_a_cell_whose_worker_dies_goes_on_where_it_was(capsules, when_copied):
+    assert capsules.value(CONTINUED.format(line=" --checkpoint")) == [45, 10, 2]
+    assert (capsules.names["total"], len(capsules.names["processes"])) == (45, 10)
+
+
+def test_each_run_of_a_cell_goes_on_by_itself(capsules, when_copied):
+    """Short runs share a task, and so what it keeps."""
+    body = CONTINUED.partition("\n")[2].replace("range(10)", "range(10 if n == 3 else 1)")
+    found = capsules.value(f"%%mesh for n in range(33)\n{body}")
+    assert found[3] == [45, 10, 2]
+    assert found[:3] + found[4:] == [[0, 1, 1]] * 32
+
+
+def test_how_far_a_run_is_shows_in_its_progress():
+    from computemesh.kernel.display.progress import Progress, progress_html, progress_text
+    from computemesh.kernel.display.stream import LiveOutput
+
+    output = LiveOutput(screen=None, prefixed=False)
+    output.show({"index": 0, "kind": "start", "node": "desk"})
+    output.show({"index": 0, "kind": "progress", "text": "65 of 100 (65 %)"})
+    shown = Progress(1, 0, 0, output.nodes, 4.0, bars=output.bars)
+    assert progress_text(shown) == "running on desk, 65 of 100 (65 %), 4.0 s"
+    several = progress_html(Progress(2, 0, 0, output.nodes, 4.0, bars=output.bars))
+    assert "[desk] 65 of 100 (65 %)" in several

@@ -1,0 +1,58 @@
+"""A laptop that needs its strength itself is given back: a real agent, on a machine whose sensors the test writes."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from computemesh.models.node import Harvest
+from computemesh.testing import async_wait_for
+from tests.node_agent.availability.test_owner import all_frozen, harvest, said
+from tests.node_agent.real_agent import Mesh
+from tests.node_agent.waiting import needed
+
+CLASSES = Path("/sys/class")
+WITH_SENSORS = """
+set -e
+for class in power_supply thermal; do mount --bind "$1/$class" "/sys/class/$class"; done
+[ ! -e /sys/class/hwmon ] || mount -t tmpfs none /sys/class/hwmon
+shift
+exec "$@"
+"""
+
+
+def write(root: Path, **entries: object) -> None:
+    for name, value in entries.items():
+        file = root / name.replace("__", "/")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(f"{value}\n")
+
+
+@pytest.mark.skipif(
+    sys.platform != "linux" or os.geteuid() != 0 or not (CLASSES / "power_supply").exists(),
+    reason="only root can put other sensors in place of the machine's, and only of those that it has",
+)
+@pytest.mark.netns
+async def test_a_laptop_that_is_unplugged_and_hot_freezes_what_it_lent_and_says_why(mesh: Mesh, tmp_path: Path) -> None:
+    sensors = tmp_path / "sensors"
+    write(
+        sensors,
+        power_supply__AC__type="Mains", power_supply__AC__online=1,
+        power_supply__BAT0__type="Battery", power_supply__BAT0__capacity=40, power_supply__BAT0__status="Charging",
+        thermal__thermal_zone0__temp=50_000,
+    )  # fmt: skip
+    mesh.policy("n1", idle="0 s", evict="1 h")
+    under = [needed("unshare"), "--mount", "sh", "-c", WITH_SENSORS, "sh", str(sensors)]
+    agent = await mesh.join("n1", "--service", under=under)
+    await mesh.worker_of(agent)
+    write(
+        sensors,
+        power_supply__AC__online=0, power_supply__BAT0__status="Discharging", thermal__thermal_zone0__temp=95_000,
+    )  # fmt: skip
+    await async_wait_for(lambda: harvest(mesh) is Harvest.SUSPENDED and all_frozen(agent), "all stands still")
+    assert (await said(agent.home, "policy", "explain")).endswith(
+        "on battery at 40 %, and 95 °C hot (ceiling 90 °C); lent again on the charger or from 65 % and below 85 °C."
+    )

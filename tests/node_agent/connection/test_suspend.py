@@ -1,0 +1,92 @@
+"""A machine that slept, or a process that was stopped, comes back by itself; a clock that is set disturbs nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+
+import pytest
+
+from computemesh.node_agent.connection.reconnect import LATE_SECONDS, Clocks, Wakefulness, slept
+from computemesh.node_agent.platforms.processes import freeze, stands_still, thaw
+from computemesh.protocol import control as protocol
+from computemesh.testing import async_wait_for
+from computemesh.testing.clock import Clock
+from tests.node_agent.real_agent import Mesh
+from tests.node_agent.waiting import BOUND
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "seconds"),
+    [
+        (Clocks(10, 10), Clocks(11, 11), 0),
+        (Clocks(10, 10), Clocks(14, 14), 0),  # a busy machine
+        (Clocks(10, 10), Clocks(11, 3611), 3600),  # suspended
+        (Clocks(10, 500), Clocks(11, 501), 0),  # slept before
+        (Clocks(10, 10), Clocks(31, 31), 20),  # the process was stopped
+        (Clocks(10, None), Clocks(31, None), 20),  # a platform whose clock runs on
+        (Clocks(10, None), Clocks(11, None), 0),
+    ],
+)
+def test_sleep_is_told_from_waiting(before, after, seconds):
+    assert slept(before, after, 1.0) == seconds
+
+
+def test_each_sleep_is_noticed_once():
+    read = iter([Clocks(0, 0), Clocks(1, 1), Clocks(2, 102), Clocks(3, 103)])
+    wakefulness = Wakefulness(1.0, lambda: next(read))
+    assert [wakefulness.look() for _ in range(3)] == [0, 100, 0]
+
+
+async def test_a_stopped_machine_is_back_at_once_when_it_goes_on(mesh: Mesh) -> None:
+    agent = await mesh.join("n1", "--service", "--dedicated")
+    await mesh.worker_of(agent)
+    stopped = freeze([agent.process.pid])
+    await async_wait_for(lambda: all(map(stands_still, stopped)), "all processes to stop")
+    await asyncio.sleep(LATE_SECONDS + 1.1)  # A minimum, including one sample period. Any longer stop also counts.
+    hellos = len(mesh.driver.of(protocol.Hello))
+    thaw(agent.process.pid)
+    await async_wait_for(lambda: "slept for" in agent.log(), "the agent to detect the stop")
+    await async_wait_for(lambda: len(mesh.driver.of(protocol.Hello)) > hellos, "a new connection")
+    beats = len(mesh.driver.of(protocol.Beat))
+    await async_wait_for(lambda: len(mesh.driver.of(protocol.Beat)) > beats, "a heartbeat")
+    assert await mesh.submit(lambda: 7) == 7
+
+
+@pytest.mark.parametrize("executor", ["default", "capsule"])
+async def test_how_long_a_task_ran_is_right_though_the_clock_is_set_meanwhile(
+    mesh: Mesh, tmp_path: Path, executor: str
+) -> None:
+    clock = Clock(tmp_path / "clock")
+    await mesh.join("n1", "--service", "--dedicated", **clock.environment)
+    await async_wait_for(lambda: mesh.scheduler.workers, "a worker")
+    task = mesh.submit(takes, str(tmp_path), executor=executor)
+    await async_wait_for((tmp_path / "runs").exists, "it runs")
+    clock.set(3600)
+    (tmp_path / "go").touch()
+    assert await task > 3000, "the clock was set where it ran"
+    assert 0 < mesh.scheduler.task_prefixes["takes"].all_durations["compute"] < 3000, "the duration excludes the jump"
+
+    (worker,) = mesh.scheduler.workers.values()
+
+    async def heartbeats() -> None:
+        # The first one may already be in transit.
+        for _ in range(3):
+            await async_wait_for(lambda seen=worker.last_seen: worker.last_seen > seen, "a heartbeat")
+
+    # A timer that is set by the wall clock now would be an hour late after the next jump.
+    await heartbeats()
+    clock.set(0)
+    async with asyncio.timeout(BOUND):
+        assert await mesh.submit(lambda: 7, executor=executor) == 7
+    await heartbeats()
+
+
+def takes(folder: str) -> float:
+    """Run until told; return by how much the wall clock was set meanwhile."""
+    wall, running = time.time(), time.monotonic()
+    Path(folder, "runs").touch()
+    while not Path(folder, "go").exists():
+        time.sleep(0.01)
+    return time.time() - wall - (time.monotonic() - running)

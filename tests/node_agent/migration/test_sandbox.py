@@ -1,0 +1,62 @@
+"""Tasks that may travel are guests as others are: confined, frozen for the owner, and ended with the loan."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+
+import psutil
+import pytest
+
+from computemesh.node_agent.platforms.processes import stands_still
+from computemesh.protocol import control as protocol
+from computemesh.protocol.control import CAPSULE_AT
+from computemesh.testing import async_wait_for
+from tests.node_agent.availability.test_owner import said
+from tests.node_agent.real_agent import Joined, Mesh
+
+pytestmark = pytest.mark.criu
+
+
+def waits(folder: str) -> tuple[int, str]:
+    """Say that it runs, and wait until it is enough; a module that was uploaded must be there."""
+    import_module("uploaded_for_all")
+    Path(folder, "begun").touch()
+    while not Path(folder, "enough").exists():
+        time.sleep(0.01)
+    return os.getpid(), str(Path.cwd())
+
+
+def capsules(agent: Joined) -> list[psutil.Process]:
+    """Return the processes of movable capsules below the agent: the one that runs the task, and what is ready."""
+    found = []
+    for process in agent.see():
+        with suppress(psutil.Error):  # it has just ended
+            if "computemesh.node_agent.migration.container.init" in process.cmdline():
+                found.append(process)
+    return found
+
+
+async def test_a_task_that_may_travel_is_frozen_for_the_owner_and_gone_with_the_agent(mesh: Mesh) -> None:
+    mesh.scheduler.stream_handlers[CAPSULE_AT] = lambda **_about: None
+    agent = await mesh.join("n1", "--service", "--dedicated", "--threads", "1")
+    await mesh.worker_of(agent)
+    await async_wait_for(lambda: any(beat.carrier for beat in mesh.driver.of(protocol.Beat)), "an address for capsules")
+    module = mesh.folder / "uploaded_for_all.py"
+    module.touch()
+    await mesh.client.upload_file(str(module))
+    module.unlink()
+    task = mesh.submit(waits, str(mesh.folder), migrate=True)
+    await async_wait_for((mesh.folder / "begun").exists, "the task's start")
+    await said(agent.home, "pause")
+    await async_wait_for(lambda: all(stands_still(each.pid) for each in capsules(agent)), "frozen capsules")
+    await async_wait_for(lambda: not mesh.driver.of(protocol.Beat)[-1].carrier, "who is frozen takes none")
+    await said(agent.home, "resume")
+    (mesh.folder / "enough").touch()
+    assert await task == (2, "/task/home")
+    left = await async_wait_for(lambda: capsules(agent), "one that is ready for the next task")
+    agent.process.kill()
+    await async_wait_for(lambda: not any(each.is_running() for each in left), "the end of all with its agent")

@@ -1,0 +1,518 @@
+"""A running task that moves: one copy runs, one result counts, whoever dies and whatever is heard when."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
+from typing import Any, cast
+
+import dask
+import pytest
+from dask._task_spec import Task
+from distributed import metrics
+from distributed.exceptions import Reschedule
+from distributed.worker import _run_task_simple
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from computemesh.exceptions import ComputeMeshError
+from computemesh.models.node import Harvest, Health
+from computemesh.node_agent.executors.process.plugin import EveryTask
+from computemesh.placement.filters import Limits
+from computemesh.protocol.control import ADOPT, CAPSULE_AT, Message, MoveHeard, MoveSettledFor, MoveWanted
+from computemesh.runtime.output import topic_of
+from computemesh.scheduler_plugin.diagnostics.attempt_history import Executions
+from computemesh.scheduler_plugin.migration.state_machine import Act, Event, Phase, may_follow, step, why_leave
+from computemesh.testing import async_wait_for
+from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
+
+# ---------------------------------------------------------------- the table, on machines that die at any moment
+
+
+@dataclass
+class World:
+    """Two machines with copies of one process, and the scheduler's side of the table. Words arrive late, in order."""
+
+    source: str = "runs"
+    target: str = "none"
+    phase: Phase | None = Phase.TRAVELS
+    official: str = "source"
+    began_anew: bool = False
+    ended: bool = False
+    follows: bool = False
+    """Its memory comes from the source's copy while it runs at the target."""
+    lacks: bool = False
+    to_source: deque[str] = field(default_factory=lambda: deque(["depart"]))
+    to_target: deque[str] = field(default_factory=deque)
+    to_arbiter: deque[Event] = field(default_factory=deque)
+
+    def hear(self, event: Event) -> None:
+        if self.phase is None:
+            if event is Event.ARRIVED:
+                self.to_target.append("end")
+            return
+        self.phase, acts = step(self.phase, event)
+        for act in acts:
+            match act:
+                case Act.HAND_OVER:
+                    self.official = "target"
+                    self.to_target.append("adopt")
+                case Act.TAKE_BACK:
+                    self.official = "source"
+                case Act.SOURCE_GOES_ON:
+                    self.to_source.append("go on")
+                case Act.SOURCE_ENDS:
+                    self.to_source.append("end")
+                case Act.TARGET_ENDS:
+                    self.to_target.append("end")
+
+    def at_source(self) -> None:
+        word = self.to_source.popleft() if self.to_source else ""
+        if self.source in ("dead", "done"):
+            return
+        if word == "depart":
+            self.source = "frozen"
+            self.to_target.append("capsule")
+        elif word == "go on":
+            self.source = "runs"
+        elif word == "end":
+            self.source = "dead"
+
+    def at_target(self) -> None:
+        word = self.to_target.popleft() if self.to_target else ""
+        if self.target == "dead":
+            return
+        if word == "capsule":
+            self.target = "frozen"
+            self.to_arbiter.append(Event.ARRIVED)
+        elif word == "adopt" and self.target == "frozen":
+            self.target, self.lacks = "runs", self.follows
+            if not self.follows:
+                self.to_arbiter.append(Event.RUNS)
+        elif word == "end":
+            self.target = "dead"
+
+    def memory_comes(self) -> None:
+        """All that is still missing, or nothing more: then the target's copy ends."""
+        if self.lacks and self.target == "runs":
+            self.lacks = False
+            if self.source == "frozen":
+                self.to_arbiter.append(Event.RUNS)
+            else:
+                self.target_dies()
+
+    def source_dies(self) -> None:
+        if self.source != "dead":
+            self.source = "dead"
+            self.hear(Event.SOURCE_GONE)
+            if self.official == "source" and not self.ended:
+                self.began_anew = True
+
+    def source_sleeps(self) -> None:
+        """Its worker is given up, and the task begins anew unless it has left; on waking the machine is as it was."""
+        if self.source != "dead" and self.phase is not None:
+            self.hear(Event.SOURCE_GONE)
+            self.began_anew = self.began_anew or self.official == "source"
+
+    def target_dies(self) -> None:
+        if self.target != "dead":
+            self.target = "dead"
+            # Once the move is over the source's execution is called off, whether its machine has heard it or not.
+            alone = self.official == "target" and (self.phase is None or self.source == "dead")
+            self.official = "source"
+            self.hear(Event.FAILED)
+            if alone and not self.ended:
+                self.began_anew = True
+
+    def arbiter_hears(self) -> None:
+        if self.to_arbiter:
+            self.hear(self.to_arbiter.popleft())
+
+    def takes_too_long(self) -> None:
+        if self.phase in (Phase.TRAVELS, Phase.TRAVELS_ALONE):
+            self.hear(Event.FAILED)
+
+    def task_ends(self) -> None:
+        if not self.ended and "runs" in (self.source if self.official == "source" else self.target):
+            self.ended = True
+            self.hear(Event.ENDED)
+
+
+MOMENTS: list[Callable[[World], None]] = [
+    World.at_source, World.at_target, World.memory_comes, World.arbiter_hears, World.source_dies, World.source_sleeps,
+    World.target_dies, World.takes_too_long, World.task_ends,
+]  # fmt: skip
+PROMPT = MOMENTS[:4]
+
+
+@settings(max_examples=600, deadline=None)
+@given(st.booleans(), st.lists(st.sampled_from([*MOMENTS, *PROMPT, *PROMPT]), max_size=14))
+def test_one_copy_runs_whoever_dies_and_none_is_left_standing(
+    follows: bool, moments: list[Callable[[World], None]]
+) -> None:
+    world = World(follows=follows)
+    for moment in moments:
+        moment(world)
+        assert [world.source, world.target].count("runs") <= 1
+    for _ in range(8):
+        for moment in PROMPT:
+            moment(world)
+            assert [world.source, world.target].count("runs") <= 1
+        world.takes_too_long()
+    assert "frozen" not in (world.source, world.target), "nobody waits for a word that never comes"
+    if not world.ended and not world.began_anew:
+        assert "runs" in (world.source, world.target), "the task is not lost"
+    assert world.phase is None
+
+
+@pytest.mark.parametrize(
+    ("about", "drained", "why"),
+    [
+        ({}, False, ""),
+        ({}, True, "a is being drained"),
+        ({"draining": True}, False, "a is being drained"),
+        ({"harvest": Harvest.SUSPENDED}, False, "a goes back to its owner"),
+        ({"harvest": Harvest.EVICTING}, False, "a goes back to its owner"),
+        ({"sample": {"battery": 30.0, "charging": False}}, False, "a runs on battery at 30 %"),
+        ({"sample": {"battery": 30.0, "charging": True}}, False, ""),
+    ],
+)
+def test_running_tasks_leave_whom_they_burden(about: dict[str, Any], drained: bool, why: str) -> None:
+    assert why_leave(node("a", **about), drained, Limits()) == why
+
+
+@pytest.mark.parametrize(
+    ("about", "follows"),
+    [
+        ({}, True),
+        ({"draining": True}, True),
+        ({"harvest": Harvest.SUSPENDED}, False),
+        ({"health": Health.SUSPECTED}, False),
+        ({"sample": {"battery": 30.0, "charging": False}}, False),
+    ],
+)
+def test_memory_follows_only_from_a_machine_that_stays_for_a_while(about: dict[str, Any], follows: bool) -> None:
+    assert may_follow(node("a", **about), Limits()) == follows
+
+
+# ---------------------------------------------------------------- on a real scheduler
+
+
+class Carriers:
+    """Stands for the driver and the agents: capsules are tasks that wait for a latch, wherever they are."""
+
+    def __init__(self, m: Mesh) -> None:
+        self.m, self.told, self.events = m, [], []
+        m.plugin.moving.tell = self.hear
+        m.plugin.reports.append(lambda kind, text, node, data: self.events.append((kind, text, data)))
+        self.told: list[Message]
+        self.events: list[tuple[str, str, dict[str, Any]]]
+
+    def hear(self, message: Message) -> None:
+        self.told.append(message)
+
+    def wanted(self) -> MoveWanted | None:
+        return next((each for each in reversed(self.told) if isinstance(each, MoveWanted)), None)
+
+    def settled(self, ticket: str) -> dict[str, bool]:
+        return {each.node: each.stays for each in self.told if isinstance(each, MoveSettledFor)}
+
+    def say(self, node: str, what: str, text: str = "", **data: Any) -> None:
+        wanted = self.wanted()
+        assert wanted is not None
+        self.m.plugin.moving.hear(MoveHeard(ticket=wanted.ticket, node=node, what=what, text=text, data=data))
+
+
+def anything() -> None:
+    """The task; what runs of it is up to the executor below."""
+
+
+class Capsules:
+    """The executor of a worker whose capsules travel: each says where it is, and runs until its latch is set.
+
+    One that began here waits for ``home``, one that came here for a latch of the worker's name.
+    """
+
+    def __init__(self, worker: Any, refuses: bool) -> None:
+        self.worker, self.refuses = worker, refuses
+        self.pool = ThreadPoolExecutor(4)
+
+    def submit(self, function: Any, run_spec: Any, data: Any, delay: float) -> Any:
+        ts = self.worker.state.tasks[run_spec.key]
+        adopts = ADOPT in (ts.annotations or {})
+        about = {"op": CAPSULE_AT, "key": ts.key, "run_id": ts.run_id, "name": "m-1"}
+
+        def runs() -> str:
+            if adopts and self.refuses:
+                raise Reschedule
+            self.worker.loop.add_callback(self.worker.batched_send, about)
+            held(name=str(self.worker.name) if adopts else "home")
+            return str(self.worker.name)
+
+        return self.pool.submit(_run_task_simple, Task(ts.key, runs), {}, delay)
+
+    def shutdown(self, wait: bool = True, **_: Any) -> None:
+        self.pool.shutdown(wait=False)
+
+
+async def begun(
+    m: Mesh,
+    refuses: bool = False,
+    kind: type[Capsules] = Capsules,
+    names: Iterable[str] = ("a", "b"),
+    plain: bool = False,
+    **asked: Any,
+) -> tuple[Any, Carriers]:
+    """Run a task on a, in a capsule that may travel; then the others join, to which it can. A `plain` one asks for
+    nothing."""
+    carriers = Carriers(m)
+    for name in names:
+        worker = m.workers.get(name) or await m.join(name)
+        worker.executors["capsule"] = kind(worker, refuses)
+        worker.metrics["mesh"] = lambda _worker: {"executors": ["capsule", "movable"]}
+        await worker.heartbeat()
+        if name == "a":
+            await async_wait_for(lambda: "movable" in m.plugin.roster.place_of("a").executors)
+            with nullcontext() if plain else dask.annotate(mesh=asked or {"migrate": True}):
+                future = m.client.submit(anything, pure=False)
+            await async_wait_for(lambda: m.plugin.moving.of)
+    return future, carriers
+
+
+def carrying(name: str, **about: Any) -> Any:
+    return replace(node(name, **about), carries=True)
+
+
+def both() -> Any:
+    return mesh("a", nodes=(carrying("a"), carrying("b")))
+
+
+async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
+    start = time.monotonic()
+    latch("home")
+    gate = latch("b")
+    async with both() as m:
+        future, carriers = await begun(m)
+        m.plugin.set_nodes((carrying("b"), carrying("a", harvest=Harvest.SUSPENDED)))
+        await async_wait_for(carriers.wanted)
+        wanted = carriers.wanted()
+        assert (wanted.name, wanted.source, wanted.target) == ("m-1", "a", "b")
+        assert m.plugin.shadows.of == {}, "nothing runs twice meanwhile"
+        carriers.say("b", "arrived", frozen=0.25)
+        await async_wait_for(lambda: carriers.settled(wanted.ticket))
+        assert carriers.settled(wanted.ticket) == {"a": False}
+        ((kind, text, data),) = [event for event in carriers.events if event[0].startswith(("task-m", "move"))]
+        assert kind == "task-moved"
+        assert "a goes back to its owner" in text
+        assert (data["from"], data["to"]) == ("a", "b")
+        assert 0.25 <= data["seconds"] < time.monotonic() - start + 1
+        rows = m.plugin.records.task(future.key)["executions"]
+        assert [(row["node"], row["end"], row["why"]) for row in rows[:1]] == [("a", "moved", "b")]
+        assert rows[1]["node"] == "b"
+        assert m.why(future)["chosen"]["node"] == "b"
+        assert rows[1]["end"] in ("given", "running")
+        gate.set()
+        assert await future == "b"
+        assert m.plugin.moving.of == m.plugin.moving.going == {}
+        assert all(place.shadows == 0 for place in m.plugin.roster.places.values())
+        assert not m.plugin.needs.holding()
+
+
+async def test_a_plain_task_on_a_node_that_wants_all_to_leave_does_and_holds_no_slot_afterwards():
+    left = latch("home")
+    gate = latch("b")
+    async with both() as m:
+        every = EveryTask()
+        every.install(m.workers["a"])
+        every.movable = True
+        future, carriers = await begun(m, plain=True)
+        await async_wait_for(lambda: (row := m.plugin.work.one(future.key)) and row["own_process"])
+        m.plugin.set_nodes((carrying("b"), carrying("a", harvest=Harvest.SUSPENDED)))
+        await async_wait_for(carriers.wanted)
+        carriers.say("b", "arrived", frozen=0.25)
+        await async_wait_for(lambda: carriers.settled(carriers.wanted().ticket))
+        left.set()
+        gate.set()
+        assert await future == "b"
+        assert m.plugin.moving.of == m.plugin.moving.going == {}
+        await async_wait_for(lambda: all(place.shadows == 0 for place in m.plugin.roster.places.values()))
+
+
+@pytest.mark.parametrize(("seconds", "goes"), [(0.1, True), (60.0, False), (-1.0, False)])
+async def test_on_a_busy_mesh_it_takes_the_next_slot_of_short_tasks_and_waits_for_no_long_one(
+    seconds: float, goes: bool
+):
+    busy, home, gate = latch("latch"), latch("home"), latch("b")
+    async with both() as m:
+        future, carriers = await begun(m)
+        others = m.client.map(held, range(3), workers=["b"], pure=False)
+        await async_wait_for(lambda: len(m.scheduler.workers[m.workers["b"].address].processing) == 3)
+        m.scheduler.tasks[others[0].key].prefix.duration_average = seconds
+        m.plugin.set_nodes((carrying("b"), carrying("a", harvest=Harvest.SUSPENDED)))
+        m.plugin.moving.look()
+        assert bool(carriers.wanted()) is goes
+        if goes:
+            carriers.say("b", "arrived", frozen=0.25)
+            busy.set()
+            await async_wait_for(lambda: carriers.settled(carriers.wanted().ticket))
+        for each in (busy, home, gate):
+            each.set()
+        assert await future == ("b" if goes else "a")
+        await m.client.gather(others)
+
+
+def test_of_a_task_that_moved_each_machine_has_its_own_time():
+    task, placements = SimpleNamespace(run_id=7), SimpleNamespace(half=10)
+    roster: Any = SimpleNamespace(places={"tcp://b": SimpleNamespace(name="b")})
+    executions = Executions(SimpleNamespace(tasks={"x": task}), roster, cast(Any, placements), str, str)
+    executions.doubled(7)
+    arrived = metrics.time()
+    span = {"action": "compute", "start": arrived - 60, "stop": arrived + 5}
+    executions.won("x", {"worker": "tcp://b", "startstops": [span]})
+    ((_, found),) = executions.of("x")
+    assert found.began == pytest.approx(arrived, abs=1)
+    assert found.seconds == pytest.approx(5, abs=1)
+
+
+async def test_a_target_that_cannot_go_on_with_it_gives_it_back():
+    gate = latch("home")
+    async with both() as m:
+        future, carriers = await begun(m, refuses=True)
+        asked = asyncio.create_task(m.plugin.moving.migrate(future.key))
+        await async_wait_for(carriers.wanted)
+        carriers.say("b", "arrived")
+        with pytest.raises(ComputeMeshError, match="goes on at a: b could not go on with it"):
+            await asked
+        assert carriers.settled("") == {"b": False, "a": True}
+        assert m.scheduler.tasks[future.key].processing_on.name == "a"
+        gate.set()
+        assert await future == "a"
+
+
+async def test_who_cannot_take_it_is_followed_by_the_next_and_who_uses_it_hears_what_holds_it():
+    gates = [latch(name) for name in ("home", "b", "c")]
+    async with mesh("a", nodes=(carrying("a"), carrying("b"), carrying("c"))) as m:
+        heard: list[str] = []
+        m.client.subscribe_topic(topic_of(m.client.id), lambda event: heard.append(event[1]["text"]))
+        future, carriers = await begun(m, names=("a", "b", "c"))
+        m.plugin.set_nodes((carrying("a", draining=True), carrying("b"), carrying("c")))
+        await async_wait_for(carriers.wanted)
+        first = carriers.wanted()
+        carriers.say("a", "failed", "its numpy is another", fault="target")
+        await async_wait_for(lambda: carriers.wanted() is not first)
+        assert {first.target, carriers.wanted().target} == {"b", "c"}
+        for _ in range(2):
+            carriers.say("a", "failed", "it has a socket", fault="task")
+            m.plugin.moving.look()
+            assert m.plugin.moving.going == {}, "nobody else is asked"
+            capsule = m.plugin.moving.of[future.key]
+            capsule.again, capsule.avoid = 0.0, {}
+            m.plugin.moving.look()
+        await async_wait_for(lambda: heard)
+        for gate in gates:
+            gate.set()
+        await future
+        assert heard == [f"{future.key} cannot move to another node: it has a socket"]
+
+
+async def test_a_lost_machine_at_either_end_costs_nothing_that_the_other_has():
+    gate = latch("home")
+    async with both() as m:
+        future, carriers = await begun(m)
+        asked = asyncio.create_task(m.plugin.moving.migrate(future.key, "b"))
+        await async_wait_for(carriers.wanted)
+        await m.scheduler.remove_worker(m.workers["b"].address, stimulus_id="test")
+        with pytest.raises(ComputeMeshError, match="b has left"):
+            await asked
+        assert carriers.settled("")["a"] is True
+        gate.set()
+        assert await future == "a"
+
+
+@pytest.mark.parametrize("end", ["all has followed", "the task was quicker", "its machine is lost"])
+async def test_until_its_memory_has_followed_a_task_can_go_on_where_it_was(end: str):
+    home, there = latch("home"), latch("b")
+    async with both() as m:
+        future, carriers = await begun(m)
+        asked = asyncio.create_task(m.plugin.moving.migrate(future.key, "b"))
+        await async_wait_for(carriers.wanted)
+        assert carriers.wanted().follows
+        move = m.plugin.moving.going[future.key]
+        for _ in range(2):  # it may be said again
+            carriers.say("b", "arrived", follows=True)
+        await async_wait_for(lambda: move.runs)
+        assert carriers.settled("") == {}
+        assert m.scheduler.tasks[future.key].processing_on.name == "b"
+        if end == "its machine is lost":
+            await m.scheduler.remove_worker(m.workers["b"].address, stimulus_id="test")
+            with pytest.raises(ComputeMeshError, match="b has left"):
+                await asked
+            assert carriers.settled("")["a"] is True
+            home.set()
+            assert await future == "a"
+        else:
+            if end == "all has followed":
+                carriers.say("b", "arrived", follows=False)
+                await asked
+            there.set()
+            assert await future == "b"
+            assert (await asked)["moved"] is True
+            assert carriers.settled("")["a"] is False
+            assert [data["followed"] for kind, _, data in carriers.events if kind == "task-moved"] == [True]
+        there.set()
+
+
+async def test_what_arrives_too_late_ends_there():
+    gate = latch("home")
+    async with both() as m:
+        future, carriers = await begun(m)
+        asked = asyncio.create_task(m.plugin.moving.migrate(future.key, "b"))
+        await async_wait_for(carriers.wanted)
+        gate.set()
+        assert await future == "a", "it ended on its way"
+        assert (await asked)["moved"] is False
+        carriers.told = [message for message in carriers.told if isinstance(message, MoveWanted)]
+        carriers.say("b", "arrived")
+        carriers.say("a", "sent")
+        assert carriers.settled("") == {"b": False, "a": False}
+
+
+async def test_what_was_sent_and_does_not_arrive_goes_on_where_it_was(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("computemesh.scheduler_plugin.migration.coordinator.ARRIVAL_SECONDS", 0.0)
+    gate = latch("home")
+    async with both() as m:
+        future, carriers = await begun(m)
+        asked = asyncio.create_task(m.plugin.moving.migrate(future.key, "b"))
+        await async_wait_for(carriers.wanted)
+        carriers.say("a", "sent")
+        with pytest.raises(ComputeMeshError, match="it did not arrive in time"):
+            await asked
+        assert carriers.settled("") == {"b": False, "a": True}
+        gate.set()
+        assert await future == "a"
+
+
+async def test_who_asks_is_told_why_a_task_cannot_move():
+    gate = latch("home")
+    async with mesh("a", nodes=(carrying("a"), node("b"))) as m:
+        future, carriers = await begun(m)
+        moving = m.plugin.moving
+        for key, to, user, why in [
+            ("none", "", "", "none does not run"),
+            (future.key, "a", "", "runs on a already"),
+            (future.key, "b", "", "b takes no running tasks"),
+            (future.key, "", "", "No other node can take"),
+            (future.key, "c", "", "c has no worker"),
+            (future.key, "", "eve", "is not eve's"),
+        ]:
+            with pytest.raises(ComputeMeshError, match=why):
+                await moving.migrate(key, to, user)
+        assert carriers.wanted() is None
+        gate.set()
+        await future

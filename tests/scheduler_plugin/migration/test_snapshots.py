@@ -1,0 +1,168 @@
+"""When running tasks are saved, who keeps what of it, and that the next execution goes on from the newest image."""
+
+from __future__ import annotations
+
+import asyncio
+from math import inf, sqrt
+from typing import Any
+
+import pytest
+from dask._task_spec import Task
+from distributed.worker import _run_task_simple
+
+from computemesh.models.node import LOANS_HALF_LIFE, Reliability
+from computemesh.models.task_options import TaskSpec, fused, task_spec_from
+from computemesh.protocol.control import CAPSULE_AT, IMAGED, ImagesWanted, MoveHeard, MoveWanted, SaveWanted
+from computemesh.scheduler_plugin.migration.snapshots import DEAREST, LONGEST, SHORTEST, between_losses, interval
+from computemesh.testing import async_wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
+from tests.scheduler_plugin.migration.test_coordinator import Capsules, Carriers, begun, both
+from tests.scheduler_plugin.real_mesh import Mesh, held, latch
+
+
+def test_a_node_that_is_lost_once_a_day_is_taken_for_that():
+    daily = sum(0.5 ** (day * 86400 / LOANS_HALF_LIFE) for day in range(1000))
+    assert between_losses(Reliability(broken=daily)) == pytest.approx(86400, rel=0.05)
+    assert between_losses(None) > 30 * 86400
+
+
+@pytest.mark.parametrize(
+    ("asked", "cost", "between", "seconds"),
+    [
+        (300.0, 9.0, 1.0, 300.0),
+        (0.0, 0.5, 4 * 3600, sqrt(2 * 0.5 * 4 * 3600)),
+        (0.0, 0.01, 60, SHORTEST),
+        (0.0, 0.5, inf, LONGEST),
+        (0.0, 10.0, 3600, 10.0 / DEAREST),
+    ],
+)
+def test_images_are_taken_as_often_as_asked_or_as_is_worth_it(
+    asked: float, cost: float, between: float, seconds: float
+) -> None:
+    assert interval(asked, cost, between) == pytest.approx(seconds)
+
+
+def test_of_fused_tasks_the_more_careful_counts():
+    often, seldom, auto, own = (task_spec_from({"checkpoint": each}) for each in ("30 s", 300, "auto", True))
+    assert (often.images, auto.images, own.images, TaskSpec().images) == (30.0, 0.0, None, None)
+    assert fused(seldom, often).checkpoint == fused(often, auto).checkpoint == 30.0
+    assert fused(own, auto).checkpoint == "auto"
+    assert fused(own, TaskSpec()).checkpoint is True
+    assert task_spec_from(often.to_spec()) == often
+
+
+class Asking(Capsules):
+    """Ask for an image before they begin, as workers do; what began anew is in a capsule of another name."""
+
+    def submit(self, function: Any, run_spec: Any, data: Any, delay: float) -> Any:
+        ts, worker = self.worker.state.tasks[run_spec.key], self.worker
+        about = {"op": CAPSULE_AT, "key": ts.key, "run_id": ts.run_id}
+        first = IMAGED not in (ts.annotations or {})
+
+        def runs() -> str:
+            answer = {"name": "m-1"} if first else answer_to(worker, ts.key)
+            worker.loop.add_callback(worker.batched_send, {**about, "name": answer.get("name", "m-2")})
+            held(name="home")
+            return f"{worker.name}: {answer.get('name', 'anew')}"
+
+        return self.pool.submit(_run_task_simple, Task(ts.key, runs), {}, delay)
+
+
+def answer_to(worker: Any, key: Any) -> dict[str, Any]:
+    question = worker.scheduler.mesh_image(worker=worker.address, key=key)
+    found: dict[str, Any] = asyncio.run_coroutine_threadsafe(question, worker.loop.asyncio_loop).result(DEFAULT_TIMEOUT)
+    return found
+
+
+def last(carriers: Carriers, kind: type[Any]) -> Any:
+    return next((each for each in reversed(carriers.told) if isinstance(each, kind)), None)
+
+
+async def taken(m: Mesh, carriers: Carriers, key: Any) -> str:
+    """Have an image taken at once, on a with a copy on b; return its name."""
+    images = m.plugin.moving.images
+    images.of[key].due = 0.0
+    images.look()
+    wanted = last(carriers, SaveWanted)
+    assert (wanted.name, wanted.source, wanted.target) == ("m-1", "a", "b")
+    for node, what, said in (("a", "saved", {"frozen": 0.2, "busy": 0.5}), ("b", "kept", {})):
+        m.plugin.moving.hear(MoveHeard(ticket=wanted.ticket, node=node, what=what, data=said))
+    return str(wanted.ticket)
+
+
+async def lost_with_an_image(m: Mesh) -> tuple[Any, Carriers, tuple[str, ...], MoveWanted]:
+    """Lose the machine of a task that was saved twice; return what its next worker asks for."""
+    future, carriers = await begun(m, kind=Asking, checkpoint="1 hour")
+    names = tuple([await taken(m, carriers, future.key) for _ in range(3)][:0:-1])
+    kept = {each.node: each.keep for each in carriers.told if isinstance(each, ImagesWanted)}
+    assert kept == {"a": names, "b": names}, "the newest, and one in case that is damaged"
+    await m.scheduler.remove_worker(m.workers["a"].address, stimulus_id="test")
+    await async_wait_for(lambda: last(carriers, MoveWanted))
+    wanted = last(carriers, MoveWanted)
+    assert (wanted.source, wanted.target, wanted.images) == ("b", "b", names)
+    return future, carriers, names, wanted
+
+
+async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
+    gate = latch("home")
+    async with both() as m:
+        future, carriers, names, wanted = await lost_with_an_image(m)
+        said = MoveHeard(ticket=wanted.ticket, node="b", what="arrived", data={"image": names[1]})
+        m.plugin.moving.hear(said)
+        m.plugin.moving.hear(said)
+        await async_wait_for(lambda: [text for kind, text, _ in carriers.events if kind == "checkpoint"])
+        (text,) = (text for kind, text, _ in carriers.events if kind == "checkpoint")
+        assert "goes on from an image of its process on b" in text
+        rows = m.plugin.records.task(future.key)["executions"]
+        assert rows[0]["recovery"] == "went on from an image of its process"
+        assert rows[1]["checkpoint"] is not None
+        assert carriers.settled(wanted.ticket) == {}, "heard twice, it ends nothing"
+        gate.set()
+        assert await future == "b: m-1"
+        await async_wait_for(lambda: not m.plugin.moving.images.of)
+        assert {each.node: each.keep for each in carriers.told if isinstance(each, ImagesWanted)} == {"a": (), "b": ()}
+        m.plugin.moving.hear(MoveHeard(ticket="", node="c", what="has", data={"name": "m-1"}))
+        assert last(carriers, ImagesWanted) == ImagesWanted(node="c", name="m-1", keep=()), "it was away"
+
+
+async def test_where_no_image_can_be_used_it_begins_anew_and_says_why():
+    gate = latch("home")
+    async with both() as m:
+        future, carriers, _, wanted = await lost_with_an_image(m)
+        m.plugin.moving.hear(MoveHeard(ticket=wanted.ticket, node="b", what="failed", text="an image of it is damaged"))
+        await async_wait_for(lambda: last(carriers, MoveWanted).source == "a")
+        other = last(carriers, MoveWanted).ticket
+        m.plugin.moving.hear(MoveHeard(ticket=other, node="a", what="failed", text="a is not connected"))
+        gate.set()
+        assert await future == "b: anew"
+        assert [text for kind, text, _ in carriers.events if kind == "image-unused" and "not connected" in text]
+
+
+async def test_what_cannot_be_saved_is_said_once_and_what_raised_does_not_go_on_from_it():
+    gate = latch("home")
+    async with both() as m:
+        future, carriers = await begun(m, kind=Asking, checkpoint="auto")
+        images = m.plugin.moving.images
+        for _ in range(2):
+            images.of[future.key].due = 0.0
+            images.look()
+            ticket = last(carriers, SaveWanted).ticket
+            m.plugin.moving.hear(MoveHeard(ticket=ticket, node="a", what="failed", text="it uses a GPU"))
+        assert len([text for kind, text, _ in carriers.events if kind == "not-saved" and "GPU" in text]) == 1
+        await taken(m, carriers, future.key)
+        m.plugin.losses.stopped(future.key)
+        assert images.kept == set()
+        assert IMAGED not in m.scheduler.tasks[future.key].annotations
+        gate.set()
+        await future
+
+
+async def test_what_works_beside_a_task_for_its_image_is_a_part_of_the_cost():
+    gate = latch("home")
+    async with both() as m:
+        future, carriers = await begun(m, kind=Asking, checkpoint="auto")
+        await taken(m, carriers, future.key)
+        book = m.plugin.moving.images.of[future.key]
+        assert book.due - book.since == pytest.approx(interval(0.0, 0.2 + 0.5, between_losses(None)))
+        gate.set()
+        await future
