@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from computemesh.exceptions import BadConfiguration, BadRequirement
+from computemesh.exceptions import ConfigurationError, InvalidRequirementError
 from computemesh.models.task_options import TaskSpec, task_spec_from
 from computemesh.utils.time import seconds_in
 
@@ -48,11 +48,11 @@ def number(key: str) -> float:
     """Return a plain number.
 
     Raises:
-        BadConfiguration: the configured value is none.
+        ConfigurationError: the configured value is none.
     """
     found = value(key)
     if isinstance(found, bool) or not isinstance(found, int | float):
-        raise BadConfiguration(f"computemesh.{key} is {found!r}: set it to a number")
+        raise ConfigurationError(f"computemesh.{key} is {found!r}: set it to a number")
     return found
 
 
@@ -60,20 +60,20 @@ def seconds(key: str) -> float:
     """Return a duration such as ``2 s`` in seconds.
 
     Raises:
-        BadConfiguration: the configured value is none.
+        ConfigurationError: the configured value is none.
     """
     found = value(key)
     try:
         return seconds_in(found)
     except ValueError:
-        raise BadConfiguration(f"computemesh.{key} is {found!r}: set it to a duration such as '2 s'") from None
+        raise ConfigurationError(f"computemesh.{key} is {found!r}: set it to a duration such as '2 s'") from None
 
 
 def size(key: str) -> int:
     """Return a size such as ``100 MB`` in bytes.
 
     Raises:
-        BadConfiguration: the configured value is none.
+        ConfigurationError: the configured value is none.
     """
     from dask.utils import parse_bytes
 
@@ -81,19 +81,19 @@ def size(key: str) -> int:
     try:
         return int(parse_bytes(found))
     except (TypeError, ValueError):
-        raise BadConfiguration(f"computemesh.{key} is {found!r}: set it to a size such as '100 MB'") from None
+        raise ConfigurationError(f"computemesh.{key} is {found!r}: set it to a size such as '100 MB'") from None
 
 
 def asked(key: str) -> TaskSpec:
     """Return what tasks ask for by a section such as ``{migrate: true}``.
 
     Raises:
-        BadConfiguration: no task can ask for that.
+        ConfigurationError: no task can ask for that.
     """
     try:
         return task_spec_from(value(key) or {})
-    except BadRequirement as error:
-        raise BadConfiguration(f"computemesh.{key}: {error}") from None
+    except InvalidRequirementError as error:
+        raise ConfigurationError(f"computemesh.{key}: {error}") from None
 
 
 def section(key: str) -> dict[str, Any]:

@@ -1,20 +1,20 @@
 """The errors that ComputeMesh shows to people.
 
     ComputeMeshError
-    ├── BadRequirement          a value in @mesh.task, mesh.submit or dask.annotate(mesh=…) is not usable
-    ├── BadConfiguration        a configuration value or file is not usable
+    ├── InvalidRequirementError          a value in @mesh.task, mesh.submit or dask.annotate(mesh=…) is not usable
+    ├── ConfigurationError        a configuration value or file is not usable
     ├── DriverError             something between this machine and the driver
     │   ├── DriverUnreachable   nobody answers at the address, or not a driver
-    │   ├── NotTrusted          a certificate is missing, foreign, expired, revoked or of the wrong role
+    │   ├── AuthenticationError          a certificate is missing, foreign, expired, revoked or of the wrong role
     │   └── Refused             the driver answered and said no (token, version, clock, rights, …)
-    ├── NoMesh                  no mesh is known here: neither logged in nor given
-    ├── NoAgent                 no agent runs on this machine
-    ├── NoSuchJob               a job is unknown on this mesh, or its results have been let go
-    ├── CannotShip              a variable, function or file cannot travel to a node
+    ├── NotConnectedError                  no mesh is known here: neither logged in nor given
+    ├── AgentNotRunningError                 no agent runs on this machine
+    ├── JobNotFoundError               a job is unknown on this mesh, or its results have been let go
+    ├── SerializationError              a variable, function or file cannot travel to a node
     ├── Interrupted             a cell was interrupted, cancelled or ran out of its time
     ├── TaskDied                the process of a task ended without a result, or its result cannot be sent
-    ├── NoAgreement             the machines that ran a task with quorum came to different results
-    └── MeshError               several runs of one cell or map failed
+    ├── QuorumError             the machines that ran a task with quorum came to different results
+    └── MultipleTasksFailedError               several runs of one cell or map failed
 
 Each message says what happened, which value, and what to do next. A command prints the message alone; a notebook
 shows it without the frames inside ComputeMesh.
@@ -29,11 +29,11 @@ class ComputeMeshError(Exception):
     """The root: anything that is the user's to know and to act on."""
 
 
-class BadRequirement(ComputeMeshError, ValueError):
+class InvalidRequirementError(ComputeMeshError, ValueError):
     """A requirement's value cannot be understood or can never be met."""
 
 
-class BadConfiguration(ComputeMeshError, ValueError):
+class ConfigurationError(ComputeMeshError, ValueError):
     """A configuration value or file cannot be used."""
 
 
@@ -45,7 +45,7 @@ class DriverUnreachable(DriverError, ConnectionError):
     """Nobody answers at the driver's address, or what answers is no driver."""
 
 
-class NotTrusted(DriverError):
+class AuthenticationError(DriverError):
     """A certificate is missing, foreign, expired, revoked or of the wrong role."""
 
 
@@ -61,19 +61,19 @@ class Refused(DriverError):
         self.status = status
 
 
-class NoMesh(ComputeMeshError):
+class NotConnectedError(ComputeMeshError):
     """No mesh is known on this machine."""
 
 
-class NoAgent(ComputeMeshError):
+class AgentNotRunningError(ComputeMeshError):
     """No agent runs on this machine, or not with this home."""
 
 
-class NoSuchJob(ComputeMeshError, LookupError):
+class JobNotFoundError(ComputeMeshError, LookupError):
     """A job is unknown on this mesh, or its results have been let go."""
 
 
-class CannotShip(ComputeMeshError, TypeError):
+class SerializationError(ComputeMeshError, TypeError):
     """A variable, function or file cannot travel to a node."""
 
 
@@ -85,11 +85,11 @@ class TaskDied(ComputeMeshError, RuntimeError):
     """The process that ran a task ended without a result, or has none that can be sent."""
 
 
-class NoAgreement(ComputeMeshError):
+class QuorumError(ComputeMeshError):
     """Too few of the machines that ran a task came to the same result."""
 
 
-class MeshError(ComputeMeshError):
+class MultipleTasksFailedError(ComputeMeshError):
     """Several runs of one cell or map failed.
 
     Attributes:
@@ -100,5 +100,5 @@ class MeshError(ComputeMeshError):
         super().__init__(message)
         self.errors = tuple(errors)
 
-    def __reduce__(self) -> tuple[type[MeshError], tuple[str, tuple[BaseException, ...]]]:
+    def __reduce__(self) -> tuple[type[MultipleTasksFailedError], tuple[str, tuple[BaseException, ...]]]:
         return type(self), (str(self), self.errors)

@@ -15,7 +15,7 @@ from distributed import Client, Status
 from distributed.utils import NoOpAwaitable
 
 import computemesh
-from computemesh.exceptions import BadConfiguration, DriverError
+from computemesh.exceptions import ConfigurationError, DriverError
 from computemesh.net.api_client import DriverClient
 from computemesh.sandbox.scheduler import ISOLATING
 from computemesh.security.dask_tls import client_security
@@ -58,7 +58,7 @@ class LocalMesh:
 
     Raises
     ------
-    BadConfiguration
+    ConfigurationError
         If a parameter is invalid.
     computemesh.testing.ProcessExitedError
         If the driver or an agent fails to start. The message includes the end of its log.
@@ -175,11 +175,11 @@ class LocalMesh:
 
         Raises
         ------
-        BadConfiguration
+        ConfigurationError
             If no running node has this name.
         """
         if name not in self.nodes:
-            raise BadConfiguration(f"No running node is named {name!r}. Choose one of {self.nodes}.")
+            raise ConfigurationError(f"No running node is named {name!r}. Choose one of {self.nodes}.")
         self._nodes.remove(name)
         self._harness.kill(name)
 
@@ -199,7 +199,7 @@ class LocalMesh:
 
     def _check_open(self) -> None:
         if self.status != Status.running:
-            raise BadConfiguration("This LocalMesh is closed. Create a new one.")
+            raise ConfigurationError("This LocalMesh is closed. Create a new one.")
 
     def __await__(self) -> Generator[None, None, Self]:
         # `Client(cluster)` awaits the cluster.
@@ -233,7 +233,7 @@ class LocalMesh:
 
 def _check_count(name: str, value: object, minimum: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
-        raise BadConfiguration(f"Invalid {name}={value!r}. Use an integer of at least {minimum}.")
+        raise ConfigurationError(f"Invalid {name}={value!r}. Use an integer of at least {minimum}.")
 
 
 def _parse_memory(value: str | int) -> int:
@@ -242,7 +242,7 @@ def _parse_memory(value: str | int) -> int:
     except (AttributeError, ValueError):
         size = 0
     if size < 256_000_000:
-        raise BadConfiguration(f"Invalid memory_limit={value!r}. Use a size of at least 256MB, such as '2GB'.")
+        raise ConfigurationError(f"Invalid memory_limit={value!r}. Use a size of at least 256MB, such as '2GB'.")
     return size
 
 
@@ -250,5 +250,5 @@ def _resolve_directories(values: Iterable[str | os.PathLike[str]]) -> list[Path]
     paths = [Path(each).expanduser().resolve() for each in ([values] if isinstance(values, str | Path) else values)]
     for path in paths:
         if not path.is_dir():
-            raise BadConfiguration(f"The shared directory {path} does not exist. Create it first.")
+            raise ConfigurationError(f"The shared directory {path} does not exist. Create it first.")
     return paths

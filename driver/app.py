@@ -35,13 +35,13 @@ from computemesh.driver.nodes.registry import Patience
 from computemesh.driver.scheduler.process import STATE_FILE, SchedulerProcess
 from computemesh.driver.scheduler.supervisor import ChildSettings
 from computemesh.driver.state.recovery import open_journal
-from computemesh.exceptions import BadConfiguration, DriverError
+from computemesh.exceptions import ConfigurationError, DriverError
 from computemesh.net.enrollment import own_tailscale_address, own_tailscale_name, tailscale_status
 from computemesh.sandbox.scheduler import choose_sandbox
 from computemesh.sandbox.selection import configured_layer
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import load_identity, write_private
-from computemesh.utils.concurrency import HeldElsewhere, held
+from computemesh.utils.concurrency import LockHeldError, held
 
 logger = logging.getLogger("computemesh.driver")
 
@@ -65,7 +65,7 @@ def kept_place(home: Path) -> Place | None:
     """Return where this home's driver listened last, since its nodes and users look for it there.
 
     Raises:
-        BadConfiguration: the file that says so cannot be read.
+        ConfigurationError: the file that says so cannot be read.
     """
     file = home / "driver" / "place.json"
     try:
@@ -77,7 +77,7 @@ def kept_place(home: Path) -> Place | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, TypeError) as error:
-        raise BadConfiguration(
+        raise ConfigurationError(
             f"{file} cannot be read ({error}): remove it and give --host, --port and --scheduler-port again"
         ) from None
 
@@ -96,7 +96,7 @@ def in_tailscale(place: Place) -> Place:
     """Return `place` listening on this machine's address in Tailscale's network, under its name there.
 
     Raises:
-        BadConfiguration: Tailscale is not here, or not connected.
+        ConfigurationError: Tailscale is not here, or not connected.
     """
     status = tailscale_status()
     return replace(
@@ -121,13 +121,13 @@ def only_driver(home: Path) -> Iterator[None]:
     """Hold the home for one driver.
 
     Raises:
-        BadConfiguration: another driver holds it.
+        ConfigurationError: another driver holds it.
     """
     try:
         with held(home / "driver" / "lock"):
             yield
-    except HeldElsewhere as other:
-        raise BadConfiguration(
+    except LockHeldError as other:
+        raise ConfigurationError(
             f"Another driver (process {other.holder or '?'}) runs with the home {home}: stop it, or give another --home"
         ) from None
 
@@ -245,7 +245,7 @@ async def serve(place: Place, ready: Callable[[Driver], None], stop: asyncio.Eve
         ComputeMeshError: it cannot start, with the reason.
     """
     if place.port == place.scheduler_port:
-        raise BadConfiguration(
+        raise ConfigurationError(
             f"The driver and the scheduler cannot both listen on port {place.port}: give another with --scheduler-port"
         )
     with only_driver(place.home):

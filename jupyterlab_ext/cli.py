@@ -22,11 +22,11 @@ def commands() -> None:
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[NOTEBOOK] [JUPYTERLAB OPTIONS]")
 def lab(home: Path | None, arguments: tuple[str, ...]) -> None:
     """Open JupyterLab on this mesh: new notebooks with the kernel "Python (ComputeMesh)" run their cells on it."""
-    from computemesh.exceptions import BadConfiguration
+    from computemesh.exceptions import ConfigurationError
     from computemesh.security.credentials import HOME_VARIABLE, find_identity, home_folder
 
     if find_spec("jupyterlab") is None:
-        raise BadConfiguration("JupyterLab is not installed here: pip install jupyterlab")
+        raise ConfigurationError("JupyterLab is not installed here: pip install jupyterlab")
     folder = home_folder(home)
     identity = find_identity(folder)
     click.echo(f"JupyterLab on the mesh at {identity.driver}, as {identity.name}")

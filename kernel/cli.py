@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.utils.cli_options import home_option
 
 
@@ -142,7 +142,7 @@ def install_kernelspec(*, user: bool, executable: str = sys.executable) -> Path:
     """Write the kernelspec where Jupyter looks and return the folder.
 
     Raises:
-        BadConfiguration: the folder cannot be written; says which and what else to try.
+        ConfigurationError: the folder cannot be written; says which and what else to try.
     """
     folder = _kernels_folder(user) / NAME
     try:
@@ -152,7 +152,7 @@ def install_kernelspec(*, user: bool, executable: str = sys.executable) -> Path:
             shutil.copyfile(Path(__file__).with_name("kernelspec") / logo, folder / logo)
     except OSError as error:
         other = "--sys-prefix" if user else "--user"
-        raise BadConfiguration(f"{folder} cannot be written ({error.strerror}): try {other}") from None
+        raise ConfigurationError(f"{folder} cannot be written ({error.strerror}): try {other}") from None
     return folder
 
 
@@ -162,5 +162,5 @@ def _kernels_folder(user: bool) -> Path:
     try:
         from jupyter_core.paths import jupyter_data_dir
     except ImportError:
-        raise BadConfiguration("--user needs Jupyter in this environment: pip install ipykernel") from None
+        raise ConfigurationError("--user needs Jupyter in this environment: pip install ipykernel") from None
     return Path(jupyter_data_dir()) / "kernels"

@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from computemesh.exceptions import BadConfiguration, ComputeMeshError, NoAgent
+from computemesh.exceptions import AgentNotRunningError, ComputeMeshError, ConfigurationError
 from computemesh.node_agent.availability.controller import Lending
 from computemesh.security.credentials import write_private
 
@@ -64,7 +64,7 @@ def _socket_path(folder: Path) -> Path:
     own = Path(tempfile.gettempdir(), f"computemesh-{os.getuid() if POSIX else 0}")
     own.mkdir(mode=0o700, exist_ok=True)
     if POSIX and (own.stat().st_uid != os.getuid() or own.stat().st_mode & 0o077):
-        raise BadConfiguration(f"{own} is not this user's alone: remove it, or choose a shorter --home")
+        raise ConfigurationError(f"{own} is not this user's alone: remove it, or choose a shorter --home")
     return own / f"{hashlib.sha256(str(folder).encode()).hexdigest()[:16]}.sock"
 
 
@@ -146,13 +146,13 @@ def ask_agent(folder: Path, what: str, **about: Any) -> dict[str, Any]:
     """Ask the agent whose node folder this is, and return what it says.
 
     Raises:
-        NoAgent: none runs there.
-        BadConfiguration: it refuses, with its reason.
+        AgentNotRunningError: none runs there.
+        ConfigurationError: it refuses, with its reason.
     """
     try:
         return _asked(json.loads(_place(folder).read_text("utf-8")), what, about)
     except (OSError, ValueError, KeyError):
-        raise NoAgent(
+        raise AgentNotRunningError(
             f"No agent runs here (home {folder.parent}): start it with `mesh join`, or give the --home of the one you "
             "mean"
         ) from None
@@ -162,13 +162,13 @@ def ask_machines_agent(what: str, **about: Any) -> dict[str, Any]:
     """Ask the machine's own agent as one of the people who use the machine, and return what it says.
 
     Raises:
-        NoAgent: it does not run.
-        BadConfiguration: it refuses, with its reason.
+        AgentNotRunningError: it does not run.
+        ConfigurationError: it refuses, with its reason.
     """
     try:
         return _asked({"socket": str(DOOR)}, what, about)
     except (OSError, ValueError):
-        raise NoAgent(
+        raise AgentNotRunningError(
             "This machine is lent by an agent of the system's, which does not answer you: put `sudo` before the "
             "command, or see `sudo mesh service status`"
         ) from None
@@ -182,7 +182,7 @@ def _asked(place: dict[str, Any], what: str, about: dict[str, Any]) -> dict[str,
             line = stream.readline()
     said: dict[str, Any] = json.loads(line)
     if "error" in said:
-        raise BadConfiguration(said["error"])
+        raise ConfigurationError(said["error"])
     return said
 
 
@@ -224,11 +224,11 @@ class OwnersDesk:
         `person` is the number of one who uses the machine and is not the agent's own user.
 
         Raises:
-            BadConfiguration: it is not that person's to order.
+            ConfigurationError: it is not that person's to order.
         """
         said: dict[str, Any] = {}
         if person is not None and asked.get("what") not in FOR_EVERYBODY:
-            raise BadConfiguration("This machine is lent by an agent of the system's: put `sudo` before the command")
+            raise ConfigurationError("This machine is lent by an agent of the system's: put `sudo` before the command")
         match asked.get("what"):
             case "pause":
                 seconds = asked.get("seconds")

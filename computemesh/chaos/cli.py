@@ -46,11 +46,11 @@ def chaos(nodes: int, minutes: float, seed: int | None, only: str, workload: str
 
     from computemesh.chaos.session import Plan, trial
     from computemesh.chaos.workloads import WORKLOADS
-    from computemesh.exceptions import BadConfiguration
+    from computemesh.exceptions import ConfigurationError
     from computemesh.testing import network
 
     if spared >= nodes:
-        raise BadConfiguration(f"--spared {spared} of {nodes} nodes leaves none to strike: give more --nodes")
+        raise ConfigurationError(f"--spared {spared} of {nodes} nodes leaves none to strike: give more --nodes")
     plan = Plan(
         nodes=nodes,
         minutes=minutes,
@@ -67,14 +67,14 @@ def _chosen(words: str, known: dict[str, Word], option: str) -> tuple[Word, ...]
     """Return what `words`, parted by commas, name; all for none.
 
     Raises:
-        BadConfiguration: one is unknown.
+        ConfigurationError: one is unknown.
     """
-    from computemesh.exceptions import BadConfiguration
+    from computemesh.exceptions import ConfigurationError
 
     names = [word.strip() for word in words.split(",") if word.strip()]
     for name in names:
         if name not in known:
-            raise BadConfiguration(f"{option} {name!r} is unknown: give some of {', '.join(known)}")
+            raise ConfigurationError(f"{option} {name!r} is unknown: give some of {', '.join(known)}")
     return tuple(known[name] for name in names) or tuple(known.values())
 
 
@@ -82,17 +82,17 @@ def _possible(faults: Iterable[Fault], asked: str, lacking: str) -> tuple[Fault,
     """Return the faults that can happen here; `lacking` says why nodes cannot be machines of their own.
 
     Raises:
-        BadConfiguration: none can.
+        ConfigurationError: none can.
     """
     from computemesh.chaos.faults import NETWORKED
-    from computemesh.exceptions import BadConfiguration
+    from computemesh.exceptions import ConfigurationError
 
     chosen = tuple(faults)
     left_out = [fault for fault in chosen if fault in NETWORKED] if lacking else []
     if not left_out:
         return chosen
     if len(left_out) == len(chosen):
-        raise BadConfiguration(f"--only {asked} cannot happen here: {lacking}")
+        raise ConfigurationError(f"--only {asked} cannot happen here: {lacking}")
     click.secho(f"Left out: {', '.join(left_out)}, since {lacking}.", fg="yellow", err=True)
     return tuple(fault for fault in chosen if fault not in left_out)
 
@@ -101,9 +101,9 @@ def _runnable(workloads: Iterable[Workload], asked: str) -> tuple[Workload, ...]
     """Return the workloads whose modules are installed.
 
     Raises:
-        BadConfiguration: one that was asked for by name is not.
+        ConfigurationError: one that was asked for by name is not.
     """
-    from computemesh.exceptions import BadConfiguration
+    from computemesh.exceptions import ConfigurationError
 
     chosen = tuple(workloads)
     for each in chosen:
@@ -112,6 +112,6 @@ def _runnable(workloads: Iterable[Workload], asked: str) -> tuple[Workload, ...]
                 f"The workload {each.name} needs {each.lacking}: run `pip install '.[demo]'` in the ComputeMesh clone"
             )
             if asked:
-                raise BadConfiguration(text)
+                raise ConfigurationError(text)
             click.secho(f"{text}. Left out.", fg="yellow", err=True)
     return tuple(each for each in chosen if not each.lacking)

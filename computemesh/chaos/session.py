@@ -18,7 +18,7 @@ from computemesh.chaos.report import Screen
 from computemesh.chaos.runner import Run
 from computemesh.chaos.schedule import Fault, schedule
 from computemesh.chaos.workloads import WORKLOADS, Workload
-from computemesh.exceptions import BadConfiguration, ComputeMeshError
+from computemesh.exceptions import ComputeMeshError, ConfigurationError
 from computemesh.testing import ProcessExitedError, network
 
 
@@ -55,7 +55,7 @@ def trial(plan: Plan, as_json: bool) -> bool:
         ComputeMeshError: the mesh did not come up; the folder with its logs is kept and named.
     """
     if psutil.virtual_memory().available < plan.nodes * MEMORY:
-        raise BadConfiguration(f"{plan.nodes} nodes need {plan.nodes * MEMORY / 1e9:g} GB of free memory: give less")
+        raise ConfigurationError(f"{plan.nodes} nodes need {plan.nodes * MEMORY / 1e9:g} GB of free memory: give less")
     seconds = 60 * plan.minutes
     strikes = schedule(plan.seed, plan.nodes, seconds, plan.faults, plan.spared)
     screen = Screen(as_json)

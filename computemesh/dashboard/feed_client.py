@@ -16,7 +16,7 @@ from typing import Any
 from tornado import httpclient, iostream, websocket
 
 from computemesh.dashboard.broadcast import Audience, Reader
-from computemesh.exceptions import ComputeMeshError, DriverUnreachable, NoMesh, NotTrusted, Refused
+from computemesh.exceptions import AuthenticationError, ComputeMeshError, DriverUnreachable, NotConnectedError, Refused
 from computemesh.net.api_client import DriverClient, url_of
 from computemesh.protocol.control import Message, decode, encode
 from computemesh.protocol.dashboard import (
@@ -109,7 +109,7 @@ class Upstream:
                 self._explain(error)
             except OSError as error:
                 # A certificate that is missing, or that is just being renewed.
-                self._explain(NotTrusted(f"This machine's certificate cannot be used: {error}"))
+                self._explain(AuthenticationError(f"This machine's certificate cannot be used: {error}"))
             self._connection = None
             # Many servers whose driver was restarted shall not come back in one moment.
             await asyncio.sleep(pause * random.uniform(0.75, 1.25))
@@ -142,9 +142,9 @@ class Upstream:
 
 
 def _kind_of(error: ComputeMeshError) -> str:
-    if isinstance(error, NoMesh):
+    if isinstance(error, NotConnectedError):
         return "no-mesh"
-    return "refused" if isinstance(error, NotTrusted | Refused) else "unreachable"
+    return "refused" if isinstance(error, AuthenticationError | Refused) else "unreachable"
 
 
 async def _feed(identity: Identity, connected: Callable[[websocket.WebSocketClientConnection], None]) -> Any:
@@ -173,7 +173,7 @@ async def _feed(identity: Identity, connected: Callable[[websocket.WebSocketClie
         while (text := await connection.read_message()) is not None:
             yield decode(text, FromDriver)
         if connection.close_reason:
-            raise NotTrusted(connection.close_reason)
+            raise AuthenticationError(connection.close_reason)
         raise DriverUnreachable(f"The driver at {identity.driver} ended the connection: is it being restarted?")
     finally:
         connection.close()

@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 
 
 def python_of(environment: Path) -> Path:
@@ -32,7 +32,7 @@ def make_environment(folder: Path, say: Callable[[str], None] = lambda text: Non
     `say` is told of what takes a while.
 
     Raises:
-        BadConfiguration: no pip can be found.
+        ConfigurationError: no pip can be found.
     """
     python = python_of(folder)
     shutil.rmtree(folder, ignore_errors=True)
@@ -45,10 +45,10 @@ def make_environment(folder: Path, say: Callable[[str], None] = lambda text: Non
     except ImportError:
         pass
     if not _quietly(sys.executable, "-m", "venv", "--without-pip", str(folder)):
-        raise BadConfiguration(f"{sys.executable} cannot make a virtual environment in {folder}")
+        raise ConfigurationError(f"{sys.executable} cannot make a virtual environment in {folder}")
     if _pip_of_system(python) or _pip_of_debian(python, say):
         return python
-    raise BadConfiguration(
+    raise ConfigurationError(
         "This Python brings no pip (Debian takes it out), and none could be found on this machine.\n"
         "Install it once, for example with: sudo apt-get install python3-venv"
     )

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, fields
 from typing import Any
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 
 _BYTE_UNITS = {
     unit.lower(): factor
@@ -78,11 +78,11 @@ def requirement_from(spec: Mapping[str, Any]) -> Requirement:
     """Read what a person wrote, such as ``{"cpu": 16, "ram": "64GB", "cuda": "12.2"}``.
 
     Raises:
-        BadRequirement: an unknown field or a value that makes no sense, named in the message.
+        InvalidRequirementError: an unknown field or a value that makes no sense, named in the message.
     """
     unknown = sorted(set(spec) - set(FIELDS))
     if unknown:
-        raise BadRequirement(f"Unknown requirement {unknown[0]!r}: a task can ask for {', '.join(FIELDS)}")
+        raise InvalidRequirementError(f"Unknown requirement {unknown[0]!r}: a task can ask for {', '.join(FIELDS)}")
     readers: dict[str, Callable[[str, object], Any]] = {
         "cpu": _count,
         "ram": _bytes,
@@ -101,10 +101,10 @@ def most_demanding(first: Requirement, second: Requirement) -> Requirement:
     """Merge the requirements of two tasks that Dask fused into one.
 
     Raises:
-        BadRequirement: the two name different pools.
+        InvalidRequirementError: the two name different pools.
     """
     if first.pool and second.pool and first.pool != second.pool:
-        raise BadRequirement(
+        raise InvalidRequirementError(
             f"Tasks that Dask fused into one ask for two pools, {first.pool!r} and {second.pool!r}: "
             "compute them apart, or give both the same pool"
         )
@@ -113,8 +113,8 @@ def most_demanding(first: Requirement, second: Requirement) -> Requirement:
     return Requirement(**largest, pool=first.pool or second.pool, packages=packages)
 
 
-def _bad(name: str, value: object, expected: str) -> BadRequirement:
-    return BadRequirement(f"{name}={value!r} is not usable: give {expected}")
+def _bad(name: str, value: object, expected: str) -> InvalidRequirementError:
+    return InvalidRequirementError(f"{name}={value!r} is not usable: give {expected}")
 
 
 def _number(name: str, value: object, expected: str) -> float:

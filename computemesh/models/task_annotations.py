@@ -12,7 +12,7 @@ from typing import Any
 from dask._task_spec import Alias, DataNode, NestedContainer, Task, TaskRef
 from dask._task_spec import GraphNode as _GraphNode
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.task_options import PLAIN, TaskSpec, fused, task_spec_from
 
 ATTRIBUTE = "__mesh__"
@@ -58,7 +58,7 @@ class Reader:
         """Return what a task asks for.
 
         Raises:
-            BadRequirement: what was written makes no sense.
+            InvalidRequirementError: what was written makes no sense.
         """
         if (
             not annotations
@@ -89,7 +89,7 @@ class Reader:
         Data, and what is a part of Dask itself, such as of a shuffle, are left alone.
 
         Raises:
-            BadRequirement: the two together make no sense.
+            InvalidRequirementError: the two together make no sense.
         """
         if asked.executor == "thread" or not isinstance(run_spec, Task) or _is_workers_own(run_spec):
             return asked
@@ -164,4 +164,4 @@ def _collect(item: Any, found: list[Any], depth: int) -> None:
             found.append(spec)
 
 
-__all__ = ["ANNOTATION", "ATTRIBUTE", "BadRequirement", "Reader"]
+__all__ = ["ANNOTATION", "ATTRIBUTE", "InvalidRequirementError", "Reader"]

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, cast
 
-from computemesh.exceptions import BadRequirement, CannotShip
+from computemesh.exceptions import InvalidRequirementError, SerializationError
 from computemesh.models.requirements import FIELDS, NOTHING, Requirement, most_demanding, requirement_from
 from computemesh.utils.time import seconds_in
 
@@ -47,16 +47,18 @@ class Agree:
         """Return it as it travels.
 
         Raises:
-            CannotShip: it cannot be pickled, or holds too much.
+            SerializationError: it cannot be pickled, or holds too much.
         """
         import cloudpickle
 
         try:
             data = cloudpickle.dumps(self.function)
         except Exception as error:  # pickling runs the user's own code
-            raise CannotShip(f"Cannot send agree={self.name} to the mesh: {type(error).__name__}: {error}") from None
+            raise SerializationError(
+                f"Cannot send agree={self.name} to the mesh: {type(error).__name__}: {error}"
+            ) from None
         if len(data) > LARGEST:
-            raise CannotShip(
+            raise SerializationError(
                 f"agree={self.name} takes {len(data)} bytes and goes along with each task: at most {LARGEST} are "
                 "allowed, so let it hold no data"
             )
@@ -72,7 +74,7 @@ def agreement_from(value: object) -> Agree | Agreement | None:
     """Read what stands after ``agree=``, or what became of it on the way.
 
     Raises:
-        BadRequirement: it is no function.
+        InvalidRequirementError: it is no function.
     """
     if value is None or isinstance(value, Agree):
         return value
@@ -82,7 +84,7 @@ def agreement_from(value: object) -> Agree | Agreement | None:
             return name, data
     if callable(value) and not isinstance(value, type):
         return Agree(value)
-    raise BadRequirement(
+    raise InvalidRequirementError(
         f"agree={value!r} is not usable: give a function of two results that says whether they agree, such as "
         "numpy.allclose, or leave it out: then equal contents agree"
     )
@@ -166,20 +168,26 @@ def task_spec_from(spec: Mapping[str, Any]) -> TaskSpec:
     """Read what a person wrote, such as ``{"cpu": 4, "executor": "capsule", "timeout": "10 min"}``.
 
     Raises:
-        BadRequirement: an unknown key or a value that makes no sense, named in the message.
+        InvalidRequirementError: an unknown key or a value that makes no sense, named in the message.
     """
     if not isinstance(spec, Mapping):
-        raise BadRequirement(f"mesh={spec!r} is not usable: give a dict, such as {{'cpu': 4, 'ram': '8GB'}}")
+        raise InvalidRequirementError(f"mesh={spec!r} is not usable: give a dict, such as {{'cpu': 4, 'ram': '8GB'}}")
     unknown = sorted(str(name) for name in spec if name not in FIELDS and name not in OPTIONS)
     if unknown:
-        raise BadRequirement(f"Unknown requirement {unknown[0]!r}: a task can ask for {', '.join((*FIELDS, *OPTIONS))}")
+        raise InvalidRequirementError(
+            f"Unknown requirement {unknown[0]!r}: a task can ask for {', '.join((*FIELDS, *OPTIONS))}"
+        )
     requirement = requirement_from({name: value for name, value in spec.items() if name in FIELDS})
     checkpoint, migrate = _checkpoint(spec.get("checkpoint")), _flag("migrate", spec.get("migrate"), False)
     if spec.get("executor") == "thread":
         if migrate:
-            raise BadRequirement("migrate=True needs executor='capsule': a thread cannot move to another machine")
+            raise InvalidRequirementError(
+                "migrate=True needs executor='capsule': a thread cannot move to another machine"
+            )
         if not isinstance(checkpoint, bool):
-            raise BadRequirement(f"checkpoint={checkpoint!r} needs executor='capsule': a thread cannot be saved")
+            raise InvalidRequirementError(
+                f"checkpoint={checkpoint!r} needs executor='capsule': a thread cannot be saved"
+            )
     return TaskSpec(
         requirement,
         # What is put back, such as the state of random generators, is a whole process's; so is what moves.
@@ -199,7 +207,7 @@ def fused(first: TaskSpec, second: TaskSpec) -> TaskSpec:
     """Merge the specs of two tasks that Dask fused into one: the most demanding wins.
 
     Raises:
-        BadRequirement: the two name different pools.
+        InvalidRequirementError: the two name different pools.
     """
     times = (first.timeout, second.timeout)
     return TaskSpec(
@@ -221,7 +229,7 @@ def _executor(value: object) -> str:
     if value is None:
         return ""
     if not isinstance(value, str) or value not in EXECUTORS:
-        raise BadRequirement(f"executor={value!r} is not usable: give {' or '.join(map(repr, EXECUTORS))}")
+        raise InvalidRequirementError(f"executor={value!r} is not usable: give {' or '.join(map(repr, EXECUTORS))}")
     return value
 
 
@@ -235,7 +243,7 @@ def _checkpoint(value: object) -> Checkpoint:
     except ValueError:
         seconds = 0.0
     if not SHORTEST <= seconds < float("inf"):
-        raise BadRequirement(
+        raise InvalidRequirementError(
             f"checkpoint={value!r} is not usable: give how often to save the whole process, 'auto' or a time from "
             f"{SHORTEST:g} s on such as '5 min'; or True (%%mesh --checkpoint) for a task that goes over mesh.resume(…)"
         )
@@ -256,7 +264,7 @@ def _timeout(value: object) -> float:
     except ValueError:
         seconds = 0.0
     if not 0 < seconds < float("inf"):
-        raise BadRequirement(f"timeout={value!r} is not usable: give seconds above 0, such as 30 or '10 min'")
+        raise InvalidRequirementError(f"timeout={value!r} is not usable: give seconds above 0, such as 30 or '10 min'")
     return seconds
 
 
@@ -264,7 +272,7 @@ def _retries(value: object) -> int:
     if value is None:
         return 0
     if isinstance(value, bool) or not isinstance(value, int) or value < 0:
-        raise BadRequirement(f"retries={value!r} is not usable: give a whole number, 0 or more")
+        raise InvalidRequirementError(f"retries={value!r} is not usable: give a whole number, 0 or more")
     return value
 
 
@@ -272,12 +280,14 @@ def number_of_machines(name: str, value: object) -> int:
     """Read on how many machines something is to be; None: on one.
 
     Raises:
-        BadRequirement: it is no such number; `name` is what the user called it.
+        InvalidRequirementError: it is no such number; `name` is what the user called it.
     """
     if value is None:
         return 1
     if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= MOST_COPIES:
-        raise BadRequirement(f"{name}={value!r} is not usable: give a whole number of machines, 1 to {MOST_COPIES}")
+        raise InvalidRequirementError(
+            f"{name}={value!r} is not usable: give a whole number of machines, 1 to {MOST_COPIES}"
+        )
     return value
 
 
@@ -285,5 +295,5 @@ def _flag(name: str, value: object, usual: bool) -> bool:
     if value is None:
         return usual
     if not isinstance(value, bool):
-        raise BadRequirement(f"{name}={value!r} is not usable: give True or False")
+        raise InvalidRequirementError(f"{name}={value!r} is not usable: give True or False")
     return value

@@ -21,7 +21,7 @@ from typing import Any
 from urllib.parse import quote
 
 from computemesh import __version__
-from computemesh.exceptions import DriverError, DriverUnreachable, NotTrusted, Refused
+from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, Refused
 from computemesh.net import discovery as whereabouts
 from computemesh.security.certificates import (
     MeshContext,
@@ -112,19 +112,19 @@ def explain(error: OSError, host: str, port: int) -> DriverError:
     if isinstance(error, ssl.SSLCertVerificationError):
         reason = error.verify_message if getattr(error, "verify_message", "") else str(error)
         if "not yet valid" in reason:
-            return NotTrusted(
+            return AuthenticationError(
                 f"The driver's certificate at {where} is not valid yet: this machine's clock says "
                 f"{time.strftime('%Y-%m-%d %H:%M:%S')}; set it and try again"
             )
         if "expired" in reason:
-            return NotTrusted(
+            return AuthenticationError(
                 f"A certificate in the exchange with {where} has expired ({reason}): check this machine's clock, "
                 f"{time.strftime('%Y-%m-%d %H:%M:%S')}, else join or log in again"
             )
-        return NotTrusted(f"What answers at {where} is not the driver of this mesh: {reason}")
+        return AuthenticationError(f"What answers at {where} is not the driver of this mesh: {reason}")
     if isinstance(error, ssl.SSLError):
         if "ALERT" in str(error.reason or error).upper():
-            return NotTrusted(
+            return AuthenticationError(
                 f"The driver at {where} turned this machine's certificate away ({error.reason}): it is expired, "
                 "revoked or of another mesh; join or log in again with a new token"
             )
@@ -179,7 +179,7 @@ def _answer(status: int, text: bytes, where: str) -> Any:
         raise DriverUnreachable(f"What answers at {where} is no driver: its answer is not JSON") from None
     if status >= 400:
         said = found.get("error") if isinstance(found, dict) else None
-        kind = NotTrusted if status == 401 else None
+        kind = AuthenticationError if status == 401 else None
         message = said or f"The driver at {where} answered with status {status}"
         raise kind(message) if kind else Refused(message, status)
     return found
@@ -194,13 +194,15 @@ def pinned_authority(host: str, port: int, pin: str) -> bytes:
     Nothing secret is sent before this check has passed.
 
     Raises:
-        NotTrusted: the driver shows another CA.
+        AuthenticationError: the driver shows another CA.
         DriverUnreachable: nobody answers.
     """
     from cryptography import x509
 
     if not pin.startswith("sha256:") or len(pin) != len("sha256:") + 64:
-        raise NotTrusted(f"--ca {pin!r} is not usable: give sha256: and 64 hex digits, as the join command shows")
+        raise AuthenticationError(
+            f"--ca {pin!r} is not usable: give sha256: and 64 hex digits, as the join command shows"
+        )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -216,7 +218,7 @@ def pinned_authority(host: str, port: int, pin: str) -> bytes:
         certificate = x509.load_der_x509_certificate(shown)
         if hmac.compare_digest(fingerprint(certificate), pin.lower()):
             return certificate_pem(certificate)
-    raise NotTrusted(
+    raise AuthenticationError(
         f"The driver at {host}:{port} is not the one in the join command: its CA differs from --ca {pin[:19]}…; "
         "ask your administrator for a fresh join command"
     )
@@ -295,7 +297,7 @@ class DriverClient:
     def _connect(self, timeout: float | None) -> http.client.HTTPSConnection:
         try:
             return self._connect_there(timeout)
-        except (DriverUnreachable, NotTrusted):
+        except (DriverUnreachable, AuthenticationError):
             found = whereabouts.find_moved(self.identity) if self._search else None
             if found is None:
                 raise

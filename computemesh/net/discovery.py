@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from computemesh.exceptions import BadConfiguration, DriverError, DriverUnreachable
+from computemesh.exceptions import ConfigurationError, DriverError, DriverUnreachable
 from computemesh.security.certificates import fingerprint
 from computemesh.security.credentials import Identity, save_about
 
@@ -84,7 +84,7 @@ def nearby(identity: Identity) -> Iterator[str]:
         pin = fingerprint(x509.load_pem_x509_certificate(identity.authority.read_bytes()))
         yield from announced_drivers(pin, LISTEN_SECONDS)
     if shutil.which("tailscale"):
-        with suppress(BadConfiguration):
+        with suppress(ConfigurationError):
             # Not whoever has that port open: when a driver is down, all its nodes look for it at once.
             yield from marked_peers(tailscale_status(), host_and_port(identity.driver)[1])
     yield from identity.earlier

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from computemesh.exceptions import BadConfiguration, DriverUnreachable, NotTrusted
+from computemesh.exceptions import AuthenticationError, ConfigurationError, DriverUnreachable
 from computemesh.net.api_client import DEFAULT_PORT, host_and_port
 from computemesh.net.discovery import SERVICE, Announced, addresses_of
 
@@ -73,18 +73,18 @@ def tailscale_status() -> dict[str, Any]:
     """Return what ``tailscale status --json`` says.
 
     Raises:
-        BadConfiguration: Tailscale is not here, or not connected.
+        ConfigurationError: Tailscale is not here, or not connected.
     """
     try:
         command = [shutil.which("tailscale") or "tailscale", "status", "--json"]
         ran = subprocess.run(command, capture_output=True, encoding="utf-8", check=False, timeout=10)
         status: dict[str, Any] = json.loads(ran.stdout)
     except FileNotFoundError:
-        raise BadConfiguration("Tailscale is not installed here: install it, then `tailscale up`") from None
+        raise ConfigurationError("Tailscale is not installed here: install it, then `tailscale up`") from None
     except (OSError, ValueError, subprocess.SubprocessError) as error:
-        raise BadConfiguration(f"`tailscale status --json` says nothing usable ({error})") from None
+        raise ConfigurationError(f"`tailscale status --json` says nothing usable ({error})") from None
     if status.get("BackendState") != "Running":
-        raise BadConfiguration(f"Tailscale is {status.get('BackendState', 'not running')}: `tailscale up`")
+        raise ConfigurationError(f"Tailscale is {status.get('BackendState', 'not running')}: `tailscale up`")
     return status
 
 
@@ -143,11 +143,11 @@ def own_tailscale_address(status: Mapping[str, Any]) -> str:
     """Return this machine's own address in Tailscale's network.
 
     Raises:
-        BadConfiguration: it has none.
+        ConfigurationError: it has none.
     """
     addresses = (status.get("Self") or {}).get("TailscaleIPs") or ()
     if not addresses:
-        raise BadConfiguration("This machine has no address in Tailscale's network yet")
+        raise ConfigurationError("This machine has no address in Tailscale's network yet")
     return str(addresses[0])
 
 
@@ -177,14 +177,14 @@ def first_that_answers(addresses: Iterable[str], ask: Callable[[str], Answer], w
     """Return what the first candidate answers that can be asked and is of this mesh; others are passed over.
 
     Raises:
-        DriverUnreachable, NotTrusted: none was; what was wrong with the last.
+        DriverUnreachable, AuthenticationError: none was; what was wrong with the last.
         Refused: the driver said no.
     """
     last: Exception | None = None
     for address in addresses:
         try:
             return ask(address)
-        except (DriverUnreachable, NotTrusted) as error:
+        except (DriverUnreachable, AuthenticationError) as error:
             last = error
     if last is not None:
         raise last

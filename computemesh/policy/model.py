@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.placement.filters import in_words
 from computemesh.policy.schedule import Calendar, calendar_of
 from computemesh.policy.values import (
@@ -200,32 +200,32 @@ def read_value(name: str, value: Any) -> Any:
     """Return the value that was written for a field.
 
     Raises:
-        BadConfiguration: there is no such field, or the value makes no sense; says what is allowed.
+        ConfigurationError: there is no such field, or the value makes no sense; says what is allowed.
     """
     reader = BESIDE_CALENDAR.get(name) or (BY_NAME[name].read if name in BY_NAME else None)
     if reader is None:
         known = ", ".join([*BY_NAME, *BESIDE_CALENDAR])
-        raise BadConfiguration(f"there is no field {name!r}; there are {known}")
+        raise ConfigurationError(f"there is no field {name!r}; there are {known}")
     try:
         return reader(value)
-    except BadConfiguration as error:
-        raise BadConfiguration(f"{name}: {error}") from None
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{name}: {error}") from None
     except (ValueError, TypeError) as error:
-        raise BadConfiguration(f"{name} = {value!r} cannot be used: {error}") from None
+        raise ConfigurationError(f"{name} = {value!r} cannot be used: {error}") from None
 
 
 def read_values(written: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values, by attribute of `Policy`, of the fields that were written.
 
     Raises:
-        BadConfiguration: a field or a value is wrong.
+        ConfigurationError: a field or a value is wrong.
     """
     found = {name: read_value(name, value) for name, value in written.items()}
     holidays, zone = found.pop("holidays", []), found.pop("zone", "")
     if "calendar" in found:
         found["calendar"] = calendar_of(found["calendar"], holidays, zone)
     elif holidays or zone:
-        raise BadConfiguration("holidays and zone have a meaning only beside a calendar: add one")
+        raise ConfigurationError("holidays and zone have a meaning only beside a calendar: add one")
     return {BY_NAME[name].attribute: value for name, value in found.items()}
 
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.policy.model import BESIDE_CALENDAR, FIELDS, read_value, read_values
 
 HEADER = "# What this machine lends, and when. `mesh policy show` explains each field; changes count at once.\n"
@@ -18,7 +18,7 @@ def read_text(text: str, name: str = "policy.toml") -> dict[str, Any]:
     """Return the values, by attribute of `Policy`, of a flat policy file.
 
     Raises:
-        BadConfiguration: a line is wrong; names it.
+        ConfigurationError: a line is wrong; names it.
     """
     return _read(_parsed(text, name), text, name)
 
@@ -27,12 +27,12 @@ def read_sections(text: str, name: str = "policy.toml") -> dict[str, dict[str, A
     """Return what an administrator's file says under ``[default]`` and ``[ceiling]``, as written.
 
     Raises:
-        BadConfiguration: a line is wrong, or there is another section.
+        ConfigurationError: a line is wrong, or there is another section.
     """
     written = _parsed(text, name)
     for section, values in written.items():
         if section not in ("default", "ceiling") or not isinstance(values, dict):
-            raise BadConfiguration(
+            raise ConfigurationError(
                 f"{name}, line {_line_of(text, section)}: {section!r} is not known here; an administrator's policy has "
                 "the sections [default] and [ceiling]"
             )
@@ -52,21 +52,21 @@ def _parsed(text: str, name: str) -> dict[str, Any]:
         place = re.search(r"line (\d+)", str(error))
         line = int(place[1]) if place else text.count("\n") + 1
         what = re.sub(r"\s*\(at .*\)", "", str(error))
-        raise BadConfiguration(f"{name}, line {line}: this is no TOML: {what}") from None
+        raise ConfigurationError(f"{name}, line {line}: this is no TOML: {what}") from None
 
 
 def _read(written: Mapping[str, Any], text: str, name: str, section: str = "") -> dict[str, Any]:
     for key, value in written.items():
         try:
             read_value(key, value)
-        except BadConfiguration as error:
-            raise BadConfiguration(f"{name}, line {_line_of(text, key, section)}: {error}") from None
+        except ConfigurationError as error:
+            raise ConfigurationError(f"{name}, line {_line_of(text, key, section)}: {error}") from None
     try:
         return read_values(written)
-    except BadConfiguration as error:
+    except ConfigurationError as error:
         # Each field is right by itself: what is wrong is one that has a meaning only beside another.
         alone = next((key for key in written if key in BESIDE_CALENDAR), "")
-        raise BadConfiguration(f"{name}, line {_line_of(text, alone, section)}: {error}") from None
+        raise ConfigurationError(f"{name}, line {_line_of(text, alone, section)}: {error}") from None
 
 
 def _line_of(text: str, key: str, section: str = "") -> int:
@@ -87,7 +87,7 @@ def with_field(text: str, key: str, value: Any) -> str:
     """Return a policy file in which `key` has another value; None removes it. Comments and order stay.
 
     Raises:
-        BadConfiguration: the field, the value, or the file as it would be is wrong.
+        ConfigurationError: the field, the value, or the file as it would be is wrong.
     """
     import tomlkit
 
@@ -123,14 +123,14 @@ def load(file: Path) -> str:
     """Return the text of a policy file; empty when there is none.
 
     Raises:
-        BadConfiguration: it cannot be read.
+        ConfigurationError: it cannot be read.
     """
     try:
         return file.read_text("utf-8")
     except FileNotFoundError:
         return ""
     except (OSError, UnicodeDecodeError) as error:
-        raise BadConfiguration(f"{file} cannot be read: {error}") from None
+        raise ConfigurationError(f"{file} cannot be read: {error}") from None
 
 
 def save(file: Path, text: str) -> None:

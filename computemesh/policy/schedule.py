@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from zoneinfo import ZoneInfo
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 WEEKDAYS, WEEKENDS, DAILY, HOLIDAYS = "weekdays", "weekends", "daily", "holidays"
@@ -164,7 +164,7 @@ def calendar_of(texts: str | Sequence[str], holidays: Iterable[dt.date | str] = 
     """Read a calendar of one or several windows.
 
     Raises:
-        BadConfiguration: a window, date or zone cannot be read; names it.
+        ConfigurationError: a window, date or zone cannot be read; names it.
     """
     lines = [texts] if isinstance(texts, str) else list(texts)
     check_zone(zone)
@@ -180,12 +180,12 @@ def check_zone(name: str) -> None:
     """Check a time zone's name; empty is allowed.
 
     Raises:
-        BadConfiguration: there is no such zone.
+        ConfigurationError: there is no such zone.
     """
     try:
         _zone(name)
     except (KeyError, ValueError, OSError):
-        raise BadConfiguration(f"{name!r} is no time zone: give one such as Europe/Berlin") from None
+        raise ConfigurationError(f"{name!r} is no time zone: give one such as Europe/Berlin") from None
 
 
 def _window(text: str) -> Window | None:
@@ -194,14 +194,14 @@ def _window(text: str) -> Window | None:
     if words == [NEVER]:
         return None
     if not words or len(words) > 2:
-        raise BadConfiguration(f"{text!r} is no calendar: {EXAMPLE}")
+        raise ConfigurationError(f"{text!r} is no calendar: {EXAMPLE}")
     start, end = _times(words[1], text) if len(words) == 2 else (0, MINUTES)
     dates = _DATES.fullmatch(words[0])
     if dates:
         first = _date(dates[1])
         last = _date(dates[2]) if dates[2] else first
         if last < first:
-            raise BadConfiguration(f"{text!r} ends before it begins")
+            raise ConfigurationError(f"{text!r} ends before it begins")
         return Window(text.strip(), first=first, last=last, start=start, end=end)
     if words[0] == HOLIDAYS:
         return Window(text.strip(), holidays=True, start=start, end=end)
@@ -226,7 +226,7 @@ def _days(part: str, text: str) -> set[int]:
     try:
         begin, end = (DAYS.index(day[:3]) for day in (first, last or first))
     except ValueError:
-        raise BadConfiguration(f"{text!r} is no calendar: {part!r} is no day; {EXAMPLE}") from None
+        raise ConfigurationError(f"{text!r} is no calendar: {part!r} is no day; {EXAMPLE}") from None
     return {day % 7 for day in range(begin, end + 1 if end >= begin else end + 8)}
 
 
@@ -238,11 +238,11 @@ def _times(word: str, text: str) -> tuple[int, int]:
         start, end = (60 * hour + minute for hour, minute in zip(hours, minutes, strict=True))
         if start < MINUTES and end <= MINUTES and max(minutes) < 60 and start != end:
             return start, end or MINUTES
-    raise BadConfiguration(f"{text!r} is no calendar: {word!r} is no time of day; {EXAMPLE}")
+    raise ConfigurationError(f"{text!r} is no calendar: {word!r} is no time of day; {EXAMPLE}")
 
 
 def _date(text: str) -> dt.date:
     try:
         return dt.date.fromisoformat(text)
     except ValueError:
-        raise BadConfiguration(f"{text!r} is no date: give one such as 2026-12-24") from None
+        raise ConfigurationError(f"{text!r} is no date: give one such as 2026-12-24") from None

@@ -6,7 +6,7 @@ import ipaddress
 import re
 from typing import Any
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.requirements import requirement_from
 from computemesh.policy.schedule import calendar_of, check_zone
 from computemesh.utils.time import seconds_in
@@ -75,7 +75,7 @@ def read_rate(value: Any) -> float:
         return float("inf")
     try:
         return requirement_from({"network": value}).network
-    except BadRequirement:
+    except InvalidRequirementError:
         raise ValueError("give a rate such as '50 Mbit/s', or 'any'") from None
 
 

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import cache
 from pathlib import Path
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.sandbox import landlock
 from computemesh.sandbox.confinement import Confinement
 from computemesh.sandbox.layers import SYSTEM, Layer, Limits, Sandbox, editable, guest_user, python_paths
@@ -145,7 +145,7 @@ def choose_sandbox(setting: str, home: Path, secrets: Iterable[Path] = ()) -> Sc
 
     Raises
     ------
-    BadConfiguration
+    ConfigurationError
         `setting` names a layer that does not work here.
     """
     explicit = f"computemesh.driver.sandbox is {setting}"
@@ -161,7 +161,7 @@ def choose_sandbox(setting: str, home: Path, secrets: Iterable[Path] = ()) -> Sc
             return replace(sandbox, reason="; ".join(reasons) if setting == AUTO else explicit)
         reasons.append(f"{sandbox} does not work here: {failure}")
     if setting != AUTO:
-        raise BadConfiguration(f"{explicit}, but {'; '.join(reasons)}. Set it to auto, or install what is missing")
+        raise ConfigurationError(f"{explicit}, but {'; '.join(reasons)}. Set it to auto, or install what is missing")
     return replace(template, reason="; ".join(reasons))
 
 
@@ -186,7 +186,7 @@ def available_sandboxes() -> tuple[Layer, ...]:
         for layer in (*ISOLATING, Layer.SECCOMP):
             try:
                 working.append(choose_sandbox(layer, Path(home)).layer)
-            except BadConfiguration:
+            except ConfigurationError:
                 continue
     return tuple(working)
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh.config import value
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.sandbox import landlock
 from computemesh.sandbox import seccomp as system_calls
 from computemesh.sandbox.landlock import LINUX
@@ -80,13 +80,13 @@ def configured_layer(key: str) -> str:
 
     Raises
     ------
-    BadConfiguration
+    ConfigurationError
         The setting has any other value.
     """
     setting = value(key)
     name = "off" if setting is False else str(setting)  # YAML reads a bare off as False
     if name not in (AUTO, *Layer):
-        raise BadConfiguration(f"computemesh.{key} is {name!r}: set it to auto, bubblewrap, landlock, seccomp or off")
+        raise ConfigurationError(f"computemesh.{key} is {name!r}: set it to auto, bubblewrap, landlock, seccomp or off")
     return name
 
 
@@ -102,11 +102,11 @@ def folders(which: str) -> tuple[str, ...]:
     """Return the folders that the configuration lets tasks ``read`` or ``write`` as well.
 
     Raises:
-        BadConfiguration: a value is no list of absolute paths.
+        ConfigurationError: a value is no list of absolute paths.
     """
     found: object = value(f"agent.guests.{which}")
     if isinstance(found, str):
         found = [found]
     if not isinstance(found, list | tuple) or not all(isinstance(each, str) and each[:1] == "/" for each in found):
-        raise BadConfiguration(f"computemesh.agent.guests.{which} is {found!r}: set it to a list of absolute paths")
+        raise ConfigurationError(f"computemesh.agent.guests.{which} is {found!r}: set it to a list of absolute paths")
     return tuple(found)

@@ -17,7 +17,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from computemesh.exceptions import NotTrusted
+from computemesh.exceptions import AuthenticationError
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
@@ -171,7 +171,7 @@ def sign(
     """Return a certificate for the key in `request`, saying `role` and `name` whatever the request says.
 
     Raises:
-        NotTrusted: the request is not one, or not signed by its own key.
+        AuthenticationError: the request is not one, or not signed by its own key.
     """
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
@@ -180,9 +180,11 @@ def sign(
     try:
         asked: CertificateSigningRequest = x509.load_pem_x509_csr(request)
     except ValueError:
-        raise NotTrusted("The signing request is not one: ask again with `mesh join` or `mesh login`") from None
+        raise AuthenticationError(
+            "The signing request is not one: ask again with `mesh join` or `mesh login`"
+        ) from None
     if not asked.is_signature_valid:
-        raise NotTrusted("The signing request is not signed by its own key")
+        raise AuthenticationError("The signing request is not signed by its own key")
     key, authority_certificate = authority
     alternatives: list[GeneralName] = [x509.UniformResourceIdentifier(f"mesh://{role}/{name}")]
     for address in addresses:

@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.exceptions import NoMesh, NotTrusted
+from computemesh.exceptions import AuthenticationError, NotConnectedError
 from computemesh.security.certificates import MeshContext, Role, lifetime_of
 
 HOME_VARIABLE = "COMPUTEMESH_HOME"
@@ -120,8 +120,8 @@ def load_identity(folder: Path) -> Identity:
     """Read a stored identity.
 
     Raises:
-        NoMesh: there is none in `folder`.
-        NotTrusted: its files cannot be used.
+        NotConnectedError: there is none in `folder`.
+        AuthenticationError: its files cannot be used.
     """
     file = folder / "identity.json"
     try:
@@ -135,21 +135,23 @@ def load_identity(folder: Path) -> Identity:
             tuple(str(address) for address in about.get("earlier", ())),
         )
     except FileNotFoundError:
-        raise NoMesh(f"No mesh is known in {folder}") from None
+        raise NotConnectedError(f"No mesh is known in {folder}") from None
     except (OSError, ValueError, KeyError, TypeError) as error:
-        raise NotTrusted(f"{file} cannot be used ({error}): remove {folder} and join or log in again") from None
+        raise AuthenticationError(
+            f"{file} cannot be used ({error}): remove {folder} and join or log in again"
+        ) from None
 
 
 def find_identity(home: Path) -> Identity:
     """Return the identity that a person uses here: what `mesh login` made, else the driver's administrator.
 
     Raises:
-        NoMesh: neither exists.
+        NotConnectedError: neither exists.
     """
     for name in ("user", "admin"):
         if (home / name / "identity.json").exists():
             return load_identity(home / name)
-    raise NoMesh(
+    raise NotConnectedError(
         f"No mesh is known in {home}: log in with `mesh login HOST --token … --ca …`. Your administrator prints this "
         "command with `mesh token create --role user`. To start a new mesh, run `mesh up`"
     )

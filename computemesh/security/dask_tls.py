@@ -8,7 +8,7 @@ from typing import Any
 
 from distributed.security import Security
 
-from computemesh.exceptions import BadConfiguration, ComputeMeshError
+from computemesh.exceptions import ComputeMeshError, ConfigurationError
 from computemesh.net.api_client import DriverClient, Status
 from computemesh.security.allowlist import Allowlist, AllowlistUpdate
 from computemesh.security.certificates import MeshContext, Role
@@ -52,7 +52,7 @@ class MeshSecurity(Security):
 
     def _context(self, role: str, server: bool) -> ssl.SSLContext:
         if self._client_only and (server or role != "client"):
-            raise BadConfiguration(
+            raise ConfigurationError(
                 f"A {role} without a verifier would accept revoked nodes: start it with `mesh join` or `mesh up`"
             )
         found = self._contexts.get((role, server))

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.exceptions import NoMesh
+from computemesh.exceptions import NotConnectedError
 from computemesh.security.certificates import Role, key_pem, new_key, new_request
 from computemesh.security.credentials import Identity, save_identity
 
@@ -62,7 +62,7 @@ def delegated_identity() -> Identity:
     """Return the identity of the user that this task runs for; asked for once, then the same.
 
     Raises:
-        NoMesh: this is no task's process.
+        NotConnectedError: this is no task's process.
         Refused: the scheduler or the driver says no.
     """
     global _identity, _identity_pid
@@ -75,11 +75,11 @@ def ask_again(known: Identity | None) -> Identity:
     """Ask for a new certificate, of a new key, and put it in the place of the one before.
 
     Raises:
-        NoMesh: this is no task's process.
+        NotConnectedError: this is no task's process.
         Refused: the scheduler or the driver says no.
     """
     if _asker is None:
-        raise NoMesh("Only a task that runs in a capsule can ask for the right to use the mesh")
+        raise NotConnectedError("Only a task that runs in a capsule can ask for the right to use the mesh")
     key = new_key()
     answer = _asker(new_request(key, known.name if known else "task"))
     identity = Identity(Path(answer.home, FOLDER), Role.USER, answer.user, answer.driver, delegated=True)

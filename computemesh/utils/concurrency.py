@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 
-class HeldElsewhere(Exception):
+class LockHeldError(Exception):
     """Another process holds the lock.
 
     Attributes:
@@ -30,7 +30,7 @@ def held(file: Path, wait: bool = False) -> Iterator[None]:
     """Hold the lock `file` within the block; with `wait`, until others have released it.
 
     Raises:
-        HeldElsewhere: another process holds it, and `wait` is not set.
+        LockHeldError: another process holds it, and `wait` is not set.
     """
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     descriptor = os.open(file, os.O_RDWR | os.O_CREAT, 0o600)
@@ -38,7 +38,7 @@ def held(file: Path, wait: bool = False) -> Iterator[None]:
         try:
             _lock(descriptor, wait)
         except OSError:
-            raise HeldElsewhere(os.read(descriptor, 32).decode("ascii", "replace").strip()) from None
+            raise LockHeldError(os.read(descriptor, 32).decode("ascii", "replace").strip()) from None
         os.ftruncate(descriptor, 0)
         os.write(descriptor, str(os.getpid()).encode())
         yield

@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import Any
 
 from computemesh.driver.accounting.usage import HOUR, Place, Usage
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 
 KINDS = ("node", "pool", "site", "day")
 DAY_SECONDS = 86400.0
@@ -35,14 +35,14 @@ def prices_of(written: Mapping[str, Any]) -> Prices:
     """Read the configured price list.
 
     Raises:
-        BadConfiguration: a price is no number of 0 or more; names it.
+        ConfigurationError: a price is no number of 0 or more; names it.
     """
     gpus = written.get("gpus", {})
     listed = {name: written[name] for name in ("core-hour", "gpu-hour")}
     listed |= {f"gpus.{name}": price for name, price in gpus.items()}
     for name, price in listed.items():
         if isinstance(price, bool) or not isinstance(price, int | float) or price < 0:
-            raise BadConfiguration(f"computemesh.savings.{name} is {price!r}: set it to a price of 0 or more an hour")
+            raise ConfigurationError(f"computemesh.savings.{name} is {price!r}: set it to a price of 0 or more an hour")
     return Prices(str(written["currency"]), written["core-hour"], written["gpu-hour"], dict(gpus))
 
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, fields, replace
 from operator import add, attrgetter
 from pathlib import Path
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import NodeFacts, Sample
 
 HOUR = 3600
@@ -115,7 +115,7 @@ class Ledger:
             self._base.execute("PRAGMA synchronous=FULL")
             self._base.executescript(_SCHEMA)
         except (sqlite3.Error, OSError) as error:
-            raise BadConfiguration(
+            raise ConfigurationError(
                 f"The ledger {file} cannot be used ({error}): restore it from a backup, or move it away to begin anew"
             ) from None
         self._heads: dict[str, tuple[int, int]] = {

@@ -7,7 +7,7 @@ from typing import Any
 
 from tornado import web
 
-from computemesh.exceptions import ComputeMeshError, NotTrusted, Refused
+from computemesh.exceptions import AuthenticationError, ComputeMeshError, Refused
 
 
 class JsonHandler(web.RequestHandler):
@@ -39,7 +39,7 @@ class JsonHandler(web.RequestHandler):
         error = kwargs.get("exc_info", (None, None, None))[1]
         if isinstance(error, Refused):
             self.answer({"error": str(error)}, error.status)
-        elif isinstance(error, NotTrusted):
+        elif isinstance(error, AuthenticationError):
             self.answer({"error": str(error)}, 401)
         elif isinstance(error, ComputeMeshError):
             self.answer({"error": str(error)}, 400)

@@ -15,7 +15,7 @@ from computemesh.driver.core import Driver
 from computemesh.driver.nodes.labels import label
 from computemesh.driver.scheduler.migration_relay import migrate
 from computemesh.driver.state.model import Record
-from computemesh.exceptions import NotTrusted, Refused
+from computemesh.exceptions import AuthenticationError, Refused
 from computemesh.protocol.control import plain
 from computemesh.security.certificates import Peer, Role, peer_of
 
@@ -322,7 +322,7 @@ class Events(Handler):
         def hear(record: Record) -> None:
             try:
                 self.driver.rights.not_revoked(self.peer)
-            except NotTrusted:
+            except AuthenticationError:
                 self._gone.set()
                 return
             # A reader that is a thousand events behind is cut rather than let grow: it can ask again.

@@ -11,7 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 
-from computemesh.exceptions import NotTrusted
+from computemesh.exceptions import AuthenticationError
 from computemesh.security.certificates import (
     Role,
     certificate_digest,
@@ -78,7 +78,7 @@ class Authority:
         """Sign `request` for `role` and `name`.
 
         Raises:
-            NotTrusted: the request is not usable.
+            AuthenticationError: the request is not usable.
         """
         signed = sign((self.key, self.certificate), request, role, name, addresses, now, lifetime)
         return Granted(certificate_pem(signed), signed.serial_number, signed.not_valid_after_utc.timestamp())
@@ -88,7 +88,7 @@ def open_authority(folder: Path, now: datetime.datetime) -> Authority:
     """Return the CA kept in `folder`, making it at the first start.
 
     Raises:
-        NotTrusted: its files are there but cannot be used.
+        AuthenticationError: its files are there but cannot be used.
     """
     key_file, certificate_file = folder / "authority.key", folder / "authority.crt"
     if not key_file.exists() and not certificate_file.exists():
@@ -100,12 +100,14 @@ def open_authority(folder: Path, now: datetime.datetime) -> Authority:
         loaded = serialization.load_pem_private_key(key_file.read_bytes(), None)
         certificate = x509.load_pem_x509_certificate(certificate_file.read_bytes())
     except (OSError, ValueError) as error:
-        raise NotTrusted(
+        raise AuthenticationError(
             f"The mesh's CA in {folder} cannot be used ({error}): restore both authority files from a backup; "
             "without them every node would have to join a new mesh"
         ) from None
     if not isinstance(loaded, EllipticCurvePrivateKey) or loaded.public_key() != certificate.public_key():
-        raise NotTrusted(f"In {folder}, authority.key is not the key of authority.crt: restore both from one backup")
+        raise AuthenticationError(
+            f"In {folder}, authority.key is not the key of authority.crt: restore both from one backup"
+        )
     return Authority(loaded, certificate)
 
 

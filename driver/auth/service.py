@@ -13,7 +13,7 @@ from computemesh import config
 from computemesh.driver.auth.ca import Authority, Granted
 from computemesh.driver.auth.tokens import RateLimit, Token, fault_of, new_token, split
 from computemesh.driver.state.model import Books, Record
-from computemesh.exceptions import NotTrusted, Refused
+from computemesh.exceptions import AuthenticationError, Refused
 from computemesh.net.api_client import Versions, own_versions
 from computemesh.protocol.control import DelegateAnswer, DelegateRequest, plain, typed
 from computemesh.security.certificates import Peer, Role, new_key, new_request
@@ -230,7 +230,7 @@ class Rights:
             return self._settings.authority.grant(
                 request.encode(), role, name, addresses, now, lifetime or self._settings.certificate_lifetime
             )
-        except NotTrusted as error:
+        except AuthenticationError as error:
             raise Refused(str(error), 400) from None
 
     def _issued(self, granted: Granted, role: Role, name: str, text: str, delegated_to: str = "") -> None:
@@ -297,7 +297,7 @@ class Rights:
         """Return `peer` if its certificate counts.
 
         Raises:
-            NotTrusted: it has none, the driver did not issue it, or it was revoked or has expired.
+            AuthenticationError: it has none, the driver did not issue it, or it was revoked or has expired.
         """
         peer = self.not_revoked(peer)
         issued = self._books.certificates.get(peer.serial)
@@ -305,7 +305,9 @@ class Rights:
             raise _unlisted(peer)
         # TLS checks expiry only once, and a connection can carry many requests.
         if issued.expires < self._wall():
-            raise NotTrusted(f"The certificate of {peer.name} has expired: ask your administrator for a new token")
+            raise AuthenticationError(
+                f"The certificate of {peer.name} has expired: ask your administrator for a new token"
+            )
         return peer
 
     def not_revoked(self, peer: Peer | None) -> Peer:
@@ -315,19 +317,21 @@ class Rights:
 
         Raises
         ------
-        NotTrusted
+        AuthenticationError
             The certificate was revoked, or the name has no valid certificate.
         """
         if peer is None:
-            raise NotTrusted("This needs a certificate of the mesh: join or log in first")
+            raise AuthenticationError("This needs a certificate of the mesh: join or log in first")
         if peer.serial in self._books.denied:
-            raise NotTrusted(f"The certificate of {peer.name} was revoked: ask your administrator for a new token")
+            raise AuthenticationError(
+                f"The certificate of {peer.name} was revoked: ask your administrator for a new token"
+            )
         if peer.serial not in self._books.certificates and self._books.holder_of(peer.name, self._wall()) is None:
             raise _unlisted(peer)
         return peer
 
 
-def _unlisted(peer: Peer) -> NotTrusted:
-    return NotTrusted(
+def _unlisted(peer: Peer) -> AuthenticationError:
+    return AuthenticationError(
         f"The certificate of {peer.name} is not on the driver's list: ask your administrator for a new token"
     )

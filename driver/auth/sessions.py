@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from computemesh.exceptions import NotTrusted
+from computemesh.exceptions import AuthenticationError
 from computemesh.security.certificates import Peer
 
 SECRET_SECONDS = 600.0
@@ -58,7 +58,7 @@ class SignedIn:
         """Trade a secret for a cookie's value, which counts for `lasts` seconds.
 
         Raises:
-            NotTrusted: it does not count, or no longer.
+            AuthenticationError: it does not count, or no longer.
         """
         return self.admit(self._counts(self._secrets.pop(_hash(secret), None)), self.lasts)
 
@@ -72,13 +72,13 @@ class SignedIn:
         """Return who is signed in with a cookie.
 
         Raises:
-            NotTrusted: nobody, or somebody who no longer counts.
+            AuthenticationError: nobody, or somebody who no longer counts.
         """
         return self._counts(self._passes().get(_hash(cookie)))
 
     def _counts(self, found: Pass | None) -> Peer:
         if found is None or found.until <= self._clock():
-            raise NotTrusted(f"You are not signed in here: {self._how}")
+            raise AuthenticationError(f"You are not signed in here: {self._how}")
         return self._trusted(found.peer)
 
 

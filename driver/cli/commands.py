@@ -266,14 +266,14 @@ def _lifetime(given: str | None) -> float:
     from dask.utils import parse_timedelta
 
     from computemesh import config
-    from computemesh.exceptions import BadConfiguration
+    from computemesh.exceptions import ConfigurationError
 
     if given is None:
         return config.seconds("driver.token-lifetime")
     try:
         return float(parse_timedelta(given))
     except (TypeError, ValueError, KeyError):
-        raise BadConfiguration(
+        raise ConfigurationError(
             f"--expires {given!r} is no duration: give one such as '30 minutes' or '2 days'"
         ) from None
 
@@ -324,13 +324,13 @@ def create_token(
     """Make a token and print the command that uses it. The secret is shown once and stored nowhere."""
     import ipaddress
 
-    from computemesh.exceptions import BadConfiguration
+    from computemesh.exceptions import ConfigurationError
 
     for network in networks:
         try:
             ipaddress.ip_network(network, strict=False)
         except ValueError:
-            raise BadConfiguration(f"--from {network!r} is no network: give one such as 10.0.0.0/8") from None
+            raise ConfigurationError(f"--from {network!r} is no network: give one such as 10.0.0.0/8") from None
     client = administer(home)
     body = {"role": role, "name": name, "lifetime": _lifetime(expires), "uses": uses}
     made = client.post("/v1/tokens", {**body, "networks": list(networks), "pools": list(pools)})
@@ -357,12 +357,12 @@ def msi(file: Path, home: Path | None) -> None:
     from computemesh import __version__
     from computemesh.driver.deploy.installer import own_wheel
     from computemesh.driver.deploy.msi import build
-    from computemesh.exceptions import BadConfiguration
+    from computemesh.exceptions import ConfigurationError
 
     client = administer(home)
     status = client.status()
     if status.versions.computemesh != __version__:
-        raise BadConfiguration(f"The driver is {status.versions.computemesh}, this is {__version__}: run it there")
+        raise ConfigurationError(f"The driver is {status.versions.computemesh}, this is {__version__}: run it there")
     build(file, own_wheel(), client.identity.driver, status.mesh, status.versions.python)
     click.echo(f"{file} is written. On Windows: msiexec /i {file.name} TOKEN=…, from `mesh token create`.")
 

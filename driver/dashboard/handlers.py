@@ -23,7 +23,7 @@ from computemesh.driver.auth.sessions import Pass, SignedIn
 from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.feed import Feed
 from computemesh.driver.dashboard.page import browser_peer, page_routes
-from computemesh.exceptions import BadConfiguration, ComputeMeshError, NotTrusted, Refused
+from computemesh.exceptions import AuthenticationError, ComputeMeshError, ConfigurationError, Refused
 from computemesh.models.node import Harvest, Health
 from computemesh.protocol.control import plain
 from computemesh.security.certificates import MeshContext, Peer, Role, names_in
@@ -159,12 +159,12 @@ class PublicPage:
         """Return what to listen with.
 
         Raises:
-            BadConfiguration: the files cannot be used.
+            ConfigurationError: the files cannot be used.
         """
         try:
             return MeshContext.public(self.certificate, self.key)
         except OSError as error:
-            raise BadConfiguration(
+            raise ConfigurationError(
                 f"The page's certificate {self.certificate} with the key {self.key} cannot be used ({error}): give "
                 "others with --ui-cert and --ui-key, or `--ui-cert none`"
             ) from None
@@ -181,17 +181,19 @@ def page_asked(
     """Return what the options of `mesh up` make of what it was the last time; ``none`` as certificate ends it.
 
     Raises:
-        BadConfiguration: a certificate comes without its key, or either without the other.
+        ConfigurationError: a certificate comes without its key, or either without the other.
     """
     if certificate == "none":
         return None
     if (certificate is None) != (key is None):
-        raise BadConfiguration("A certificate for the page needs its key: give both --ui-cert and --ui-key")
+        raise ConfigurationError("A certificate for the page needs its key: give both --ui-cert and --ui-key")
     if certificate is not None and key is not None:
         page = PublicPage(Path(certificate).absolute(), key.absolute(), port or PORT)
     elif usual is None:
         if port is not None:
-            raise BadConfiguration("--ui-port is where the page has a certificate of its own: give --ui-cert, --ui-key")
+            raise ConfigurationError(
+                "--ui-port is where the page has a certificate of its own: give --ui-cert, --ui-key"
+            )
         return None
     else:
         page = PublicPage(usual.certificate, usual.key, port or usual.port)
@@ -214,11 +216,11 @@ def still_trusted(driver: Driver, peer: Peer) -> Peer:
     """Return `peer` while the certificate with which the session was asked for counts.
 
     Raises:
-        NotTrusted: it has expired, or was revoked.
+        AuthenticationError: it has expired, or was revoked.
     """
     issued = driver.books.certificates.get(peer.serial)
     if issued is None or issued.expires <= time.time():
-        raise NotTrusted(f"The certificate with which you signed in has expired: {HOW}")
+        raise AuthenticationError(f"The certificate with which you signed in has expired: {HOW}")
     return driver.rights.trusted(peer)
 
 

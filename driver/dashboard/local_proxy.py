@@ -17,7 +17,7 @@ from computemesh.dashboard.feed_client import Upstream
 from computemesh.driver.api.base import JsonHandler
 from computemesh.driver.auth.sessions import SignedIn
 from computemesh.driver.dashboard.page import browser_peer, page_routes
-from computemesh.exceptions import BadConfiguration, Refused
+from computemesh.exceptions import ConfigurationError, Refused
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.dashboard import FOR_NODES, FOR_OWNERS, FOR_TASKS, QUESTIONS
 from computemesh.security.certificates import Peer
@@ -123,15 +123,17 @@ async def serve_page(home: Path, port: int | None, ready: Callable[[Identity, st
     """Serve the page until cancelled; `ready` is told as whom, and the address that signs a browser in once.
 
     Raises:
-        NoMesh: nobody has logged in here.
-        BadConfiguration: `port` is in use; without one, the usual or else a free one is taken.
+        NotConnectedError: nobody has logged in here.
+        ConfigurationError: `port` is in use; without one, the usual or else a free one is taken.
     """
     identity = find_identity(home)
     try:
         sockets = netutil.bind_sockets(port or PORT, HOST)
     except OSError as error:
         if port is not None:
-            raise BadConfiguration(f"Port {port} cannot be used ({error.strerror}): give another with --port") from None
+            raise ConfigurationError(
+                f"Port {port} cannot be used ({error.strerror}): give another with --port"
+            ) from None
         sockets = netutil.bind_sockets(0, HOST)
     signed_in = SignedIn(lambda peer: peer, HOW, LASTS)
     upstream = Upstream(lambda: find_identity(home))

@@ -16,7 +16,7 @@ from tornado import web
 
 from computemesh.driver.api.base import JsonHandler
 from computemesh.driver.auth.sessions import SignedIn
-from computemesh.exceptions import NotTrusted, Refused
+from computemesh.exceptions import AuthenticationError, Refused
 from computemesh.protocol.dashboard import orders_of
 from computemesh.security.certificates import Peer
 
@@ -51,7 +51,7 @@ def browser_peer(request: Any, signed_in: SignedIn) -> Peer:
 
     Raises:
         Refused: another site's page sent it.
-        NotTrusted: nobody is signed in with that browser.
+        AuthenticationError: nobody is signed in with that browser.
     """
     refuse_other_pages(request)
     cookie = request.cookies.get(cookie_name(request))
@@ -102,7 +102,7 @@ class Session(JsonHandler):
         """Say who this is, and what the page may offer."""
         try:
             peer = browser_peer(self.request, self._signed_in)
-        except NotTrusted as error:
+        except AuthenticationError as error:
             self.answer({"error": str(error), "takes_tokens": self._by_token is not None}, 401)
             return
         self.answer({"name": peer.name, "orders": orders_of(peer.role)})

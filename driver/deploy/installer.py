@@ -26,7 +26,7 @@ from urllib.request import url2pathname
 
 from computemesh import __version__
 from computemesh.driver.auth.tokens import RateLimit
-from computemesh.exceptions import BadConfiguration, ComputeMeshError, Refused
+from computemesh.exceptions import ComputeMeshError, ConfigurationError, Refused
 from computemesh.net.api_client import own_versions
 from computemesh.security.credentials import Identity
 
@@ -57,7 +57,7 @@ def own_wheel() -> Wheel:
     """Return the running ComputeMesh; takes some seconds from a source tree.
 
     Raises:
-        BadConfiguration: it cannot be built, with what pip says.
+        ConfigurationError: it cannot be built, with what pip says.
     """
     found = distribution(NAME)
     source = source_of(found)
@@ -108,7 +108,7 @@ def built(source: Path) -> dict[str, bytes]:
         ran = subprocess.run([*pip, *how, "-w", folder, str(copy)], capture_output=True, text=True, check=False)
         wheels = list(Path(folder).glob("*.whl"))
         if ran.returncode or not wheels:
-            raise BadConfiguration(f"ComputeMesh cannot be built from {source}: {ran.stderr.strip()[-500:]}")
+            raise ConfigurationError(f"ComputeMesh cannot be built from {source}: {ran.stderr.strip()[-500:]}")
         with zipfile.ZipFile(wheels[0]) as archive:
             return {name: archive.read(name) for name in archive.namelist() if not name.endswith("/")}
 
@@ -170,7 +170,7 @@ class Offer:
         """Return the wheel of the version that runs here.
 
         Raises:
-            BadConfiguration: it cannot be built.
+            ConfigurationError: it cannot be built.
         """
         async with self._making:
             if self._wheel is None:

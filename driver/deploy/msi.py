@@ -14,7 +14,7 @@ from pathlib import Path
 from xml.sax.saxutils import quoteattr
 
 from computemesh.driver.deploy.installer import Wheel
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 
 FAMILY = uuid.UUID("6d1c2ab1-3b63-4d2e-9f0b-7f6a1f4f1c11")
 """Of all packages of ComputeMesh. None replaces another: `mesh upgrade` does that."""
@@ -66,7 +66,7 @@ def build(target: Path, wheel: Wheel, driver: str, ca: str, python: str) -> None
     """Write the package to `target`; machines that install it join `driver` (``HOST:PORT``) of the CA `ca`.
 
     Raises:
-        BadConfiguration: wixl is not here, or refuses.
+        ConfigurationError: wixl is not here, or refuses.
     """
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, wheel.name).write_bytes(wheel.data)
@@ -86,6 +86,6 @@ def build(target: Path, wheel: Wheel, driver: str, ca: str, python: str) -> None
         try:
             ran = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
         except FileNotFoundError:
-            raise BadConfiguration("The Windows package is written by wixl: apt install wixl") from None
+            raise ConfigurationError("The Windows package is written by wixl: apt install wixl") from None
         if ran.returncode or ran.stderr:
-            raise BadConfiguration(f"wixl could not write the Windows package: {ran.stderr.strip()}")
+            raise ConfigurationError(f"wixl could not write the Windows package: {ran.stderr.strip()}")

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.policy.parser import load, read_sections
 from computemesh.protocol.control import plain
 
@@ -31,7 +31,7 @@ class OwnerRules:
             if text == self._text:
                 return
             rules = read_sections(text, str(self._file))
-        except BadConfiguration as error:
+        except ConfigurationError as error:
             if str(error) != self._error:
                 self._error = str(error)
                 self._record("policy-refused", f"{error}; the last good rules count")

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import Harvest, Health, Node, NodeFacts, enclosing_sites
 from computemesh.models.requirements import requirement_from
 from computemesh.placement import expressions as conditions
@@ -80,7 +80,7 @@ def rules_of(written: Mapping[str, Any]) -> tuple[Rule, ...]:
     """Read the configuration's rules.
 
     Raises:
-        BadConfiguration: a name or rule cannot be used; says which.
+        ConfigurationError: a name or rule cannot be used; says which.
     """
     return tuple(_rule(str(pool), text) for pool, text in written.items())
 
@@ -88,7 +88,7 @@ def rules_of(written: Mapping[str, Any]) -> tuple[Rule, ...]:
 def _rule(pool: str, text: Any) -> Rule:
     where = f"computemesh.pools.{pool}"
     if not isinstance(text, str):
-        raise BadConfiguration(f"{where} is {text!r}: write a condition such as 'vram >= 8GB'")
+        raise ConfigurationError(f"{where} is {text!r}: write a condition such as 'vram >= 8GB'")
     try:
         requirement_from({"pool": pool})
         condition = conditions.read(text, FACTS, ("calendar",))
@@ -99,7 +99,7 @@ def _rule(pool: str, text: Any) -> Rule:
         # A rule that compares what cannot be compared fails here rather than at the first node.
         rule.holds(NodeFacts("any", site="here", ram=1, core_speed=1.0, os="linux", owner="somebody"), _ANY_TIME)
     except ValueError as error:
-        raise BadConfiguration(f"{where}: {error}") from None
+        raise ConfigurationError(f"{where}: {error}") from None
     return rule
 
 

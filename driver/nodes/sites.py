@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import NodeFacts
 from computemesh.net.enrollment import tailscale_status, tailscale_tags
 
@@ -42,13 +42,13 @@ def rules_of(written: Mapping[str, Any]) -> tuple[Rule, ...]:
     """Read the configuration's sites.
 
     Raises:
-        BadConfiguration: a name, subnet or tag cannot be used; says which.
+        ConfigurationError: a name, subnet or tag cannot be used; says which.
     """
     rules: list[Rule] = []
     for site, signs in written.items():
         where = f"computemesh.sites.{site}"
         if not SITE.fullmatch(str(site)):
-            raise BadConfiguration(f"{where}: name a site in lower case, as a path such as london/floor2")
+            raise ConfigurationError(f"{where}: name a site in lower case, as a path such as london/floor2")
         for sign in signs if isinstance(signs, list | tuple) else [signs]:
             if isinstance(sign, str) and sign.startswith(TAG):
                 rules.append(Rule(site, tag=sign))
@@ -56,7 +56,7 @@ def rules_of(written: Mapping[str, Any]) -> tuple[Rule, ...]:
             try:
                 rules.append(Rule(site, ipaddress.ip_network(str(sign), strict=False)))
             except ValueError:
-                raise BadConfiguration(
+                raise ConfigurationError(
                     f"{where}: {sign!r} is no subnet such as 10.1.2.0/24, nor a Tailscale tag such as tag:site-berlin"
                 ) from None
     return tuple(rules)
@@ -108,7 +108,7 @@ class Sites:
                 tags = tailscale_tags(await asyncio.to_thread(self._status))
                 if tags != self._tags:
                     self._tags, self._known = tags, {}
-            except BadConfiguration as error:
+            except ConfigurationError as error:
                 if str(error) != said:
                     said = str(error)
                     logger.warning("computemesh.sites names Tailscale's tags, and they cannot be known: %s", error)

@@ -21,7 +21,7 @@ import msgspec
 import psutil
 from tornado.netutil import bind_unix_socket
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.sandbox import scratch
 from computemesh.sandbox.layers import Layer
 from computemesh.sandbox.scheduler import SchedulerSandbox
@@ -109,7 +109,7 @@ class SchedulerProcess:
 
         Raises
         ------
-        BadConfiguration
+        ConfigurationError
             The file is damaged.
         """
         try:
@@ -117,7 +117,9 @@ class SchedulerProcess:
         except FileNotFoundError:
             return None
         except (OSError, msgspec.DecodeError) as error:
-            raise BadConfiguration(f"{file} cannot be read ({error}): stop the scheduler and remove the file") from None
+            raise ConfigurationError(
+                f"{file} cannot be read ({error}): stop the scheduler and remove the file"
+            ) from None
 
     @property
     def running(self) -> bool:

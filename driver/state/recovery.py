@@ -13,7 +13,7 @@ from pathlib import Path
 from computemesh.driver.auth.service import RESERVED
 from computemesh.driver.state.model import Books
 from computemesh.driver.state.sqlite import Journal, unusable
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 
 JOURNAL = Path("driver", "journal.sqlite")
 HEAD = Path("journal.head")
@@ -25,7 +25,7 @@ def open_journal(home: Path) -> Journal:
 
     Raises
     ------
-    BadConfiguration
+    ConfigurationError
         The mesh has a CA, and its journal is missing, damaged or outdated.
     """
     existing = _has_authority(home)
@@ -38,7 +38,7 @@ def open_journal(home: Path) -> Journal:
             journal.check_head(home / HEAD)
         else:
             journal.reset_head(home / HEAD)
-    except BadConfiguration:
+    except ConfigurationError:
         journal.close()
         raise
     return journal
@@ -78,18 +78,18 @@ def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
 
     Raises
     ------
-    BadConfiguration
+    ConfigurationError
         `home` has no mesh, or the journal is readable and does not contain a name in `revoke`.
     """
     if not _has_authority(home):
-        raise BadConfiguration(f"{home / 'driver'} has no CA: restore it from a backup, or give another --home")
+        raise ConfigurationError(f"{home / 'driver'} has no CA: restore it from a backup, or give another --home")
     try:
         with closing(Journal(home / JOURNAL)) as journal:
             books = journal.replay(Books())
-    except BadConfiguration:
+    except ConfigurationError:
         return RecoveryPlan(unreadable=True)
     if unknown := set(revoke) - {issued.name for issued in books.certificates.values()} - set(books.nodes):
-        raise BadConfiguration(
+        raise ConfigurationError(
             f"The journal does not contain {', '.join(sorted(unknown))}: check the spelling, or omit the name. "
             "A name that is not in the journal has no access"
         )
@@ -113,7 +113,7 @@ def apply_recovery(home: Path, plan: RecoveryPlan) -> None:
 
     Raises
     ------
-    BadConfiguration
+    ConfigurationError
         The files in `home` cannot be written.
     """
     try:
@@ -126,7 +126,7 @@ def apply_recovery(home: Path, plan: RecoveryPlan) -> None:
             _record_plan(journal, plan)
             journal.reset_head(home / HEAD)
     except (OSError, sqlite3.Error) as error:
-        raise BadConfiguration(f"Cannot write to {home} ({error}): fix that and run `mesh recover` again") from None
+        raise ConfigurationError(f"Cannot write to {home} ({error}): fix that and run `mesh recover` again") from None
 
 
 def _record_plan(journal: Journal, plan: RecoveryPlan) -> None:

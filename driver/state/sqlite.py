@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from computemesh.driver.state.model import Books, Record
-from computemesh.exceptions import BadConfiguration, DriverError
+from computemesh.exceptions import ConfigurationError, DriverError
 from computemesh.security.credentials import write_private
 
 KEPT = 100_000
@@ -41,9 +41,9 @@ CREATE TABLE IF NOT EXISTS about (name TEXT PRIMARY KEY, value TEXT NOT NULL);
 """
 
 
-def unusable(file: Path, reason: object) -> BadConfiguration:
+def unusable(file: Path, reason: object) -> ConfigurationError:
     """Return the error for a journal that the driver must not start with."""
-    return BadConfiguration(
+    return ConfigurationError(
         f"The journal {file} cannot be used ({reason}). Starting with it could undo revocations. "
         "Restore your newest backup if you have one, then run `mesh recover`"
     )
@@ -85,7 +85,7 @@ class Journal:
 
         Raises
         ------
-        BadConfiguration
+        ConfigurationError
             The database is damaged.
         """
         try:
@@ -124,7 +124,7 @@ class Journal:
 
         Raises
         ------
-        BadConfiguration
+        ConfigurationError
             Records are missing, or `head` cannot be read.
         """
         try:
@@ -166,7 +166,7 @@ class Journal:
             with self._base:
                 self._base.execute("INSERT OR REPLACE INTO about VALUES ('term', ?)", (str(term),))
         except sqlite3.Error as error:
-            raise BadConfiguration(
+            raise ConfigurationError(
                 f"The journal {self._file} cannot be written ({error}): check its permissions and the free disk space"
             ) from None
         return term

@@ -14,7 +14,7 @@ from functools import lru_cache
 from types import CodeType
 from typing import Any, TypeVar
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.checkpoint.loop_tracker import Track
 from computemesh.runtime import checkpoints as checkpointing
 from computemesh.utils.time import seconds_in
@@ -45,7 +45,7 @@ def resume(items: Iterable[Item], *, every: str | None = None) -> Iterator[Item]
 
     Raises:
         TypeError: it does not stand directly in a ``for`` statement, where it can find the function's variables.
-        BadRequirement: `every` is no time.
+        InvalidRequirementError: `every` is no time.
     """
     frame = sys._getframe(1)
     if not _in_for(frame.f_code, frame.f_lasti):
@@ -120,7 +120,9 @@ def _seconds(every: str | None) -> float | None:
         with suppress(ValueError):
             seconds = seconds_in(every)
     if not 0 < seconds < float("inf"):
-        raise BadRequirement(f"every={every!r} is not usable: give a time with its unit, such as '30 s' or '5 min'")
+        raise InvalidRequirementError(
+            f"every={every!r} is not usable: give a time with its unit, such as '30 s' or '5 min'"
+        )
     return seconds
 
 

@@ -36,7 +36,7 @@ class CannotSave(Exception):
     """Variables that cannot be pickled; the message names them."""
 
 
-class AnotherWay(Exception):
+class CheckpointMismatchError(Exception):
     """The new run has come to this loop with other variables than the one that was saved."""
 
 
@@ -83,7 +83,7 @@ class Variables:
         """Make the variables in `frame` what they were when `parts` were saved.
 
         Raises:
-            AnotherWay: the function has not the variables that it had then.
+            CheckpointMismatchError: the function has not the variables that it had then.
             Exception: whatever unpickling raises; nothing has been changed then.
         """
         contents, now, randomness = _Unpickler(parts, self._begun).load()
@@ -166,7 +166,7 @@ def _check(name: str, value: Any, content: Any) -> None:
     else:
         fits = type(value) not in _CONTAINERS or type(value) is type(content)
     if not fits:
-        raise AnotherWay(f"`{name}` is another one than it was")
+        raise CheckpointMismatchError(f"`{name}` is another one than it was")
 
 
 def _fill(value: Any, content: Any) -> None:
@@ -204,7 +204,7 @@ class _Unpickler(pickle.Unpickler):
 
     def persistent_load(self, name: str) -> Any:
         if name not in self._begun:
-            raise AnotherWay(f"`{name}` is not there")
+            raise CheckpointMismatchError(f"`{name}` is not there")
         return self._begun[name]
 
 

@@ -19,7 +19,7 @@ from pathlib import PurePath
 from types import FrameType
 from typing import Any
 
-from computemesh.kernel.checkpoint.frame_state import AnotherWay, CannotSave, Variables, pickled, unpickled
+from computemesh.kernel.checkpoint.frame_state import CannotSave, CheckpointMismatchError, Variables, pickled, unpickled
 from computemesh.runtime.checkpoints import Buffer, Keeper
 
 SHARE = 0.03
@@ -251,10 +251,12 @@ class Track:
                 held.append(item)
         try:
             if (done, order) != (mark.done, mark.order):
-                raise AnotherWay("its items come in another order than before; sort them")  # noqa: TRY301
+                raise CheckpointMismatchError("its items come in another order than before; sort them")  # noqa: TRY301
             loop.variables.put_back(frame, mark.variables)
         except Exception as error:  # unpickling runs the user's own code
-            self._refuse(str(error) if isinstance(error, AnotherWay) else f"{type(error).__name__}: {error}", frame)
+            self._refuse(
+                str(error) if isinstance(error, CheckpointMismatchError) else f"{type(error).__name__}: {error}", frame
+            )
             loop.continues = False
             return iter(items) if held is None else chain(held, rest)
         loop.done, loop.order, loop.mark, loop.saved = done, order, mark, True

@@ -15,7 +15,14 @@ from distributed import Client, Future, default_client
 from distributed.client import SourceCode
 
 from computemesh import config
-from computemesh.exceptions import BadConfiguration, BadRequirement, DriverError, DriverUnreachable, NoMesh, Refused
+from computemesh.exceptions import (
+    ConfigurationError,
+    DriverError,
+    DriverUnreachable,
+    InvalidRequirementError,
+    NotConnectedError,
+    Refused,
+)
 from computemesh.kernel.client.dashboard import client_html, dashboard_url, sign_in_url
 from computemesh.kernel.client.renewal import Renewal
 from computemesh.kernel.client.upload_cache import ShipCache
@@ -84,7 +91,7 @@ def own_of_thread_task() -> Mesh | None:
     The task's slot is given to others from then on: it may wait for them.
 
     Raises:
-        BadRequirement: it runs on a node of a mesh, whose worker serves many users and lends none of them its name.
+        InvalidRequirementError: it runs on a node of a mesh, whose worker serves many users and lends none of them its name.
     """
     import distributed
 
@@ -96,7 +103,7 @@ def own_of_thread_task() -> Mesh | None:
         # Outside a task, and in a capsule, which asks for a right of its own.
         return None
     if isinstance(worker.security, MeshSecurity):
-        raise BadRequirement(
+        raise InvalidRequirementError(
             "This task runs in a thread of its node, where it cannot use the mesh itself: give it a process of its "
             'own, with @mesh.task(executor="capsule")'
         )
@@ -262,7 +269,7 @@ class Mesh:
     def about(self, task: Any, question: str) -> Any:
         """Ask the plugin about the task of a key, future or job; None where there is no plugin."""
         if isinstance(task, list):
-            raise BadRequirement(
+            raise InvalidRequirementError(
                 f"This asks about one task, and was given a list of {len(task)}: give one, such as x[0]"
             )
         key, deadline = str(getattr(task, "key", task)), time.monotonic() + SUBMITTED_WITHIN
@@ -320,7 +327,9 @@ class Mesh:
                 self._client = _open_address(self._address, RECONNECT_SECONDS)
                 self._client.lost_at = lost_at
                 return
-            raise NoMesh("The connection to this Dask cluster was closed: connect again with `mesh.connect(...)`")
+            raise NotConnectedError(
+                "The connection to this Dask cluster was closed: connect again with `mesh.connect(...)`"
+            )
         if self._renewal is not None:
             self._renewal.stop()
         old, lost_at = self._client, self.lost_at
@@ -393,7 +402,7 @@ def connect(
         timeout: seconds to wait for an answer (``notebook.connect-timeout``).
 
     Raises:
-        NoMesh: no mesh is known here; says how to log in.
+        NotConnectedError: no mesh is known here; says how to log in.
         DriverError: it does not answer, or does not let us in.
     """
     global _current, _failed
@@ -403,7 +412,7 @@ def connect(
     with _lock:
         if client is not None:
             if address is not None:
-                raise BadConfiguration("connect() takes an address or a client, not both")
+                raise ConfigurationError("connect() takes an address or a client, not both")
             found = Mesh(client, owned=False)
         elif address is not None:
             found = Mesh(_open_address(address, wait), address=address)
@@ -445,7 +454,7 @@ def known() -> Mesh | None:
         if _failed is None or time.monotonic() - _failed[0] > NO_MESH_SECONDS:
             try:
                 return connect()
-            except (NoMesh, DriverError) as error:
+            except (NotConnectedError, DriverError) as error:
                 if in_task():
                     # Local threads would hide that the task does not do what it was written for.
                     raise

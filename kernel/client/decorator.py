@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from types import FunctionType
 from typing import Any
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.requirements import FIELDS
 from computemesh.models.task_options import OPTIONS, task_spec_from
 
@@ -75,7 +75,7 @@ def task(
         executor: ``"capsule"`` for a process of its own, ``"thread"`` for the worker's threads.
 
     Raises:
-        BadRequirement: a value makes no sense, or nothing can be decorated with it; names the value.
+        InvalidRequirementError: a value makes no sense, or nothing can be decorated with it; names the value.
     """
     asked = {name: value for name, value in locals().items() if name != "function"}
     spec = checked(asked)
@@ -83,11 +83,11 @@ def task(
     def decorate(target: Any) -> Any:
         bare: Any = target.__func__ if isinstance(target, staticmethod | classmethod) else target
         if isinstance(bare, type) or not callable(bare):
-            raise BadRequirement(f"@mesh.task decorates functions and methods, not {_named(target)}")
+            raise InvalidRequirementError(f"@mesh.task decorates functions and methods, not {_named(target)}")
         try:
             _mark(bare, spec)
         except AttributeError:
-            raise BadRequirement(
+            raise InvalidRequirementError(
                 f"@mesh.task cannot mark {_named(target)}: wrap it in a function of your own"
             ) from None
         return target
@@ -163,7 +163,7 @@ class Local(_Verb):
         """Run the function on copies of its arguments, as a node does, and return a copy of its result.
 
         Raises:
-            CannotShip: the function, an argument or the result cannot travel; nothing else is caught.
+            SerializationError: the function, an argument or the result cannot travel; nothing else is caught.
         """
         from computemesh.kernel.remote.call import run_here
 
@@ -178,11 +178,13 @@ class Options(_Verb):
         """Return the same function with these fields changed; None takes one away.
 
         Raises:
-            BadRequirement: a value makes no sense; names it.
+            InvalidRequirementError: a value makes no sense; names it.
         """
         original = self.function
         if not isinstance(original, FunctionType):
-            raise BadRequirement(f"{_named(original)} is no Python function: decorate it anew with other fields")
+            raise InvalidRequirementError(
+                f"{_named(original)} is no Python function: decorate it anew with other fields"
+            )
         asked = {**spec_of(original), **fields}
         taken = fields.get("timeout", 0) is None or not (fields.get("checkpoint", True) and fields.get("migrate", True))
         if taken and "executor" not in fields:
@@ -237,19 +239,23 @@ def checked(asked: Mapping[str, Any]) -> dict[str, Any]:
     """Return what was asked as plain data, in the units that `Requirement` uses; `priority` stays beside it.
 
     Raises:
-        BadRequirement: a name is unknown or a value makes no sense; names it.
+        InvalidRequirementError: a name is unknown or a value makes no sense; names it.
     """
     asked = {name: value for name, value in asked.items() if value is not None}
     if "priority" in asked:
         _check_priority(asked["priority"])
     unknown = sorted(set(asked) - KNOWN)
     if unknown:
-        raise BadRequirement(f"Unknown option {unknown[0]!r}: a task can ask for {', '.join(sorted(KNOWN))}")
+        raise InvalidRequirementError(f"Unknown option {unknown[0]!r}: a task can ask for {', '.join(sorted(KNOWN))}")
     spec = task_spec_from({name: value for name, value in asked.items() if name != "priority"})
     if spec.timeout and spec.executor == "thread":
-        raise BadRequirement(f"timeout={asked['timeout']!r} needs executor='capsule': a thread cannot be ended")
+        raise InvalidRequirementError(
+            f"timeout={asked['timeout']!r} needs executor='capsule': a thread cannot be ended"
+        )
     if spec.agree is not None and spec.quorum < 2:
-        raise BadRequirement(f"agree={spec.agree!r} compares the results of several machines: give quorum=2 as well")
+        raise InvalidRequirementError(
+            f"agree={spec.agree!r} compares the results of several machines: give quorum=2 as well"
+        )
     found = spec.to_spec()
     if spec.timeout or (spec.copies > 1 and not spec.executor):
         # Only a process of its own can be ended in time, or when another was first.
@@ -259,7 +265,7 @@ def checked(asked: Mapping[str, Any]) -> dict[str, Any]:
 
 def _check_priority(value: Any) -> None:
     if isinstance(value, bool) or not isinstance(value, int):
-        raise BadRequirement(f"priority={value!r} is not usable: give a whole number; higher goes first")
+        raise InvalidRequirementError(f"priority={value!r} is not usable: give a whole number; higher goes first")
 
 
 def _named(target: Any) -> str:

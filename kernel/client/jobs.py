@@ -16,7 +16,7 @@ from typing import Any
 from dask.utils import key_split
 
 from computemesh import config
-from computemesh.exceptions import BadRequirement, NoSuchJob
+from computemesh.exceptions import InvalidRequirementError, JobNotFoundError
 from computemesh.kernel.client.futures import LIVE_SECONDS
 from computemesh.kernel.display.progress import duration, panel_link
 from computemesh.models.jobs import KeptRecord, record_from
@@ -174,12 +174,12 @@ class Job:
         """Wait and return the result, of a map the list of results.
 
         Raises:
-            NoSuchJob: its results have been let go.
+            JobNotFoundError: its results have been let go.
             TimeoutError: it took longer than `timeout` seconds; it goes on.
             Exception: what the first failed task raised.
         """
         if self.counts.get("gone"):
-            raise NoSuchJob(
+            raise JobNotFoundError(
                 f"Job {self.id}: the mesh no longer has {self.counts['gone']} of its {len(self._keys)} results; they "
                 "were forgotten, cancelled, or lost with the scheduler. Submit it again"
             )
@@ -298,12 +298,12 @@ def keep(futures: Any, name: str, *, ttl: float | str | None = None, kind: str =
         title: what `jobs` says that it does; by default its tasks' name.
 
     Raises:
-        BadRequirement: the name or the time cannot be used.
+        InvalidRequirementError: the name or the time cannot be used.
     """
     given = list(futures) if isinstance(futures, Iterable) and not hasattr(futures, "key") else [futures]
     check_name(name)
     if not given:
-        raise BadRequirement(f"job={name!r} has no tasks to keep")
+        raise InvalidRequirementError(f"job={name!r} has no tasks to keep")
     client, now = given[0].client, time.time()
     said = title or str(given[0].key).partition("-")[0]
     record = KeptRecord(name, _user(), kind, said, len(given), now, now + seconds_of(ttl))
@@ -333,7 +333,7 @@ def job(id: str | int) -> Job:  # noqa: A002 - what users call it
     """Return a job by its number in this process, or by the name that it is kept under, from any process of its user.
 
     Raises:
-        NoSuchJob: there is none; names those that there are.
+        JobNotFoundError: there is none; names those that there are.
     """
     from computemesh.kernel.client.connection import current
 
@@ -347,22 +347,22 @@ def job(id: str | int) -> Job:  # noqa: A002 - what users call it
     if record is not None:
         return Job(record.id, record.kind, record.title, record.keys, record.since, client)
     names = ", ".join([*(each.id for each in live), *_records]) or "none"
-    raise NoSuchJob(
+    raise JobNotFoundError(
         f"There is no job {id!r} of {_user()}'s on this mesh (there are: {names}): jobs that nobody kept end with "
         "their notebook, kept ones after their ttl"
     )
 
 
 def check_name(name: Any) -> None:
-    """Raise `BadRequirement` unless a job can be called `name`."""
+    """Raise `InvalidRequirementError` unless a job can be called `name`."""
     if not isinstance(name, str) or not _NAME.fullmatch(name) or name.isdigit():
-        raise BadRequirement(
+        raise InvalidRequirementError(
             f"job={name!r} is not usable: give a name of letters, digits, dots, hyphens, at most 64, such as 'fit-1'"
         )
 
 
 def seconds_of(ttl: float | str | None) -> float:
-    """Return how long a job is kept. Raises `BadRequirement` for what is no time."""
+    """Return how long a job is kept. Raises `InvalidRequirementError` for what is no time."""
     if ttl is None:
         return config.seconds("notebook.job-ttl")
     from dask.utils import parse_timedelta
@@ -372,7 +372,7 @@ def seconds_of(ttl: float | str | None) -> float:
     except (TypeError, ValueError, KeyError):
         found = 0.0
     if not 0 < found < float("inf"):
-        raise BadRequirement(f"ttl={ttl!r} is not usable: give a time such as '12 hours'")
+        raise InvalidRequirementError(f"ttl={ttl!r} is not usable: give a time such as '12 hours'")
     return found
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 
 PRESETS: Mapping[str, Mapping[str, Any]] = {
     # Thousands of calls of milliseconds: no process per call, chunks that fill a slot for a while.
@@ -39,10 +39,10 @@ def preset(name: str) -> Any:
     `@mesh.task` or a call says counts over ``computemesh.tasks``.
 
     Raises:
-        BadRequirement: there is no such preset; names those that there are.
+        InvalidRequirementError: there is no such preset; names those that there are.
     """
     import dask.config
 
     if name not in PRESETS:
-        raise BadRequirement(f"There is no preset {name!r}: there are {', '.join(map(repr, PRESETS))}")
+        raise InvalidRequirementError(f"There is no preset {name!r}: there are {', '.join(map(repr, PRESETS))}")
     return dask.config.set(dict(PRESETS[name]))

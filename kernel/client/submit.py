@@ -29,8 +29,8 @@ def submit(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     with ``mesh.job("name")``.
 
     Raises:
-        BadRequirement: a value makes no sense; names it.
-        CannotShip: the function or an argument cannot travel; names it.
+        InvalidRequirementError: a value makes no sense; names it.
+        SerializationError: the function or an argument cannot travel; names it.
         DriverError: the mesh cannot be reached.
     """
     own, kwargs = _own_words(function, kwargs, progress=False)
@@ -89,7 +89,7 @@ def persist(collection: Any, copies: int = 2) -> Any:
         the same, backed by results on the mesh, as Dask's own `persist`.
 
     Raises:
-        BadRequirement: `copies` is no such number.
+        InvalidRequirementError: `copies` is no such number.
     """
     from dask.base import is_dask_collection
 

@@ -20,7 +20,7 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 from computemesh import config
-from computemesh.exceptions import CannotShip
+from computemesh.exceptions import SerializationError
 from computemesh.kernel.remote.context import FILES, RunFiles, SentFile
 from computemesh.kernel.serialization.blobs import digest_of
 from computemesh.kernel.serialization.pickler import Packed, Packer
@@ -96,7 +96,7 @@ def upload(paths: Paths, to: str | None = None, *, limit: int | str | None = Non
         What was uploaded; ``.forget()`` ends it.
 
     Raises:
-        CannotShip: a path does not exist, leads out of its folder, is no file or folder, or all is too big; names it.
+        SerializationError: a path does not exist, leads out of its folder, is no file or folder, or all is too big; names it.
     """
     from computemesh.kernel.client.connection import current
 
@@ -139,14 +139,14 @@ def read_paths(paths: Paths, to: str | None, limit: int, base: Path) -> Uploads:
     for path in given:
         top = Path(path).expanduser()
         if not top.exists():
-            raise CannotShip(f"Cannot upload {str(path)!r}: there is no such file or folder in {base}")
+            raise SerializationError(f"Cannot upload {str(path)!r}: there is no such file or folder in {base}")
         for source, name in _walked(top, _place(top, target, base)):
             if source.is_dir():
                 folders.append(name)
                 continue
             total += source.stat().st_size
             if total > limit:
-                raise CannotShip(
+                raise SerializationError(
                     f"Cannot upload {str(path)!r}: with {name} it comes to {in_words(total)}, more than the "
                     f"{in_words(limit)} that may go. Upload fewer files, read them from shared storage (an fsspec URL "
                     "such as s3://… works on the nodes), or allow it: `mesh.upload(…, limit='2GB')`, "
@@ -170,7 +170,9 @@ def _place(top: Path, target: PurePosixPath | None, base: Path) -> PurePosixPath
 def _target_folder(to: str) -> PurePosixPath:
     path = PurePosixPath(to.replace("\\", "/"))
     if path.is_absolute() or ".." in path.parts or (path.parts and ":" in path.parts[0]):
-        raise CannotShip(f"Cannot upload to {to!r}: give a folder below the run's working directory, without '..'")
+        raise SerializationError(
+            f"Cannot upload to {to!r}: give a folder below the run's working directory, without '..'"
+        )
     return path
 
 
@@ -191,9 +193,11 @@ def _walked(top: Path, place: PurePosixPath) -> Iterator[tuple[Path, str]]:
             real = entry.resolve()
             if entry.is_symlink():
                 if not real.is_relative_to(root):
-                    raise CannotShip(f"Cannot upload {str(entry)!r}: the link leads out of {str(top)!r}, to {real}")
+                    raise SerializationError(
+                        f"Cannot upload {str(entry)!r}: the link leads out of {str(top)!r}, to {real}"
+                    )
                 if not real.exists() or (real.is_dir() and (real in seen or folder.resolve().is_relative_to(real))):
-                    raise CannotShip(f"Cannot upload {str(entry)!r}: the link leads in a circle or nowhere")
+                    raise SerializationError(f"Cannot upload {str(entry)!r}: the link leads in a circle or nowhere")
             if real.is_dir():
                 seen.add(real)
                 waiting.append((entry, here / entry.name))
@@ -204,11 +208,13 @@ def _walked(top: Path, place: PurePosixPath) -> Iterator[tuple[Path, str]]:
 def _content(source: Path, given: str) -> bytes:
     kind = source.stat().st_mode
     if not stat.S_ISREG(kind):
-        raise CannotShip(f"Cannot upload {given!r}: {source} is a device, pipe or socket, and only files travel")
+        raise SerializationError(
+            f"Cannot upload {given!r}: {source} is a device, pipe or socket, and only files travel"
+        )
     try:
         return source.read_bytes()
     except OSError as error:
-        raise CannotShip(f"Cannot upload {given!r}: {source} cannot be read ({error.strerror})") from None
+        raise SerializationError(f"Cannot upload {given!r}: {source} cannot be read ({error.strerror})") from None
 
 
 def _tree_digest(uploads: Uploads) -> str:

@@ -271,7 +271,7 @@ def executions(task: Any) -> Executions:
     """Return all executions of the task of a future, job or key: where, for how long, and how each ended.
 
     Raises:
-        BadRequirement: it is a list of several.
+        InvalidRequirementError: it is a list of several.
         DriverError: the mesh cannot be reached.
     """
     from computemesh.kernel.client.connection import current

@@ -22,7 +22,7 @@ class Executor(concurrent.futures.Executor):
         fields: what each call asks of its node, as in `mesh.task`: ``mesh.Executor(cpu=2, retries=1)``.
 
     Raises:
-        BadRequirement: a field makes no sense; names it.
+        InvalidRequirementError: a field makes no sense; names it.
     """
 
     def __init__(self, **fields: Any) -> None:
@@ -36,7 +36,7 @@ class Executor(concurrent.futures.Executor):
 
         Raises:
             RuntimeError: the executor has been shut down.
-            CannotShip: the function or an argument cannot travel; names it.
+            SerializationError: the function or an argument cannot travel; names it.
         """
         from computemesh.kernel.client.submit import Call
 

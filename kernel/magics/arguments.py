@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.display.reports import NodeRow
-from computemesh.kernel.remote.source import BadCell, loop_parts
+from computemesh.kernel.remote.source import InvalidCellError, loop_parts
 from computemesh.models.requirements import FIELDS, NOTHING, Requirement, requirement_from
 from computemesh.models.task_options import Checkpoint, task_spec_from
 from computemesh.placement import expressions as conditions
@@ -58,20 +58,20 @@ def check_where(text: str) -> ast.expr:
     """Read a condition.
 
     Raises:
-        BadCell: it is no condition, or asks for something that is no fact, named.
+        InvalidCellError: it is no condition, or asks for something that is no fact, named.
     """
     try:
         return conditions.read(text, FACTS)
     except conditions.BadCondition as error:
-        raise BadCell(f"%%mesh --where: {error}; {_EXAMPLE}") from None
+        raise InvalidCellError(f"%%mesh --where: {error}; {_EXAMPLE}") from None
 
 
 def matching(text: str, rows: Iterable[NodeRow]) -> list[str]:
     """Return the workers of the nodes that meet the condition.
 
     Raises:
-        BadCell: it is no condition.
-        BadRequirement: no node meets it; says what the nodes have.
+        InvalidCellError: it is no condition.
+        InvalidRequirementError: no node meets it; says what the nodes have.
     """
     condition, found, seen = check_where(text), [], []
     asked = conditions.names_in(condition)
@@ -80,13 +80,13 @@ def matching(text: str, rows: Iterable[NodeRow]) -> list[str]:
         try:
             met = conditions.value(condition, facts)
         except conditions.BadCondition as error:
-            raise BadCell(f"%%mesh --where {text!r}: {error}") from None
+            raise InvalidCellError(f"%%mesh --where {text!r}: {error}") from None
         if met and row.worker:
             found.append(row.worker)
         seen.append(f"{row.name} ({', '.join(f'{name} {_fact(facts[name])}' for name in asked)})")
     if not found:
         have = "; ".join(seen[:10]) + (f" and {len(seen) - 10} more" if len(seen) > 10 else "") or "there is no node"
-        raise BadRequirement(f'No node meets --where "{text}": {have}')
+        raise InvalidRequirementError(f'No node meets --where "{text}": {have}')
     return found
 
 
@@ -143,21 +143,21 @@ def parse_line(text: str) -> Line:
     """Read the line after ``%%mesh``.
 
     Raises:
-        BadCell: it cannot be understood.
-        BadRequirement: a value makes no sense, named.
+        InvalidCellError: it cannot be understood.
+        InvalidRequirementError: a value makes no sense, named.
     """
     loop, options = split_loop(text.strip())
     try:
         words = shlex.split(options)
     except ValueError as error:
-        raise BadCell(f"%%mesh {text}: {error}") from None
+        raise InvalidCellError(f"%%mesh {text}: {error}") from None
     found = parser().parse_args(words)
     target, items = loop or ("", "")
     if loop and found.each:
-        raise BadCell("%%mesh: a loop goes over items, --each over nodes; use one of them")
+        raise InvalidCellError("%%mesh: a loop goes over items, --each over nodes; use one of them")
     asked = {name: getattr(found, name) for name in FIELDS if getattr(found, name, None) is not None}
     if found.output is not None and not found.output.isidentifier():
-        raise BadCell(f"%%mesh -o {found.output}: give the name of a variable")
+        raise InvalidCellError(f"%%mesh -o {found.output}: give the name of a variable")
     if found.where is not None:
         check_where(found.where)
     return Line(
@@ -188,7 +188,7 @@ def split_loop(text: str) -> tuple[tuple[str, str] | None, str]:
     """Split a line into its loop, if it has one, and its options, which may stand before or after it.
 
     Raises:
-        BadCell: there is text that is neither.
+        InvalidCellError: there is text that is neither.
     """
     before, found, after = _partition_for(text)
     if not found:
@@ -198,7 +198,7 @@ def split_loop(text: str) -> tuple[tuple[str, str] | None, str]:
         # The first end that leaves a whole loop: an option cannot start inside an expression.
         try:
             loop = loop_parts(after[:end].strip())
-        except BadCell:
+        except InvalidCellError:
             continue
         return loop, f"{before} {after[end:]}".strip()
     return loop_parts(after), before
@@ -213,7 +213,7 @@ def _partition_for(text: str) -> tuple[str, bool, str]:
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
-        raise BadCell(f"%%mesh: {message}; `%%mesh --help` lists what there is")
+        raise InvalidCellError(f"%%mesh: {message}; `%%mesh --help` lists what there is")
 
 
 def parser() -> argparse.ArgumentParser:
@@ -308,7 +308,7 @@ def _names(option: str, words: list[str] | None) -> tuple[str, ...] | None:
         return ()
     for name in found:
         if not name.isidentifier():
-            raise BadCell(f"%%mesh {option} {name}: give names of variables, or 'none'")
+            raise InvalidCellError(f"%%mesh {option} {name}: give names of variables, or 'none'")
     return found
 
 
@@ -320,7 +320,7 @@ def _cap(text: str | None) -> int | None:
     if text is None:
         return None
     if not text.isdecimal():
-        raise BadCell(f"%%mesh --cap {text}: give a number of lines, or use --show-all")
+        raise InvalidCellError(f"%%mesh --cap {text}: give a number of lines, or use --show-all")
     return int(text)
 
 
@@ -347,5 +347,5 @@ def _parsed(option: str, text: str, reader: str, expected: str) -> float:
     except (TypeError, ValueError, KeyError):
         number = -1.0
     if number < 0:
-        raise BadCell(f"%%mesh {option} {text}: give {expected}")
+        raise InvalidCellError(f"%%mesh {option} {text}: give {expected}")
     return number

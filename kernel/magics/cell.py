@@ -13,7 +13,12 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from computemesh import config
-from computemesh.exceptions import BadRequirement, CannotShip, MeshError, NoMesh
+from computemesh.exceptions import (
+    InvalidRequirementError,
+    MultipleTasksFailedError,
+    NotConnectedError,
+    SerializationError,
+)
 from computemesh.kernel.client.connection import Mesh, current
 from computemesh.kernel.client.submit import tell_if_fixed
 from computemesh.kernel.client.upload_cache import Shipment
@@ -28,7 +33,7 @@ from computemesh.kernel.magics.graph import Item, Options
 from computemesh.kernel.magics.handle import MeshJob
 from computemesh.kernel.magics.validation import check_names, check_plain, pack_items, pack_names, with_culprit
 from computemesh.kernel.remote.cell import Cell, Outcome
-from computemesh.kernel.remote.source import VALUE, BadCell, CellSource, CellSyntaxError, compiled
+from computemesh.kernel.remote.source import VALUE, CellSource, CellSyntaxError, InvalidCellError, compiled
 from computemesh.kernel.serialization.pickler import Packed, unpack
 
 # What a cell's outcomes mean in the notebook: names that are bound, the value, or the error that is raised.
@@ -85,7 +90,7 @@ def settled(
     `bound` is told the names too.
 
     Raises:
-        Exception: what the cell raised; `MeshError` when several runs did.
+        Exception: what the cell raised; `MultipleTasksFailedError` when several runs did.
     """
     bound = {} if bound is None else bound
     failed = [
@@ -157,7 +162,7 @@ def _names_of_one(outcome: Outcome, notebook: Notebook) -> tuple[dict[str, Any],
         try:
             found = unpack(outcome.names, notebook.home)
         except Exception as error:
-            raise MeshError(
+            raise MultipleTasksFailedError(
                 f"What the cell bound on node {outcome.node} cannot be read here: {type(error).__name__}: {error}. "
                 "Install here what is missing, or convert it on the node",
                 [error],
@@ -198,15 +203,17 @@ def run_text(line: str, raw: str, source: CellSource, notebook: Notebook) -> Any
     With ``--no-wait`` return the job's handle at once.
 
     Raises:
-        BadCell, BadRequirement, CannotShip: it cannot run as it is; nothing has run.
-        Exception: what the cell raised, with the remote traceback; `MeshError` when several runs did.
+        InvalidCellError, InvalidRequirementError, SerializationError: it cannot run as it is; nothing has run.
+        Exception: what the cell raised, with the remote traceback; `MultipleTasksFailedError` when several runs did.
     """
     said = parse_line(line)
     if said.help:
         notebook.screen.text("stdout", help_text())
         return None
     if not raw.strip():
-        raise BadCell("%%mesh: the cell is empty; write the code below this line. `%%mesh --help` lists the options")
+        raise InvalidCellError(
+            "%%mesh: the cell is empty; write the code below this line. `%%mesh --help` lists the options"
+        )
     names = _checked_names(said, raw, source, notebook)
     with notebook.with_locals():
         items = _items(said, notebook)
@@ -257,9 +264,9 @@ def run(source: str, options: str = "") -> Any:
     what would stand on the line after ``%%mesh``: ``mesh.run("simulate(seed)", "for seed in range(8) --retries 2")``.
 
     Raises:
-        BadRequirement: the code or the options cannot be used as they are.
-        CannotShip: a variable cannot travel.
-        Exception: what the code raised; `MeshError` when several runs did.
+        InvalidRequirementError: the code or the options cannot be used as they are.
+        SerializationError: a variable cannot travel.
+        Exception: what the code raised; `MultipleTasksFailedError` when several runs did.
     """
     import textwrap
 
@@ -275,8 +282,8 @@ def run(source: str, options: str = "") -> Any:
     notebook = Notebook(home, screen_here(), str, inside, home is _notebook_home())
     try:
         return run_text(options, text, cell, notebook)
-    except BadCell as error:
-        raise BadRequirement(str(error)) from None
+    except InvalidCellError as error:
+        raise InvalidRequirementError(str(error)) from None
 
 
 def _notebook_home() -> dict[str, Any] | None:
@@ -301,7 +308,7 @@ def _checked_names(said: Line, raw: str, source: CellSource, notebook: Notebook)
     if said.ship is not None:
         for name in said.ship:
             if name not in known:
-                raise BadCell(f"%%mesh --ship {name}: the notebook has no `{name}`")
+                raise InvalidCellError(f"%%mesh --ship {name}: the notebook has no `{name}`")
         names = replace(names, reads=frozenset(said.ship))
     loop_names = frozenset(target_names(said.target)) if said.target else frozenset()
     sent = {name: known[name] for name in names.reads - loop_names if name in known}
@@ -320,7 +327,9 @@ def _items(said: Line, notebook: Notebook) -> list[Any] | None:
     try:
         return list(found)
     except TypeError:
-        raise BadCell(f"%%mesh for {said.target} in {said.items}: {type(found).__name__} cannot be gone over") from None
+        raise InvalidCellError(
+            f"%%mesh for {said.target} in {said.items}: {type(found).__name__} cannot be gone over"
+        ) from None
 
 
 def _packed(
@@ -331,7 +340,7 @@ def _packed(
     check_names(names.reads, notebook.home)
     try:
         shared = pack_names(names.reads, notebook.home, limit, code)
-    except CannotShip as error:
+    except SerializationError as error:
         raise with_culprit(error, notebook.home) from None
     if items is None:
         return shared, [Item()]
@@ -365,7 +374,7 @@ def _each(mesh: Mesh, options: Options) -> list[str]:
     if options.workers:
         workers = [worker for worker in workers if worker in options.workers]
     if not workers:
-        raise NoMesh("No node takes tasks at the moment: `mesh.nodes()` says why")
+        raise NotConnectedError("No node takes tasks at the moment: `mesh.nodes()` says why")
     return workers
 
 

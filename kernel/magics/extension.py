@@ -11,7 +11,7 @@ from typing import Any
 from IPython.core.error import UsageError
 from IPython.core.magic import Magics, cell_magic, line_magic, magics_class, no_var_expand, output_can_be_silenced
 
-from computemesh.exceptions import BadRequirement, ComputeMeshError
+from computemesh.exceptions import ComputeMeshError, InvalidRequirementError
 from computemesh.utils.import_hooks import when_imported
 
 
@@ -50,11 +50,11 @@ class MeshMagics(Magics):
     def status(self, line: str) -> Any:
         """Show the mesh: %mesh [status | nodes | connect ADDRESS | jobs | why KEY | cancel JOB | help]."""
         from computemesh.kernel.magics.line import answer
-        from computemesh.kernel.remote.source import BadCell
+        from computemesh.kernel.remote.source import InvalidCellError
 
         try:
             return answer(line, self.shell.user_ns)  # type: ignore[union-attr]
-        except BadCell as error:
+        except InvalidCellError as error:
             raise UsageError(str(error)) from None
         except ComputeMeshError as error:
             raise _plain(error) from None
@@ -67,7 +67,7 @@ class MeshMagics(Magics):
         # Imported here: a kernel that loads the extension at its start should not wait for Dask's client.
         from computemesh.kernel.display.renderers import screen_here
         from computemesh.kernel.magics.cell import Notebook, run_text
-        from computemesh.kernel.remote.source import BadCell, CellSource, CellSyntaxError
+        from computemesh.kernel.remote.source import CellSource, CellSyntaxError, InvalidCellError
         from computemesh.kernel.remote.tracebacks import Rendered
 
         shell = self.shell
@@ -84,7 +84,7 @@ class MeshMagics(Magics):
             return run_text(line, cell, source, Notebook(shell.user_ns, screen_here(), title_of))  # type: ignore[union-attr]
         except CellSyntaxError as error:
             raise error from None
-        except (BadCell, BadRequirement) as error:
+        except (InvalidCellError, InvalidRequirementError) as error:
             raise UsageError(str(error)) from None
         except ComputeMeshError as error:
             raise _plain(error) from None

@@ -9,7 +9,7 @@ from typing import Any
 
 from distributed import KilledWorker
 
-from computemesh.exceptions import Interrupted, MeshError, TaskDied
+from computemesh.exceptions import Interrupted, MultipleTasksFailedError, TaskDied
 from computemesh.kernel.remote.cell import Outcome
 from computemesh.kernel.remote.tracebacks import Rendered, render
 from computemesh.kernel.serialization.pickler import unpack
@@ -25,7 +25,7 @@ def raised_from(
     home: dict[str, Any],
     timeout: float | None,
 ) -> BaseException:
-    """Return what to raise: one failure's own exception, else a `MeshError` that holds them all.
+    """Return what to raise: one failure's own exception, else a `MultipleTasksFailedError` that holds them all.
 
     `numbered` are the runs that failed, with their numbers.
     """
@@ -47,7 +47,10 @@ def raised_from(
     ]
     if len(failed) > SHOWN:
         shown.append(f"and {len(failed) - SHOWN} more; all are in the exception's `.errors`")
-    return _shown_as(MeshError(message, errors), [*shown, f"MeshError: {len(failed)} of {total} runs failed"])
+    return _shown_as(
+        MultipleTasksFailedError(message, errors),
+        [*shown, f"MultipleTasksFailedError: {len(failed)} of {total} runs failed"],
+    )
 
 
 def _error(found: Outcome | BaseException, home: dict[str, Any], timeout: float | None) -> BaseException:
@@ -67,7 +70,9 @@ def _error(found: Outcome | BaseException, home: dict[str, Any], timeout: float 
             error = None
         if isinstance(error, BaseException):
             return error
-    return MeshError(f"{failure.kind}: {failure.message} (on node {failure.node}; the exception cannot travel)", ())
+    return MultipleTasksFailedError(
+        f"{failure.kind}: {failure.message} (on node {failure.node}; the exception cannot travel)", ()
+    )
 
 
 def _in_our_words(error: BaseException) -> BaseException:

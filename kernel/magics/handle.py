@@ -99,7 +99,7 @@ class MeshJob:
         Raises:
             TimeoutError: they did not end within `timeout` seconds; they go on.
             Interrupted: the job was cancelled.
-            Exception: what the cell raised; `MeshError` when several runs did.
+            Exception: what the cell raised; `MultipleTasksFailedError` when several runs did.
         """
         if not self._ended.wait(timeout):
             raise TimeoutError(f"Job {self.number} has not ended within {timeout:g} s; it goes on: {self._said()}")

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
-from computemesh.kernel.remote.source import BadCell
+from computemesh.kernel.remote.source import InvalidCellError
 
 if TYPE_CHECKING:
     # A kernel that loads the extension at its start should not wait for Dask's client.
@@ -44,18 +44,18 @@ def answer(line: str, names: Mapping[str, Any] = MappingProxyType({})) -> Any:
     """Do what stands after ``%mesh`` and return what is to be shown; `names` are the notebook's.
 
     Raises:
-        BadCell: there is no such command, or its argument makes no sense.
+        InvalidCellError: there is no such command, or its argument makes no sense.
         ComputeMeshError: the mesh cannot answer.
     """
     try:
         command, *arguments = shlex.split(line) or ["status"]
     except ValueError as error:
-        raise BadCell(f"%mesh {line}: {error}") from None
+        raise InvalidCellError(f"%mesh {line}: {error}") from None
     if command in {"help", "-h", "--help"}:
         print(help_of_line())
         return None
     if command not in COMMANDS:
-        raise BadCell(
+        raise InvalidCellError(
             f"%mesh {line}: there is no `{command}`; there are {', '.join(COMMANDS)}. A cell that is to run on the "
             "mesh begins with two percent signs: `%%mesh`"
         )
@@ -94,7 +94,7 @@ def help_of_line() -> str:
 def _check_count(command: str, arguments: Sequence[str]) -> None:
     least, most = {"why": (0, 1), "task": (0, 1), "connect": (0, 1), "cancel": (0, 1)}.get(command, (0, 0))
     if not least <= len(arguments) <= most:
-        raise BadCell(f"%mesh {command}: {COMMANDS[command]}; {len(arguments)} arguments were given")
+        raise InvalidCellError(f"%mesh {command}: {COMMANDS[command]}; {len(arguments)} arguments were given")
 
 
 def _task(command: str, arguments: Sequence[str], names: Mapping[str, Any]) -> Any:
@@ -102,7 +102,7 @@ def _task(command: str, arguments: Sequence[str], names: Mapping[str, Any]) -> A
     cells = _cells()
     if not arguments:
         if not cells:
-            raise BadCell(
+            raise InvalidCellError(
                 f"%mesh {command}: no cell of this notebook has run on the mesh yet; give a future's name or key"
             )
         return cells[-1]
@@ -131,7 +131,7 @@ def _job(text: str, names: Mapping[str, Any]) -> MeshJob:
     text = next((str(number) for number, job in known.items() if job is names.get(text)), text)
     if not text.isdecimal() or int(text) not in known:
         numbers = ", ".join(map(str, known)) or "none"
-        raise BadCell(
+        raise InvalidCellError(
             f"%mesh: no cell of this notebook has job {text!r}; there are {numbers}: see `%mesh jobs`. What "
             f"mesh.submit and mesh.map have sent ends with `mesh.job({text!r}).cancel()`"
         )
@@ -142,11 +142,11 @@ def _cancelled(arguments: Sequence[str], names: Mapping[str, Any]) -> Any:
     if arguments:
         job = _job(arguments[0], names)
         if job.done():
-            raise BadCell(f"%mesh cancel {job.number}: job {job.number} has ended already ({job.status})")
+            raise InvalidCellError(f"%mesh cancel {job.number}: job {job.number} has ended already ({job.status})")
     else:
         running = [job for job in _cells() if not job.done()]
         if not running:
-            raise BadCell("%mesh cancel: no cell of this notebook has a job that runs")
+            raise InvalidCellError("%mesh cancel: no cell of this notebook has a job that runs")
         job = running[-1]
     job.cancel()
     print(f"Job {job.number} is being cancelled.")

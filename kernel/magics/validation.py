@@ -14,10 +14,10 @@ from dataclasses import replace
 from types import CodeType, FunctionType
 from typing import Any
 
-from computemesh.exceptions import CannotShip
+from computemesh.exceptions import SerializationError
 from computemesh.kernel.magics.analysis import cell_names, globals_of
 from computemesh.kernel.magics.handle import MeshJob
-from computemesh.kernel.remote.source import BadCell
+from computemesh.kernel.remote.source import InvalidCellError
 from computemesh.kernel.serialization.blobs import LARGE
 from computemesh.kernel.serialization.modules import by_value
 from computemesh.kernel.serialization.pickler import Packed, Packer, Part, imported_by, pack
@@ -56,7 +56,7 @@ def pack_names(reads: Iterable[str], home: dict[str, Any], limit: int, code: Cod
         code: the cell's own code; the local modules that it imports go along.
 
     Raises:
-        CannotShip: a variable cannot travel or is too big, named.
+        SerializationError: a variable cannot travel or is too big, named.
     """
     names = names_to_ship(reads, home)
     parts = _packed_in_order(sorted(names), home, limit)
@@ -93,7 +93,7 @@ def pack_items(items: Iterable[Any], home: dict[str, Any]) -> list[Packed]:
     """Pack the items of a loop, each by itself.
 
     Raises:
-        CannotShip: one cannot travel; says which it is.
+        SerializationError: one cannot travel; says which it is.
     """
     with by_value():
         return [_packed_item(item, home, number) for number, item in enumerate(items)]
@@ -103,7 +103,9 @@ def _packed_item(item: Any, home: dict[str, Any], number: int) -> Packed:
     try:
         return pack(item, home, local_modules=True)
     except Exception as error:  # pickling runs the user's own code
-        raise CannotShip(f"Cannot send item {number} of the loop, {_kind(item)}, to the mesh: {error}") from None
+        raise SerializationError(
+            f"Cannot send item {number} of the loop, {_kind(item)}, to the mesh: {error}"
+        ) from None
 
 
 def _belongs_to_user(name: str, value: Any) -> bool:
@@ -138,16 +140,16 @@ def _refuse_sum(parts: Iterable[Part], limit: int) -> None:
         raise _too_big(name, sizes[name], total, limit)
 
 
-def _too_big(name: str, size: int, total: int, limit: int) -> CannotShip:
+def _too_big(name: str, size: int, total: int, limit: int) -> SerializationError:
     whole = f" of {in_words(total)} in all" if total != size else ""
-    return CannotShip(
+    return SerializationError(
         f"`{name}` is {in_words(size)}{whole}, more than the {in_words(limit)} that a cell may send: make or load it "
         f"inside the mesh cell, send a smaller part, or allow it with `--ship-limit {in_words(total * 1.1)}`"
     )
 
 
-def _cannot_send(name: str, value: Any, error: Exception) -> CannotShip:
-    return CannotShip(
+def _cannot_send(name: str, value: Any, error: Exception) -> SerializationError:
+    return SerializationError(
         f"Cannot send `{name}`, {_kind(value)}, to the mesh: {error}. Make it inside the mesh cell, or leave it out"
     )
 
@@ -168,44 +170,44 @@ def check_plain(raw: str, text: str, own_names: frozenset[str]) -> None:
     """Refuse what has no meaning on a node; `raw` is the cell as typed, `text` is what IPython makes of it.
 
     Raises:
-        BadCell: a magic, a shell command or a question to the keyboard, named.
+        InvalidCellError: a magic, a shell command or a question to the keyboard, named.
     """
     reads = cell_names(text).reads
     if "get_ipython" in reads:
-        raise BadCell(
+        raise InvalidCellError(
             f"{_offending_line(raw)}: magics and shell commands belong to the notebook and cannot run on a node. "
             "Run them in a cell of their own, or use `subprocess.run([...])` inside the mesh cell"
         )
     for name in sorted(ASKING & reads - own_names):
-        raise BadCell(_cannot_ask(f"{name}()"))
+        raise InvalidCellError(_cannot_ask(f"{name}()"))
     asking = _asking_call(ast.parse(text))
     if asking:
-        raise BadCell(_cannot_ask(f"{asking}()"))
+        raise InvalidCellError(_cannot_ask(f"{asking}()"))
 
 
 def check_names(reads: Iterable[str], home: Mapping[str, Any]) -> None:
     """Refuse names of the notebook that cannot be on a node, before anything is pickled.
 
     Raises:
-        BadCell: a function among them waits for a keyboard.
-        CannotShip: a value belongs to this process, or to a GPU of this machine.
+        InvalidCellError: a function among them waits for a keyboard.
+        SerializationError: a value belongs to this process, or to a GPU of this machine.
     """
     for name in sorted(names_to_ship(reads, home)):
         value = home[name]
         if isinstance(value, types.FunctionType):
             asked = ASKING & globals_of(value.__code__) - home.keys()
             if asked and value.__globals__ is home:
-                raise BadCell(f"`{name}` calls {min(asked)}(). {_cannot_ask(f'{min(asked)}()')}")
+                raise InvalidCellError(f"`{name}` calls {min(asked)}(). {_cannot_ask(f'{min(asked)}()')}")
             continue
         found = bound_to_this_process(value)
         if found:
-            raise CannotShip(f"Cannot send `{name}`, {kind_of(value)}, to the mesh: {found}")
+            raise SerializationError(f"Cannot send `{name}`, {kind_of(value)}, to the mesh: {found}")
         on_gpu = _on_gpu(value)
         if on_gpu:
-            raise CannotShip(f"Cannot send `{name}`, {kind_of(value)}, to the mesh: {on_gpu}")
+            raise SerializationError(f"Cannot send `{name}`, {kind_of(value)}, to the mesh: {on_gpu}")
 
 
-def with_culprit(error: CannotShip, home: Mapping[str, Any]) -> CannotShip:
+def with_culprit(error: SerializationError, home: Mapping[str, Any]) -> SerializationError:
     """Return `error` with the place inside the variable that is to blame, where it can be found."""
     named = re.match(r"Cannot send `(\w+)`", str(error))
     value = home.get(named[1]) if named else None
@@ -214,7 +216,9 @@ def with_culprit(error: CannotShip, home: Mapping[str, Any]) -> CannotShip:
     for path, inner in _inside(named[1], value):
         why = bound_to_this_process(inner)
         if why and path != named[1]:
-            return CannotShip(f"Cannot send `{named[1]}`, {kind_of(value)}, to the mesh: `{path}` is in it; {why}")
+            return SerializationError(
+                f"Cannot send `{named[1]}`, {kind_of(value)}, to the mesh: `{path}` is in it; {why}"
+            )
     return error
 
 

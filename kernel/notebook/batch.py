@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.kernel.notebook.files import advice_on
 
 if TYPE_CHECKING:
@@ -89,24 +89,24 @@ def plans_of(notebooks: Sequence[Path], out: Path, parameters: Mapping[str, Any]
     """Return what is to be run.
 
     Raises:
-        BadConfiguration: a notebook cannot be read, two would write the same output, or one would overwrite itself.
+        ConfigurationError: a notebook cannot be read, two would write the same output, or one would overwrite itself.
     """
     plans: dict[Path, Plan] = {}
     for source in notebooks:
         target = out / source.name
         if target in plans:
-            raise BadConfiguration(
+            raise ConfigurationError(
                 f"{plans[target].source} and {source} would both be written to {target}: run them with different --out"
             )
         if target.resolve() == source.resolve():
-            raise BadConfiguration(f"{source} would be overwritten by its own output: choose another --out")
+            raise ConfigurationError(f"{source} would be overwritten by its own output: choose another --out")
         try:
             text = source.read_bytes()
             json.loads(text)["cells"]
         except OSError as error:
-            raise BadConfiguration(f"{source} cannot be read: {error.strerror}") from None
+            raise ConfigurationError(f"{source} cannot be read: {error.strerror}") from None
         except (ValueError, KeyError, TypeError):
-            raise BadConfiguration(f"{source} is no notebook") from None
+            raise ConfigurationError(f"{source} is no notebook") from None
         asked = json.dumps(parameters, sort_keys=True, default=str).encode()
         plans[target] = Plan(source, target, hashlib.sha256(text + asked).hexdigest()[:32])
     return list(plans.values())
@@ -368,7 +368,7 @@ def parameters_of(given: Sequence[tuple[str, str]], file: Path | None) -> dict[s
     the latter.
 
     Raises:
-        BadConfiguration: the file holds no mapping.
+        ConfigurationError: the file holds no mapping.
     """
     import yaml
 
@@ -377,9 +377,9 @@ def parameters_of(given: Sequence[tuple[str, str]], file: Path | None) -> dict[s
         try:
             read = yaml.safe_load(file.read_text("utf-8"))
         except (OSError, ValueError, yaml.YAMLError) as error:
-            raise BadConfiguration(f"The parameters in {file} cannot be read: {error}") from None
+            raise ConfigurationError(f"The parameters in {file} cannot be read: {error}") from None
         if not isinstance(read, dict):
-            raise BadConfiguration(f"{file} holds no parameters: write one `name: value` a line")
+            raise ConfigurationError(f"{file} holds no parameters: write one `name: value` a line")
         found.update(read)
     found.update({name: _typed(value) for name, value in given})
     return found
@@ -401,7 +401,7 @@ def run_batch(notebooks: Sequence[Path], out: Path, wishes: Wishes, resume: bool
     """Run notebooks and show how they go; return the exit code.
 
     Raises:
-        BadConfiguration: something that was typed cannot be used; nothing has run.
+        ConfigurationError: something that was typed cannot be used; nothing has run.
         DriverError: the mesh cannot be reached.
     """
     from rich.console import Console

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from computemesh import config
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.kernel.client.uploads import uploads_for
 from computemesh.kernel.remote.context import RunFiles, SentFile
 from computemesh.kernel.serialization.blobs import SHARED_BYTES, digest_of, once_a_node
@@ -34,7 +34,7 @@ def packed_files(mesh: Any, notebook: Any, paths: Iterable[str], here: Path) -> 
         here: the folder that the notebook is run in.
 
     Raises:
-        CannotShip: a file cannot go along, or all are too big; names it.
+        SerializationError: a file cannot go along, or all are too big; names it.
     """
     uploads = uploads_for(mesh, tuple(paths))
     sources = bundle_of(imports_of(notebook), _folders(notebook, here))
@@ -48,13 +48,13 @@ def configured_files() -> tuple[str, ...]:
     """Return the files of ``notebook.files``: papermill's command line has no option for them.
 
     Raises:
-        BadConfiguration: it is neither a path nor a list of paths.
+        ConfigurationError: it is neither a path nor a list of paths.
     """
     found = config.value("notebook.files")
     if isinstance(found, str):
         return (found,)
     if not isinstance(found, list | tuple) or not all(isinstance(each, str) for each in found):
-        raise BadConfiguration(f"computemesh.notebook.files is {found!r}: set it to a path or a list of paths")
+        raise ConfigurationError(f"computemesh.notebook.files is {found!r}: set it to a path or a list of paths")
     return tuple(found)
 
 

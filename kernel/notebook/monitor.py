@@ -21,7 +21,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from computemesh import config
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.kernel.notebook.files import advice_on, sent_once
 from computemesh.kernel.notebook.job import NotebookJob, NotebookOutcome, answer_leave, read_part, run_notebook
 from computemesh.kernel.remote.context import shown_name
@@ -73,7 +73,7 @@ def read_kept(file: Path, notebook: Any) -> Kept | None:
     """Return what was kept in `file` of `notebook`; None when there is no such file.
 
     Raises:
-        BadConfiguration: the file is damaged, or was made of other cells or with another Python.
+        ConfigurationError: the file is damaged, or was made of other cells or with another Python.
     """
     try:
         with zipfile.ZipFile(file) as archive:
@@ -82,11 +82,11 @@ def read_kept(file: Path, notebook: Any) -> Kept | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, zipfile.BadZipFile) as error:
-        raise BadConfiguration(f"The kept state {file} cannot be read ({error}): delete it to start anew") from None
+        raise ConfigurationError(f"The kept state {file} cannot be read ({error}): delete it to start anew") from None
     if about.get("python") != _python():
-        raise BadConfiguration(f"The kept state {file} is of Python {about.get('python')}, this is {_python()}")
+        raise ConfigurationError(f"The kept state {file} is of Python {about.get('python')}, this is {_python()}")
     if about.get("cells") != _print_of(notebook):
-        raise BadConfiguration(f"The notebook or its parameters are not those of the kept state {file}: delete it")
+        raise ConfigurationError(f"The notebook or its parameters are not those of the kept state {file}: delete it")
     return kept
 
 

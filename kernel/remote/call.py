@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from computemesh.exceptions import BadRequirement, CannotShip
+from computemesh.exceptions import InvalidRequirementError, SerializationError
 from computemesh.kernel.client.upload_cache import Shipment
 from computemesh.kernel.client.uploads import Uploads, with_files
 from computemesh.kernel.remote.context import FILES, in_working_directory
@@ -55,11 +55,13 @@ def packed_function(
     """Pack what all calls of one submission share.
 
     Raises:
-        BadRequirement: the function cannot run as a task.
-        CannotShip: it, or a keyword, cannot travel; named.
+        InvalidRequirementError: the function cannot run as a task.
+        SerializationError: it, or a keyword, cannot travel; named.
     """
     if inspect.isasyncgenfunction(function):
-        raise BadRequirement(f"{named(function)} is an async generator, which cannot run as a task: return a list")
+        raise InvalidRequirementError(
+            f"{named(function)} is an async generator, which cannot run as a task: return a list"
+        )
     return shipment.shipped(with_files(_packer_with(function, keywords).packed(named=True), uploads))
 
 
@@ -89,7 +91,7 @@ def packed_arguments(
 
     Raises
     ------
-    CannotShip
+    SerializationError
         An argument cannot be serialized.
     """
     row = _add_arguments(Packer({}, local_modules=True), function, args, kwargs)
@@ -127,29 +129,29 @@ def _add(packer: Packer, name: str, value: Any, what: str) -> None:
     try:
         packer.add(name, value)
     except Exception as error:  # pickling runs the user's own code
-        raise CannotShip(f"Cannot send {what} to the mesh: {first_line(error)}") from None
+        raise SerializationError(f"Cannot send {what} to the mesh: {first_line(error)}") from None
 
 
 def _culprit(
     function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], error: Exception
-) -> CannotShip:
+) -> SerializationError:
     for name, value in [*((f"number {place + 1}", each) for place, each in enumerate(args)), *kwargs.items()]:
         try:
             Packer({}, local_modules=True).add("", value)
         except Exception as own:  # pickling runs the user's own code
             kind = type(value).__qualname__
-            return CannotShip(
+            return SerializationError(
                 f"Cannot send argument {name} of `{named(function)}`, a {kind}, to the mesh: {first_line(own)}. Make "
                 "it inside the function, or send what it is made from"
             )
-    return CannotShip(f"Cannot send the arguments of `{named(function)}` to the mesh: {first_line(error)}")
+    return SerializationError(f"Cannot send the arguments of `{named(function)}` to the mesh: {first_line(error)}")
 
 
 def run_here(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Run a call in this process as a node would: on copies, and with a copy of the result.
 
     Raises:
-        CannotShip: the function, an argument or the result cannot travel.
+        SerializationError: the function, an argument or the result cannot travel.
     """
     home: dict[str, Any] = {"__name__": "__main__"}
     packed = _add_arguments(_packer_with(function, {}), function, args, kwargs)

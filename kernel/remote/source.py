@@ -20,11 +20,11 @@ _FLAGS = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
 _FOR = re.compile(r"^for\s")
 
 
-class BadCell(Exception):
+class InvalidCellError(Exception):
     """A cell cannot run on the mesh as it is written; the message says why and what to do."""
 
 
-class CellSyntaxError(BadCell):
+class CellSyntaxError(InvalidCellError):
     """A cell is no Python; shows as Python's own message, without the frames that found it."""
 
     def __init__(self, error: SyntaxError, title: str) -> None:
@@ -81,7 +81,7 @@ def loop_parts(line: str) -> tuple[str, str] | None:
     """Split ``for NAME in EXPR`` into its two parts; None when `line` is no loop.
 
     Raises:
-        BadCell: it starts like a loop and is none.
+        InvalidCellError: it starts like a loop and is none.
     """
     if not _FOR.match(line):
         return None
@@ -91,7 +91,7 @@ def loop_parts(line: str) -> tuple[str, str] | None:
         target, items = ast.unparse(loop.target), ast.unparse(loop.iter)
         names = target_names(target)
     except SyntaxError:
-        raise BadCell(f"%%mesh {line}: this is no loop; write it as `%%mesh for seed in range(8)`") from None
+        raise InvalidCellError(f"%%mesh {line}: this is no loop; write it as `%%mesh for seed in range(8)`") from None
     if not names:
-        raise BadCell(f"%%mesh {line}: the loop must bind a name, as in `%%mesh for seed in range(8)`")
+        raise InvalidCellError(f"%%mesh {line}: the loop must bind a name, as in `%%mesh for seed in range(8)`")
     return target, items

@@ -30,7 +30,7 @@ from typing import Any
 
 import cloudpickle
 
-from computemesh.exceptions import CannotShip
+from computemesh.exceptions import SerializationError
 from computemesh.kernel.serialization.pickler import imported_by
 from computemesh.placement.filters import in_words
 
@@ -149,7 +149,7 @@ def bundle_of(imports: Iterable[str], beside: Sequence[Path] = ()) -> Bundle | N
     `beside` are folders to search before this process's own path: those of a notebook that is not run here.
 
     Raises:
-        CannotShip: a package is too big, named.
+        SerializationError: a package is too big, named.
     """
     found: dict[str, bytes] = {}
     waiting, seen = {name.partition(".")[0] for name in imports}, set[str]()
@@ -196,7 +196,7 @@ def _package(name: str, folder: Path) -> list[tuple[str, str]]:
                 continue
             total += file.stat().st_size
             if total > PACKAGE_LIMIT:
-                raise CannotShip(
+                raise SerializationError(
                     f"The package `{name}` in {folder} is more than {in_words(PACKAGE_LIMIT)} with its data files: "
                     "keep data elsewhere (`mesh.upload` sends files), or install the package on the nodes"
                 )

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import Harvest, Sample, Terms
 from computemesh.node_agent.availability.reasons import explanation
 from computemesh.node_agent.availability.state_machine import Moment, Signs, Standing, decide, judged_anew
@@ -134,7 +134,7 @@ class Lending:
                 self.error = ""
                 return
             owner = read_text(text, str(self.file))
-        except BadConfiguration as error:
+        except ConfigurationError as error:
             if str(error) != self.error:
                 self.error = str(error)
                 logger.warning("%s; the last good policy counts", error)
@@ -155,7 +155,7 @@ class Lending:
         try:
             for section in ("default", "ceiling"):
                 read_values(rules.get(section, {}))
-        except BadConfiguration as error:
+        except ConfigurationError as error:
             logger.warning("the driver's policy rules cannot be used here: %s", error)
             return
         if dict(rules) != self._rules:
@@ -200,12 +200,12 @@ class Lending:
         """End the pause of `by`, or all of them; return whether there was one.
 
         Raises:
-            BadConfiguration: only others than `by` have paused it.
+            ConfigurationError: only others than `by` have paused it.
         """
         if by == BY_MESH and self._pauses and by not in self._pauses:
-            raise BadConfiguration("This machine was paused at itself: only `mesh resume` there ends that")
+            raise ConfigurationError("This machine was paused at itself: only `mesh resume` there ends that")
         if by is not None and self._pauses and by not in self._pauses:
-            raise BadConfiguration("Somebody else has paused this machine; only they and `sudo mesh resume` end that")
+            raise ConfigurationError("Somebody else has paused this machine; only they and `sudo mesh resume` end that")
         was = self.paused
         self._keep_pauses({} if by is None else {who: end for who, end in self._pauses.items() if who != by})
         if was and not self.paused:
@@ -227,7 +227,7 @@ def _last_good(file: Path) -> dict[str, Any]:
     if file.exists():
         try:
             return read_text(load(file), str(file))
-        except BadConfiguration as error:
+        except ConfigurationError as error:
             logger.warning("%s", error)
     return read_values({"calendar": "never"})
 
@@ -239,7 +239,7 @@ def _kept_rules(file: Path) -> dict[str, dict[str, Any]]:
             read_values(rules.get(section, {}))
     except FileNotFoundError:
         return {}
-    except (OSError, ValueError, TypeError, AttributeError, BadConfiguration) as error:
+    except (OSError, ValueError, TypeError, AttributeError, ConfigurationError) as error:
         # The driver tells them anew; until then what is built in and the owner's own counts.
         logger.warning("%s cannot be used: %s", file, error)
         return {}

@@ -157,11 +157,11 @@ def set_field(field: str, value: tuple[str, ...], home: Path | None) -> None:
 @with_agent_home
 def unset(field: str, home: Path | None) -> None:
     """Let the administrator's default, or what is built in, count for FIELD again."""
-    from computemesh.exceptions import BadConfiguration
+    from computemesh.exceptions import ConfigurationError
     from computemesh.policy.model import BESIDE_CALENDAR, BY_NAME
 
     if field not in BY_NAME and field not in BESIDE_CALENDAR:
-        raise BadConfiguration(f"There is no field {field!r}; there are {', '.join([*BY_NAME, *BESIDE_CALENDAR])}")
+        raise ConfigurationError(f"There is no field {field!r}; there are {', '.join([*BY_NAME, *BESIDE_CALENDAR])}")
     _change(home, field, None)
 
 
@@ -173,12 +173,12 @@ def check(file: Path | None, home: Path | None) -> None:
 
     An administrator's, with [default] and [ceiling], is checked as one.
     """
-    from computemesh.exceptions import BadConfiguration
+    from computemesh.exceptions import ConfigurationError
     from computemesh.policy.parser import is_administrators, load, read_sections, read_text
 
     chosen = file or _file(home)
     if file is not None and not file.exists():
-        raise BadConfiguration(f"{file} does not exist")
+        raise ConfigurationError(f"{file} does not exist")
     text = load(chosen)
     if is_administrators(text):
         sections = read_sections(text, str(chosen))
@@ -253,13 +253,13 @@ def _file(home: Path | None) -> Path:
 
 def _settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path, str]:
     """Return the fields in words, from the agent where one runs, else from the file alone."""
-    from computemesh.exceptions import NoAgent
+    from computemesh.exceptions import AgentNotRunningError
     from computemesh.policy.model import in_lines, settled
     from computemesh.policy.parser import load, read_text
 
     try:
         said = _ask(home, "policy")
-    except NoAgent:
+    except AgentNotRunningError:
         file = _file(home)
         found = in_lines(settled(read_text(load(file), str(file)), {}, {}))
         return {name: (line.value, line.source) for name, line in found.items()}, file, ""
@@ -271,14 +271,14 @@ def _settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path, str]
 
 
 def _change(home: Path | None, field: str, value: Any) -> None:
-    from computemesh.exceptions import NoAgent
+    from computemesh.exceptions import AgentNotRunningError
     from computemesh.policy.parser import load, save, with_field
 
     file = _file(home)
     save(file, with_field(load(file), field, value))
     try:
         settings = _ask(home, "policy")["settings"]
-    except NoAgent:
+    except AgentNotRunningError:
         click.echo(f"{file} is changed; it counts from the agent's next start.")
         return
     if field in settings:

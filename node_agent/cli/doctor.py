@@ -19,14 +19,14 @@ def doctor(wanted: bool, enable: bool, users: tuple[str, ...], key: str, disable
 
     The exit status is 1 where they cannot. All else that ComputeMesh does works without it.
     """
-    from computemesh.node_agent.migration import CannotMove
+    from computemesh.node_agent.migration import MigrationError
 
     try:
         if enable or disable:
             _change(enable, users, key)
         else:
             _prove(wanted)
-    except CannotMove as error:
+    except MigrationError as error:
         what = "That did not work" if enable or disable else "Running tasks cannot move to or from this machine"
         click.echo(f"{what}: {error}.")
         raise SystemExit(1) from None
@@ -37,10 +37,10 @@ def _change(enable: bool, users: tuple[str, ...], key: str) -> None:
     import os
     import sys
 
-    from computemesh.node_agent.migration import CannotMove
+    from computemesh.node_agent.migration import MigrationError
 
     if sys.platform != "linux" or os.geteuid() != 0:
-        raise CannotMove("only root can do that, on Linux: put `sudo` before the command")
+        raise MigrationError("only root can do that, on Linux: put `sudo` before the command")
     from computemesh.node_agent.migration.helper import install as enabling
 
     if not enable:
@@ -49,7 +49,7 @@ def _change(enable: bool, users: tuple[str, ...], key: str) -> None:
         return
     caller = os.environ.get("SUDO_USER", "")
     if not (users or caller or key):
-        raise CannotMove("say for whom: `--for USER`")
+        raise MigrationError("say for whom: `--for USER`")
     # With a key alone an agent that is root can exchange tasks with those that are not.
     enabling.enable(users or ((caller,) if caller else ()), key, click.echo)
 
@@ -61,11 +61,11 @@ def _prove(wanted: bool) -> None:
 
     import psutil
 
-    from computemesh.node_agent.migration import CannotMove
+    from computemesh.node_agent.migration import MigrationError
 
     # The modules below import fcntl and other modules that Windows lacks.
     if sys.platform != "linux":
-        raise CannotMove("only Linux can save running processes")
+        raise MigrationError("only Linux can save running processes")
     from computemesh.node_agent.migration import self_test as proving
     from computemesh.node_agent.migration.criu import install as installing
     from computemesh.node_agent.migration.helper import settings as enabled
@@ -76,7 +76,7 @@ def _prove(wanted: bool) -> None:
         sandbox = choose(Path(home), psutil.virtual_memory().total // 2)
         try:
             found = proving.find(sandbox, anew=True)
-        except CannotMove:
+        except MigrationError:
             if not wanted or not proving.might():
                 raise
             installing.install(say=click.echo)

@@ -18,7 +18,13 @@ from pathlib import Path
 from random import Random
 
 from computemesh.config import seconds, value
-from computemesh.exceptions import BadConfiguration, ComputeMeshError, NoAgent, NoMesh, Refused
+from computemesh.exceptions import (
+    AgentNotRunningError,
+    ComputeMeshError,
+    ConfigurationError,
+    NotConnectedError,
+    Refused,
+)
 from computemesh.models.requirements import requirement_from
 from computemesh.net.api_client import enrol, host_and_port, moved
 from computemesh.net.enrollment import announced_drivers, first_that_answers, tailscale_drivers, tailscale_status
@@ -39,7 +45,7 @@ from computemesh.node_agent.status import StatusLine
 from computemesh.sandbox.layers import Layer, work_folder
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import NAME, NAME_RULE, Identity, home_folder, load_identity, write_private
-from computemesh.utils.concurrency import HeldElsewhere, held
+from computemesh.utils.concurrency import LockHeldError, held
 
 logger = logging.getLogger("computemesh.node_agent")
 
@@ -81,7 +87,7 @@ def portion_of(asked: Asked) -> Portion:
     """Read what is lent.
 
     Raises:
-        BadConfiguration, BadRequirement: a value is none.
+        ConfigurationError, InvalidRequirementError: a value is none.
     """
     import psutil
 
@@ -131,8 +137,8 @@ def _alone(folder: Path) -> Iterator[None]:
     try:
         with held(folder / "node" / "agent.lock"):
             yield
-    except HeldElsewhere as other:
-        raise BadConfiguration(
+    except LockHeldError as other:
+        raise ConfigurationError(
             f"Another agent (process {other.holder or '?'}) runs with the home {folder}: stop it, or give this one "
             "its own --home"
         ) from None
@@ -142,7 +148,7 @@ def kept_wishes(asked: Asked, file: Path) -> Asked:
     """Return `asked` with what was said at an earlier join where nothing is said now.
 
     Raises:
-        BadConfiguration: the file that keeps it cannot be read.
+        ConfigurationError: the file that keeps it cannot be read.
     """
     try:
         earlier = json.loads(file.read_text("utf-8"))
@@ -150,7 +156,7 @@ def kept_wishes(asked: Asked, file: Path) -> Asked:
     except FileNotFoundError:
         return asked
     except (OSError, ValueError, TypeError) as error:
-        raise BadConfiguration(
+        raise ConfigurationError(
             f"{file}, which keeps what you lend, cannot be read ({error}): remove it and say it again"
         ) from None
     if "pools" in found:
@@ -221,17 +227,17 @@ def identity_for(asked: Asked, folder: Path) -> Identity:
     """Return the node's identity: the stored one, else a new one for the token.
 
     Raises:
-        NoMesh: there is none and no token to get one.
-        BadConfiguration: a token is given though this home is already enrolled as another node.
+        NotConnectedError: there is none and no token to get one.
+        ConfigurationError: a token is given though this home is already enrolled as another node.
         DriverError: the driver cannot be reached or says no.
     """
     try:
         stored = load_identity(folder)
-    except NoMesh:
+    except NotConnectedError:
         stored = None
     if asked.token:
         if not asked.ca:
-            raise BadConfiguration("--token needs --ca sha256:… too: copy the join command that `mesh up` printed")
+            raise ConfigurationError("--token needs --ca sha256:… too: copy the join command that `mesh up` printed")
         name = asked.name or default_name(socket.gethostname())
         try:
             return first_that_answers(
@@ -246,12 +252,12 @@ def identity_for(asked: Asked, folder: Path) -> Identity:
             logger.warning("%s; this machine is enrolled as %s already and goes on as that", error, stored.name)
             return stored
     if stored is None:
-        raise NoMesh(
+        raise NotConnectedError(
             f"This machine is in no mesh yet ({folder} is empty): `mesh join HOST --token ID.SECRET --ca sha256:…`; "
             "your administrator makes the token with `mesh token create --role node`"
         )
     if asked.name and asked.name != stored.name:
-        raise BadConfiguration(
+        raise ConfigurationError(
             f"--name {asked.name!r}: this machine is already enrolled as {stored.name!r}; to rename it, join anew "
             "with a new token"
         )
@@ -272,10 +278,10 @@ def check_name(name: str) -> None:
     """Check a node's name as a person wrote it; empty is allowed.
 
     Raises:
-        BadConfiguration: it is no name.
+        ConfigurationError: it is no name.
     """
     if name and not NAME.fullmatch(name):
-        raise BadConfiguration(f"--name {name!r} is not usable: {NAME_RULE}, such as laptop-7")
+        raise ConfigurationError(f"--name {name!r} is not usable: {NAME_RULE}, such as laptop-7")
 
 
 def default_name(hostname: str) -> str:
@@ -296,13 +302,13 @@ def leave(home: Path, *, forget: bool) -> str:
     """Have the agent give all back, say goodbye and end; with `forget`, forget the mesh too. Return the node's name.
 
     Raises:
-        NoAgent: none runs here, and there is nothing to forget.
+        AgentNotRunningError: none runs here, and there is nothing to forget.
         ComputeMeshError: it does not end.
     """
     folder = home / "node"
     try:
         name = str(ask_agent(folder, "leave")["name"])
-    except NoAgent:
+    except AgentNotRunningError:
         if not forget or not (folder / "identity.json").exists():
             raise
         name = "This machine"
@@ -311,7 +317,7 @@ def leave(home: Path, *, forget: bool) -> str:
         try:
             with held(folder / "agent.lock"):
                 break
-        except HeldElsewhere:
+        except LockHeldError:
             if time.monotonic() > deadline:
                 raise ComputeMeshError(
                     f"The agent was told to end and has not done so for {END_SECONDS:g} s: see its log"
@@ -332,7 +338,7 @@ def remove_everything(home: Path) -> list[str]:
     """
     for manager in every_service(home):
         uninstall(manager)
-    with contextlib.suppress(NoAgent):
+    with contextlib.suppress(AgentNotRunningError):
         leave(home, forget=True)
     for folder in (home / "node", home / "work", work_folder(home, 0, Layer.LANDLOCK)):
         shutil.rmtree(folder, ignore_errors=True)
@@ -349,7 +355,7 @@ def remove_everything(home: Path) -> list[str]:
     try:
         installation.remove(places(os.environ, is_root())[1])
     except OSError as error:
-        raise BadConfiguration(
+        raise ConfigurationError(
             f"{installation.folder} cannot be removed ({error.strerror}): run this as root"
         ) from None
     return left

@@ -16,7 +16,7 @@ import msgspec
 from tornado.httpclient import HTTPClientError, HTTPRequest
 from tornado.websocket import WebSocketClientConnection, WebSocketClosedError, WebSocketError, websocket_connect
 
-from computemesh.exceptions import DriverError, DriverUnreachable, NotTrusted, Refused
+from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, Refused
 from computemesh.models.node import NodeFacts, Sample
 from computemesh.net.api_client import host_and_port
 from computemesh.protocol import control as protocol
@@ -77,7 +77,7 @@ class Link:
 
         Raises:
             Refused: the driver wants nothing of this node, with its reason.
-            NotTrusted: one of the two certificates does not count.
+            AuthenticationError: one of the two certificates does not count.
             DriverUnreachable: nobody answers, or the connection broke.
         """
         self._hung_up.clear()
@@ -275,7 +275,9 @@ def _refusal(error: HTTPClientError, host: str, port: int) -> DriverError:
         with contextlib.suppress(ValueError, AttributeError):
             said = json.loads(error.response.body).get("error", "")
     if error.code == 401:
-        return NotTrusted(said or f"The driver at {host}:{port} does not accept this node's certificate: join again")
+        return AuthenticationError(
+            said or f"The driver at {host}:{port} does not accept this node's certificate: join again"
+        )
     if error.code == 599:
         return DriverUnreachable(f"No answer from the driver at {host}:{port}: {error.message}")
     if error.code >= 500:

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random
 
-from computemesh.exceptions import DriverError, DriverUnreachable, NotTrusted, Refused
+from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, Refused
 from computemesh.net.api_client import renew
 from computemesh.net.discovery import find_moved
 from computemesh.node_agent.connection.backoff import BackOff
@@ -56,7 +56,7 @@ class Reaching:
 
         Raises:
             Refused: the driver turned this node away for good.
-            NotTrusted: at the first try, what answers is not this mesh's driver.
+            AuthenticationError: at the first try, what answers is not this mesh's driver.
         """
         heard = float("-inf")
         while True:
@@ -65,7 +65,7 @@ class Reaching:
                 await self._link.converse()
             except Refused:
                 raise
-            except (NotTrusted, DriverUnreachable) as error:
+            except (AuthenticationError, DriverUnreachable) as error:
                 failed = error
             self._broke()
             if self.connected:
@@ -75,7 +75,7 @@ class Reaching:
             if time.monotonic() - heard > LOST_SECONDS and await self._find_driver():
                 continue
             # At the first try it is for a person to mend; later it may be a captive portal on another network.
-            if isinstance(failed, NotTrusted) and not self._known:
+            if isinstance(failed, AuthenticationError) and not self._known:
                 raise failed
             logger.warning("%s", failed)
             await self._wait()

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh.environments.venv import make_environment, python_of
-from computemesh.exceptions import BadConfiguration, ComputeMeshError
+from computemesh.exceptions import ComputeMeshError, ConfigurationError
 
 FOLDER_VARIABLE = "COMPUTEMESH_INSTALLATION"
 """Names another folder to install into; nothing is linked from elsewhere then."""
@@ -49,7 +49,7 @@ class Installation:
         """Make an environment with `wheel` and what it needs, from this machine's package index; return its folder.
 
         Raises:
-            BadConfiguration: it cannot be made or does not start; nothing of it is left.
+            ConfigurationError: it cannot be made or does not start; nothing of it is left.
         """
         version = wheel.name.split("-")[1]
         environment = self.folder / f"{version}-{hashlib.sha256(wheel.read_bytes()).hexdigest()[:8]}"
@@ -89,7 +89,7 @@ class Installation:
         try:
             chosen = self.folder / (self.folder / CHOSEN).read_text("utf-8")
             return [] if chosen == environment else missing(frozen(chosen), frozen(environment))
-        except (OSError, BadConfiguration):
+        except (OSError, ConfigurationError):
             # There is none, or it is broken: that may be why somebody installs anew.
             return []
 
@@ -153,7 +153,7 @@ def _run(command: list[str], failed: str) -> str:
     ran = subprocess.run(command, capture_output=True, text=True, check=False)
     if ran.returncode:
         last = [line for line in (ran.stderr or ran.stdout).splitlines() if line.strip()][-3:]
-        raise BadConfiguration(f"{failed}: {' '.join(last) or f'code {ran.returncode}'}")
+        raise ConfigurationError(f"{failed}: {' '.join(last) or f'code {ran.returncode}'}")
     return ran.stdout
 
 

@@ -22,7 +22,7 @@ from typing import NoReturn
 
 from computemesh import __version__
 from computemesh.config import value
-from computemesh.exceptions import BadConfiguration, ComputeMeshError, DriverUnreachable
+from computemesh.exceptions import ComputeMeshError, ConfigurationError, DriverUnreachable
 from computemesh.net.api_client import host_and_port
 from computemesh.node_agent.deploy.install import own_installation, program_of
 from computemesh.node_agent.monitor.accounting import Accounting
@@ -93,7 +93,7 @@ class Upgrading:
                 process.kill()
                 self._accounting.forget(process.pid)
         if process.returncode:
-            raise BadConfiguration(errors.strip().removeprefix("Error: "))
+            raise ConfigurationError(errors.strip().removeprefix("Error: "))
         return Path(said.strip())
 
     def change(self) -> bool:

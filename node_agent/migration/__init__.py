@@ -1,13 +1,13 @@
 """Running tasks that move to another machine: movable capsules, and CRIU, which saves them and makes them anew."""
 
 
-class CannotMove(Exception):
+class MigrationError(Exception):
     """Something cannot move, or not from or to this machine: why, in words for whoever waits for it."""
 
 
-class Held(CannotMove):
+class Held(MigrationError):
     """What a task does keeps it where it is: no other machine could take it either."""
 
 
-class Refused(CannotMove):
+class Refused(MigrationError):
     """The other machine says why it does not take, or do, something."""

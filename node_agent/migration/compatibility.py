@@ -18,7 +18,7 @@ from importlib.metadata import distributions
 from importlib.util import find_spec
 from pathlib import Path
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import TASK, House
 from computemesh.node_agent.migration.criu import cuda as graphics
 from computemesh.node_agent.migration.criu import runner as criu
@@ -281,7 +281,7 @@ class Surveyor:
         """Return what the capsule whose first process this is needs.
 
         Raises:
-            CannotMove: it has something open that cannot be saved.
+            MigrationError: it has something open that cannot be saved.
         """
         members = list(tree_of(process))
         for _ in range(LOOKS):
@@ -290,7 +290,7 @@ class Surveyor:
                 break
             time.sleep(LOOK_SECONDS)
         else:
-            raise CannotMove(why)
+            raise MigrationError(why)
         paths = {path for member in members for path in _mapped_by(member)}
         paths |= {each.link for each in opened if each.link.startswith("/") and not each.link.endswith(" (deleted)")}
         memory = sum(own_share(member) or 0 for member in members)
@@ -298,7 +298,7 @@ class Surveyor:
         if uses:
             memory += graphics.memory_of(members)
         if free_memory() < memory // 2 + SPARE_MEMORY:
-            raise CannotMove(f"its machine has too little memory left to save {memory >> 20} MB")
+            raise MigrationError(f"its machine has too little memory left to save {memory >> 20} MB")
         with kernel.files_as(self.house.user):
             disk = size_below(str(folder))
         found = self._with(paths, memory, disk)

@@ -22,7 +22,7 @@ from typing import Any
 from weakref import WeakSet
 
 from computemesh.config import value
-from computemesh.node_agent.migration import CannotMove, Held, Refused
+from computemesh.node_agent.migration import Held, MigrationError, Refused
 from computemesh.node_agent.migration import self_test as proving
 from computemesh.node_agent.migration.helper import settings as enabled
 from computemesh.node_agent.migration.helper.client import MoverLink
@@ -90,14 +90,14 @@ class Carrier:
     def _verify(self, wire: Wire) -> None:
         with self._verifying:
             if not self._allowlist.may_connect(wire.peer):
-                raise CannotMove(f"the certificate of {wire.peer.name} was revoked or is not on the driver's list")
+                raise MigrationError(f"the certificate of {wire.peer.name} was revoked or is not on the driver's list")
             self._verified.add(wire)
 
     async def open(self, find: Callable[[], proving.Ability]) -> None:
         """Find out whether this machine can move tasks, and take those of others from now on if it can."""
         try:
             ability = await self.stock.in_thread(find)
-        except CannotMove as error:
+        except MigrationError as error:
             logger.info("running tasks cannot move to or from this machine: %s", error)
         except Exception:  # whatever is wrong with it, the agent does without
             logger.exception("running tasks cannot move to or from this machine")
@@ -242,7 +242,7 @@ class Carrier:
         wire = Wire.to(to, self._identity.client_context((Role.NODE,)))
         try:
             self._verify(wire)
-        except CannotMove:
+        except MigrationError:
             wire.close()
             raise
         wire.rate = self._around.rate
@@ -261,7 +261,10 @@ class Carrier:
                 await self._send(capsule, order)
         except Exception as error:  # whatever it is, the task must not stand still for it
             logger.log(
-                logging.INFO if isinstance(error, CannotMove) else logging.ERROR, "%s stays here: %s", order.name, error
+                logging.INFO if isinstance(error, MigrationError) else logging.ERROR,
+                "%s stays here: %s",
+                order.name,
+                error,
             )
             fault = "task" if isinstance(error, Held) else "target" if isinstance(error, Refused) else ""
             fault = "" if capsule.still else fault
@@ -282,11 +285,11 @@ class Carrier:
         """Send a capsule; when this returns it stands still here, and only the scheduler's word lets it go on."""
         stock, house, mover = self.stock, self._around.house(), self.stock.mover()
         if house is None:
-            raise CannotMove("its worker has ended")
+            raise MigrationError("its worker has ended")
         folder = Path(house.tasks, capsule.name)
         try:
             found, given = await stock.ask(mover, Verb.EXAMINE, capsule.name)
-        except CannotMove as error:
+        except MigrationError as error:
             raise Held(str(error)) from None
         capsule.graphics, road = bool(found["graphics"]), courier if mover.apart else crossing
         follows = not capsule.heavy and self._may_follow(found, order)
@@ -320,7 +323,7 @@ class Carrier:
                     if pages is not None:
                         pages.close()
             finally:
-                with contextlib.suppress(CannotMove):
+                with contextlib.suppress(MigrationError):
                     await stock.ask(mover, Verb.CLEAR, capsule.name)
 
     def _may_follow(self, found: dict[str, Any], order: protocol.Depart) -> bool:
@@ -361,11 +364,11 @@ class Carrier:
             except Exception as error:  # likewise
                 why = str(error) or type(error).__name__
                 logger.info("a capsule from %s is not taken: %s", wire.peer.name, why)
-                with contextlib.suppress(CannotMove):
+                with contextlib.suppress(MigrationError):
                     await self.stock.in_thread(wire.refuse, why)
             finally:
                 wire.close()
-        except CannotMove as error:
+        except MigrationError as error:
             logger.info("%s", error)
         finally:
             self._talking -= 1
@@ -389,9 +392,9 @@ class Carrier:
         manifest = await stock.in_thread(crossing.hear_needs, wire)
         house, mover = self._around.house(), stock.mover()
         if house is None or stock.held:
-            raise CannotMove("its owner is there, or it lends nothing")
+            raise MigrationError("its owner is there, or it lends nothing")
         if manifest.memory > (room := await stock.in_thread(self._around.room)):
-            raise CannotMove(f"{room >> 20} MB are left of the memory that it lends, of {manifest.memory >> 20}")
+            raise MigrationError(f"{room >> 20} MB are left of the memory that it lends, of {manifest.memory >> 20}")
         self._under_way[offered.ticket] = wire
         figures: dict[str, Any] = {}
         follows = offered.follows
@@ -438,11 +441,11 @@ class Carrier:
         finally:
             self._under_way.pop(offered.ticket, None)
         if following is None:
-            with contextlib.suppress(CannotMove):  # else the source hears it from the scheduler
+            with contextlib.suppress(MigrationError):  # else the source hears it from the scheduler
                 await stock.in_thread(lambda: wire.say(spoken=True))
         else:
             await following
-        with contextlib.suppress(CannotMove):
+        with contextlib.suppress(MigrationError):
             cleared, _ = await stock.ask(mover, Verb.CLEAR, offered.name)
             if capsule.follows and cleared["whole"]:
                 self._has_all(capsule, figures)
@@ -462,16 +465,16 @@ class Carrier:
         try:
             said = await asyncio.wait_for(asyncio.shield(self._announcement(offered.ticket)), EXPECTED_SECONDS)
         except TimeoutError:
-            raise CannotMove(f"the driver has not announced {offered.name}") from None
+            raise MigrationError(f"the driver has not announced {offered.name}") from None
         if (said.source, said.name) != (source, offered.name):
-            raise CannotMove(f"the driver has announced {said.name} from {said.source}")
+            raise MigrationError(f"the driver has announced {said.name} from {said.source}")
         del self._announced[offered.ticket]
         # It may come back before the copy that it left here is gone, or from elsewhere when its last source has failed.
         stock, until = self.stock, time.monotonic() + EXPECTED_SECONDS
         while not said.keep and offered.name in (*stock.capsules, *stock.removing, *self._arriving):
             left = stock.capsules.get(offered.name)
             if time.monotonic() > until or (left is not None and not left.moved):
-                raise CannotMove(f"{offered.name} is here already")
+                raise MigrationError(f"{offered.name} is here already")
             await asyncio.sleep(0.01)
         return said
 
@@ -479,7 +482,7 @@ class Carrier:
         """Tell the driver how a move stands; it decides from then on, so it must hear it."""
         capsule.said = protocol.MoveSaid(ticket=capsule.ticket, what=what, data=figures)
         if not self._around.to_driver(capsule.said):
-            raise CannotMove("there is no connection to the driver")
+            raise MigrationError("there is no connection to the driver")
 
     def _adopt(self, name: str) -> None:
         capsule = self.stock.capsules.get(name)

@@ -16,7 +16,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import WORKER, House
 from computemesh.node_agent.migration.helper import settings as owned
 from computemesh.node_agent.migration.helper.client import MoverLink, ServiceLink, link
@@ -91,10 +91,10 @@ def must_live(capsule: Capsule) -> None:
     """Let a capsule that has just come pass.
 
     Raises:
-        CannotMove: it has ended already, and that was told before it was known.
+        MigrationError: it has ended already, and that was told before it was known.
     """
     if has_ended(capsule.pid):
-        raise CannotMove("it ended as it arrived")
+        raise MigrationError("it ended as it arrived")
 
 
 class Stock:
@@ -128,7 +128,7 @@ class Stock:
                 await self.ask(mover, Verb.RENAME, spare.name, name)
                 spare.name = name
             self.capsules[name] = spare or await self._launched(mover, name)
-        except CannotMove as error:
+        except MigrationError as error:
             self._around.to_worker(protocol.CapsuleEnded(name=name, code=1, text=str(error)))
             return
         self._around.to_worker(protocol.CapsuleStarted(name=name))
@@ -151,7 +151,7 @@ class Stock:
         self._stocking = True
         try:
             self._spare = await self._launched(self.mover(), f"m-{self._random.getrandbits(32):08x}")
-        except CannotMove as error:
+        except MigrationError as error:
             logger.warning("no movable capsule is ready: %s", error)
         finally:
             self._stocking = False
@@ -177,7 +177,7 @@ class Stock:
 
     async def _remove_all_of(self, name: str) -> None:
         if self._mover is not None:
-            with contextlib.suppress(CannotMove):
+            with contextlib.suppress(MigrationError):
                 await self.ask(self._mover, Verb.END, name)
                 return
         # The mover has ended, and all processes with it.
@@ -232,7 +232,7 @@ class Stock:
     async def _give_back_graphics(self, mover: MoverLink, capsule: Capsule) -> None:
         try:
             await self.ask(mover, Verb.GRAPHICS, capsule.name)
-        except CannotMove as error:
+        except MigrationError as error:
             # It would wait for its GPU for ever; so it begins anew.
             mover.kill(capsule.name, capsule.pid)
             self._ended(Ended(capsule.name, -KILL, 0.0), f"it did not get its GPU back: {error}")
@@ -259,7 +259,7 @@ class Stock:
         """Have the mover do something.
 
         Raises:
-            CannotMove: it cannot, or has ended.
+            MigrationError: it cannot, or has ended.
         """
         return await self.in_thread(mover.ask, verb, name, to)
 
@@ -267,13 +267,13 @@ class Stock:
         """Return the mover of the worker that runs now, started when it is first needed.
 
         Raises:
-            CannotMove: there is no worker, or no CRIU.
+            MigrationError: there is no worker, or no CRIU.
         """
         if self._mover is not None:
             return self._mover
         house = self._around.house()
         if house is None or not self.program:
-            raise CannotMove("this machine moves no tasks now")
+            raise MigrationError("this machine moves no tasks now")
         loop = asyncio.get_running_loop()
 
         def later(act: Callable[..., None], *arguments: object) -> None:

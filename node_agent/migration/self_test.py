@@ -15,7 +15,7 @@ from pathlib import Path
 
 from computemesh.config import value
 from computemesh.node_agent.executors.process.channel import OUT
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import NOBODYS, House, house_of
 from computemesh.node_agent.migration.criu import runner as criu
 from computemesh.node_agent.migration.criu.install import place
@@ -60,12 +60,12 @@ def find(sandbox: Sandbox, anew: bool = False) -> Ability:
     How the trial went is remembered until the machine boots or what moves them changes, but for who asks `anew`.
 
     Raises:
-        CannotMove: it cannot, and why.
+        MigrationError: it cannot, and why.
     """
     if why := _hopeless():
-        raise CannotMove(why)
+        raise MigrationError(why)
     if sandbox.layer is Layer.OFF:
-        raise CannotMove("tasks are not confined here (computemesh.agent.sandbox)")
+        raise MigrationError("tasks are not confined here (computemesh.agent.sandbox)")
     program = criu.find() if os.geteuid() == 0 else str(enabled.SOCKET)
     about = [_boot(), program, Path(program).stat().st_mtime_ns, str(sandbox.layer)]
     memory = place().parent / "migration.json"
@@ -73,14 +73,14 @@ def find(sandbox: Sandbox, anew: bool = False) -> Ability:
         known = json.loads(memory.read_text("utf-8"))
         if known["about"] == about and not anew:
             if known["why"]:
-                raise CannotMove(f"{known['why']} (found earlier: `mesh doctor` tries again)")
+                raise MigrationError(f"{known['why']} (found earlier: `mesh doctor` tries again)")
             return Ability(**known["ability"])
     except (OSError, ValueError, KeyError, TypeError):
         pass  # never tried, or by another version
     found, why = None, ""
     try:
         found = _tried(sandbox, program)
-    except CannotMove as error:
+    except MigrationError as error:
         why = str(error)
         raise
     finally:
@@ -125,7 +125,7 @@ def _moved(mover: MoverLink, house: House, program: str) -> Ability:
     beat = Path(house.tasks, NAME, OUT)
     process = mover.ask(Verb.LAUNCH, NAME)[0]["pid"]
     if state_of(process) == "X":
-        raise CannotMove("other users' processes cannot be seen here (/proc is mounted with hidepid)")
+        raise MigrationError("other users' processes cannot be seen here (/proc is mounted with hidepid)")
     _next_beat(beat)
     close_all(mover.ask(Verb.EXAMINE, NAME)[1])
     began = time.monotonic()
@@ -147,7 +147,7 @@ def _next_beat(beat: Path) -> None:
     before, deadline = _changed(beat), time.monotonic() + BEAT_SECONDS
     while _changed(beat) == before:
         if time.monotonic() > deadline:
-            raise CannotMove("a process that was saved and made anew does not run")
+            raise MigrationError("a process that was saved and made anew does not run")
         time.sleep(0.002)
 
 

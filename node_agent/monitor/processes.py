@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from computemesh.exceptions import BadConfiguration, ComputeMeshError
+from computemesh.exceptions import ComputeMeshError, ConfigurationError
 from computemesh.node_agent.monitor.accounting import Member
 from computemesh.node_agent.platforms.processes import LINUX, tree_of
 from computemesh.node_agent.worker.supervisor import Supervisor
@@ -219,16 +219,16 @@ class Explorer:
         name = next((place.name for place in self._places if place.key == key), "")
         process = dict(self._by_process()).get(key)
         if process is None:
-            raise BadConfiguration(f"{key} does not run here any more")
+            raise ConfigurationError(f"{key} does not run here any more")
         if name:
             if 0 < part < 1:
-                raise BadConfiguration(
+                raise ConfigurationError(
                     f"{key} may move to another machine, and so cannot be slowed: pause it, or move it away"
                 )
             self._supervisor.carrier.stock.pause(name, part == 0)
             return
         if sys.platform == "win32":
-            raise BadConfiguration("Tasks on Windows cannot be slowed or paused yet: stop it, or run it elsewhere")
+            raise ConfigurationError("Tasks on Windows cannot be slowed or paused yet: stop it, or run it elsewhere")
         self._supervisor.pacer.slow(process, part)
         self._slowed.pop(key, None)
         if part < 1:

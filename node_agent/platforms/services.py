@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.exceptions import BadConfiguration, NoMesh
+from computemesh.exceptions import ConfigurationError, NotConnectedError
 from computemesh.node_agent.deploy.install import is_root, own_installation
 
 UNIT = "computemesh-agent.service"
@@ -174,11 +174,11 @@ def install(service: Service, manager: Manager, execute: Run = run) -> None:
     """Write the file and start the service.
 
     Raises:
-        NoMesh: this machine has not joined a mesh yet.
-        BadConfiguration: the system refuses; what was written is taken back.
+        NotConnectedError: this machine has not joined a mesh yet.
+        ConfigurationError: the system refuses; what was written is taken back.
     """
     if not (service.home / "node" / "identity.json").exists():
-        raise NoMesh(
+        raise NotConnectedError(
             f"This machine is in no mesh yet (home {service.home}): `mesh join HOST --token … --ca … --background` "
             "joins and installs the service"
         )
@@ -187,12 +187,14 @@ def install(service: Service, manager: Manager, execute: Run = run) -> None:
             manager.file.parent.mkdir(parents=True, exist_ok=True)
             manager.file.write_bytes(manager.content)
         except OSError as error:
-            raise BadConfiguration(f"{manager.file} cannot be written ({error.strerror}): run this as root") from None
+            raise ConfigurationError(f"{manager.file} cannot be written ({error.strerror}): run this as root") from None
     for command in manager.install:
         code, said = execute(command)
         if code:
             uninstall(manager, execute)
-            raise BadConfiguration(f"`{' '.join(command)}` failed, and nothing is installed: {said or f'code {code}'}")
+            raise ConfigurationError(
+                f"`{' '.join(command)}` failed, and nothing is installed: {said or f'code {code}'}"
+            )
 
 
 def uninstall(manager: Manager, execute: Run = run) -> bool:
@@ -203,7 +205,7 @@ def uninstall(manager: Manager, execute: Run = run) -> bool:
         try:
             manager.file.unlink()
         except OSError as error:
-            raise BadConfiguration(f"{manager.file} cannot be removed ({error.strerror}): run this as root") from None
+            raise ConfigurationError(f"{manager.file} cannot be removed ({error.strerror}): run this as root") from None
     if manager.reload:
         execute(manager.reload)
     return had_file or any(there)
@@ -221,7 +223,7 @@ def status(manager: Manager, execute: Run = run) -> str:
 def this_service(home: Path, *, system: bool) -> tuple[Service, Manager]:
     """Return the service of this interpreter and home, and how this system is told."""
     if system and sys.platform != "linux":
-        raise BadConfiguration("--system is for systemd; on this system the agent runs as its owner's own")
+        raise ConfigurationError("--system is for systemd; on this system the agent runs as its owner's own")
     installation = own_installation()
     mesh = str(installation.command) if installation is not None else ""
     service = Service(sys.executable, home, system, getpass.getuser() if system else "", mesh)
@@ -232,12 +234,12 @@ def usual_service(home: Path, execute: Run = run) -> tuple[Service, Manager]:
     """Return the service that this user should have: root's is the machine's, where systemd runs it.
 
     Raises:
-        BadConfiguration: this machine runs no services for this user.
+        ConfigurationError: this machine runs no services for this user.
     """
     service, manager = this_service(home, system=is_root() and sys.platform == "linux")
     code, said = execute(manager.there) if manager.there else (0, "")
     if code:
-        raise BadConfiguration(
+        raise ConfigurationError(
             f"This machine runs no services for you ({said.splitlines()[0] if said else manager.there[0]}): add "
             "--no-service to the install command, or leave --background out, and the agent runs until you stop it"
         )
@@ -253,10 +255,10 @@ def own_home(home: Path) -> Path:
     """Return `home` if an agent of this user's may be there.
 
     Raises:
-        BadConfiguration: none has joined from there, and the machine is lent by the system's, which root speaks with.
+        ConfigurationError: none has joined from there, and the machine is lent by the system's, which root speaks with.
     """
     if lent_by_system(home):
-        raise BadConfiguration(
+        raise ConfigurationError(
             "This machine is lent by an agent of the system's, not by one of yours: put `sudo` before the command"
         )
     return home

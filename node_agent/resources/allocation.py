@@ -6,7 +6,7 @@ import math
 import re
 from dataclasses import dataclass, replace
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import NodeFacts
 from computemesh.models.requirements import requirement_from
 from computemesh.policy.model import Policy
@@ -49,18 +49,18 @@ def share_of(cores: int, cpu: str, threads: int | None) -> Share:
     """Read ``--cpu`` such as ``25%`` (empty: all of it) and ``--threads`` (None: as many as the share fills).
 
     Raises:
-        BadConfiguration: a value makes no sense.
+        ConfigurationError: a value makes no sense.
     """
     share = 1.0
     if cpu:
         match = _PERCENT.match(cpu)
         share = float(match[1]) / 100 if match else 0.0
         if not 0 < share <= 1:
-            raise BadConfiguration(f"--cpu {cpu!r} is not usable: give a share of the machine from 1% to 100%")
+            raise ConfigurationError(f"--cpu {cpu!r} is not usable: give a share of the machine from 1% to 100%")
     if threads is None:
         threads = max(1, math.ceil(share * cores))
     if threads < 1:
-        raise BadConfiguration(f"--threads {threads} is not usable: give 1 or more")
+        raise ConfigurationError(f"--threads {threads} is not usable: give 1 or more")
     return Share(cores, share, threads)
 
 
@@ -68,7 +68,7 @@ def memory_of(total: int, memory: str) -> int:
     """Read ``--memory`` such as ``8GB`` or ``50%``; empty lends three quarters of the machine's.
 
     Raises:
-        BadConfiguration: the value makes no sense, or the machine has less.
+        ConfigurationError: the value makes no sense, or the machine has less.
     """
     if not memory:
         return total * 3 // 4
@@ -76,9 +76,9 @@ def memory_of(total: int, memory: str) -> int:
     try:
         lent = int(total * float(match[1]) / 100) if match else requirement_from({"ram": memory}).ram
     except ValueError:
-        raise BadConfiguration(f"--memory {memory!r} is not usable: give a size such as 8GB, or 50%") from None
+        raise ConfigurationError(f"--memory {memory!r} is not usable: give a size such as 8GB, or 50%") from None
     if not 0 < lent <= total:
-        raise BadConfiguration(f"--memory {memory!r} is not usable: this machine has {total / 1e9:.1f} GB")
+        raise ConfigurationError(f"--memory {memory!r} is not usable: this machine has {total / 1e9:.1f} GB")
     return lent
 
 

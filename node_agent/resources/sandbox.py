@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from computemesh.config import number, size
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.node_agent.migration.helper import settings as enabled
 from computemesh.sandbox.confinement import Confinement
 from computemesh.sandbox.landlock import SOCKET_FILES_SINCE
@@ -42,7 +42,7 @@ def choose(home: Path, memory: int, attempt: Try | None = None, have: Means | No
     """Return the sandbox for this machine's guests, as ``computemesh.agent.sandbox`` asks.
 
     Raises:
-        BadConfiguration: a certain one is asked for, and it does not work here; or tasks could write `home`.
+        ConfigurationError: a certain one is asked for, and it does not work here; or tasks could write `home`.
     """
     asked = configured_layer("agent.sandbox")
     have = have or means()
@@ -71,7 +71,7 @@ def choose(home: Path, memory: int, attempt: Try | None = None, have: Means | No
             return chosen
         why.append(f"{layer}{' as another user' if other else ''} does not work here: {failed}")
     if asked != AUTO:
-        raise BadConfiguration(
+        raise ConfigurationError(
             f"computemesh.agent.sandbox asks for {asked}, and this machine cannot: {'; '.join(why)}. Set it to auto, "
             "or install what is missing"
         )
@@ -84,7 +84,7 @@ def _expose_paths(sandbox: Sandbox, home: Path, have: Means) -> Sandbox:
     private = [*private_paths(home), *private_paths(home_folder())]
     for folder in folders("write"):
         if exclude([folder], private)[0] != [Path(folder)]:
-            raise BadConfiguration(
+            raise ConfigurationError(
                 f"computemesh.agent.guests.write lists {folder}, so tasks could change the mesh's keys or state. "
                 f"List only directories that do not overlap with a mesh home, such as {home}"
             )

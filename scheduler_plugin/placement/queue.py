@@ -13,7 +13,7 @@ from typing import Any
 from distributed.protocol import pickle as dask_pickle
 
 from computemesh import config
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.task_annotations import Reader
 from computemesh.models.task_options import PLAIN, TaskSpec
 from computemesh.scheduler_plugin.diagnostics.explain import unschedulable_sentence
@@ -63,7 +63,7 @@ class Constrained:
                 spec = spec_of(ts.run_spec, ts.annotations)
                 if self._usual and not ts.actor:
                     spec = self._reader.with_usual(spec, ts.run_spec, self._usual)
-            except BadRequirement as error:
+            except InvalidRequirementError as error:
                 self._needs.refuse(key, error)
                 self._soon("refused")
                 continue

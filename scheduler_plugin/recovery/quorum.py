@@ -17,7 +17,7 @@ from typing import Any
 
 from distributed.protocol import pickle as dask_pickle
 
-from computemesh.exceptions import ComputeMeshError, NoAgreement
+from computemesh.exceptions import ComputeMeshError, QuorumError
 from computemesh.models.task_options import Agree, Agreement, packed
 from computemesh.placement.filters import in_words
 from computemesh.scheduler_plugin.diagnostics.attempt_history import End
@@ -58,7 +58,7 @@ class Agreeing:
         """Return the group of the first of `others` that agrees with `new`; empty: none does; None: nobody could tell.
 
         Raises:
-            NoAgreement: the function cannot compare such results, or they are too large to be copied.
+            QuorumError: the function cannot compare such results, or they are too large to be copied.
         """
         name, function = packed(agree)
         apart, unsure = set[str](), False
@@ -78,7 +78,7 @@ class Agreeing:
         """Return whether two results agree; None when neither machine could have the other's."""
         small, large = sorted((one, other), key=lambda result: result.size)
         if small.size > self._largest:
-            raise NoAgreement(
+            raise QuorumError(
                 f"agree={name} would need a copy of {in_words(small.size)} to compare what {key} came to, and at most "
                 f"{in_words(self._largest)} are copied for that (computemesh.results.compared): return something "
                 "smaller, or leave agree out, which compares without copying"
@@ -98,7 +98,7 @@ class Agreeing:
                 continue
             answer = answer or {}  # of a worker that does not know the question
             if error := answer.get("error"):
-                raise NoAgreement(
+                raise QuorumError(
                     f"agree={name} cannot compare what {key} came to: {error}. It is called with two results, and "
                     "returns True or False"
                 )
@@ -221,7 +221,7 @@ class Quorum:
                 try:
                     await self._find_group(key, worker, vote, need.spec.agree)
                 except ComputeMeshError as error:
-                    self._fail(key, NoAgreement(str(error)))
+                    self._fail(key, QuorumError(str(error)))
                     return
         self._judge(key)
 
@@ -292,9 +292,9 @@ class Quorum:
             "result: does it use randomness, time or the machine's name? Seed it, say by agree= what is close enough, "
             "or leave quorum out"
         )
-        self._fail(ts.key, NoAgreement(text))
+        self._fail(ts.key, QuorumError(text))
 
-    def _fail(self, key: Any, error: NoAgreement) -> None:
+    def _fail(self, key: Any, error: QuorumError) -> None:
         ts = self._scheduler.tasks.get(key)
         if ts is None or ts.state != "processing":
             return

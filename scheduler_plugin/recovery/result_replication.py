@@ -81,7 +81,7 @@ class Keeping:
         Their tasks may still be to run, and even be under way to the scheduler.
 
         Raises:
-            BadRequirement: `copies` is no such number.
+            InvalidRequirementError: `copies` is no such number.
         """
         copies = number_of_machines("copies", copies)
         asked = [tuple(key) if isinstance(key, list) else key for key in keys]

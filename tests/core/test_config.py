@@ -4,7 +4,7 @@ import dask.config
 import pytest
 
 from computemesh import config
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def test_what_is_set_counts_over_the_rest_of_its_section(cleared):
 def test_a_value_of_another_kind_is_named():
     with (
         dask.config.set({"computemesh.driver.port": "many"}),
-        pytest.raises(BadConfiguration, match="driver.port is 'many'"),
+        pytest.raises(ConfigurationError, match="driver.port is 'many'"),
     ):
         config.number("driver.port")
 

@@ -44,7 +44,7 @@ def test_the_page_says_of_each_what_to_do():
 
 @pytest.mark.parametrize("kind", CLASSES, ids=lambda kind: kind.__name__)
 def test_each_survives_the_way_from_a_node(kind):
-    error = kind("what", [ValueError("x")]) if kind is errors.MeshError else kind("what")
+    error = kind("what", [ValueError("x")]) if kind is errors.MultipleTasksFailedError else kind("what")
     back = pickle.loads(pickle.dumps(error))
     assert type(back) is kind
     assert str(back) == "what"

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.exceptions import BadConfiguration, Interrupted, TaskDied
+from computemesh.exceptions import ConfigurationError, Interrupted, TaskDied
 from computemesh.models.node import Harvest
 from computemesh.node_agent.cli.join import check_name, default_name
 from computemesh.node_agent.connection.backoff import BackOff
@@ -99,7 +99,7 @@ def test_share_says_no_more_than_it_lends(cores: int, percent: int, threads: int
 
 @pytest.mark.parametrize("cpu", ["0%", "101%", "half", "-5%", "25", "1e2%"])
 def test_nonsense_shares_are_refused_by_name(cpu: str) -> None:
-    with pytest.raises(BadConfiguration, match="--cpu"):
+    with pytest.raises(ConfigurationError, match="--cpu"):
         share_of(4, cpu, None)
 
 
@@ -118,7 +118,7 @@ def test_memory(text: str, lent: int) -> None:
 
 @pytest.mark.parametrize("text", ["0%", "101%", "17GB", "much", "-1GB"])
 def test_nonsense_memory_is_refused_by_name(text: str) -> None:
-    with pytest.raises(BadConfiguration, match="--memory"):
+    with pytest.raises(ConfigurationError, match="--memory"):
         memory_of(16 * GB, text)
 
 

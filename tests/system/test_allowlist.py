@@ -17,7 +17,7 @@ from distributed.core import send_recv
 from distributed.protocol.serialize import ToPickle
 
 from computemesh.driver.auth.ca import open_authority
-from computemesh.exceptions import NotTrusted
+from computemesh.exceptions import AuthenticationError
 from computemesh.net.api_client import DriverClient, enrol, host_and_port, renew
 from computemesh.security.certificates import Role, key_pem, new_key, new_request
 from computemesh.security.credentials import Identity, load_identity, save_identity
@@ -65,7 +65,7 @@ async def test_forged_certificates_refused(shared_cluster, tmp_path):
     ]
     for identity in forged:
         for path in ("/v1/status", "/v1/feed"):
-            with pytest.raises(NotTrusted, match="not on the driver's list"):
+            with pytest.raises(AuthenticationError, match="not on the driver's list"):
                 DriverClient(identity).get(path)
     addresses = dask_addresses(shared_cluster)
     assert await asyncio.gather(*(accepted(identity, addresses) for identity in forged)) == [[False, False]] * 3

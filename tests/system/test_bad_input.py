@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from computemesh.exceptions import DriverError, DriverUnreachable, NotTrusted, Refused
+from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, Refused
 from computemesh.net.api_client import DriverClient, enrol, host_and_port
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import load_identity
@@ -210,7 +210,7 @@ def test_what_is_no_driver_is_named(tmp_path):
 
         thread = threading.Thread(target=hang_up)
         thread.start()
-        with pytest.raises((DriverUnreachable, NotTrusted), match=address):
+        with pytest.raises((DriverUnreachable, AuthenticationError), match=address):
             enrol(address, "sha256:" + "0" * 64, "a.b", tmp_path / "x")
         thread.join()
 
@@ -320,7 +320,7 @@ def test_a_revoked_user_is_out_at_once(up: MeshHarness, tmp_path):
         assert client.scheduler_info()["address"]
         assert run_cli("revoke", "mallory", "--home", str(up.home)).returncode == 0
         wait_for(lambda: client.status != "running", "the cut of the open connection")
-    with pytest.raises((NotTrusted, DriverError)):
+    with pytest.raises((AuthenticationError, DriverError)):
         DriverClient(mallory).nodes()
     with pytest.raises((OSError, TimeoutError)):
         Client(scheduler, security=MeshSecurity(mallory), timeout=3)

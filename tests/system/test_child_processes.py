@@ -11,7 +11,7 @@ import pytest
 import computemesh as mesh
 from computemesh.exceptions import Refused
 from computemesh.kernel.client.connection import disconnect
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration import self_test as proving
 from computemesh.node_agent.resources.sandbox import choose
 from computemesh.security.credentials import HOME_VARIABLE
@@ -112,7 +112,7 @@ def run(request, client, notebook, tmp_path):
         options = {"migrate": True}
         try:
             proving.find(choose(tmp_path, 1 << 30))
-        except CannotMove as error:
+        except MigrationError as error:
             pytest.skip(str(error))
     return lambda name, *args: mesh.task(notebook[name], **options).submit(*args).result(90)
 

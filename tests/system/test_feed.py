@@ -11,7 +11,7 @@ import pytest
 from tornado import httpclient, websocket
 
 from computemesh.dashboard.feed_client import Upstream
-from computemesh.exceptions import ComputeMeshError, Interrupted, NoMesh, Refused
+from computemesh.exceptions import ComputeMeshError, Interrupted, NotConnectedError, Refused
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.control import decode, encode
 from computemesh.protocol.dashboard import (
@@ -299,7 +299,7 @@ async def test_panels_share_one_connection_which_ends_with_the_last_of_them(shar
 
 async def test_what_is_wrong_is_said_in_words_and_ends_by_itself(shared_cluster: MeshHarness, tmp_path):
     nobody = replace(load_identity(shared_cluster.home / "admin"), driver=f"127.0.0.1:{shared_cluster.reserve_port()}")
-    found: list[Identity | ComputeMeshError] = [NoMesh("log in with `mesh login HOST --token …`")]
+    found: list[Identity | ComputeMeshError] = [NotConnectedError("log in with `mesh login HOST --token …`")]
 
     def find() -> Identity:
         if isinstance(found[0], ComputeMeshError):

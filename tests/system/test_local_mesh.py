@@ -13,7 +13,7 @@ import pytest
 from distributed import Client
 
 import computemesh as mesh
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.testing import ProcessExitedError, command_line, is_alive, wait_for
 from tests.system.conftest import REPOSITORY
 
@@ -43,14 +43,14 @@ def test_lifecycle():
         cluster.scale(1)
         assert cluster.nodes == ["node-1"]
         assert data.result() == "not recomputable"
-        with pytest.raises(BadConfiguration, match="No running node is named 'node-2'"):
+        with pytest.raises(ConfigurationError, match="No running node is named 'node-2'"):
             cluster.kill_node("node-2")
     wait_for(lambda: not any(map(is_alive, processes)), "all processes to exit")
     assert client.status == "closed"
     assert "closed" in client._repr_html_()
     assert "No scheduler connected" in second._repr_html_()
     assert not cluster.home.parent.exists()
-    with pytest.raises(BadConfiguration, match="closed"):
+    with pytest.raises(ConfigurationError, match="closed"):
         cluster.get_client()
 
 
@@ -80,7 +80,7 @@ def test_client_controls_cluster(recwarn):
     ],
 )
 def test_invalid_parameters(options, message):
-    with pytest.raises(BadConfiguration, match=message):
+    with pytest.raises(ConfigurationError, match=message):
         mesh.LocalMesh(**options)
 
 

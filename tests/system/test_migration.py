@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration import self_test as proving
 from computemesh.node_agent.resources.sandbox import choose
 from computemesh.security.credentials import HOME_VARIABLE
@@ -76,7 +76,7 @@ def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
     with wired() as wiring:
         try:
             proving.find(choose(folder / "trial", 1 << 30))
-        except CannotMove as error:
+        except MigrationError as error:
             pytest.skip(str(error))
         with new_cluster(folder, hosts=wiring.lan("driver", *NODES)) as lan:
             lan.start_driver()

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from computemesh.exceptions import NotTrusted, Refused
+from computemesh.exceptions import AuthenticationError, Refused
 from computemesh.net.api_client import DriverClient, enrol
 from computemesh.testing import run_cli
 from tests.system.conftest import new_cluster
@@ -36,7 +36,7 @@ def test_restore_and_recover(cluster, tmp_path):
     assert "mesh recover" in refused.stderr
     assert "Traceback" not in refused.stderr
     for identity in (eve, late):
-        with pytest.raises(NotTrusted):
+        with pytest.raises(AuthenticationError):
             DriverClient(identity).status()
     with pytest.raises(Refused):
         enrol(cluster.address, cluster.api.status().mesh, spare, tmp_path / "again")

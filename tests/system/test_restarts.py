@@ -231,7 +231,7 @@ def test_revoking_the_local_administrator_replaces_its_certificate_and_nobody_re
 ):
     import shutil
 
-    from computemesh.exceptions import NotTrusted, Refused
+    from computemesh.exceptions import AuthenticationError, Refused
     from computemesh.net.api_client import DriverClient, enrol
     from computemesh.security.credentials import load_identity
 
@@ -242,7 +242,7 @@ def test_revoking_the_local_administrator_replaces_its_certificate_and_nobody_re
         DriverClient(grace).post("/v1/revoke", {"name": "grace"})
     assert run_cli("revoke", "admin", "--home", str(cluster.home)).returncode == 0
     assert cluster.api.nodes() == ()
-    with pytest.raises(NotTrusted, match="revoked"):
+    with pytest.raises(AuthenticationError, match="revoked"):
         DriverClient(load_identity(tmp_path / "stolen")).nodes()
 
 

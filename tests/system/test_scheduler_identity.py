@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from computemesh.exceptions import NotTrusted, Refused
+from computemesh.exceptions import AuthenticationError, Refused
 from computemesh.net.api_client import DriverClient, enrol, renew
 from computemesh.security.certificates import Role, names_in
 from computemesh.security.credentials import load_identity
@@ -32,9 +32,9 @@ def test_scheduler_cannot_impersonate_driver(cluster, tmp_path):
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         address = f"127.0.0.1:{server.server_port}"
         try:
-            with pytest.raises(NotTrusted, match="a scheduler named scheduler"):
+            with pytest.raises(AuthenticationError, match="a scheduler named scheduler"):
                 enrol(address, cluster.api.status().mesh, "token", tmp_path / "user")
-            with pytest.raises(NotTrusted, match="a scheduler named scheduler"):
+            with pytest.raises(AuthenticationError, match="a scheduler named scheduler"):
                 DriverClient(replace(cluster.api.identity, driver=address), search=False).status()
         finally:
             server.shutdown()

@@ -20,7 +20,7 @@ from distributed import Client, Future
 from nbclient import NotebookClient
 from nbformat.v4 import new_code_cell, new_notebook
 
-from computemesh.exceptions import NotTrusted
+from computemesh.exceptions import AuthenticationError
 from computemesh.net.api_client import DriverClient
 from computemesh.security.credentials import HOME_VARIABLE, find_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
@@ -179,7 +179,7 @@ def test_revocation_disconnects_user(cluster: MeshHarness, client: Client):
         assert revoked.submit(abs, -1).result(timeout=90) == 1
         run_cli("revoke", "bob", "--home", str(cluster.home)).check_returncode()
         wait_for(lambda: revoked.status != "running", "the connection to close")
-    with pytest.raises(NotTrusted, match="revoked"):
+    with pytest.raises(AuthenticationError, match="revoked"):
         DriverClient(bob, search=False).nodes()
     assert client.submit(abs, -2).result(timeout=90) == 2
 

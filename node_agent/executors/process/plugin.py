@@ -11,7 +11,7 @@ from typing import Any
 from dask.utils import key_split
 from distributed.diagnostics.plugin import WorkerPlugin
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.task_annotations import ANNOTATION, Reader
 from computemesh.node_agent.checkpoints.plugin import Checkpoints
 from computemesh.node_agent.executors.process.executor import NAME, CapsuleExecutor
@@ -79,7 +79,7 @@ class EveryTask:
             asked = self._reader.spec_of(run_spec, annotations)
             if not self._reader.with_usual(asked, run_spec, ASKED).travels:
                 return annotations
-        except BadRequirement:
+        except InvalidRequirementError:
             # Only on a stock scheduler: ours had refused it.
             return annotations
         own = annotations.get(ANNOTATION)

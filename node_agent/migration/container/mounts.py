@@ -18,7 +18,7 @@ from functools import cache
 from pathlib import Path
 
 from computemesh.node_agent.executors.process.channel import HOME, TEMPORARY, prepare
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.helper import settings as enabled
 from computemesh.node_agent.platforms.linux import namespaces as kernel
 from computemesh.node_agent.platforms.processes import KILL
@@ -332,10 +332,10 @@ def check(name: str) -> None:
     """Let no other name than a capsule's pass: paths are made of it.
 
     Raises:
-        CannotMove: it is none.
+        MigrationError: it is none.
     """
     if not NAME.fullmatch(name):
-        raise CannotMove(f"{name!r} is no capsule's name")
+        raise MigrationError(f"{name!r} is no capsule's name")
 
 
 def make(house: House, name: str) -> Path:

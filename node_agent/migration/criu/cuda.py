@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 
 DRIVER = Path("/proc/driver/nvidia")
 """Where the driver says what it is, and what it drives."""
@@ -103,14 +103,14 @@ def memory_of(processes: Iterable[int]) -> int:
             subprocess.run(asked, capture_output=True, text=True, timeout=10, check=True).stdout, processes
         )
     except (OSError, subprocess.SubprocessError) as error:
-        raise CannotMove(f"what it has on its GPU cannot be measured: {error}") from None
+        raise MigrationError(f"what it has on its GPU cannot be measured: {error}") from None
 
 
 def give_back(processes: Iterable[int]) -> None:
     """Give processes what they had on GPUs before they were saved; they run here again, and wait for it.
 
     Raises:
-        CannotMove: the driver cannot, and they would wait for ever.
+        MigrationError: the driver cannot, and they would wait for ever.
     """
     for process in processes:
         state = _ask("--get-state", "--pid", str(process), needed=False)
@@ -123,7 +123,7 @@ def _ask(*words: str, needed: bool = True) -> str:
     try:
         done = subprocess.run([PROGRAM, *words], capture_output=True, text=True, timeout=SECONDS, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise CannotMove(f"{PROGRAM}: {error}") from None
+        raise MigrationError(f"{PROGRAM}: {error}") from None
     if done.returncode and needed:
-        raise CannotMove(f"{PROGRAM} {words[1]}: {(done.stderr or done.stdout).strip()[:200]}")
+        raise MigrationError(f"{PROGRAM} {words[1]}: {(done.stderr or done.stdout).strip()[:200]}")
     return done.stdout.strip() if done.returncode == 0 else ""

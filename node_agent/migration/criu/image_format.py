@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.postcopy.missing_pages import Part, Parts
 
 PAGE = os.sysconf("SC_PAGE_SIZE")
@@ -52,11 +52,11 @@ class SavedMemory:
         """Return where a page is in the file; -1: elsewhere.
 
         Raises:
-            CannotMove: the process has no such page.
+            MigrationError: the process has no such page.
         """
         piece = self.pieces[bisect_right(self.pieces, address, key=lambda piece: piece.memory.start) - 1]
         if not piece.memory.start <= address < piece.memory.end:
-            raise CannotMove(f"no page was saved at {address:x}")
+            raise MigrationError(f"no page was saved at {address:x}")
         return piece.place + address - piece.memory.start if piece.place >= 0 else -1
 
 
@@ -64,7 +64,7 @@ def saved_memory(images: Path, process: int) -> SavedMemory:
     """Read what CRIU has written of a process's memory.
 
     Raises:
-        CannotMove: its images are not what CRIU writes.
+        MigrationError: its images are not what CRIU writes.
     """
     try:
         (memory,) = _messages(images / f"mm-{process}.img")
@@ -78,7 +78,7 @@ def saved_memory(images: Path, process: int) -> SavedMemory:
             written += kept * length
         return SavedMemory(images / f"pages-{head[1]}.img", areas, pieces)
     except (OSError, ValueError, LookupError, struct.error) as error:
-        raise CannotMove(f"what CRIU says of a process's memory cannot be read: {error!r}") from None
+        raise MigrationError(f"what CRIU says of a process's memory cannot be read: {error!r}") from None
 
 
 def _messages(image: Path) -> Iterator[bytes]:

@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 
 SUITE = "forky"
 """Of Debian: the oldest whose CRIU can save a process with a socket on kernels since 6.16."""
@@ -36,16 +36,16 @@ def install(folder: Path | None = None, say: Callable[[str], None] = lambda text
     """Unpack CRIU into `folder`, replacing what is there, and return the program.
 
     Raises:
-        CannotMove: this system's packages cannot bring it; the text says what can.
+        MigrationError: this system's packages cannot bring it; the text says what can.
     """
     for program in ("apt-get", "dpkg", "dpkg-deb"):
         if shutil.which(program) is None:
-            raise CannotMove(
+            raise MigrationError(
                 f"CRIU is installed by itself on Debian only, and there is no {program} here. Install your system's "
                 "package: `dnf install criu` (Fedora 43 and later), `apt install criu` (Ubuntu 26.04 and later)"
             )
     if not KEYRING.exists():
-        raise CannotMove(
+        raise MigrationError(
             f"CRIU comes from Debian's packages, and the key to check them, {KEYRING}, is not here: "
             "`sudo apt install debian-archive-keyring` brings it, on Ubuntu too"
         )
@@ -109,7 +109,7 @@ def _write_starter(made: Path, target: Path) -> None:
     """Write the command that runs the unpacked program with its own libraries, once it lies at `target`."""
     loader = next(made.glob("usr/lib/*/ld-linux*.so.*"), None)
     if loader is None or not (made / "usr/sbin/criu").exists():
-        raise CannotMove(f"Debian's package of CRIU in {SUITE} is not what it was: tell the authors of ComputeMesh")
+        raise MigrationError(f"Debian's package of CRIU in {SUITE} is not what it was: tell the authors of ComputeMesh")
     (made / "usr/lib/criu").mkdir(parents=True, exist_ok=True)  # where it looks for plugins; without it a dump fails
     at = target / loader.relative_to(made)
     starter = made / "criu"
@@ -132,8 +132,8 @@ def _run(*command: str) -> str:
             env={**os.environ, "LC_ALL": "C", "DEBIAN_FRONTEND": "noninteractive"},
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise CannotMove(f"CRIU could not be fetched: {error}") from None
+        raise MigrationError(f"CRIU could not be fetched: {error}") from None
     if done.returncode:
         said = (done.stderr or done.stdout).strip().splitlines() or [f"exit code {done.returncode}"]
-        raise CannotMove(f"CRIU could not be fetched: {command[0]}: {said[-1]}")
+        raise MigrationError(f"CRIU could not be fetched: {command[0]}: {said[-1]}")
     return done.stdout

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.criu.install import place
 from computemesh.node_agent.platforms.processes import end_child
 
@@ -28,12 +28,12 @@ def find() -> str:
     """Return the program: what `installing` brought, else the system's.
 
     Raises:
-        CannotMove: there is none.
+        MigrationError: there is none.
     """
     brought = place() / "criu"
     found = str(brought) if brought.exists() else shutil.which("criu")
     if found is None:
-        raise CannotMove("CRIU is not installed: `mesh doctor --install` brings it")
+        raise MigrationError("CRIU is not installed: `mesh doctor --install` brings it")
     return found
 
 
@@ -53,7 +53,7 @@ def dump(command: list[str], images: Path) -> None:
     """Do what `dumping` says; after an error the processes go on.
 
     Raises:
-        CannotMove: with CRIU's own reason.
+        MigrationError: with CRIU's own reason.
     """
     _run(command, images / "dump.log")
 
@@ -67,7 +67,7 @@ def restore(
     more this is given up.
 
     Raises:
-        CannotMove: with CRIU's own reason.
+        MigrationError: with CRIU's own reason.
     """
     given = [word for seen, source in externals.items() for word in ("--external", f"mnt[{seen}]:{source}")]
     pid = images / "pid"
@@ -75,7 +75,7 @@ def restore(
     command += ["--lazy-pages", "--work-dir", str(images)]
     try:
         _run([*command, "--pidfile", str(pid), *_of(images, "restore"), *given], images / "restore.log", gives)
-    except CannotMove:
+    except MigrationError:
         with suppress(OSError, ValueError):  # none was made
             end_child(int(pid.read_text("ascii")))
         raise
@@ -98,9 +98,9 @@ def _run(command: list[str], log: Path | None, of_use: Callable[[], bool] = lamb
                     if not of_use() or time.monotonic() > until:
                         running.kill()
     except OSError as error:
-        raise CannotMove(f"CRIU: {error}") from None
+        raise MigrationError(f"CRIU: {error}") from None
     if running.returncode:
-        raise CannotMove(f"CRIU cannot {command[1]} it: {reason_in(log, errors)}")
+        raise MigrationError(f"CRIU cannot {command[1]} it: {reason_in(log, errors)}")
     return said
 
 

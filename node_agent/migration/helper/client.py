@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import House
 from computemesh.node_agent.migration.helper import settings as enabled
 from computemesh.node_agent.migration.helper.protocol import LONGEST, Answer, Ended, Order, Revival, Start, Verb
@@ -70,7 +70,7 @@ class MoverLink:
         """Have it do something and return what it answers, with the descriptors that come along; blocks.
 
         Raises:
-            CannotMove: it cannot, or is gone.
+            MigrationError: it cannot, or is gone.
         """
         self._ready.result(ANSWER_SECONDS)
         return self._tell(verb, name, to, given, follows).result(ANSWER_SECONDS)
@@ -79,7 +79,7 @@ class MoverLink:
         """Return what it said of itself: its process (`pid`), who capsules are (`user`), CRIU's `version` …; blocks.
 
         Raises:
-            CannotMove: it cannot start any.
+            MigrationError: it cannot start any.
         """
         return self._ready.result(ANSWER_SECONDS)[0]
 
@@ -91,7 +91,7 @@ class MoverLink:
                 order = msgspec.json.encode(Order(number, verb, name, to, follows))
                 socket.send_fds(self._wire, [order], [] if given is None else [given])
             except OSError:
-                raise CannotMove(GONE) from None
+                raise MigrationError(GONE) from None
         return answer
 
     # ------------------------------------------------------------ what needs no order where capsules are our children's
@@ -141,13 +141,13 @@ class MoverLink:
             with self._asking:
                 waiting = self._asked.pop(answer.number)
             if answer.error:
-                waiting.set_exception(CannotMove(answer.error))
+                waiting.set_exception(MigrationError(answer.error))
             else:
                 waiting.set_result((answer.data, given))
         with self._asking:
             left, self._asked = self._asked, {}
         for waiting in left.values():
-            waiting.set_exception(CannotMove(GONE))
+            waiting.set_exception(MigrationError(GONE))
         self._wire.close()
         self._reap()
         self._gone()
@@ -190,7 +190,7 @@ class ServiceLink(MoverLink):
 
     def _now(self, verb: Verb, name: str) -> None:
         """Give an order that is obeyed before all later ones, and wait for nothing."""
-        with contextlib.suppress(CannotMove):  # with it all of them have ended
+        with contextlib.suppress(MigrationError):  # with it all of them have ended
             self._tell(verb, name)
 
     def close(self) -> None:
@@ -205,7 +205,7 @@ class ServiceLink(MoverLink):
             if packet := self._wire.recv(LONGEST):
                 answer = msgspec.json.decode(packet, type=Answer)
                 if answer.error:
-                    self._asked.pop(0).set_exception(CannotMove(answer.error))
+                    self._asked.pop(0).set_exception(MigrationError(answer.error))
         super()._listen()
 
     def _reap(self) -> None:
@@ -219,7 +219,7 @@ def _service() -> socket.socket:
         wire.connect(str(enabled.SOCKET))
     except OSError as error:
         wire.close()
-        raise CannotMove(f"the service that moves capsules does not answer ({error}): is it running?") from None
+        raise MigrationError(f"the service that moves capsules does not answer ({error}): is it running?") from None
     return wire
 
 
@@ -227,7 +227,7 @@ def revive(wanted: Revival, stream: int) -> tuple[dict[str, Any], list[int]]:
     """Have the machine's service make a move of the image that it reads from `stream`; blocks. It needs no worker.
 
     Raises:
-        CannotMove: it refuses, or is gone.
+        MigrationError: it refuses, or is gone.
     """
     with _service() as wire:
         wire.settimeout(ANSWER_SECONDS)
@@ -236,22 +236,22 @@ def revive(wanted: Revival, stream: int) -> tuple[dict[str, Any], list[int]]:
             socket.send_fds(wire, [msgspec.json.encode(wanted)], [stream])
             _must_be_well(wire.recv(LONGEST))
         except OSError:
-            raise CannotMove(GONE) from None
+            raise MigrationError(GONE) from None
     return {}, []
 
 
 def _must_be_well(packet: bytes) -> None:
     if not packet:
-        raise CannotMove(GONE)
+        raise MigrationError(GONE)
     if error := msgspec.json.decode(packet, type=Answer).error:
-        raise CannotMove(error)
+        raise MigrationError(error)
 
 
 def link(program: str, house: House, ended: Callable[[Ended], None], gone: Callable[[], None]) -> MoverLink:
     """Return the mover that moves capsules by `program`.
 
     Raises:
-        CannotMove: there is none.
+        MigrationError: there is none.
     """
     return (ServiceLink if enabled.is_service(program) else MoverLink)(house, program, ended, gone)
 

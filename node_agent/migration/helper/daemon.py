@@ -24,7 +24,7 @@ from pathlib import Path
 import msgspec
 
 from computemesh import __version__
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import (
     OWN_SYSTEM,
     TASK,
@@ -142,7 +142,7 @@ def hold(asked: Iterable[Bind], caller: Caller) -> tuple[Bind, ...]:
     Call it while this process has one thread and mounts of its own.
 
     Raises:
-        CannotMove: a place is not the agent's to fill, or nothing that its user can read.
+        MigrationError: a place is not the agent's to fill, or nothing that its user can read.
     """
     held: list[tuple[Bind, int]] = []
     os.setgroups(caller.groups)
@@ -151,16 +151,16 @@ def hold(asked: Iterable[Bind], caller: Caller) -> tuple[Bind, ...]:
     try:
         for bind in asked:
             if not may_show(bind.target):
-                raise CannotMove(f"tasks cannot be shown anything of yours at {bind.target}")
+                raise MigrationError(f"tasks cannot be shown anything of yours at {bind.target}")
             held.append((bind, os.open(bind.source, os.O_PATH | os.O_CLOEXEC)))
             wanted = os.R_OK | (os.W_OK if bind.writable else 0)
             way = Path(f"/proc/self/fd/{held[-1][1]}")
             if not os.access(way, wanted, effective_ids=True):
-                raise CannotMove(f"user {caller.user} has no right to what is at {bind.source}")
+                raise MigrationError(f"user {caller.user} has no right to what is at {bind.source}")
             if covers(str(way.readlink()), Path("/proc/self/mountinfo").read_text("utf-8")):
-                raise CannotMove(f"{bind.source} has other file systems in it, and what they hide would be seen")
+                raise MigrationError(f"{bind.source} has other file systems in it, and what they hide would be seen")
     except OSError as error:
-        raise CannotMove(f"{error.filename} cannot be shown to tasks: {error.strerror}") from None
+        raise MigrationError(f"{error.filename} cannot be shown to tasks: {error.strerror}") from None
     finally:
         os.seteuid(0)
         os.setegid(0)
@@ -185,11 +185,11 @@ def tasks_for(asked: House, caller: Caller) -> Iterator[Path]:
     """Give an agent a folder of its own for its capsules, as long as it asks.
 
     Raises:
-        CannotMove: it names none, or another one has it.
+        MigrationError: it names none, or another one has it.
     """
     name = Path(asked.tasks).parent.name
     if not SLOT.fullmatch(name):
-        raise CannotMove(f"{name!r} is no name of an agent's folder")
+        raise MigrationError(f"{name!r} is no name of an agent's folder")
     slot, deadline = enabled.folder_of(caller.user) / name, time.monotonic() + SWEEP_SECONDS
     while True:
         slot.mkdir(mode=0o711, exist_ok=True)
@@ -201,7 +201,7 @@ def tasks_for(asked: House, caller: Caller) -> Iterator[Path]:
                 break
         os.close(lock)
         if time.monotonic() > deadline:
-            raise CannotMove(f"another agent has the folder {slot}")
+            raise MigrationError(f"another agent has the folder {slot}")
         time.sleep(0.02)
     try:
         # Of a mover that was killed.
@@ -218,7 +218,7 @@ def tasks_for(asked: House, caller: Caller) -> Iterator[Path]:
 def _admitted(caller: Caller, others: int) -> enabled.Settings:
     settings = enabled.settings()
     if why := turned_away(caller, settings.users, filters_on(caller.process), filters_on("self"), others):
-        raise CannotMove(why)
+        raise MigrationError(why)
     return settings
 
 
@@ -226,10 +226,10 @@ def check_version(packet: bytes) -> None:
     """Let only an agent pass that means the same by its words.
 
     Raises:
-        CannotMove: it is of another version.
+        MigrationError: it is of another version.
     """
     if (version := msgspec.json.decode(packet, type=Said).version) != __version__:
-        raise CannotMove(
+        raise MigrationError(
             f"root's service is of ComputeMesh {__version__}, and this agent of {version or 'an older one'}: "
             "`sudo mesh doctor --enable-migration` brings the service up to date"
         )
@@ -265,7 +265,7 @@ def serve_agent(wire: socket.socket, others: int) -> None:
             with suppress(OSError):
                 GuardedMover(wire, house, criu.able(program, house.place, house.user), settings.key).serve()
             end_children(SWEEP_SECONDS)
-    except (CannotMove, OSError, msgspec.MsgspecError) as error:
+    except (MigrationError, OSError, msgspec.MsgspecError) as error:
         with suppress(OSError):
             wire.send(msgspec.json.encode(Answer(0, str(error))))
 

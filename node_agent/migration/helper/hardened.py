@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration import compatibility as preflight
 from computemesh.node_agent.migration.compatibility import Manifest
 from computemesh.node_agent.migration.container.mounts import House
@@ -118,7 +118,7 @@ class GuardedMover(Mover):
     def _agents(self, order: Order) -> Wire:
         """Return the stream that came with an order."""
         if order.number not in self._given:
-            raise CannotMove("nothing to write to or read from came along")
+            raise MigrationError("nothing to write to or read from came along")
         return Wire(socket.socket(fileno=self._given.pop(order.number)), AGENT)
 
     def _launch(self, order: Order) -> tuple[dict[str, Any], None]:
@@ -127,12 +127,12 @@ class GuardedMover(Mover):
 
     def _must_have_room(self) -> None:
         if len(self._capsules) + len(self._awaited) >= MOST_CAPSULES:
-            raise CannotMove(f"this agent has {MOST_CAPSULES} capsules already")
+            raise MigrationError(f"this agent has {MOST_CAPSULES} capsules already")
 
     def _take_place(self, held: contextlib.ExitStack) -> None:
         """Let the memory of one more follow it."""
         if not self._following.acquire(blocking=False):
-            raise CannotMove(f"the memory of {MOST_ORDERS} capsules follows them already")
+            raise MigrationError(f"the memory of {MOST_ORDERS} capsules follows them already")
         held.callback(self._following.release)
 
     def _let_follow(self, held: contextlib.ExitStack, wire: Wire, pages: Wire) -> None:
@@ -168,7 +168,7 @@ class GuardedMover(Mover):
                 wire = Sealed(wire, key_for(self._secret, order.to, name))
             if order.follows:
                 if not order.to:  # CRIU, which is root, would do as the agent says
-                    raise CannotMove("memory follows only to a machine that has this one's key")
+                    raise MigrationError("memory follows only to a machine that has this one's key")
                 self._take_place(held)
                 ours, theirs = map(held.enter_context, socket.socketpair())
             with self._images_of[name], crossing.opened([self._opened(name)]) as images:
@@ -215,14 +215,14 @@ class GuardedMover(Mover):
     def _check(self, order: Order) -> tuple[dict[str, Any], None]:
         wanted = self._manifest(order.name)
         if why := preflight.why_not(wanted, self._surveyor.as_here(wanted)):
-            raise CannotMove(why)
+            raise MigrationError(why)
         asked = secrets.token_hex(16)
         self._expected[order.name] = (wanted, asked)
         return {"seal": asked}, None
 
     def _take(self, order: Order) -> Done:
         if order.name not in self._expected:
-            raise CannotMove(f"{order.name} is not expected")
+            raise MigrationError(f"{order.name} is not expected")
         (wanted, asked), name = self._expected.pop(order.name), order.name
         with contextlib.ExitStack() as held:
             agent = held.enter_context(contextlib.closing(self._agents(order)))
@@ -233,7 +233,7 @@ class GuardedMover(Mover):
                 self._sound.discard(name)
                 self._must_have_room()
                 if name in self._awaited:
-                    raise CannotMove(f"{name} has come already")
+                    raise MigrationError(f"{name} has come already")
                 later = self._awaited[name] = self._memory_in(self._images(name))
                 try:
                     receive(wire, images, self._folder(name), wanted.disk + crossing.SLACK)
@@ -248,7 +248,7 @@ class GuardedMover(Mover):
     def _restore(self, order: Order) -> tuple[dict[str, Any], None]:
         with self._images_of[order.name]:
             if order.name not in self._sound or order.name in self._capsules:
-                raise CannotMove(f"there are no images of {order.name} that root's own program made")
+                raise MigrationError(f"there are no images of {order.name} that root's own program made")
             self._sound.discard(order.name)
             return super()._restore(order)
 
@@ -262,7 +262,7 @@ class GuardedMover(Mover):
             used = scratch.usage(work)
             fullest = scratch.too_full(used, self._house.largest_file)
             if fullest is not None:
-                with contextlib.suppress(CannotMove):
+                with contextlib.suppress(MigrationError):
                     process = self._process(fullest.rpartition("/")[2])
                     self._too_full[process] = sum(used.values())
                     kill_tree(process)

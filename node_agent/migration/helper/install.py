@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import NOBODYS
 from computemesh.node_agent.migration.criu import install as installing
 from computemesh.node_agent.migration.criu import runner as criu
@@ -87,21 +87,21 @@ def enable(
     """Let the agents of these users move tasks to and from this machine; `key` empty: that of before, or a new one.
 
     Raises:
-        CannotMove: this machine cannot, or a name or the key is none.
+        MigrationError: this machine cannot, or a name or the key is none.
     """
     os.umask(0o022)
     users = {name: _number_of(name) for name in names}
     before = _before()
     if key and (len(key) != 64 or not set(key) <= set("0123456789abcdef")):
-        raise CannotMove("the key is none: copy the 64 digits that the first machine printed")
+        raise MigrationError("the key is none: copy the 64 digits that the first machine printed")
     program, brought = python(), before.brought
     try:
         criu.find()
-    except CannotMove:
+    except MigrationError:
         installing.install(say=say)
         brought = True
     if whose := owned.changeable(Path(criu.find()).resolve()):
-        raise CannotMove(f"{whose} can be changed by others than root, and CRIU runs as root")
+        raise MigrationError(f"{whose} can be changed by others than root, and CRIU runs as root")
     _copy_program()
     settings = enabled.Settings(
         key or before.key or secrets.token_hex(32), numbered(before.users, users.values()), brought
@@ -122,7 +122,7 @@ def enable(
     for command in (("daemon-reload",), ("enable", UNIT), ("restart", UNIT)):
         code, said = execute(("systemctl", *command))
         if code:
-            raise CannotMove(f"`systemctl {' '.join(command)}` failed: {said or f'code {code}'}")
+            raise MigrationError(f"`systemctl {' '.join(command)}` failed: {said or f'code {code}'}")
 
 
 def disable(execute: Run = run, units: Path = SYSTEM_UNITS) -> None:
@@ -145,13 +145,13 @@ def numbered(before: Mapping[int, int], users: Iterable[int]) -> dict[int, int]:
     """Return who the capsules of each user's agents are: those of two users are never the same.
 
     Raises:
-        CannotMove: there are more users than numbers.
+        MigrationError: there are more users than numbers.
     """
     numbers = dict(before)
     for user in users:
         free = [number for number in NUMBERS if number not in numbers.values()]
         if user not in numbers and not free:
-            raise CannotMove(f"it can be enabled for {len(NUMBERS)} users")
+            raise MigrationError(f"it can be enabled for {len(NUMBERS)} users")
         numbers.setdefault(user, free[0] if free else 0)
     return numbers
 
@@ -160,7 +160,7 @@ def python() -> str:
     """Return a Python like this one that is root's alone to change, with its library.
 
     Raises:
-        CannotMove: there is none.
+        MigrationError: there is none.
     """
     version = f"python{sys.version_info[0]}.{sys.version_info[1]}"
     for place in (os.path.realpath(sys.executable), f"/usr/bin/{version}", f"/usr/local/bin/{version}"):
@@ -169,7 +169,7 @@ def python() -> str:
             library = subprocess.run(asked, capture_output=True, text=True, check=False).stdout.strip()
             if library and not owned.changeable(Path(library).resolve()):
                 return place
-    raise CannotMove(
+    raise MigrationError(
         f"what runs as root must be root's, and there is no {version} here that nobody else can change: install your "
         "system's package of it"
     )
@@ -179,16 +179,16 @@ def _number_of(name: str) -> int:
     try:
         number = int(name) if name.isdigit() else pwd.getpwnam(name).pw_uid
     except KeyError:
-        raise CannotMove(f"there is no user {name!r} here") from None
+        raise MigrationError(f"there is no user {name!r} here") from None
     if number == 0:
-        raise CannotMove("an agent that is root needs no service: it moves tasks by itself")
+        raise MigrationError("an agent that is root needs no service: it moves tasks by itself")
     return number
 
 
 def _before() -> enabled.Settings:
     try:
         return enabled.settings()
-    except CannotMove:
+    except MigrationError:
         return enabled.Settings("", {})
 
 
@@ -196,7 +196,7 @@ def _parts() -> Iterator[tuple[Path, str]]:
     """Yield the files that the service consists of, each with its place there."""
     done = subprocess.run([sys.executable, "-c", LOOK], capture_output=True, text=True, check=False)
     if done.returncode:
-        raise CannotMove(f"this installation is broken: {done.stderr.strip().splitlines()[-1]}")
+        raise MigrationError(f"this installation is broken: {done.stderr.strip().splitlines()[-1]}")
     for name, file in json.loads(done.stdout).items():
         folder = name.replace(".", "/")
         yield Path(file), f"{folder}/__init__.py" if file.endswith("__init__.py") else f"{folder}.py"
@@ -210,7 +210,7 @@ def _copy_program() -> None:
     """Copy the service, whole or not at all."""
     enabled.PROGRAM.parent.mkdir(parents=True, exist_ok=True)
     if whose := owned.changeable(enabled.PROGRAM.parent):
-        raise CannotMove(f"{whose} can be changed by others than root, and the service would lie there")
+        raise MigrationError(f"{whose} can be changed by others than root, and the service would lie there")
     with tempfile.TemporaryDirectory(prefix=".computemesh-", dir=enabled.PROGRAM.parent) as folder:
         draft = Path(folder, "draft")
         for source, place in _parts():
@@ -231,4 +231,4 @@ def _make_folders(users: Iterable[int]) -> None:
         try:
             owned.open_for(folder, user, owned.PASS)
         except OSError as error:
-            raise CannotMove(f"{folder} cannot be opened for one user alone: {error.strerror}") from None
+            raise MigrationError(f"{folder} cannot be opened for one user alone: {error.strerror}") from None

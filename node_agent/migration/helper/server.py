@@ -22,7 +22,7 @@ from typing import Any
 
 import msgspec
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration import compatibility as preflight
 from computemesh.node_agent.migration.container import launcher
 from computemesh.node_agent.migration.container import mounts as capsule_folder
@@ -103,7 +103,7 @@ class Mover:
             for name in (order.name, *([order.to] if order.verb is Verb.RENAME else [])):
                 capsule_folder.check(name)
             data, given = self._verbs.get(order.verb, _refuse)(order)
-        except CannotMove as error:
+        except MigrationError as error:
             self._say(Answer(order.number, str(error)))
         except Exception as error:  # the agent waits for an answer, whatever it is
             self._say(Answer(order.number, f"{type(error).__name__}: {error}"))
@@ -128,7 +128,7 @@ class Mover:
     def _process(self, name: str) -> int:
         with self._names:
             if name not in self._capsules:
-                raise CannotMove(f"the capsule {name} has ended")
+                raise MigrationError(f"the capsule {name} has ended")
             return self._capsules[name]
 
     def _follow(self, name: str, process: int) -> dict[str, Any]:
@@ -169,13 +169,13 @@ class Mover:
             said = json.loads(done.stdout)
         if said.get("error"):
             shutil.rmtree(folder, ignore_errors=True)
-            raise CannotMove(f"a movable capsule cannot be started: {said['error']}")
+            raise MigrationError(f"a movable capsule cannot be started: {said['error']}")
         return self._follow(order.name, said["pid"]), None
 
     def _rename(self, order: Order) -> tuple[dict[str, Any], None]:
         with self._names:
             if order.name not in self._capsules:
-                raise CannotMove(f"the capsule {order.name} has ended")
+                raise MigrationError(f"the capsule {order.name} has ended")
             self._folder(order.name).rename(self._folder(order.to))
             self._capsules[order.to] = self._capsules.pop(order.name)
         return {}, None
@@ -207,7 +207,7 @@ class Mover:
     def _check(self, order: Order) -> tuple[dict[str, Any], None]:
         wanted = msgspec.json.decode((self._images(order.name) / MANIFEST).read_bytes(), type=preflight.Manifest)
         if why := preflight.why_not(wanted, self._surveyor.as_here(wanted)):
-            raise CannotMove(why)
+            raise MigrationError(why)
         return {}, None
 
     def _follow_later(self, order: Order) -> Done:
@@ -251,7 +251,7 @@ class Mover:
             lacked = not later.gives() and not later.done()
             later.give_up()
             if lacked:  # CRIU says only that nobody answers it
-                raise CannotMove(later.why) from error
+                raise MigrationError(later.why) from error
             raise
         self._later[process] = later
         threading.Thread(target=self._complete, args=(process, later), daemon=True).start()
@@ -263,7 +263,7 @@ class Mover:
 
     def _inspect(self, process: int, folder: Path) -> None:
         if what := inspection.strange(process, self._house, str(folder)):
-            raise CannotMove(f"what came is no capsule as they are here: it has {what}")
+            raise MigrationError(f"what came is no capsule as they are here: it has {what}")
 
     def _complete(self, process: int, later: MemoryLater) -> None:
         """See to it that a capsule gets all of its memory, or ends."""
@@ -313,7 +313,7 @@ class Mover:
 
 
 def _refuse(order: Order) -> Done:
-    raise CannotMove(f"only an agent that is root can order {order.verb}")
+    raise MigrationError(f"only an agent that is root can order {order.verb}")
 
 
 def ready(house: House, program: str) -> Answer:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 
 SOCKET = Path("/run/computemesh-mover/socket")
 """On which the mover's service listens."""
@@ -38,12 +38,12 @@ def settings() -> Settings:
     """Return what was enabled.
 
     Raises:
-        CannotMove: nothing, or not for this user to know.
+        MigrationError: nothing, or not for this user to know.
     """
     try:
         return msgspec.json.decode(SETTINGS.read_bytes(), type=Settings)
     except (OSError, msgspec.DecodeError) as error:
-        raise CannotMove(f"{SETTINGS} cannot be read: {error}") from None
+        raise MigrationError(f"{SETTINGS} cannot be read: {error}") from None
 
 
 def is_service(program: str) -> bool:

@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import cast
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.criu.runner import reason_in
 from computemesh.node_agent.migration.postcopy.fault_handler import LISTENS, WHOLE
 
@@ -73,13 +73,13 @@ class MemoryLater:
         """Wait until the capsule can be made.
 
         Raises:
-            CannotMove: the program does not start.
+            MigrationError: the program does not start.
         """
         deadline = time.monotonic() + START_SECONDS
         while not self._listens.exists():
             if self._pager.poll() is not None or time.monotonic() > deadline:
                 self.give_up()
-                raise CannotMove("the program that gives a process its memory does not start")
+                raise MigrationError("the program that gives a process its memory does not start")
             time.sleep(0.001)
 
     def hold(self) -> None:
@@ -94,7 +94,7 @@ class MemoryLater:
                         if held >= 0:
                             self._held[int(descriptor.name)] = held
                         elif ctypes.get_errno() != errno.EBADF:  # then this one has all of its memory already
-                            raise CannotMove("this kernel does not let its memory be guarded")
+                            raise MigrationError("this kernel does not let its memory be guarded")
         finally:
             os.close(process)
 
@@ -143,7 +143,7 @@ class MemoryKept:
         The copy stands still while CRIU has it, and if that fails goes on unless somebody else has stopped it.
 
         Raises:
-            CannotMove: with CRIU's own reason.
+            MigrationError: with CRIU's own reason.
         """
         self._pages = pages
         hears, says = os.pipe()
@@ -163,7 +163,7 @@ class MemoryKept:
         with os.fdopen(hears, "rb") as ready:
             if not ready.read(1):
                 self.end()
-                raise CannotMove(f"CRIU cannot dump it: {reason_in(images / 'dump.log')}")
+                raise MigrationError(f"CRIU cannot dump it: {reason_in(images / 'dump.log')}")
         threading.Thread(target=self._tell_end, daemon=True).start()
 
     def _tell_end(self) -> None:

@@ -10,7 +10,7 @@ import select
 import socket
 from contextlib import suppress
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.transfer.archive import END, MEMORY, PIECE
 from computemesh.node_agent.migration.transfer.stream import Wire
 from computemesh.security.certificates import Peer, Role
@@ -46,11 +46,11 @@ def follow(wire: Wire, pages: Wire) -> None:
     ways = {wire.fileno(): (wire, pages), pages.fileno(): (pages, wire)}
     for end in ways:
         waiting.register(end, select.POLLIN)
-    with suppress(OSError, CannotMove):
+    with suppress(OSError, MigrationError):
         while all(_carry(*ways[ready], piece) for ready, _ in waiting.poll()):
             pass
     for each in (wire, pages):
-        with suppress(OSError, CannotMove):
+        with suppress(OSError, MigrationError):
             each.send(END)
     pages.close()
 

@@ -24,7 +24,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from computemesh.config import size
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.compatibility import Manifest
 from computemesh.node_agent.migration.container import mounts as capsule_folder
 from computemesh.node_agent.migration.helper import settings as enabled
@@ -66,7 +66,7 @@ class Saver:
         """Have it go on, and wait until it has done that `step`; return its figures.
 
         Raises:
-            CannotMove: it could not, or was ended.
+            MigrationError: it could not, or was ended.
         """
         try:
             order, self._order = self._order, b""
@@ -74,16 +74,16 @@ class Saver:
             self._orders.flush()
             said = msgspec.json.decode(self._answers.readline(), type=dict[str, Any])
         except (OSError, ValueError):
-            raise CannotMove("the program that saves it was ended") from None
+            raise MigrationError("the program that saves it was ended") from None
         if said.get("done") != step:
-            raise CannotMove(str(said.get("error")))
+            raise MigrationError(str(said.get("error")))
         return said
 
     def save(self) -> None:
         """Stop the capsule, and have saved what must be of one moment.
 
         Raises:
-            CannotMove: it cannot be saved, or not now. Nothing stops it any more, then too.
+            MigrationError: it cannot be saved, or not now. Nothing stops it any more, then too.
         """
         self._mover.ask(Verb.DUMP, self._name)
         self.next(Step.FOLDER)
@@ -115,7 +115,7 @@ class SaverBeside(Saver):
         """Have it go on, as above; the service's reason is the better one where that gave up."""
         try:
             return super().next(step)
-        except CannotMove as error:
+        except MigrationError as error:
             self.end()
             why = self._saving.exception()
             raise (why if why is not None and courier.SERVICE.name in str(error) else error) from None
@@ -214,7 +214,9 @@ class Saving:
 
     def _say_why(self, ticket: str, name: str, error: Exception) -> None:
         why = str(error) or type(error).__name__
-        logger.log(logging.INFO if isinstance(error, CannotMove) else logging.ERROR, "no image of %s: %s", name, why)
+        logger.log(
+            logging.INFO if isinstance(error, MigrationError) else logging.ERROR, "no image of %s: %s", name, why
+        )
         self._say(ticket, "failed", why)
 
     # ------------------------------------------------------------ taking one
@@ -235,28 +237,28 @@ class Saving:
         stock, house = self._stock, self._around.house()
         capsule = stock.capsules.get(order.name)
         if capsule is None or house is None or capsule.ticket:
-            raise CannotMove("it has ended, or is on its way to another machine")
+            raise MigrationError("it has ended, or is on its way to another machine")
         async with capsule.images:
             mover = stock.mover()
             said, given = await stock.ask(mover, Verb.EXAMINE, order.name)
             with crossing.opened(given) as images:
                 try:
                     if said["memory"] > (room := await stock.in_thread(self._around.room)):
-                        raise CannotMove(
+                        raise MigrationError(
                             f"for a moment it needs its memory twice, {said['memory'] >> 20} MB more, and {room >> 20} "
                             "MB are left of what its machine lends"
                         )
                     most = await stock.in_thread(self._room)
                     manifest = await stock.in_thread(courier.needs_in, images) if mover.apart else None
                     if stock.held or capsule.ticket:
-                        raise CannotMove(OWNER)
+                        raise MigrationError(OWNER)
                     capsule.graphics = bool(said["graphics"])
                     folder, place = str(Path(house.tasks, order.name)), str(shelf.folder)
                     task = Task(order.ticket, place, order.name, folder, images, said["memory"], most, house.dedicated)
                     saver = Saver(task, mover) if manifest is None else SaverBeside(task, mover, manifest)
                     return await self._taken_by(saver, capsule, shelf)
                 finally:
-                    with contextlib.suppress(CannotMove):
+                    with contextlib.suppress(MigrationError):
                         await stock.ask(mover, Verb.CLEAR, order.name)
 
     async def _taken_by(self, saver: Saver, capsule: Capsule, shelf: Shelf) -> dict[str, Any]:
@@ -286,7 +288,7 @@ class Saving:
         try:
             await self._stock.in_thread(saver.save)
             if not capsule.still:
-                raise CannotMove("a move let it go on while it was saved")
+                raise MigrationError("a move let it go on while it was saved")
         finally:
             self._stock.let_run(capsule)
         return time.monotonic() - began
@@ -294,7 +296,7 @@ class Saving:
     async def _copy(self, order: protocol.Save, shelf: Shelf) -> None:
         """Have the agent that was named keep the image too; that one tells the driver."""
         if self._stock.held:
-            raise CannotMove(OWNER)
+            raise MigrationError(OWNER)
         in_thread = self._stock.in_thread
         wire = await in_thread(self._connect, order.to)
         self._copies[wire] = order.name
@@ -311,10 +313,10 @@ class Saving:
         """Keep an image that another agent sends.
 
         Raises:
-            CannotMove: there is no room, or the owner is there.
+            MigrationError: there is no room, or the owner is there.
         """
         if self._stock.held:
-            raise CannotMove("its owner is there")
+            raise MigrationError("its owner is there")
         in_thread, images = self._stock.in_thread, self._folder / offered.name
         self._copies[wire] = offered.name
         try:
@@ -373,7 +375,7 @@ def _first_whole(folder: Path, images: tuple[str, ...]) -> tuple[Shelf, str]:
     """Return the first of these images that is whole, and where it lies.
 
     Raises:
-        CannotMove: none of them is.
+        MigrationError: none of them is.
     """
     why = "its images are not here any more"
     for image in images:
@@ -381,9 +383,9 @@ def _first_whole(folder: Path, images: tuple[str, ...]) -> tuple[Shelf, str]:
             if image in shelf.images():
                 try:
                     shelf.check(image)
-                except CannotMove as error:
+                except MigrationError as error:
                     logger.warning("%s: %s", folder.name, error)
                     why = str(error)
                 else:
                     return shelf, image
-    raise CannotMove(why)
+    raise MigrationError(why)

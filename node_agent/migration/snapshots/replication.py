@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.helper.protocol import Revival
 from computemesh.node_agent.migration.snapshots import store as reviving
 from computemesh.node_agent.migration.snapshots.store import BLOCK, INDEX, Piece, Shelf, checked, without, write
@@ -35,7 +35,7 @@ def send_copy(wire: Wire, offered: Offer, shelf: Shelf, image: str) -> None:
     """Have another agent keep an image, too.
 
     Raises:
-        CannotMove: it cannot, or the connection breaks; as all functions here.
+        MigrationError: it cannot, or the connection breaks; as all functions here.
     """
     wire.say(name=offered.name, ticket=offered.ticket)
     wanted = shelf.runs_of([image])
@@ -57,7 +57,7 @@ def send_copy(wire: Wire, offered: Offer, shelf: Shelf, image: str) -> None:
             for at in range(0, len(data), PIECE):
                 wire.send(FILE_OF_IMAGE, name.encode(), at, data[at : at + PIECE])
     except OSError as error:
-        raise CannotMove(f"its image cannot be read: {error}") from None
+        raise MigrationError(f"its image cannot be read: {error}") from None
     wire.send(END)
     wire.hear()
 
@@ -71,7 +71,7 @@ def keep_copy(wire: Wire, images: Path, image: str, room: int) -> dict[str, Any]
     shelf = Shelf(images / checked(str(said.get("shelf"))))
     there = shelf.images()
     if not there and int(said.get("size", 0)) > room:
-        raise CannotMove(f"{room >> 20} MB are left here for images, and it needs {int(said['size']) >> 20}")
+        raise MigrationError(f"{room >> 20} MB are left here for images, and it needs {int(said['size']) >> 20}")
     wire.say(has=there)
     files = {MANIFEST: bytearray(), INDEX: bytearray()}
     taken = 0
@@ -83,19 +83,19 @@ def keep_copy(wire: Wire, images: Path, image: str, room: int) -> dict[str, Any]
                 kind, name, number, size = record
                 taken += size
                 if taken > room or size > PIECE:
-                    raise CannotMove(f"{room >> 20} MB are left here for images, and it needs more")
+                    raise MigrationError(f"{room >> 20} MB are left here for images, and it needs more")
                 data = wire.read(size)
                 if kind == BLOCKS_PIECE:
                     write(blocks, data, number)
                 elif kind == FILE_OF_IMAGE and name.decode("ascii", "replace") in files:
                     files[name.decode("ascii")] += data
                 else:
-                    raise CannotMove(f"{wire.peer.name} sends what is no part of an image")
+                    raise MigrationError(f"{wire.peer.name} sends what is no part of an image")
         finally:
             os.close(blocks)
         shelf.add(image, bytes(files[INDEX]), bytes(files[MANIFEST]))
     except OSError as error:
-        raise CannotMove(f"it cannot be written here: {error}") from None
+        raise MigrationError(f"it cannot be written here: {error}") from None
     return {"bytes": taken}
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from computemesh.node_agent.executors.process.channel import OUT, life_file
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import check
 from computemesh.node_agent.migration.helper.protocol import Revival
 from computemesh.node_agent.migration.transfer.archive import END, FILE, IMAGE_PIECE, MANIFEST, PIECE, Packing
@@ -57,10 +57,10 @@ def checked(ticket: str) -> str:
     """Let no other name than an image's pass: paths are made of it.
 
     Raises:
-        CannotMove: it is none.
+        MigrationError: it is none.
     """
     if not TICKET.fullmatch(ticket):
-        raise CannotMove(f"{ticket!r} is no image's name")
+        raise MigrationError(f"{ticket!r} is no image's name")
     return ticket
 
 
@@ -133,7 +133,7 @@ class Shelf:
         """Return what an image consists of.
 
         Raises:
-            CannotMove: it is not here, or not what it was.
+            MigrationError: it is not here, or not what it was.
         """
         try:
             said = (self.folder / checked(image) / INDEX).read_bytes()
@@ -141,14 +141,14 @@ class Shelf:
             if sha256(packed).digest() == digest:
                 return msgspec.msgpack.decode(packed, type=list[Record])
         except (OSError, msgspec.DecodeError) as error:
-            raise CannotMove(f"the image {image} cannot be read: {error}") from None
-        raise CannotMove(f"the image {image} is damaged")
+            raise MigrationError(f"the image {image} cannot be read: {error}") from None
+        raise MigrationError(f"the image {image} is damaged")
 
     def runs_of(self, images: Iterable[str]) -> list[tuple[int, int]]:
         """Return the blocks that any of these images needs; a damaged one needs none."""
         found: list[tuple[int, int]] = []
         for image in images:
-            with suppress(CannotMove):
+            with suppress(MigrationError):
                 found += [run for record in self.records(image) for run in record.runs]
         return joined(found)
 
@@ -156,17 +156,17 @@ class Shelf:
         """Return a record's data, read from the opened file of blocks.
 
         Raises:
-            CannotMove: they are not what they were.
+            MigrationError: they are not what they were.
         """
         if not record.runs:
             return record.data
         if max(record.size, sum(count for _, count in record.runs) * BLOCK) > PIECE:
-            raise CannotMove("an image of it claims more in a piece than there can be")
+            raise MigrationError("an image of it claims more in a piece than there can be")
         data = b"".join(os.pread(blocks, count * BLOCK, first * BLOCK) for first, count in record.runs)
         data, hash_of = data[: record.size], self.hashing()
         hashes = b"".join(hash_of(data[start : start + BLOCK]) for start in range(0, record.size, BLOCK))
         if len(data) < record.size or hashes != record.hashes:
-            raise CannotMove("an image of it is damaged")
+            raise MigrationError("an image of it is damaged")
         return data
 
     def opened(self, flags: int = os.O_RDONLY) -> int:
@@ -181,12 +181,12 @@ class Shelf:
         """Read an image through.
 
         Raises:
-            CannotMove: it is not here whole.
+            MigrationError: it is not here whole.
         """
         try:
             blocks = self.opened()
         except OSError as error:
-            raise CannotMove(f"the image {image} cannot be read: {error}") from None
+            raise MigrationError(f"the image {image} cannot be read: {error}") from None
         try:
             for record in self.records(image):
                 self.data_of(blocks, record)
@@ -261,7 +261,7 @@ def play(pieces: Iterable[Piece], target: Wire, ticket: str, own: Seal | None) -
     """Send an image's records as the move `ticket`; their end only if they carry the image's `own` seal, if any.
 
     Raises:
-        CannotMove: they do not, or the target is gone.
+        MigrationError: they do not, or the target is gone.
     """
     packing, given = Packing(), b""
     for kind, name, number, data in pieces:
@@ -278,7 +278,7 @@ def play(pieces: Iterable[Piece], target: Wire, ticket: str, own: Seal | None) -
             kind, data = packing.packed(memoryview(data), target.speed)
         target.send(kind, name, number, data)
     if own is not None and not own.is_right(given):
-        raise CannotMove("its image is not what a machine with this one's key has saved, or was changed since")
+        raise MigrationError("its image is not what a machine with this one's key has saved, or was changed since")
     target.send(END)
 
 
@@ -286,7 +286,7 @@ def pieces_of(wire: Wire) -> Iterator[Piece]:
     """Yield the records that come, up to their end; each one's data only until the next.
 
     Raises:
-        CannotMove: the other end is gone, or sends more in one than there can be.
+        MigrationError: the other end is gone, or sends more in one than there can be.
     """
     piece, kind = memoryview(bytearray(PIECE)), b""
     while kind != END:
@@ -299,7 +299,7 @@ def serve(wanted: Revival, agent: Wire, secret: str) -> None:
     """Do it for an agent that is not root.
 
     Raises:
-        CannotMove: what it sends is no image that root's own program has made.
+        MigrationError: what it sends is no image that root's own program has made.
     """
     check(wanted.name)
     own = Seal(key_for_image(secret, checked(wanted.image), wanted.name))

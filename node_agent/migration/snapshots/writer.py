@@ -19,7 +19,7 @@ from typing import Any, cast
 
 import msgspec
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.snapshots.store import BLOCK, HASH, Record, Shelf, packed, write
 from computemesh.node_agent.migration.transfer import hmac as seal
 from computemesh.node_agent.migration.transfer.archive import END, MANIFEST, make_room, send_files, send_images
@@ -75,7 +75,7 @@ class Tape:
         self._known: dict[bytes, int] = {}
         self._hash_of = shelf.hashing()
         for image in shelf.images()[:1]:
-            with suppress(CannotMove):  # of one that is damaged nothing is used
+            with suppress(MigrationError):  # of one that is damaged nothing is used
                 for record in shelf.records(image):
                     blocks = (block for first, count in record.runs for block in range(first, first + count))
                     hashes = (record.hashes[at : at + HASH] for at in range(0, len(record.hashes), HASH))
@@ -91,7 +91,7 @@ class Tape:
         """Take one record. The last has the image's seal: as it comes, or made here.
 
         Raises:
-            CannotMove: there is no room for it.
+            MigrationError: there is no room for it.
         """
         if self._own is not None:
             if kind == END:
@@ -124,7 +124,7 @@ class Tape:
     def _write(self, data: bytes, blocks: int) -> None:
         self.kept += len(data)
         if self.kept > self._room:
-            raise CannotMove("there is no room for it where images are kept (computemesh.checkpoints.images)")
+            raise MigrationError("there is no room for it where images are kept (computemesh.checkpoints.images)")
         write(self._blocks, data, self._next * BLOCK)
         self._next += blocks
 
@@ -179,7 +179,7 @@ def main() -> None:
         manifest = (take if task.manifest else save)(task, tape)
         shelf.add(task.image, packed(tape.records), manifest)
         _say(done=Step.MEMORY, bytes=tape.size, kept=tape.kept, busy=time.process_time())
-    except (CannotMove, OSError) as error:
+    except (MigrationError, OSError) as error:
         _say(error=str(error))
 
 

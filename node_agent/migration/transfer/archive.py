@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from computemesh.node_agent.executors.process.channel import HEARD, IN, OUT
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.transfer.stream import Wire
 from computemesh.node_agent.platforms.linux.namespaces import punch_hole
 
@@ -72,7 +72,7 @@ def send_images(wire: Wire, images: int, written: threading.Event | None = None)
     on the way.
 
     Raises:
-        CannotMove: the other end is gone.
+        MigrationError: the other end is gone.
     """
     sent: dict[str, int] = {}
     packing = Packing()
@@ -137,7 +137,7 @@ def send_files(wire: Wire, folder: Path) -> None:
     Of what the capsule said only that goes along which its worker may not have passed on.
 
     Raises:
-        CannotMove: the other end is gone, or a file cannot be read.
+        MigrationError: the other end is gone, or a file cannot be read.
     """
     try:
         # The task may have made anything of it.
@@ -158,7 +158,7 @@ def send_files(wire: Wire, folder: Path) -> None:
                     start = heard // BLOCK * BLOCK if path == OUT.encode() else 0
                     _send_file(wire, path, about, os.open(name, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=within), start)
     except OSError as error:
-        raise CannotMove(f"its files cannot be read: {error}") from None
+        raise MigrationError(f"its files cannot be read: {error}") from None
 
 
 def _send_file(wire: Wire, path: bytes, about: os.stat_result, file: int, start: int) -> None:
@@ -188,7 +188,7 @@ def receive(wire: Wire, images: int, folder: Path, most: int) -> None:
     """Write images and folder of a capsule that comes, until the end of all; its files may take `most` bytes.
 
     Raises:
-        CannotMove: the other end is gone, what it sends is no capsule, or there is no room for it.
+        MigrationError: the other end is gone, what it sends is no capsule, or there is no room for it.
     """
     links: list[tuple[Path, bytes]] = []
     opened: dict[str, int] = {}
@@ -200,7 +200,7 @@ def receive(wire: Wire, images: int, folder: Path, most: int) -> None:
             if kind not in (IMAGE_PIECE, PACKED_PIECE):
                 room -= size
             if room < 0 or size > PIECE:
-                raise CannotMove(f"its files are more than the {most >> 20} MB that it said")
+                raise MigrationError(f"its files are more than the {most >> 20} MB that it said")
             data = piece[:size]
             wire.read_into(data)
             if kind == PACKED_PIECE:
@@ -216,7 +216,7 @@ def receive(wire: Wire, images: int, folder: Path, most: int) -> None:
                 path.chmod(number & 0o777)
             elif kind == LINK:
                 if path.parent == folder:
-                    raise CannotMove("a link cannot stand for a part of a capsule's folder")
+                    raise MigrationError("a link cannot stand for a part of a capsule's folder")
                 links.append((path, bytes(data)))
             elif kind == FIFO:
                 os.mkfifo(path)
@@ -227,14 +227,14 @@ def receive(wire: Wire, images: int, folder: Path, most: int) -> None:
                 os.fchmod(file, number & 0o777)
                 os.ftruncate(file, length)
             else:
-                raise CannotMove(f"{wire.peer.name} sends what is no part of a capsule")
+                raise MigrationError(f"{wire.peer.name} sends what is no part of a capsule")
         # The deepest first: none is made through another.
         for path, target in sorted(links, key=lambda link: -len(link[0].parts)):
             path.symlink_to(os.fsdecode(target))
         if not all((folder / name).exists() for name in (IN, OUT, HEARD)):
-            raise CannotMove(f"{wire.peer.name} sent no capsule's folder")
+            raise MigrationError(f"{wire.peer.name} sent no capsule's folder")
     except OSError as error:
-        raise CannotMove(f"it cannot be written here: {error}") from None
+        raise MigrationError(f"it cannot be written here: {error}") from None
     finally:
         _close(file, changed)
         for image in opened.values():
@@ -247,9 +247,9 @@ def _unpacked(data: memoryview) -> memoryview:
     try:
         found = unpacking.decompress(data, PIECE + 1)
     except zlib.error as error:
-        raise CannotMove(f"it arrives damaged: {error}") from None
+        raise MigrationError(f"it arrives damaged: {error}") from None
     if not unpacking.eof or len(found) > PIECE:
-        raise CannotMove("it sends more in a piece than there can be")
+        raise MigrationError("it sends more in a piece than there can be")
     return memoryview(found)
 
 
@@ -262,7 +262,7 @@ def _close(file: int, changed: int) -> None:
 def _image(images: int, name: bytes, opened: dict[str, int]) -> int:
     word = name.decode("ascii", "replace")
     if not IMAGE.fullmatch(word):
-        raise CannotMove(f"{word!r} is no image")
+        raise MigrationError(f"{word!r} is no image")
     if word not in opened:
         opened[word] = os.open(word, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=images)
     return opened[word]
@@ -271,7 +271,7 @@ def _image(images: int, name: bytes, opened: dict[str, int]) -> int:
 def _inside(name: bytes) -> Path:
     path = Path(os.fsdecode(name))
     if path.is_absolute() or ".." in path.parts or not path.parts:
-        raise CannotMove(f"{path} is no place in a capsule's folder")
+        raise MigrationError(f"{path} is no place in a capsule's folder")
     return path
 
 

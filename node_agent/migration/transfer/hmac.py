@@ -15,7 +15,7 @@ from copy import copy
 from math import inf
 from typing import Any
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.helper import settings as enabled
 from computemesh.node_agent.migration.transfer.archive import END
 from computemesh.node_agent.migration.transfer.stream import _HEAD, Wire
@@ -41,7 +41,7 @@ def demanded(wire: Wire, name: str) -> tuple[Wire, dict[str, Any]]:
     On a machine that has the key only what is sealed counts: whoever else has a node of the mesh is not root here.
 
     Raises:
-        CannotMove: the key cannot be read.
+        MigrationError: the key cannot be read.
     """
     if not enabled.SETTINGS.exists():
         return wire, {}
@@ -53,14 +53,14 @@ def over(wire: Wire, welcome: dict[str, Any], name: str) -> Wire:
     """Return the connection on which an agent that is root sends a capsule: a sealed one if its target asks for that.
 
     Raises:
-        CannotMove: this machine has no key for it.
+        MigrationError: this machine has no key for it.
     """
     if "seal" not in welcome:
         return wire
     try:
         secret = enabled.settings().key
-    except CannotMove:
-        raise CannotMove(
+    except MigrationError:
+        raise MigrationError(
             f"{wire.peer.name} takes only what a machine with its key has sealed: `sudo mesh doctor --enable-migration "
             "--key …` gives it to this one"
         ) from None
@@ -94,7 +94,7 @@ def of_image(image: str, name: str) -> Seal | None:
     """Return the seal that an image gets, or must have, where the agent is root; None on a machine without a key.
 
     Raises:
-        CannotMove: the key cannot be read.
+        MigrationError: the key cannot be read.
     """
     return Seal(key_for_image(enabled.settings().key, image, name)) if enabled.SETTINGS.exists() else None
 
@@ -119,14 +119,14 @@ class Sealed(Wire):
         """Wait for a record; the last is there only if it seals all others.
 
         Raises:
-            CannotMove: it does not.
+            MigrationError: it does not.
         """
         before = self._seal.hash.copy()
         kind, name, number, size = super().next()
         if kind != END:
             return kind, name, number, size
         if size != LENGTH or not hmac.compare_digest(self.read(size), before.digest()):
-            raise CannotMove(UNSEALED)
+            raise MigrationError(UNSEALED)
         self._seal.hash = before
         return kind, name, number, 0
 
@@ -161,12 +161,12 @@ class Chained(Wire):
         """Wait for a record.
 
         Raises:
-            CannotMove: its seal is not right.
+            MigrationError: its seal is not right.
         """
         kind, given, number, data = super().take(piece)
         self._hears.add(kind, b"", number, data)
         if not self._hears.is_right(given):
-            raise CannotMove(UNSEALED)
+            raise MigrationError(UNSEALED)
         return kind, b"", number, data
 
 

@@ -30,7 +30,7 @@ from typing import Any
 
 import msgspec
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.compatibility import Manifest
 from computemesh.node_agent.migration.container.mounts import check
 from computemesh.node_agent.migration.helper import settings as enabled
@@ -72,7 +72,7 @@ def offer(wire: Wire, offered: Offer, images: int) -> dict[str, Any]:
     """Ask the target whether it can take the capsule whose manifest lies in `images`; return its welcome.
 
     Raises:
-        CannotMove: it cannot, with its reason; as all functions here, also when the connection breaks.
+        MigrationError: it cannot, with its reason; as all functions here, also when the connection breaks.
     """
     with os.fdopen(os.open(MANIFEST, os.O_RDONLY, dir_fd=images), "rb") as file:
         wire.say(name=offered.name, ticket=offered.ticket, follows=offered.follows)
@@ -98,7 +98,7 @@ def send(wire: Wire, images: int, folder: Path, dump: Callable[[], object], foll
     sender.start()
     try:
         dump()
-    except CannotMove:
+    except MigrationError:
         # What is on its way is of no use, and the other end learns it by the connection's end.
         wire.close()
         raise
@@ -118,15 +118,15 @@ def let_speak(wire: Wire, figures: dict[str, Any]) -> None:
     """Have the target tell the driver that the capsule is there; when this returns both copies wait for the scheduler.
 
     Raises:
-        CannotMove: the target could not, and has ended its copy. Nobody but us has the capsule now.
+        MigrationError: the target could not, and has ended its copy. Nobody but us has the capsule now.
     """
     said: dict[str, Any] = {}
     # Whatever breaks now, the target may have spoken or not: the scheduler will say.
-    with suppress(CannotMove, ValueError):
+    with suppress(MigrationError, ValueError):
         wire.say(**figures)
         said = wire.answer()
     if said.get("error"):
-        raise CannotMove(f"{wire.peer.name}: {said['error']}")
+        raise MigrationError(f"{wire.peer.name}: {said['error']}")
 
 
 def let_follow(wire: Wire, figures: dict[str, Any], behind: Wire, pages: Wire) -> None:
@@ -134,7 +134,7 @@ def let_follow(wire: Wire, figures: dict[str, Any], behind: Wire, pages: Wire) -
 
     Whatever breaks: the scheduler will say what becomes of the copy here.
     """
-    with suppress(CannotMove):
+    with suppress(MigrationError):
         wire.say(**figures)
         follow(behind, pages)
 
@@ -157,7 +157,7 @@ def hear_needs(wire: Wire) -> Manifest:
     try:
         return msgspec.convert(wire.hear().get("manifest"), Manifest)
     except msgspec.ValidationError as error:
-        raise CannotMove(f"{wire.peer.name} says what it needs in words that are not known here: {error}") from None
+        raise MigrationError(f"{wire.peer.name} says what it needs in words that are not known here: {error}") from None
 
 
 def keep_manifest(images: int, manifest: Manifest) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration import compatibility as preflight
 from computemesh.node_agent.migration.compatibility import Manifest
 from computemesh.node_agent.migration.helper import client as mover_link
@@ -35,7 +35,7 @@ def offer(wire: Wire, offered: Offer, manifest: int) -> dict[str, Any]:
     """Ask the target whether it can take the capsule that the open file `manifest` describes; return its welcome.
 
     Raises:
-        CannotMove: it cannot, with its reason; as all functions here, also when the connection breaks.
+        MigrationError: it cannot, with its reason; as all functions here, also when the connection breaks.
     """
     wire.say(name=offered.name, ticket=offered.ticket, follows=offered.follows, sealed=True)
     wire.say(manifest=msgspec.to_builtins(needs_in(manifest)))
@@ -56,10 +56,10 @@ def keep_manifest(manifest: int, wanted: Manifest) -> None:
     """Write down what a capsule that comes needs, if what is installed here is what it had.
 
     Raises:
-        CannotMove: it is not.
+        MigrationError: it is not.
     """
     if why := preflight.other_package(wanted.packages, preflight.packages()):
-        raise CannotMove(why)
+        raise MigrationError(why)
     with open(manifest, "wb", closefd=False) as file:
         file.write(msgspec.json.encode(replace(wanted, packages={})))
 
@@ -89,7 +89,7 @@ def revive(wire: Wire, wanted: Revival, pieces: Iterable[Piece]) -> None:
                 last = piece[0]
             if last != END:
                 local.send(END)
-        except CannotMove:
+        except MigrationError:
             local.hang_up()
 
     def carry(local: Wire) -> None:
@@ -112,7 +112,7 @@ def _beside(work: Work, carry: Callable[[Wire], None], stays: bool = False) -> t
         working = service.submit(done, work, theirs)
         try:
             carry(local)
-        except CannotMove as error:
+        except MigrationError as error:
             local.close()
             # Where the service gave up first its reason is the better one.
             why = working.exception()

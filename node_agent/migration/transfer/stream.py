@@ -15,7 +15,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, cast
 
-from computemesh.node_agent.migration import CannotMove, Refused
+from computemesh.node_agent.migration import MigrationError, Refused
 from computemesh.security.certificates import MeshContext, Peer, peer_of
 
 _HEAD = struct.Struct("!cHQQ")
@@ -34,7 +34,7 @@ BUFFERED = 16 << 20
 
 
 class Wire:
-    """One connection. All that fails raises `CannotMove`."""
+    """One connection. All that fails raises `MigrationError`."""
 
     def __init__(self, channel: socket.socket, peer: Peer) -> None:
         self._channel = channel
@@ -53,7 +53,7 @@ class Wire:
         try:
             plain = socket.create_connection(host_and_port(address), HANDSHAKE_SECONDS)
         except OSError as error:
-            raise CannotMove(f"the agent at {address} does not answer: {error}") from None
+            raise MigrationError(f"the agent at {address} does not answer: {error}") from None
         return cls.over(plain, context, server=False)
 
     @classmethod
@@ -65,7 +65,7 @@ class Wire:
             channel = context.wrap_socket(plain, server_side=server)
         except OSError as error:
             plain.close()
-            raise CannotMove(f"no agent of this mesh answers there: {error}") from None
+            raise MigrationError(f"no agent of this mesh answers there: {error}") from None
         # The context has let nobody pass who has no certificate of the mesh.
         peer = cast(Peer, peer_of(channel.getpeercert(), channel.getpeercert(binary_form=True)))
         channel.settimeout(SILENT_SECONDS)
@@ -102,7 +102,7 @@ class Wire:
         """Wait for a record, and return its kind, name, number and data; these lie in `piece`, and must fit."""
         kind, name, number, size = self.next()
         if size > len(piece):
-            raise CannotMove(f"{self.peer.name} sends more in a piece than there can be")
+            raise MigrationError(f"{self.peer.name} sends more in a piece than there can be")
         self.read_into(piece[:size])
         return kind, name, number, piece[:size]
 
@@ -153,7 +153,7 @@ class Wire:
         """Wait for a word of at most so many bytes, whatever it says."""
         kind, _, _, size = self.next()
         if kind != WORD or size > longest:
-            raise CannotMove(f"{self.peer.name} said something else than was expected")
+            raise MigrationError(f"{self.peer.name} said something else than was expected")
         return dict(json.loads(self.read(size)))
 
     def fileno(self) -> int:
@@ -172,8 +172,8 @@ class Wire:
         with contextlib.suppress(OSError):
             self._channel.close()
 
-    def _broken(self, error: Exception) -> CannotMove:
-        return CannotMove(f"the connection with {self.peer.name} broke: {error}")
+    def _broken(self, error: Exception) -> MigrationError:
+        return MigrationError(f"the connection with {self.peer.name} broke: {error}")
 
 
 def _notice_ends(plain: socket.socket) -> None:

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh.config import value
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.node_agent.platforms.processes import KILL, LINUX, tree_of
 
 ROOT = Path("/sys/fs/cgroup")
@@ -51,12 +51,12 @@ def lowers_priority() -> bool:
 
     Raises
     ------
-    BadConfiguration
+    ConfigurationError
         If the value is not a boolean.
     """
     found = value("agent.lower-priority")
     if not isinstance(found, bool):
-        raise BadConfiguration(f"computemesh.agent.lower-priority is {found!r}: set it to true or false")
+        raise ConfigurationError(f"computemesh.agent.lower-priority is {found!r}: set it to true or false")
     return found
 
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.requirements import FIELDS, Requirement, most_demanding, requirement_from
 
 
@@ -47,7 +47,7 @@ def test_what_people_write_is_understood(spec, expected):
 )  # fmt: skip
 def test_nonsense_is_refused_and_named(spec):
     (name, value), *_ = spec.items()
-    with pytest.raises(BadRequirement) as refused:
+    with pytest.raises(InvalidRequirementError) as refused:
         requirement_from(spec)
     shown = value[0] if isinstance(value, list) and value else value
     assert name in str(refused.value)
@@ -55,7 +55,7 @@ def test_nonsense_is_refused_and_named(spec):
 
 
 def test_an_unknown_field_is_refused_with_the_known_ones():
-    with pytest.raises(BadRequirement, match="'memory'.*cpu, ram, gpu"):
+    with pytest.raises(InvalidRequirementError, match="'memory'.*cpu, ram, gpu"):
         requirement_from({"memory": "4GB"})
 
 
@@ -88,5 +88,5 @@ def test_the_most_demanding_asks_all_that_either_asks(first, second):
 
 
 def test_two_pools_cannot_be_fused():
-    with pytest.raises(BadRequirement, match=r"'cpu'.*'gpu'"):
+    with pytest.raises(InvalidRequirementError, match=r"'cpu'.*'gpu'"):
         most_demanding(Requirement(pool="cpu"), Requirement(pool="gpu"))

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from computemesh.driver.nodes.announcement import announced
-from computemesh.exceptions import BadConfiguration, DriverUnreachable, NotTrusted
+from computemesh.exceptions import AuthenticationError, ConfigurationError, DriverUnreachable
 from computemesh.net.discovery import Announced, addresses_of, properties_of
 from computemesh.net.enrollment import (
     announced_drivers,
@@ -92,7 +92,7 @@ def test_a_driver_that_nobody_marked_is_found_by_its_port_and_after_those_that_a
 
 def test_a_machines_own_address_in_tailscales_network():
     assert own_tailscale_address({"Self": {"TailscaleIPs": ["100.64.0.1", "fd7a::1"]}}) == "100.64.0.1"
-    with pytest.raises(BadConfiguration, match="no address"):
+    with pytest.raises(ConfigurationError, match="no address"):
         own_tailscale_address({"Self": {"TailscaleIPs": None}})
 
 
@@ -101,14 +101,14 @@ def test_candidates_that_are_away_or_of_another_mesh_are_passed_over():
         if address == "away":
             raise DriverUnreachable("nobody listens")
         if address == "foreign":
-            raise NotTrusted("another CA")
+            raise AuthenticationError("another CA")
         return address
 
     assert first_that_answers(["away", "here"], ask, "announces itself") == "here"
     with pytest.raises(DriverUnreachable, match="nobody listens"):
         first_that_answers(["away"], ask, "announces itself")
     assert first_that_answers(["foreign", "here"], ask, "announces itself") == "here"
-    with pytest.raises(NotTrusted):
+    with pytest.raises(AuthenticationError):
         first_that_answers(["away", "foreign"], ask, "announces itself")
     with pytest.raises(DriverUnreachable, match="No driver of this mesh announces itself: give its address"):
         first_that_answers([], ask, "announces itself")

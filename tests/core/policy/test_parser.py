@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.policy.model import FIELDS, Policy, in_lines, policy_of, read_value, read_values, settled, stricter
 from computemesh.policy.parser import from_words, read_sections, read_text, with_field
 from computemesh.policy.schedule import calendar_of
@@ -69,7 +69,7 @@ def test_every_field_has_a_value_that_its_example_shows():
     ],
 )
 def test_a_wrong_line_is_named_with_what_is_allowed(text, says):
-    with pytest.raises(BadConfiguration, match=says):
+    with pytest.raises(ConfigurationError, match=says):
         read_text(text)
 
 
@@ -81,11 +81,11 @@ def test_a_network_is_named_by_its_addresses_or_by_any_name():
 def test_the_administrators_file_has_two_sections():
     rules = read_sections('[default]\nidle = "1 min"\n[ceiling]\ncpu = "50 %"\n')
     assert rules == {"default": {"idle": "1 min"}, "ceiling": {"cpu": "50 %"}}
-    with pytest.raises(BadConfiguration, match=r"line 4: cpu = '500 %'"):
+    with pytest.raises(ConfigurationError, match=r"line 4: cpu = '500 %'"):
         read_sections('[default]\ncpu = "40 %"\n[ceiling]\ncpu = "500 %"\n')
-    with pytest.raises(BadConfiguration, match=r"line 2: 'maximum' is not known here"):
+    with pytest.raises(ConfigurationError, match=r"line 2: 'maximum' is not known here"):
         read_sections('\n[maximum]\ncpu = "50 %"\n')
-    with pytest.raises(BadConfiguration, match="'idle' is not known here"):
+    with pytest.raises(ConfigurationError, match="'idle' is not known here"):
         read_sections('idle = "1 min"')
 
 
@@ -119,9 +119,9 @@ def test_a_field_is_set_where_it_stands_and_comments_stay():
     assert changed == FILE.replace("50 %", "40 %")
     assert with_field(FILE, "battery", None) == FILE.replace('battery = "50 %"\n', "")
     assert read_text(with_field("", "evict", "2 min")) == {"evict": 120}
-    with pytest.raises(BadConfiguration, match="no field 'evicted'"):
+    with pytest.raises(ConfigurationError, match="no field 'evicted'"):
         with_field(FILE, "evicted", "2 min")
-    with pytest.raises(BadConfiguration, match="only beside a calendar"):
+    with pytest.raises(ConfigurationError, match="only beside a calendar"):
         with_field(FILE, "calendar", None)
 
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.policy.schedule import calendar_of
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -129,12 +129,12 @@ def test_what_never_changes_says_so():
     ],
 )
 def test_what_cannot_be_read_is_named(line, says):
-    with pytest.raises(BadConfiguration, match=says):
+    with pytest.raises(ConfigurationError, match=says):
         calendar_of(line)
 
 
 def test_an_unknown_zone_is_named():
-    with pytest.raises(BadConfiguration, match="'Europe/Berlim' is no time zone"):
+    with pytest.raises(ConfigurationError, match="'Europe/Berlim' is no time zone"):
         calendar_of("weekdays", zone="Europe/Berlim")
 
 

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from computemesh.exceptions import NoMesh, NotTrusted
+from computemesh.exceptions import AuthenticationError, NotConnectedError
 from computemesh.security.certificates import (
     Role,
     certificate_pem,
@@ -137,7 +137,7 @@ def test_half_written_files_leave_the_old_certificate_in_use(authority, tmp_path
 
 
 def test_a_request_that_is_none_is_refused(authority):
-    with pytest.raises(NotTrusted, match="signing request"):
+    with pytest.raises(AuthenticationError, match="signing request"):
         sign(authority, b"nonsense", Role.NODE, "n", [], NOW, WEEK)
 
 
@@ -152,5 +152,5 @@ def test_files_are_private_and_a_renewal_is_due_at_half_life(authority, tmp_path
 
 
 def test_without_a_mesh_the_way_to_one_is_said(tmp_path):
-    with pytest.raises(NoMesh, match="mesh login"):
+    with pytest.raises(NotConnectedError, match="mesh login"):
         find_identity(tmp_path)

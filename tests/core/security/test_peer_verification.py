@@ -11,7 +11,7 @@ from distributed.comm import CommClosedError, connect, listen
 from distributed.core import send_recv
 from distributed.protocol.serialize import ToPickle, to_serialize
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.security import peer_verification
 from computemesh.security.allowlist import Allowlist, AllowlistUpdate
 from computemesh.security.certificates import Role
@@ -157,7 +157,7 @@ async def test_no_node_accepted_without_verifier(tmp_path):
     pair = Pair(tmp_path, incoming=False)
     security = MeshSecurity(pair.identity)
     for arguments in (security.get_listen_args, security.get_connection_args):
-        with pytest.raises(BadConfiguration, match="revoked nodes"):
+        with pytest.raises(ConfigurationError, match="revoked nodes"):
             arguments("worker")
     async with listen("tls://127.0.0.1", lambda comm: comm.close(), ssl_context=pair.node.server_context()) as listener:
         with pytest.raises(CommClosedError):

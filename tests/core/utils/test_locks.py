@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
-from computemesh.utils.concurrency import HeldElsewhere, held
+from computemesh.utils.concurrency import LockHeldError, held
 
 HOLD = (
     "import sys, pathlib, time\nfrom computemesh.utils.concurrency import held\n"
@@ -25,7 +25,7 @@ def holder(tmp_path):
 
 
 def test_another_process_is_named(holder, tmp_path):
-    with pytest.raises(HeldElsewhere) as refused, held(tmp_path / "lock"):
+    with pytest.raises(LockHeldError) as refused, held(tmp_path / "lock"):
         pytest.fail("held twice")
     assert refused.value.holder == str(holder.pid)
 

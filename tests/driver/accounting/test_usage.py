@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from computemesh.driver.accounting.savings import KINDS, Prices, prices_of, summary
 from computemesh.driver.accounting.usage import Ledger, Usage, place_of, usage_of
 from computemesh.driver.cli.tables import hours_in_words
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import GpuFacts, GpuSample, NodeFacts, Sample
 
 FACTS = NodeFacts("n1", cores=4, cpus=8, site="london", pools=("gpu", "night"), gpus=(GpuFacts("NVIDIA A100", 1),))
@@ -143,7 +143,7 @@ def test_a_node_in_two_pools_counts_in_both_and_once_in_the_total():
 
 @pytest.mark.parametrize("wrong", [{"core-hour": -1}, {"gpu-hour": "much"}, {"gpus": {"A100": True}}])
 def test_a_price_that_is_none_is_named(wrong):
-    with pytest.raises(BadConfiguration, match=rf"computemesh\.savings\.{next(iter(wrong))}"):
+    with pytest.raises(ConfigurationError, match=rf"computemesh\.savings\.{next(iter(wrong))}"):
         prices_of({"currency": "USD", "core-hour": 1, "gpu-hour": 1, "gpus": {}, **wrong})
 
 

@@ -7,7 +7,7 @@ import pytest
 from computemesh.driver.app import Place, make_driver
 from computemesh.driver.auth.ca import open_authority, own_identity
 from computemesh.driver.nodes.registry import health_of
-from computemesh.exceptions import NotTrusted
+from computemesh.exceptions import AuthenticationError
 from computemesh.models.node import Health
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import load_identity
@@ -23,7 +23,7 @@ def test_the_ca_is_made_once(tmp_path):
 def test_half_a_ca_is_refused_and_not_replaced(tmp_path, lost):
     open_authority(tmp_path, NOW)
     (tmp_path / lost).unlink()
-    with pytest.raises(NotTrusted, match="restore"):
+    with pytest.raises(AuthenticationError, match="restore"):
         open_authority(tmp_path, NOW)
     assert not (tmp_path / lost).exists()
 
@@ -32,7 +32,7 @@ def test_a_foreign_key_is_refused(tmp_path):
     open_authority(tmp_path / "a", NOW)
     open_authority(tmp_path / "b", NOW)
     (tmp_path / "a" / "authority.key").write_bytes((tmp_path / "b" / "authority.key").read_bytes())
-    with pytest.raises(NotTrusted, match="is not the key"):
+    with pytest.raises(AuthenticationError, match="is not the key"):
         open_authority(tmp_path / "a", NOW)
 
 

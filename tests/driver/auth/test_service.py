@@ -9,7 +9,7 @@ import pytest
 from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.auth.service import Rights, RightsSettings
 from computemesh.driver.state.model import Books, Record
-from computemesh.exceptions import NotTrusted
+from computemesh.exceptions import AuthenticationError
 from computemesh.protocol.control import DelegateRequest
 from computemesh.security.certificates import Peer, Role, new_key, new_request
 
@@ -37,7 +37,7 @@ def test_request_after_expiry_refused(rights, clock):
     peer, lifetime = sign_in(rights, "bob")
     assert rights.trusted(peer) == peer
     clock.return_value += lifetime + 1
-    with pytest.raises(NotTrusted, match="expired"):
+    with pytest.raises(AuthenticationError, match="expired"):
         rights.trusted(peer)
 
 

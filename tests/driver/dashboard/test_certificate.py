@@ -3,7 +3,7 @@
 import pytest
 
 from computemesh.driver.dashboard.handlers import PORT, PublicPage, page_asked
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 
 
 @pytest.fixture
@@ -15,12 +15,12 @@ def test_a_certificate_comes_with_its_key_and_goes_when_it_is_said(usual, tmp_pa
     assert page_asked(None, None, None, None) is None
     assert page_asked("none", None, None, usual) is None
     for certificate, key in (("page.crt", None), (None, tmp_path / "page.key")):
-        with pytest.raises(BadConfiguration, match="--ui-cert and --ui-key"):
+        with pytest.raises(ConfigurationError, match="--ui-cert and --ui-key"):
             page_asked(certificate, key, None, None)
-    with pytest.raises(BadConfiguration, match="--ui-port is"):
+    with pytest.raises(ConfigurationError, match="--ui-port is"):
         page_asked(None, None, PORT, None)
 
 
 def test_files_that_cannot_be_used_are_named_before_the_driver_starts(usual):
-    with pytest.raises(BadConfiguration, match=r"gone\.crt.*--ui-cert none"):
+    with pytest.raises(ConfigurationError, match=r"gone\.crt.*--ui-cert none"):
         page_asked(None, None, None, usual)

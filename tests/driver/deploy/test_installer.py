@@ -13,7 +13,7 @@ import pytest
 
 from computemesh.driver.auth.ca import open_authority, own_identity
 from computemesh.driver.deploy.installer import Offer, Wheel, name_of
-from computemesh.exceptions import BadConfiguration, Refused
+from computemesh.exceptions import ConfigurationError, Refused
 from computemesh.net.api_client import own_versions
 from computemesh.security.certificates import Role
 
@@ -73,7 +73,7 @@ def test_half_a_script_does_nothing(tmp_path):
 
 def test_a_driver_that_cannot_build_itself_says_so_where_the_script_runs(tmp_path):
     def fails() -> Wheel:
-        raise BadConfiguration("no setuptools; it's missing")
+        raise ConfigurationError("no setuptools; it's missing")
 
     script = asyncio.run(offer_in(tmp_path, fails).script("10.0.0.5:8790"))
     done = subprocess.run(["sh"], input=script, capture_output=True, text=True, check=False)

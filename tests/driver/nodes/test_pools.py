@@ -7,7 +7,7 @@ import datetime as dt
 import pytest
 
 from computemesh.driver.nodes.pools import pool_rows, pools_of, rules_of
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import GpuFacts, Harvest, Health, Node, NodeFacts
 
 RULES = rules_of(
@@ -58,7 +58,7 @@ def test_a_node_is_in_the_pools_whose_rules_it_meets(facts, now, pools):
     ],
 )
 def test_a_rule_that_cannot_be_used_is_named(rule, says):
-    with pytest.raises(BadConfiguration, match=says.replace("(", r"\(")):
+    with pytest.raises(ConfigurationError, match=says.replace("(", r"\(")):
         rules_of({"p": rule})
 
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from computemesh.driver.nodes.sites import Sites, rules_of, site_of
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import NodeFacts
 from computemesh.testing import async_wait_for
 
@@ -71,5 +71,5 @@ async def test_tags_are_asked_of_tailscale():
     ],
 )
 def test_a_rule_that_cannot_be_used_is_named(written, says):
-    with pytest.raises(BadConfiguration, match=says):
+    with pytest.raises(ConfigurationError, match=says):
         rules_of(written)

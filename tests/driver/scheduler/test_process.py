@@ -9,14 +9,14 @@ import msgspec
 import pytest
 
 from computemesh.driver.scheduler.process import ProcessState, SchedulerProcess
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.sandbox import scheduler
 from computemesh.sandbox.layers import Layer
 
 
 def test_explicit_sandbox_has_no_fallback(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(BadConfiguration, match="computemesh.driver.sandbox is bubblewrap, but"):
+    with pytest.raises(ConfigurationError, match="computemesh.driver.sandbox is bubblewrap, but"):
         scheduler.choose_sandbox("bubblewrap", tmp_path)
 
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from computemesh.driver.state.model import Books, Record
 from computemesh.driver.state.sqlite import Journal
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 
 names = st.sampled_from(["a", "b", "c"])
 serials = st.integers(1, 5).map(str)
@@ -102,7 +102,7 @@ def test_each_start_begins_a_new_term(tmp_path):
 
 def test_a_file_that_is_no_journal_is_named(tmp_path):
     (tmp_path / "j.sqlite").write_bytes(b"this is no database at all" * 100)
-    with pytest.raises(BadConfiguration, match=r"j\.sqlite cannot be used"):
+    with pytest.raises(ConfigurationError, match=r"j\.sqlite cannot be used"):
         Journal(tmp_path / "j.sqlite")
 
 

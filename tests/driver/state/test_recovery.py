@@ -13,7 +13,7 @@ from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.cli.commands import recover
 from computemesh.driver.state.model import Books
 from computemesh.driver.state.recovery import HEAD, JOURNAL, apply_recovery, open_journal, plan_recovery
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 
 PAGE = 4096
 
@@ -88,7 +88,7 @@ OUTDATED = {"wal": truncate_wal, "backup": restore, "no-head": lambda home: (hom
 def test_refused_until_recovered(home, damage):
     (LOST | OUTDATED)[damage](home)
     for _ in range(2):
-        with pytest.raises(BadConfiguration, match="mesh recover"):
+        with pytest.raises(ConfigurationError, match="mesh recover"):
             open_journal(home)
     apply_recovery(home, plan_recovery(home, [] if damage in LOST else ["eve"]))
     assert holders(home) == (set() if damage in LOST else {"bob"})
@@ -99,7 +99,7 @@ def test_overwritten_page_refused(home, byte):
     intact = (home / JOURNAL).read_bytes()
     for start in range(0, len(intact), PAGE):
         (home / JOURNAL).write_bytes(intact[:start] + byte * PAGE + intact[start + PAGE :])
-        with pytest.raises(BadConfiguration, match="mesh recover"):
+        with pytest.raises(ConfigurationError, match="mesh recover"):
             open_journal(home)
 
 
@@ -110,7 +110,7 @@ def test_compacted_journal_accepted(home):
 def test_unwritable_journal_reported(home):
     with closing(open_journal(home)) as journal:
         journal._base.execute("PRAGMA query_only=ON")  # root ignores file modes
-        with pytest.raises(BadConfiguration, match="cannot be written"):
+        with pytest.raises(ConfigurationError, match="cannot be written"):
             journal.lead()
 
 
@@ -123,17 +123,17 @@ def test_copy_from_before_recovery_refused(home):
     (home / JOURNAL).unlink()
     apply_recovery(home, plan_recovery(home))
     restore(home)
-    with pytest.raises(BadConfiguration, match="replaced"):
+    with pytest.raises(ConfigurationError, match="replaced"):
         open_journal(home)
 
 
 def test_recovery_needs_consent(home):
     restore(home)
     assert "user eve" in CliRunner().invoke(recover, ["--home", str(home)], input="n\n").output
-    with pytest.raises(BadConfiguration):
+    with pytest.raises(ConfigurationError):
         open_journal(home)
 
 
 def test_misspelled_name_refused(home):
-    with pytest.raises(BadConfiguration, match="does not contain eva"):
+    with pytest.raises(ConfigurationError, match="does not contain eva"):
         plan_recovery(home, ["eva"])

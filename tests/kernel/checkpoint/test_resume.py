@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import computemesh as mesh
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.checkpoint.loop_tracker import LONGEST, Track, in_order, seconds_to_next
 from computemesh.runtime import checkpoints as checkpointing
 
@@ -317,7 +317,7 @@ def test_a_checkpoint_within_such_a_loop_is_refused_everywhere():
 
 @pytest.mark.parametrize("every", [100, "100", "soon", "0 s"])
 def test_every_is_a_time(every):
-    with pytest.raises(BadRequirement, match="every="):
+    with pytest.raises(InvalidRequirementError, match="every="):
         for _ in mesh.resume(range(3), every=every):
             pass
 

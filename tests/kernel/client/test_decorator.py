@@ -12,7 +12,7 @@ import dask
 import pytest
 
 import computemesh as mesh
-from computemesh.exceptions import BadRequirement, Interrupted
+from computemesh.exceptions import Interrupted, InvalidRequirementError
 from computemesh.kernel.client.decorator import spec_of, split_keywords
 from computemesh.kernel.remote.call import FUNCTION, packed_arguments, run_here
 from computemesh.kernel.serialization.pickler import pack
@@ -91,14 +91,14 @@ def test_the_function_stays_an_ordinary_function():
     ],
 )
 def test_nonsense_is_refused_at_decoration_with_the_value_named(asked, said):
-    with pytest.raises(BadRequirement) as caught:
+    with pytest.raises(InvalidRequirementError) as caught:
         mesh.task(**asked)
     assert said in str(caught.value)
 
 
 @pytest.mark.parametrize("target", [len, int, 5])
 def test_what_cannot_be_decorated_is_refused(target):
-    with pytest.raises(BadRequirement):
+    with pytest.raises(InvalidRequirementError):
         mesh.task(cpu=1)(target)
 
 
@@ -138,7 +138,7 @@ def test_methods_coroutines_and_generators(mesh):
     assert face.submit(Model().predict, 1).result() == 2
     assert face.submit(later, 3).result() == 3
     assert face.submit(several, 3).result() == [0, 1, 2]
-    with pytest.raises(BadRequirement, match="async generator"):
+    with pytest.raises(InvalidRequirementError, match="async generator"):
         face.submit(endless)
 
 
@@ -239,9 +239,9 @@ def test_a_variant_asks_for_something_else_and_leaves_the_original():
     assert variant.options(priority=None).__mesh__ == variant.__mesh__
     assert "priority" not in spec_of(variant.options(priority=None))
     assert cloudpickle.loads(cloudpickle.dumps(variant)).__mesh__ == variant.__mesh__
-    with pytest.raises(BadRequirement, match="cpu='lots'"):
+    with pytest.raises(InvalidRequirementError, match="cpu='lots'"):
         demanding.options(cpu="lots")
-    with pytest.raises(BadRequirement, match="'cores'"):
+    with pytest.raises(InvalidRequirementError, match="'cores'"):
         demanding.options(cores=3)
 
 
@@ -254,7 +254,7 @@ def test_local_refuses_what_cannot_travel_and_runs_on_copies():
     import threading
 
     import computemesh as face
-    from computemesh.exceptions import CannotShip
+    from computemesh.exceptions import SerializationError
 
     @face.task
     def grow(rows):
@@ -264,14 +264,14 @@ def test_local_refuses_what_cannot_travel_and_runs_on_copies():
     given = [0]
     assert grow.local(given) == [0, 1]
     assert given == [0], "as on a node, the notebook's list stays as it was"
-    with pytest.raises(CannotShip, match="argument number 1"):
+    with pytest.raises(SerializationError, match="argument number 1"):
         grow.local(threading.Lock())
 
     @face.task
     def locked():
         return threading.Lock()
 
-    with pytest.raises(CannotShip, match="the result of"):
+    with pytest.raises(SerializationError, match="the result of"):
         locked.local()
 
     @face.task
@@ -350,16 +350,16 @@ def test_what_cannot_travel_is_named(mesh):
     import threading
 
     import computemesh as face
-    from computemesh.exceptions import CannotShip
+    from computemesh.exceptions import SerializationError
 
     lock = threading.Lock()
-    with pytest.raises(CannotShip, match=r"argument number 2 of `pow`, a lock"):
+    with pytest.raises(SerializationError, match=r"argument number 2 of `pow`, a lock"):
         face.submit(pow, 2, lock)
-    with pytest.raises(CannotShip, match=r"argument x of `.*<lambda>`, a lock"):
+    with pytest.raises(SerializationError, match=r"argument x of `.*<lambda>`, a lock"):
         face.submit(lambda x: x, x=lock)
-    with pytest.raises(CannotShip, match=r"the argument `x` of"):
+    with pytest.raises(SerializationError, match=r"the argument `x` of"):
         face.map(lambda _, x: x, [1], x=lock)
-    with pytest.raises(CannotShip, match="Cannot send the function"):
+    with pytest.raises(SerializationError, match="Cannot send the function"):
         face.submit(lambda: lock)
 
 
@@ -367,7 +367,7 @@ def test_presets_are_known_settings_that_calls_count_over(mesh):
     import computemesh as face
     from computemesh.kernel.client.presets import PRESETS
 
-    with pytest.raises(BadRequirement, match="'many-small'"):
+    with pytest.raises(InvalidRequirementError, match="'many-small'"):
         face.preset("fast")
     for name, settings in PRESETS.items():
         with face.preset(name):

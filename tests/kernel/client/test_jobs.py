@@ -10,7 +10,7 @@ import time
 import pytest
 
 import computemesh as face
-from computemesh.exceptions import BadRequirement, Interrupted, NoSuchJob
+from computemesh.exceptions import Interrupted, InvalidRequirementError, JobNotFoundError
 from computemesh.kernel.client import jobs
 from computemesh.kernel.client import jobs as kept_jobs
 from computemesh.kernel.client.connection import connect
@@ -53,7 +53,7 @@ def test_a_job_outlives_its_notebook_and_is_picked_up_elsewhere(mesh, cluster):
     assert "<table>" in face.jobs()._repr_html_()
     assert "4 finished" in repr(found)
     found.forget()
-    with pytest.raises(NoSuchJob, match=r"no job 'overnight'.*ttl"):
+    with pytest.raises(JobNotFoundError, match=r"no job 'overnight'.*ttl"):
         face.job("overnight")
     wait_for(lambda: not any("slow" in str(key) for keys in mesh.client.has_what().values() for key in keys))
 
@@ -81,7 +81,7 @@ def test_a_job_can_be_cancelled_and_says_so(mesh, gate):
     assert job.status in {"running", "waiting"}
     job.cancel()
     wait_for(lambda: face.jobs() == ())
-    with pytest.raises((Interrupted, NoSuchJob), match="cancelled"):
+    with pytest.raises((Interrupted, JobNotFoundError), match="cancelled"):
         job.result()
     assert futures[-1].cancelled()
 
@@ -121,7 +121,7 @@ def test_another_users_jobs_are_not_mine(mesh, monkeypatch):
     face.submit(pow, 2, 3, job="mine").result()
     monkeypatch.setenv("LOGNAME", "somebody-else")
     assert [job.id for job in face.jobs() if job.kept] == []
-    with pytest.raises(NoSuchJob, match="somebody-else"):
+    with pytest.raises(JobNotFoundError, match="somebody-else"):
         face.job("mine")
 
 
@@ -139,14 +139,14 @@ def test_records_are_read_from_names_and_foreign_data_sets_are_left_alone(mesh):
 
 @pytest.mark.parametrize("job", ["", "a b", "../x", "5", 7, "x" * 65])
 def test_bad_names_are_refused_before_anything_runs(mesh, job):
-    with pytest.raises(BadRequirement, match="job="):
+    with pytest.raises(InvalidRequirementError, match="job="):
         face.submit(pow, 2, 3, job=job)
     assert face.jobs() == ()
 
 
 @pytest.mark.parametrize("ttl", [0, -1, "soon", "inf"])
 def test_bad_times_are_refused(mesh, ttl):
-    with pytest.raises(BadRequirement, match="ttl="):
+    with pytest.raises(InvalidRequirementError, match="ttl="):
         face.submit(pow, 2, 3, job="x", ttl=ttl)
 
 

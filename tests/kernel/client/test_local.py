@@ -9,7 +9,7 @@ import pytest
 from distributed import Client
 
 import computemesh as mesh
-from computemesh.exceptions import DriverUnreachable, NoMesh
+from computemesh.exceptions import DriverUnreachable, NotConnectedError
 from computemesh.kernel.client import connection
 from computemesh.kernel.magics.extension import LazyMeshClient, unload_ipython_extension_from
 
@@ -43,7 +43,7 @@ def test_prints_of_the_notebook_go_where_they_always_went(local):
 
 
 def test_connect_says_how_to_log_in():
-    with pytest.raises(NoMesh, match="mesh login"):
+    with pytest.raises(NotConnectedError, match="mesh login"):
         mesh.connect()
 
 

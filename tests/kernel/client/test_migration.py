@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import computemesh as mesh
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.client.submit import tell_if_fixed, why_fixed
 from computemesh.kernel.display.stream import LiveOutput, OutputRouter
 from computemesh.kernel.magics.arguments import parse_line
@@ -29,7 +29,7 @@ def test_it_is_asked_for_on_functions_and_cells():
     assert saved.__mesh__ == {"checkpoint": 300.0, "executor": "capsule"}
     assert saved.options(checkpoint=None).__mesh__ == {}
     for wrong in ({"migrate": "yes"}, {"migrate": True, "executor": "thread"}):
-        with pytest.raises(BadRequirement, match="migrate="):
+        with pytest.raises(InvalidRequirementError, match="migrate="):
             mesh.task(**wrong)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import computemesh as face
-from computemesh.exceptions import CannotShip
+from computemesh.exceptions import SerializationError
 from computemesh.kernel.client.upload_cache import shipped
 from computemesh.kernel.client.uploads import upload_paths, uploads_for, with_files
 from computemesh.kernel.remote.context import FILES, RunFiles, SentFile, in_working_directory, write_files
@@ -104,21 +104,21 @@ def test_an_executable_stays_one_and_modules_in_it_can_be_imported(mesh, folder)
 
 @pytest.mark.parametrize("to", ["../x", "/etc", "a/../../b", "C:/x"])
 def test_a_target_outside_the_run_is_refused(mesh, to):
-    with pytest.raises(CannotShip, match=r"below the run's working directory"):
+    with pytest.raises(SerializationError, match=r"below the run's working directory"):
         face.upload("data", to=to)
 
 
 def test_links_that_lead_out_or_in_circles_are_refused_by_name(mesh, folder):
     (folder / "data" / "out").symlink_to("/etc/passwd")
-    with pytest.raises(CannotShip, match=r"data/out'.*leads out"):
+    with pytest.raises(SerializationError, match=r"data/out'.*leads out"):
         face.upload("data")
     (folder / "data" / "out").unlink()
     (folder / "data" / "deep" / "loop").symlink_to(folder / "data")
-    with pytest.raises(CannotShip, match=r"deep/loop'.*circle"):
+    with pytest.raises(SerializationError, match=r"deep/loop'.*circle"):
         face.upload("data")
     (folder / "data" / "deep" / "loop").unlink()
     (folder / "data" / "dangling").symlink_to(folder / "data" / "nothing")
-    with pytest.raises(CannotShip, match="nowhere"):
+    with pytest.raises(SerializationError, match="nowhere"):
         face.upload("data")
     (folder / "data" / "dangling").unlink()
     (folder / "data" / "same").symlink_to(folder / "data" / "a.csv")
@@ -126,21 +126,21 @@ def test_links_that_lead_out_or_in_circles_are_refused_by_name(mesh, folder):
 
 
 def test_what_is_no_file_is_refused_by_name(mesh, folder):
-    with pytest.raises(CannotShip, match="no such file"):
+    with pytest.raises(SerializationError, match="no such file"):
         face.upload("nothing.csv")
     os.mkfifo(folder / "data" / "pipe")
-    with pytest.raises(CannotShip, match=r"data/pipe is a device, pipe or socket"):
+    with pytest.raises(SerializationError, match=r"data/pipe is a device, pipe or socket"):
         face.upload("data")
     (folder / "data" / "pipe").unlink()
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind("data/s")
-        with pytest.raises(CannotShip, match="socket"):
+        with pytest.raises(SerializationError, match="socket"):
             face.upload("data")
 
 
 def test_what_is_too_big_is_refused_by_name_and_allowed_by_name(mesh, folder):
     (folder / "big.bin").write_bytes(b"x" * 3_000_000)
-    with pytest.raises(CannotShip, match=r"'big.bin'.*limit='2GB'"):
+    with pytest.raises(SerializationError, match=r"'big.bin'.*limit='2GB'"):
         face.upload("big.bin", limit="1 MB")
     assert not mesh.uploads
     assert upload_paths(mesh, "big.bin", limit="4 MB").size == 3_000_000

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import computemesh as face
-from computemesh.exceptions import BadRequirement, CannotShip
+from computemesh.exceptions import InvalidRequirementError, SerializationError
 from computemesh.testing import wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
@@ -39,7 +39,7 @@ def test_a_call_raises_what_it_raised(mesh):
             future.result()
         import threading
 
-        with pytest.raises(CannotShip, match="argument number 1"):
+        with pytest.raises(SerializationError, match="argument number 1"):
             executor.submit(len, threading.Lock())
 
 
@@ -74,9 +74,9 @@ def test_cancelling_and_shutting_down(mesh, gate):
 
 
 def test_fields_are_checked(mesh):
-    with pytest.raises(BadRequirement, match="cpu='lots'"):
+    with pytest.raises(InvalidRequirementError, match="cpu='lots'"):
         face.Executor(cpu="lots")
-    with pytest.raises(BadRequirement, match="'max_workers'"):
+    with pytest.raises(InvalidRequirementError, match="'max_workers'"):
         face.Executor(max_workers=4)
 
 

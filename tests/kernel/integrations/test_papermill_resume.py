@@ -17,7 +17,7 @@ import psutil
 import pytest
 from nbclient.exceptions import DeadKernelError
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.kernel.notebook import monitor as notebook_follow
 from computemesh.kernel.notebook.monitor import Kept, keep, read_kept
 from computemesh.testing import wait_for
@@ -168,10 +168,10 @@ def test_a_state_of_another_notebook_or_a_damaged_one_is_refused(tmp_path):
     keep(Kept.of(one, 1, b"state"), file)
     assert file.stat().st_mode & 0o077 == 0
     assert read_kept(file, one).cell == 1
-    with pytest.raises(BadConfiguration, match="not those of the kept state"):
+    with pytest.raises(ConfigurationError, match="not those of the kept state"):
         read_kept(file, other)
     file.write_bytes(file.read_bytes()[:-30])
-    with pytest.raises(BadConfiguration, match="cannot be read"):
+    with pytest.raises(ConfigurationError, match="cannot be read"):
         read_kept(file, one)
 
 

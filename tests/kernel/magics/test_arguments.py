@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.magics.arguments import help_text, parse_line
-from computemesh.kernel.remote.source import BadCell
+from computemesh.kernel.remote.source import InvalidCellError
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_options():
     ],
 )
 def test_a_bad_line_names_what_is_wrong(line, said):
-    with pytest.raises(BadCell, match=said.replace("[", r"\[").replace("(", r"\(").replace(")", r"\)")):
+    with pytest.raises(InvalidCellError, match=said.replace("[", r"\[").replace("(", r"\(").replace(")", r"\)")):
         parse_line(line)
 
 
@@ -76,22 +76,22 @@ def test_checkpoints_are_asked_for_without_a_value_and_images_with_a_time():
     assert not parse_line("for x in items").checkpoint
     assert parse_line("--checkpoint 5min for x in items").checkpoint == 300
     assert parse_line("--checkpoint auto").checkpoint == "auto"
-    with pytest.raises(BadRequirement, match="checkpoint='soon'"):
+    with pytest.raises(InvalidRequirementError, match="checkpoint='soon'"):
         parse_line("--checkpoint soon")
 
 
 def test_replicas_are_a_number_of_machines():
     assert parse_line("--replicas 3").replicas == 3
-    with pytest.raises(BadRequirement, match="replicas='many'"):
+    with pytest.raises(InvalidRequirementError, match="replicas='many'"):
         parse_line("--replicas many")
 
 
 def test_a_bad_requirement_names_the_value():
-    with pytest.raises(BadRequirement, match="cpu='lots'"):
+    with pytest.raises(InvalidRequirementError, match="cpu='lots'"):
         parse_line("--cpu lots")
-    with pytest.raises(BadRequirement, match="timeout='soon'"):
+    with pytest.raises(InvalidRequirementError, match="timeout='soon'"):
         parse_line("--timeout soon")
-    with pytest.raises(BadRequirement, match="retries=-1"):
+    with pytest.raises(InvalidRequirementError, match="retries=-1"):
         parse_line("--retries -1")
 
 

@@ -9,7 +9,7 @@ import pytest
 from distributed import KilledWorker, Status
 from distributed.scheduler import WorkerState
 
-from computemesh.exceptions import CannotShip, Interrupted, MeshError, TaskDied
+from computemesh.exceptions import Interrupted, MultipleTasksFailedError, SerializationError, TaskDied
 from computemesh.kernel.magics.failures import raised_from
 from computemesh.testing import wait_for
 from tests.kernel.conftest import blocked_on
@@ -176,7 +176,7 @@ def test_one_of_several_failures_raises_the_original_type(notebook):
 
 def test_several_failures_raise_one_error_that_holds_them(notebook):
     ran = notebook.cell("%%mesh for i in range(6)\nif i: raise ValueError(i)")
-    assert isinstance(ran.error, MeshError)
+    assert isinstance(ran.error, MultipleTasksFailedError)
     assert [error.args for error in ran.error.errors] == [(i,) for i in range(1, 6)]
     assert "5 of 6 runs failed" in ran.out
     assert "and 2 more" in ran.out
@@ -186,7 +186,7 @@ def test_an_exception_that_cannot_travel_is_told(notebook):
     ran = notebook.cell(
         "%%mesh\nimport threading\nclass Bad(Exception):\n    pass\ne = Bad('x')\ne.lock = threading.Lock()\nraise e"
     )
-    assert isinstance(ran.error, MeshError)
+    assert isinstance(ran.error, MultipleTasksFailedError)
     assert "Bad: x" in str(ran.error)
     assert "----> 7 raise e" in ran.out
 
@@ -251,7 +251,7 @@ def test_a_variable_that_cannot_travel_is_named(notebook):
     notebook.value("import threading\nlock = threading.Lock()\ndef f(): return lock")
     for cell in ("lock.locked()", "f()"):
         ran = notebook.cell(f"%%mesh\n{cell}")
-        assert isinstance(ran.error, CannotShip)
+        assert isinstance(ran.error, SerializationError)
         assert "`lock`, a _thread.lock" in ran.out
     ran = notebook.cell("%%mesh for i in [1, lock]\ni")
     assert "item 1 of the loop" in ran.out
@@ -260,7 +260,7 @@ def test_a_variable_that_cannot_travel_is_named(notebook):
 def test_a_big_variable_is_refused_with_its_size_and_can_be_allowed(notebook):
     notebook.value("import numpy as np\nbig = np.ones(3_000_000)\ntext = 'x' * 3_000_000")
     ran = notebook.cell("%%mesh --ship-limit 2MB\nbig.sum()")
-    assert isinstance(ran.error, CannotShip)
+    assert isinstance(ran.error, SerializationError)
     assert "`big` is 24 MB" in ran.out
     assert "`text` is 3 MB" in notebook.cell("%%mesh --ship-limit 2MB\nlen(text)").out
     assert notebook.value("%%mesh\nbig.sum()") == 3_000_000

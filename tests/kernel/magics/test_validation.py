@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.exceptions import CannotShip
+from computemesh.exceptions import SerializationError
 from computemesh.kernel.magics.validation import check_names, check_plain
-from computemesh.kernel.remote.source import BadCell
+from computemesh.kernel.remote.source import InvalidCellError
 
 
 def _generator():
@@ -70,7 +70,7 @@ async def _coroutine():
 def test_values_that_belong_to_this_process_or_its_gpu(make, said):
     value = make()
     try:
-        with pytest.raises(CannotShip, match=f"Cannot send `it`.*{said}"):
+        with pytest.raises(SerializationError, match=f"Cannot send `it`.*{said}"):
             check_names({"it"}, {"it": value})
     finally:
         if hasattr(value, "close"):
@@ -99,7 +99,7 @@ def test_ordinary_values_pass():
     ],
 )
 def test_questions_to_the_keyboard(text, said):
-    with pytest.raises(BadCell, match=f"^{said} cannot ask on a node"):
+    with pytest.raises(InvalidCellError, match=f"^{said} cannot ask on a node"):
         check_plain(text, text, frozenset())
 
 
@@ -112,7 +112,7 @@ def test_what_only_looks_like_a_question_passes():
 def test_a_notebook_function_that_asks_is_named():
     home: dict[str, object] = {}
     exec("def ask():\n    return input('?')", home)
-    with pytest.raises(BadCell, match=r"`ask` calls input\(\)"):
+    with pytest.raises(InvalidCellError, match=r"`ask` calls input\(\)"):
         check_names({"ask"}, home)
 
 
@@ -122,7 +122,7 @@ def test_the_place_inside_a_variable_is_named(notebook):
         "model = Model()"
     )
     ran = notebook.cell("%%mesh\nmodel.cache")
-    assert isinstance(ran.error, CannotShip)
+    assert isinstance(ran.error, SerializationError)
     assert "`model.cache['lock'][0]` is in it" in ran.out
 
 
@@ -149,6 +149,6 @@ def test_a_question_in_disguise_fails_with_the_same_words(notebook):
 def test_a_generator_is_named(notebook):
     notebook.value("g = (i for i in range(3))")
     ran = notebook.cell("%%mesh\nsum(g)")
-    assert isinstance(ran.error, CannotShip)
+    assert isinstance(ran.error, SerializationError)
     assert "`g`, a generator" in ran.out
     assert isinstance(notebook.names["g"], types.GeneratorType)

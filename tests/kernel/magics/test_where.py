@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.display.reports import NodeRow
 from computemesh.kernel.magics.arguments import check_where, matching
-from computemesh.kernel.remote.source import BadCell
+from computemesh.kernel.remote.source import InvalidCellError
 
 ROWS = [
     NodeRow("anna", "takes tasks", True, 8, 16_000_000_000, (), 20.0, 0.5, "berlin/floor1", "tcp://a", ("cpu",)),
@@ -64,17 +64,17 @@ def test_conditions(text, workers):
     ],
 )
 def test_anything_else_is_refused_by_name(text, said):
-    with pytest.raises(BadCell, match=said):
+    with pytest.raises(InvalidCellError, match=said):
         check_where(text)
 
 
 def test_a_text_is_not_compared_with_a_number():
-    with pytest.raises(BadCell, match="numbers of GB"):
+    with pytest.raises(InvalidCellError, match="numbers of GB"):
         matching("ram > '32GB'", ROWS)
 
 
 def test_no_match_says_what_the_nodes_have():
     with pytest.raises(
-        BadRequirement, match=r"No node meets .*anna \(ram 16, site berlin/floor1\).*cleo \(ram unknown"
+        InvalidRequirementError, match=r"No node meets .*anna \(ram 16, site berlin/floor1\).*cleo \(ram unknown"
     ):
         matching("ram > 500 and site == 'oslo'", ROWS)

@@ -11,7 +11,7 @@ import nbformat
 import pytest
 from click.testing import CliRunner
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.kernel.cli import commands
 from computemesh.kernel.notebook.batch import (
     Batch,
@@ -107,15 +107,15 @@ def test_a_signal_stops_all_saves_them_and_a_resumed_batch_ends_them(cluster, me
 def test_bad_input_is_refused_before_anything_runs(tmp_path):
     (tmp_path / "a").mkdir()
     first, second = written(tmp_path / "x.ipynb", "1"), written(tmp_path / "a" / "x.ipynb", "2")
-    with pytest.raises(BadConfiguration, match="would both be written to"):
+    with pytest.raises(ConfigurationError, match="would both be written to"):
         plans_of([first, second], tmp_path / "out", {})
-    with pytest.raises(BadConfiguration, match="overwritten by its own output"):
+    with pytest.raises(ConfigurationError, match="overwritten by its own output"):
         plans_of([first], tmp_path, {})
     (tmp_path / "no.ipynb").write_text("hello")
-    with pytest.raises(BadConfiguration, match=r"no\.ipynb is no notebook"):
+    with pytest.raises(ConfigurationError, match=r"no\.ipynb is no notebook"):
         plans_of([tmp_path / "no.ipynb"], tmp_path / "out", {})
     (tmp_path / "list.yaml").write_text("- 1")
-    with pytest.raises(BadConfiguration, match="holds no parameters"):
+    with pytest.raises(ConfigurationError, match="holds no parameters"):
         parameters_of([], tmp_path / "list.yaml")
     assert CliRunner().invoke(commands, ["batch", str(tmp_path / "none.ipynb"), "--out", "o"]).exit_code == 2
 

@@ -10,7 +10,7 @@ import nbformat
 import papermill
 import pytest
 
-from computemesh.exceptions import BadConfiguration, CannotShip
+from computemesh.exceptions import ConfigurationError, SerializationError
 from computemesh.kernel.notebook import kernel_state as notebook_state
 from computemesh.kernel.notebook.batch import Wishes, run_batch
 from computemesh.kernel.notebook.files import advice_on, configured_files, imports_of, packed_files
@@ -94,11 +94,11 @@ def test_imports_are_found_in_cells_that_are_no_python():
 
 def test_what_cannot_go_along_is_refused_before_anything_runs(mesh, project):
     source = written(project / "in.ipynb", "1")
-    with pytest.raises(CannotShip, match="'none.csv': there is no such file"):
+    with pytest.raises(SerializationError, match="'none.csv': there is no such file"):
         run(source, project / "out.ipynb", files=["none.csv"])
     with (
         dask.config.set({"computemesh.notebook.files": 5}),
-        pytest.raises(BadConfiguration, match="notebook.files is 5: set it to a path"),
+        pytest.raises(ConfigurationError, match="notebook.files is 5: set it to a path"),
     ):
         configured_files()
 

@@ -8,7 +8,7 @@ import threading
 import pytest
 from distributed import Client
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.client import connection
 from computemesh.testing import wait_for
 
@@ -113,7 +113,7 @@ def test_what_is_persisted_is_on_several_machines(capsules):
     client, bag = connection.current().client, capsules.names["bag"]
     wait_for(lambda: {len(where) for where in client.who_has(bag).values()} == {2}, "two copies of each partition")
     assert capsules.value("bag.sum().compute()") == 45
-    assert isinstance(capsules.cell("mesh.persist(bag, copies=0)").error, BadRequirement)
+    assert isinstance(capsules.cell("mesh.persist(bag, copies=0)").error, InvalidRequirementError)
 
 
 def test_processes_that_the_cell_forks_print_into_the_notebook(capsules):

@@ -10,7 +10,7 @@ import dask
 import pytest
 
 import computemesh as face
-from computemesh.exceptions import CannotShip
+from computemesh.exceptions import SerializationError
 from computemesh.kernel.serialization import modules as module_sources
 from computemesh.kernel.serialization.modules import activate, bundle_of
 from computemesh.kernel.serialization.pickler import imported_by
@@ -174,7 +174,7 @@ def test_only_local_modules_go_along_and_only_those_that_are_imported(beside):
 def test_a_package_with_too_much_in_it_is_refused_by_name(beside, monkeypatch):
     monkeypatch.setattr(module_sources, "PACKAGE_LIMIT", 1000)
     write(beside, {"fat_package/__init__.py": "", "fat_package/data.txt": "x" * 2000})
-    with pytest.raises(CannotShip, match=r"`fat_package`.*mesh.upload"):
+    with pytest.raises(SerializationError, match=r"`fat_package`.*mesh.upload"):
         bundle_of({"fat_package"})
 
 

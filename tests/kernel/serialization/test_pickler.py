@@ -8,7 +8,7 @@ import resource
 import numpy as np
 import pytest
 
-from computemesh.exceptions import CannotShip
+from computemesh.exceptions import SerializationError
 from computemesh.kernel.client.upload_cache import ShipCache, Shipment
 from computemesh.kernel.magics.validation import pack_names
 from computemesh.kernel.serialization.blobs import LARGE, Blob, digest_of
@@ -206,17 +206,19 @@ def test_packing_and_hashing_copy_nothing_and_sending_once(mesh):
 
 def test_too_big_is_refused_by_name_before_it_is_pickled():
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    with pytest.raises(CannotShip, match=r"`big` is 2.* more than the 100.* that a cell may send.*--ship-limit"):
+    with pytest.raises(
+        SerializationError, match=r"`big` is 2.* more than the 100.* that a cell may send.*--ship-limit"
+    ):
         pack_names({"big", "small"}, {"big": np.zeros(25_000_000), "small": 1}, 100_000_000)
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 100_000
-    with pytest.raises(CannotShip, match=r"`rows`.*--ship-limit"):
+    with pytest.raises(SerializationError, match=r"`rows`.*--ship-limit"):
         pack_names({"rows", "small"}, {"rows": [str(n) for n in range(50_000)], "small": 1}, 200_000)
 
 
 def test_what_cannot_be_pickled_is_named_with_what_to_do():
     import threading
 
-    with pytest.raises(CannotShip, match=r"Cannot send `lock`, a _thread.lock.*Make it inside the mesh cell"):
+    with pytest.raises(SerializationError, match=r"Cannot send `lock`, a _thread.lock.*Make it inside the mesh cell"):
         pack_names({"lock", "x"}, {"x": 1, "lock": threading.Lock()}, LIMIT)
 
 

@@ -22,7 +22,7 @@ import pytest
 
 from computemesh.node_agent.executors.process.channel import Kind, pack, unpack
 from computemesh.node_agent.executors.process.migratable import MovableCapsule, Movables
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration import self_test as proving
 from computemesh.node_agent.migration.container.mounts import CAPSULE, House, house_of
 from computemesh.node_agent.migration.manager import Carrier
@@ -157,7 +157,7 @@ async def two_nodes(folder: Path) -> AsyncIterator[tuple[Node, Node]]:
     authority = Authority()
     try:
         both = await Node(folder, authority, "here").open(), await Node(folder, authority, "there").open()
-    except CannotMove as error:
+    except MigrationError as error:
         pytest.skip(str(error))
     yield both
     for node in both:

@@ -14,7 +14,7 @@ from random import Random
 import pytest
 
 from computemesh.node_agent.executors.process.channel import prepare
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration import self_test as proving
 from computemesh.node_agent.migration.compatibility import (
     Manifest,
@@ -72,8 +72,8 @@ def test_why_a_machine_cannot_take_a_task_is_named(changed: dict[str, object], w
     found = why_not(WANTED, replace(HERE, **changed))  # type: ignore[arg-type]
     assert bool(found) == bool(why)
     if why:
-        with pytest.raises(CannotMove, match=why):
-            raise CannotMove(found)
+        with pytest.raises(MigrationError, match=why):
+            raise MigrationError(found)
 
 
 SAME = "fpu sse2 avx avx2 fma bmi2 xsave xsavec"
@@ -161,7 +161,7 @@ def test_how_a_trial_went_is_remembered_until_somebody_asks(tmp_path: Path, monk
 
     def tried(_sandbox: Sandbox, _program: str) -> Ability:
         if isinstance(went := trials.pop(0), str):
-            raise CannotMove(went)
+            raise MigrationError(went)
         return went
 
     for name, instead in {"_hopeless": str, "place": lambda: tmp_path / "criu", "_tried": tried}.items():
@@ -171,7 +171,7 @@ def test_how_a_trial_went_is_remembered_until_somebody_asks(tmp_path: Path, monk
     sandbox = Sandbox(Layer.SECCOMP, tmp_path, Limits(1, 1, 1, 1))
     for anew, why in ((False, "no sockets$"), (False, r"no sockets \(found earlier"), (True, "")):
         if why:
-            with pytest.raises(CannotMove, match=why):
+            with pytest.raises(MigrationError, match=why):
                 proving.find(sandbox, anew)
         else:
             assert proving.find(sandbox, anew) == proving.find(sandbox)
@@ -280,7 +280,7 @@ def test_what_another_agent_sends_leads_nowhere_else(tmp_path: Path, kind: bytes
         sending = threading.Thread(target=lambda: (sender.send(kind, name, 0o755, data), sender.send(baggage.END)))
         sending.start()
         descriptor = os.open(images, os.O_RDONLY)
-        with pytest.raises(CannotMove):
+        with pytest.raises(MigrationError):
             baggage.receive(receiver, descriptor, folder, MB)
         os.close(descriptor)
         sending.join()
@@ -301,7 +301,7 @@ def test_no_link_is_made_through_another(tmp_path: Path) -> None:
         sending = threading.Thread(target=lambda: [sender.send(*record) for record in records])
         sending.start()
         descriptor = os.open(images, os.O_RDONLY)
-        with pytest.raises(CannotMove):
+        with pytest.raises(MigrationError):
             baggage.receive(receiver, descriptor, folder, MB)
         os.close(descriptor)
         sending.join()

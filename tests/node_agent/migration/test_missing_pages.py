@@ -12,7 +12,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.criu.image_format import PAGE, Piece, SavedMemory, saved_memory
 from computemesh.node_agent.migration.postcopy.fault_handler import LEAST, MOST, QUICK, Memory, Pager, next_piece
 from computemesh.node_agent.migration.postcopy.missing_pages import Part, Parts
@@ -91,5 +91,5 @@ def test_images_that_are_none_are_refused(memory: bytes, pages: bytes) -> None:
     with TemporaryDirectory() as folder:
         Path(folder, "mm-7.img").write_bytes(b"magicnum" + memory)
         Path(folder, "pagemap-7.img").write_bytes(b"magicnum" + pages)
-        with suppress(CannotMove):
+        with suppress(MigrationError):
             assert saved_memory(Path(folder), 7).missing() == [], "there is nothing in it"

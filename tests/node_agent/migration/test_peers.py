@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.manager import Carrier
 from computemesh.node_agent.migration.transfer.stream import Wire
 from computemesh.security.allowlist import AllowlistUpdate
@@ -43,7 +43,7 @@ async def test_unlisted_source_refused(nodes):
     carrier.update_allowlist(AllowlistUpdate(valid={"another digest": "rack"}))
     with closing(await asyncio.to_thread(Wire.to, carrier.address, other.client_context(()))) as wire:
         wire.say(name="invalid")
-        with pytest.raises(CannotMove, match="not on the driver's list"):
+        with pytest.raises(MigrationError, match="not on the driver's list"):
             await asyncio.to_thread(wire.hear)
 
 
@@ -54,7 +54,7 @@ async def test_revoked_target_gets_nothing(nodes):
         source.say(page=1)
         assert target.hear() == {"page": 1}
         carrier.update_allowlist(AllowlistUpdate(revoked=(source.peer.serial,), incremental=True))
-        with pytest.raises(CannotMove, match="broke"):
+        with pytest.raises(MigrationError, match="broke"):
             source.say(page=2)
     refusal, target = await connect_to(carrier, other)
     target.close()

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.node_agent.executors.process.channel import life_at, life_file
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.snapshots.store import BLOCK, BLOCKS, Shelf, joined, packed, without
 from computemesh.node_agent.migration.snapshots.writer import Tape
 from computemesh.node_agent.migration.transfer.archive import FILE_PIECE
@@ -92,10 +92,10 @@ def test_a_damaged_image_is_not_used_nor_is_anything_built_on_its_index(tmp_path
         file.seek(MB)
         file.write(b"damage")
     shelf.check(first)
-    with pytest.raises(CannotMove, match="damaged"):
+    with pytest.raises(MigrationError, match="damaged"):
         shelf.check(second)
     (shelf.folder / second / "index").write_bytes(b"x" * 40)
-    with pytest.raises(CannotMove, match="damaged"):
+    with pytest.raises(MigrationError, match="damaged"):
         shelf.check(second)
     assert put(shelf, memory)[1] == MB
 

@@ -15,7 +15,7 @@ from typing import Any, cast
 
 import pytest
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import NOBODYS
 from computemesh.node_agent.migration.helper import install as enabling
 from computemesh.node_agent.migration.helper.daemon import MOST, Caller, covers, may_show, turned_away
@@ -166,7 +166,7 @@ def test_what_others_have_mounted_below_a_folder_is_not_uncovered() -> None:
 def test_two_users_capsules_are_never_the_same_user() -> None:
     numbers = enabling.numbered({1000: NOBODYS}, [1001, 1000, 1002])
     assert numbers == {1000: NOBODYS, 1001: NOBODYS + 1, 1002: NOBODYS + 2}
-    with pytest.raises(CannotMove, match="enabled for 15 users"):
+    with pytest.raises(MigrationError, match="enabled for 15 users"):
         enabling.numbered(numbers, range(2000, 2020))
 
 
@@ -193,7 +193,7 @@ def test_what_comes_counts_only_if_its_seal_does(tmp_path: Path, meddling: str) 
         opened = os.open(images, os.O_RDONLY)
         sealed = Sealed(receiver, key_for(secret, "01", "m-00000001"))
         if meddling:
-            with pytest.raises(CannotMove, match="not sealed"):
+            with pytest.raises(MigrationError, match="not sealed"):
                 baggage.receive(sealed, opened, folder, 1 << 20)
         else:
             baggage.receive(sealed, opened, folder, 1 << 20)
@@ -220,7 +220,7 @@ def test_memory_that_follows_counts_only_in_its_place(meddling: str) -> None:
     for record in passed.get(meddling, [first, second]):
         end.send(*record)
     if meddling:
-        with pytest.raises(CannotMove, match="not sealed"):
+        with pytest.raises(MigrationError, match="not sealed"):
             [hears.take(piece) for _ in range(2)]
     else:
         assert [bytes(hears.take(piece)[3]) for _ in range(2)] == [b"first", b"second"]
@@ -248,7 +248,7 @@ def test_an_image_becomes_a_move_only_if_its_own_seal_is_right(tmp_path: Path, o
     )
     target = Tape(shelf, 1 << 20)
     if other:
-        with pytest.raises(CannotMove, match=CHANGED):
+        with pytest.raises(MigrationError, match=CHANGED):
             play(pieces, cast(Wire, target), "2" * 16, Seal(key))
     else:
         play(pieces, cast(Wire, target), "2" * 16, Seal(key))

@@ -21,7 +21,7 @@ import msgspec
 
 from computemesh.node_agent.executors.process.channel import Kind, pack, unpack
 from computemesh.node_agent.executors.process.migratable import MovableCapsule
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import NOBODYS, Bind, House
 from computemesh.node_agent.migration.helper import install as enabling
 from computemesh.node_agent.migration.helper import settings as enabled
@@ -281,7 +281,7 @@ def asked(act: Callable[[], object]) -> str:
     """Return why something is refused."""
     try:
         return f"got {act()!r}"
-    except (CannotMove, OSError) as error:
+    except (MigrationError, OSError) as error:
         return str(error)
 
 

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.node_agent.migration import CannotMove
+from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.criu import runner as criu
 from computemesh.node_agent.migration.helper import install as enabling
 from computemesh.node_agent.migration.helper import settings as enabled
@@ -62,7 +62,7 @@ def started(folder: Path, user: int, *key: str) -> Iterator[Machine]:
     """
     try:
         why = lacking() or (criu.find() and "")
-    except CannotMove as error:
+    except MigrationError as error:
         why = str(error)
     if why:
         pytest.skip(why)

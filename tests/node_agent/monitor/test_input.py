@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.node_agent.platforms.linux.evdev import (
     ABSOLUTE,
     EVENT,
@@ -147,7 +147,7 @@ def test_the_cookies_of_a_desktop_are_found_at_its_programs(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("value", ["0", ":0", [0], ["zero"], {"a": 1}, True])
 def test_nonsense_displays_are_refused(value: object) -> None:
-    with pytest.raises(BadConfiguration, match="list of X displays"):
+    with pytest.raises(ConfigurationError, match="list of X displays"):
         displays_from(value)
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import dask
 import pytest
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.node_agent.platforms.linux import cgroups
 from computemesh.node_agent.platforms.linux.cgroups import Group, Mechanism, Wanted, make_group, places, remove_stale
 
@@ -78,7 +78,10 @@ def test_normal_priority_sets_limits_only(tmp_path: Path, layout, quota: str) ->
 
 def test_lower_priority_setting() -> None:
     assert cgroups.lowers_priority()
-    with dask.config.set({"computemesh.agent.lower-priority": "no"}), pytest.raises(BadConfiguration, match="is 'no'"):
+    with (
+        dask.config.set({"computemesh.agent.lower-priority": "no"}),
+        pytest.raises(ConfigurationError, match="is 'no'"),
+    ):
         cgroups.lowers_priority()
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.exceptions import BadConfiguration, NoMesh
+from computemesh.exceptions import ConfigurationError, NotConnectedError
 from computemesh.node_agent.control_server import DOOR
 from computemesh.node_agent.platforms.services import (
     Manager,
@@ -94,14 +94,14 @@ def test_installing_tells_the_system_and_uninstalling_leaves_nothing(platform, t
 def test_a_system_that_refuses_is_left_as_it_was(platform, word, tmp_path):
     service, manager = made(platform, tmp_path)
     before = sorted(path for path in tmp_path.rglob("*") if path.is_file())
-    with pytest.raises(BadConfiguration, match="nothing is installed: Failed to connect to bus"):
+    with pytest.raises(ConfigurationError, match="nothing is installed: Failed to connect to bus"):
         install(service, manager, System(refuses=word))
     assert sorted(path for path in tmp_path.rglob("*") if path.is_file()) == before
 
 
 def test_a_machine_that_has_not_joined_is_told_how(tmp_path):
     service = Service("python", tmp_path)
-    with pytest.raises(NoMesh, match="--background` joins and installs the service"):
+    with pytest.raises(NotConnectedError, match="--background` joins and installs the service"):
         install(service, manager_of(service, "linux", tmp_path), System())
 
 

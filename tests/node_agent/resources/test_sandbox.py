@@ -16,7 +16,7 @@ import psutil
 import pytest
 import pytest_asyncio
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.node_agent.resources import sandbox as sandbox_choice
 from computemesh.node_agent.resources.sandbox import choose
 from computemesh.protocol import control as protocol
@@ -347,7 +347,7 @@ def test_mesh_homes_are_hidden(exposed_by: str, tmp_path: Path, monkeypatch: pyt
 def test_writable_home_is_rejected(folder: str, tmp_path: Path) -> None:
     with (
         dask.config.set({"computemesh.agent.guests.write": [str(tmp_path / folder)]}),
-        pytest.raises(BadConfiguration, match="could change the mesh's keys"),
+        pytest.raises(ConfigurationError, match="could change the mesh's keys"),
     ):
         choose(tmp_path / "home", 1 << 30, lambda _made: "", FULL)
 

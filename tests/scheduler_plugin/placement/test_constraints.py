@@ -11,7 +11,7 @@ import pandas as pd
 import pytest
 from dask._task_spec import Alias
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.node import Harvest
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import GB, held, latch, mesh, node
@@ -122,13 +122,13 @@ async def test_nonsense_fails_its_own_task_at_once_and_no_other():
             unknown = m.client.submit(plain, 2)
         after = m.client.submit(plain, bad, pure=False)
         good = m.client.submit(plain, 3)
-        with pytest.raises(BadRequirement, match="ram='many'"):
+        with pytest.raises(InvalidRequirementError, match="ram='many'"):
             await bad
-        with pytest.raises(BadRequirement, match="ram='many'"):
+        with pytest.raises(InvalidRequirementError, match="ram='many'"):
             await later
-        with pytest.raises(BadRequirement, match="speed"):
+        with pytest.raises(InvalidRequirementError, match="speed"):
             await unknown
-        with pytest.raises(BadRequirement):
+        with pytest.raises(InvalidRequirementError):
             await after
         assert await good == 6
         assert "ram='many'" in m.why(bad)["sentence"]
@@ -140,7 +140,7 @@ async def test_nonsense_in_a_task_that_waits_for_another_fails_at_once():
         first = m.client.submit(held, 1, name="go")
         with dask.annotate(mesh={"gpu": -1}):
             second = m.client.submit(plain, first)
-        with pytest.raises(BadRequirement, match="gpu=-1"):
+        with pytest.raises(InvalidRequirementError, match="gpu=-1"):
             await second
         go.set()
         assert await first == 1

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.node import GpuFacts, NodeFacts
 from computemesh.models.requirements import Requirement, requirement_from
 from computemesh.models.task_options import PLAIN, TaskSpec, fused, task_spec_from
@@ -190,7 +190,7 @@ def test_a_lone_node_waits_for_nobody():
     ],
 )
 def test_nonsense_is_refused_with_the_value_named(written, word):
-    with pytest.raises(BadRequirement, match=word.replace("[", r"\[")):
+    with pytest.raises(InvalidRequirementError, match=word.replace("[", r"\[")):
         task_spec_from(written)
 
 

@@ -10,7 +10,7 @@ import dask
 import pytest
 from distributed import get_worker
 
-from computemesh.exceptions import BadConfiguration
+from computemesh.exceptions import ConfigurationError
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, mesh
 
@@ -68,6 +68,6 @@ async def test_plain_dask_runs_in_capsules_and_what_is_dasks_own_does_not():
 
 async def test_nonsense_is_named_with_its_option():
     nonsense = dask.config.set({"computemesh.placement.every-task": {"gpus": 1}})
-    with nonsense, pytest.raises(BadConfiguration, match=r"placement\.every-task: Unknown requirement 'gpus'"):
+    with nonsense, pytest.raises(ConfigurationError, match=r"placement\.every-task: Unknown requirement 'gpus'"):
         async with mesh("a"):
             pass

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from distributed import get_worker
 
-from computemesh.exceptions import NoAgreement
+from computemesh.exceptions import QuorumError
 from computemesh.models.node import Health
 from computemesh.node_agent.worker.quorum import DigestPlugin
 from computemesh.scheduler_plugin.recovery.quorum import Verdict, verdict
@@ -242,7 +242,7 @@ async def test_a_machine_that_disagrees_is_named_and_its_result_dropped():
 async def test_machines_that_never_agree_end_in_an_error_that_names_them():
     async with mesh(*"abcde", nodes=tuple(map(node, "abcde"))) as m:
         await quorate(m)
-        with pytest.raises(NoAgreement, match=r"ran on 5 machines \(a, b, c, d, e\), and no 2 of them"):
+        with pytest.raises(QuorumError, match=r"ran on 5 machines \(a, b, c, d, e\), and no 2 of them"):
             await (await submitted(m, own_name, quorum=2))
 
 

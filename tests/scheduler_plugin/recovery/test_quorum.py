@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from distributed import get_worker
 
-from computemesh.exceptions import BadRequirement, CannotShip, NoAgreement
+from computemesh.exceptions import InvalidRequirementError, QuorumError, SerializationError
 from computemesh.models.task_options import Agree, agreement_from
 from computemesh.node_agent.worker.quorum import AgreePlugin, DigestPlugin, judged
 from computemesh.testing import async_wait_for
@@ -80,7 +80,7 @@ async def test_disagreement_goes_to_a_third_node_and_names_the_odd_one():
 async def test_a_function_that_raises_ends_the_task_with_one_clear_error():
     async with mesh("a", "b", "c", nodes=tuple(map(node, "abc"))) as m:
         await quorate(m)
-        with pytest.raises(NoAgreement, match=r"agree=broken cannot compare what .* it raised TypeError: no numbers"):
+        with pytest.raises(QuorumError, match=r"agree=broken cannot compare what .* it raised TypeError: no numbers"):
             await (await submitted(m, measured, quorum=2, agree=broken))
         assert RUNS.total() == 2, "no further node is asked for what none can say"
 
@@ -88,7 +88,7 @@ async def test_a_function_that_raises_ends_the_task_with_one_clear_error():
 async def test_results_that_are_too_large_to_copy_say_so_and_equal_ones_need_no_copy():
     async with mesh("a", "b", nodes=(node("a"), node("b")), computemesh__results__compared="10 B") as m:
         await quorate(m)
-        with pytest.raises(NoAgreement, match=r"at most 10 B are copied for that \(computemesh.results.compared\)"):
+        with pytest.raises(QuorumError, match=r"at most 10 B are copied for that \(computemesh.results.compared\)"):
             await (await submitted(m, measured, quorum=2, agree=close))
         assert await (await submitted(m, pow, 2, 9, quorum=2, agree=broken)) == 512
 
@@ -125,11 +125,11 @@ def test_the_function_travels_as_bytes_that_nobody_opens():
 
 @pytest.mark.parametrize("value", ["equal", 3, float, ("x", "y")])
 def test_what_is_no_function_is_refused_with_its_value(value: Any):
-    with pytest.raises(BadRequirement, match="give a function of two results"):
+    with pytest.raises(InvalidRequirementError, match="give a function of two results"):
         agreement_from(value)
 
 
 def test_a_function_that_drags_data_along_is_refused():
     data = b"x" * 200_000
-    with pytest.raises(CannotShip, match="let it hold no data"):
+    with pytest.raises(SerializationError, match="let it hold no data"):
         Agree(lambda one, other: one == other == data).packed()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from distributed import wait
 
-from computemesh.exceptions import BadRequirement
+from computemesh.exceptions import InvalidRequirementError
 from computemesh.scheduler_plugin.recovery.result_replication import Worth
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, mesh, node
@@ -89,7 +89,7 @@ async def test_what_somebody_asked_for_is_kept_whatever_its_size_also_when_it_is
         assert await future == "x"
         assert RUNS["x"] == 2
         assert m.plugin.keeping.wanted == {future.key: 2}
-        with pytest.raises(BadRequirement, match="copies=0 is not usable"):
+        with pytest.raises(InvalidRequirementError, match="copies=0 is not usable"):
             m.plugin.keeping.keep([future.key], 0)
 
 
