@@ -319,11 +319,6 @@ class Executor(concurrent.futures.Executor):
     def __init__(self, **fields: Any) -> None: ...
 
 
-def preset(name: str) -> AbstractContextManager[Any]:
-    """Apply settings for ``"many-small"``, ``"few-large"`` or ``"io"`` work."""
-    raise NotImplementedError
-
-
 def register_joblib() -> None:
     """Make ``joblib.parallel_config(backend="mesh")`` work."""
     raise NotImplementedError

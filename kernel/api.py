@@ -25,7 +25,6 @@ _HOMES = {
     "load_ipython_extension_into": "magics.extension",
     "map": "client.submit",
     "nodes": "client.submit",
-    "preset": "client.presets",
     "progress": "checkpoint.api",
     "register_joblib": "integrations.joblib_hook",
     "restore": "checkpoint.api",

@@ -363,20 +363,12 @@ def test_what_cannot_travel_is_named(mesh):
         face.submit(lambda: lock)
 
 
-def test_presets_are_known_settings_that_calls_count_over(mesh):
+def test_call_overrides_configured_defaults(mesh):
     import computemesh as face
-    from computemesh.kernel.client.presets import PRESETS
 
-    with pytest.raises(InvalidRequirementError, match="'many-small'"):
-        face.preset("fast")
-    for name, settings in PRESETS.items():
-        with face.preset(name):
-            assert {key: dask.config.get(key) for key in settings} == settings
-            assert face.submit(pow, 2, 3).result() == 8
-    assert dask.config.get("computemesh.tasks.retries", 0) == 0
-    with face.preset("io"):
+    with dask.config.set({"computemesh.tasks.executor": "thread", "computemesh.tasks.retries": 3}):
         tries = face.submit(_fails_twice, str(id(tries_of := object())))
-        assert tries.result() == 3, "retried as the preset says"
+        assert tries.result() == 3
         with pytest.raises(ZeroDivisionError):
             face.submit(lambda: 1 / 0, retries=0).result()
     del tries_of
