@@ -1,44 +1,19 @@
-"""ComputeMesh: an organisation's idle machines as one compute pool, used from the notebook.
+"""Use an organization's idle machines as one Dask compute pool.
 
-The public face is lazy: a name is looked up in the modules that the rooms register under the entry-point group
-``computemesh.api``, and imported on first use, so that ``import computemesh`` itself costs almost nothing.
+Start with `connect`, `task`, `submit` and `map`, or run ``%load_ext computemesh`` in a notebook to get the ``%%mesh``
+magic. `LocalMesh` starts a complete mesh on this machine.
+
+Examples
+--------
+>>> import computemesh as mesh
+>>> mesh.submit(pow, 2, 10).result()  # doctest: +SKIP
+1024
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from functools import cache
 
 __version__ = "0.1.0"
-
-if TYPE_CHECKING:
-    from computemesh.local_mesh import LocalMesh
-    from computemesh.public import (
-        Executor,
-        Job,
-        Mesh,
-        MeshFuture,
-        as_completed,
-        cancel,
-        checkpoint,
-        connect,
-        executions,
-        gather,
-        job,
-        jobs,
-        keep,
-        nodes,
-        persist,
-        progress,
-        register_joblib,
-        restore,
-        resume,
-        run,
-        submit,
-        task,
-        upload,
-        why,
-    )
-    from computemesh.public import map as map  # noqa: A004
 
 __all__ = [
     "Executor",
@@ -69,36 +44,30 @@ __all__ = [
     "upload",
     "why",
 ]
+_IPYTHON_HOOKS = ("load_ipython_extension", "unload_ipython_extension")
 
 
-def __getattr__(name: str) -> Any:
-    # Python asks here before it imports a submodule, so anything else must fail at once.
-    if name not in __all__:
+@cache
+def _create_loader() -> Callable[[str], object]:
+    import lazy_loader
+
+    from computemesh.kernel.integrations.joblib_hook import register_when_imported
+
+    register_when_imported()
+    load, _, _ = lazy_loader.attach_stub(__name__, __file__)
+    return load
+
+
+def __getattr__(name: str) -> object:
+    """Import a public name on first use, from the module that ``__init__.pyi`` specifies."""
+    # Python also calls this function before it imports a submodule. The installer and the privileged helper import
+    # submodules where lazy-loader is not installed, so other names must fail first.
+    if name not in __all__ and name not in _IPYTHON_HOOKS:
         raise AttributeError(f"module 'computemesh' has no attribute {name!r}")
-    if name == "LocalMesh":
-        from computemesh.local_mesh import LocalMesh
 
-        return LocalMesh
-    from computemesh.entry_points import public_name
-
-    value = public_name(name)
-    globals()[name] = value
+    value = globals()[name] = _create_loader()(name)
     return value
 
 
 def __dir__() -> list[str]:
     return sorted(__all__)
-
-
-def load_ipython_extension(shell: Any) -> None:
-    """Called by IPython on ``%load_ext computemesh``."""
-    from computemesh.entry_points import public_name
-
-    public_name("load_ipython_extension_into")(shell)
-
-
-def unload_ipython_extension(shell: Any) -> None:
-    """Called by IPython on ``%unload_ext computemesh``."""
-    from computemesh.entry_points import public_name
-
-    public_name("unload_ipython_extension_from")(shell)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import io
 import sys
 from collections.abc import Sequence
+from importlib.metadata import entry_points
 from typing import Any
 
 import click
 
 from computemesh import __version__
-from computemesh.entry_points import command_groups
 from computemesh.exceptions import ComputeMeshError
 
 
@@ -32,8 +32,8 @@ class _Gathered(MeshGroup):
 
     def _gather(self) -> None:
         if not self.commands:
-            for group in command_groups():
-                for name, command in group.commands.items():
+            for entry_point in entry_points(group="computemesh.commands"):
+                for name, command in entry_point.load().commands.items():
                     self.add_command(command, name)
 
     def list_commands(self, ctx: click.Context) -> list[str]:

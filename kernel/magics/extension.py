@@ -143,7 +143,7 @@ _loaded: dict[int, Any] = {}
 """For each shell by id, what puts Dask's configuration back."""
 
 
-def load_ipython_extension_into(shell: Any) -> None:
+def load_ipython_extension(shell: Any) -> None:
     """Register ``%%mesh`` and let Dask compute on the mesh; loading twice changes nothing."""
     if id(shell) in _loaded:
         return
@@ -156,7 +156,7 @@ def load_ipython_extension_into(shell: Any) -> None:
     _loaded[id(shell)] = MeshForDask(), matcher
 
 
-def unload_ipython_extension_from(shell: Any) -> None:
+def unload_ipython_extension(shell: Any) -> None:
     """Take ``%%mesh`` away, close the connection that it opened, and put Dask's configuration back."""
     from computemesh.kernel.client.connection import disconnect
 

@@ -20,7 +20,7 @@ from traitlets.config import Config
 
 from computemesh import config
 from computemesh.kernel.client import connection
-from computemesh.kernel.magics.extension import load_ipython_extension_into, unload_ipython_extension_from
+from computemesh.kernel.magics.extension import load_ipython_extension, unload_ipython_extension
 from computemesh.testing import wait_for
 from computemesh.testing.dask_cluster import process_cluster
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -117,9 +117,9 @@ def shell() -> Iterator[InteractiveShell]:
     # Its history in a file would be written, and waited for, twice a test.
     shell = InteractiveShell.instance(config=Config({"HistoryManager": {"hist_file": ":memory:"}}))
     _reset(shell)
-    load_ipython_extension_into(shell)
+    load_ipython_extension(shell)
     yield shell
-    unload_ipython_extension_from(shell)
+    unload_ipython_extension(shell)
     _reset(shell)
 
 

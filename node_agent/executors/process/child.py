@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
+import computemesh
 from computemesh.node_agent.executors.process.channel import (
     Buffer,
     Channel,
@@ -140,14 +141,12 @@ def _install_client() -> None:
     import distributed
     import distributed.worker
 
-    from computemesh.entry_points import public_name
-
     opened: list[Any] = []
 
     def get_client(address: str | None = None, timeout: Any = None, resolve_address: bool = True) -> Any:
         # A task before this one in the same process may have closed it.
         if not opened or opened[0].client.status != "running":
-            opened[:] = [public_name("connect")()]
+            opened[:] = [computemesh.connect()]
         return opened[0].client
 
     @contextlib.contextmanager

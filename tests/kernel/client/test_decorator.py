@@ -187,25 +187,15 @@ def test_decorating_imports_nothing_heavy():
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_the_public_face_has_all_its_names():
-    from computemesh.kernel import api
-
-    for name in api.__all__:
-        assert getattr(api, name) is not None
-    assert set(mesh.__all__) - {"__version__", "LocalMesh"} <= set(api.__all__)
-
-
 def test_every_field_is_in_the_signature_and_documented():
     import inspect
 
-    from computemesh import public
     from computemesh.kernel.client.decorator import KNOWN, task
 
     fields = [name for name, each in inspect.signature(task).parameters.items() if each.kind is each.KEYWORD_ONLY]
     assert set(fields) == KNOWN
     for name in fields:
         assert f"        {name}: " in task.__doc__, f"{name} is documented"
-    assert set(inspect.signature(public.Task.options).parameters) - {"self"} == KNOWN
     with pytest.raises(TypeError, match="cores"):
         mesh.task(cores=3)
 

@@ -11,7 +11,7 @@ from distributed import Client
 import computemesh as mesh
 from computemesh.exceptions import DriverUnreachable, NotConnectedError
 from computemesh.kernel.client import connection
-from computemesh.kernel.magics.extension import LazyMeshClient, unload_ipython_extension_from
+from computemesh.kernel.magics.extension import LazyMeshClient, unload_ipython_extension
 
 
 def test_dask_code_runs_here_at_once_and_says_so_once(local, monkeypatch):
@@ -70,7 +70,7 @@ def test_connect_adopts_a_client_and_leaves_it_open(cluster):
 
 def test_unloading_puts_dask_back(shell):
     assert isinstance(dask.config.get("scheduler"), LazyMeshClient)
-    unload_ipython_extension_from(shell)
+    unload_ipython_extension(shell)
     assert dask.config.get("scheduler", None) is None
     assert "mesh" not in shell.magics_manager.magics["cell"]
 
