@@ -20,7 +20,6 @@ from computemesh.config import value
 from computemesh.node_agent.monitor.inventory import outward
 from computemesh.node_agent.platforms.linux.cgroups import OWN, ROOT, Group, remove_stale
 from computemesh.node_agent.platforms.linux.ebpf_rate_limit import RateProgram
-from computemesh.node_agent.platforms.linux.socket_stats import OwnersTraffic
 from computemesh.node_agent.platforms.processes import LINUX
 
 logger = logging.getLogger("computemesh.node_agent")
@@ -53,19 +52,6 @@ def bytes_so_far() -> int:
     return sum(counters[name].bytes_sent + counters[name].bytes_recv for name in outward(counters))
 
 
-def not_the_owners() -> Callable[[], int]:
-    """Return a count of the bytes so far that may be the tasks' of this agent."""
-    if not LINUX:
-        return bytes_so_far
-    owners = OwnersTraffic(os.getpid())
-
-    def count() -> int:
-        machine = bytes_so_far()
-        return machine - owners(machine)
-
-    return count
-
-
 class Traffic:
     """The traffic of one agent's workers. `rate` is in bits per second, sent and received together."""
 
@@ -76,7 +62,7 @@ class Traffic:
         root: Path = ROOT,
         own: Path = OWN,
     ) -> None:
-        self._read, self._clock, self._root, self._own = read or not_the_owners(), clock, root, own
+        self._read, self._clock, self._root, self._own = read or bytes_so_far, clock, root, own
         self.rate = ANY
         self._program: RateProgram | None = None
         self._group: Path | None = None
