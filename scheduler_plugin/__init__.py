@@ -8,14 +8,14 @@ Usable alone on anybody's Dask cluster::
 
 from __future__ import annotations
 
-from typing import Any
+from distributed.scheduler import Scheduler
 
 from computemesh.scheduler_plugin.plugin import MeshPlugin
 
 __all__ = ["MeshPlugin", "dask_setup"]
 
 
-async def dask_setup(scheduler: Any) -> None:
+async def dask_setup(scheduler: Scheduler) -> None:
     """Called by ``dask scheduler --preload``."""
     if scheduler.plugins.get(MeshPlugin.name) is None:
         await scheduler.register_scheduler_plugin(MeshPlugin(), name=MeshPlugin.name, idempotent=True)

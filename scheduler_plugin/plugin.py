@@ -12,7 +12,9 @@ from typing import Any
 
 import distributed
 import distributed.scheduler as scheduler_module
+from dask.typing import Key
 from distributed.diagnostics.plugin import SchedulerPlugin
+from distributed.scheduler import Scheduler
 from distributed.shuffle._core import id_from_key
 
 from computemesh import config
@@ -21,36 +23,40 @@ from computemesh.models.node import Node
 from computemesh.placement.filters import Limits
 from computemesh.placement.scoring import Weights
 from computemesh.runtime import output as printed
-from computemesh.scheduler_plugin.compat.patches import Overrides, check_signatures
-from computemesh.scheduler_plugin.compat.shuffle import Shuffles
-from computemesh.scheduler_plugin.diagnostics.attempt_history import Executions
-from computemesh.scheduler_plugin.diagnostics.explain import Placements
-from computemesh.scheduler_plugin.diagnostics.failures import Losses
-from computemesh.scheduler_plugin.diagnostics.job_progress import Jobs, Stages
-from computemesh.scheduler_plugin.diagnostics.observer import Observing
-from computemesh.scheduler_plugin.diagnostics.rpc import Answers
-from computemesh.scheduler_plugin.diagnostics.tasks import TaskPages, TaskRecords, Work
-from computemesh.scheduler_plugin.migration.coordinator import Moving
-from computemesh.scheduler_plugin.placement.constraints import Need, Needs
-from computemesh.scheduler_plugin.placement.policy import Decisions
-from computemesh.scheduler_plugin.placement.queue import Constrained, Report
-from computemesh.scheduler_plugin.placement.slots import Slots
-from computemesh.scheduler_plugin.placement.speed_model import SHORTEST, Speeds
+from computemesh.scheduler_plugin.compat.patches import PatchSet, check_signatures
+from computemesh.scheduler_plugin.compat.shuffle import ShuffleAdapter
+from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory
+from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
+from computemesh.scheduler_plugin.diagnostics.failures import FailureLog
+from computemesh.scheduler_plugin.diagnostics.job_progress import JobProgressReporter, JobTracker
+from computemesh.scheduler_plugin.diagnostics.observer import TaskObserver
+from computemesh.scheduler_plugin.diagnostics.rpc import SchedulerQueries
+from computemesh.scheduler_plugin.diagnostics.tasks import RunningTasks, TaskDetails, TaskRecords
+from computemesh.scheduler_plugin.migration.coordinator import MigrationCoordinator
+from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
+from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
+from computemesh.scheduler_plugin.placement.queue import ConstrainedQueue, EventReporter
+from computemesh.scheduler_plugin.placement.slots import SlotTracker
+from computemesh.scheduler_plugin.placement.speed_model import SHORTEST, SpeedModel
 from computemesh.scheduler_plugin.placement.stealing import Stealing
-from computemesh.scheduler_plugin.recovery.attempts import Shadows
-from computemesh.scheduler_plugin.recovery.checkpoints import ENDED, Checkpoints
-from computemesh.scheduler_plugin.recovery.failure_attribution import Blame
-from computemesh.scheduler_plugin.recovery.partitions import CutOff
-from computemesh.scheduler_plugin.recovery.quorum import Agreeing, Quorum
-from computemesh.scheduler_plugin.recovery.result_replication import Copies, Keeping, Worth
-from computemesh.scheduler_plugin.recovery.speculation import Patience, Replication
-from computemesh.scheduler_plugin.server.auth import People
-from computemesh.scheduler_plugin.workers.drain import Draining
-from computemesh.scheduler_plugin.workers.eligibility import Gating
-from computemesh.scheduler_plugin.workers.external import ForeignFeed
-from computemesh.scheduler_plugin.workers.preemption import Preemption
-from computemesh.scheduler_plugin.workers.reconnect import TakingUp
-from computemesh.scheduler_plugin.workers.registry import Place, Roster, executors_of
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
+from computemesh.scheduler_plugin.recovery.checkpoints import ENDED, CheckpointTracker
+from computemesh.scheduler_plugin.recovery.failure_attribution import FailureAttribution
+from computemesh.scheduler_plugin.recovery.partitions import PartitionHandler
+from computemesh.scheduler_plugin.recovery.quorum import QuorumValidator, ResultComparator
+from computemesh.scheduler_plugin.recovery.result_replication import (
+    ReplicaPlacement,
+    ReplicationConfig,
+    ResultReplicator,
+)
+from computemesh.scheduler_plugin.recovery.speculation import SpeculationConfig, SpeculationPolicy
+from computemesh.scheduler_plugin.server.auth import ClientUsers
+from computemesh.scheduler_plugin.workers.drain import NodeDrainer
+from computemesh.scheduler_plugin.workers.eligibility import EligibilityFilter
+from computemesh.scheduler_plugin.workers.external import HeartbeatReader
+from computemesh.scheduler_plugin.workers.preemption import PreemptionHandler
+from computemesh.scheduler_plugin.workers.reconnect import TaskReattachment
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry, executors_of
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
@@ -78,11 +84,11 @@ class MeshPlugin(SchedulerPlugin):
         self._foreign_sampling = foreign_sampling
         self._random = random or Random()
         self._scheduler: Any = None
-        self.roster: Roster
-        self.people = People()
-        self.reports: list[Report] = []
+        self.roster: WorkerRegistry
+        self.people = ClientUsers()
+        self.reports: list[EventReporter] = []
         """Who hears of what belongs into the journal."""
-        self.worker_watchers: list[Callable[[Place, bool], None]] = []
+        self.worker_watchers: list[Callable[[WorkerInfo, bool], None]] = []
         """Who hears of workers: called with the place and whether the worker has gone."""
         self.has_driver = False
         """Whether there is a driver, which tells how workers ended."""
@@ -98,7 +104,7 @@ class MeshPlugin(SchedulerPlugin):
 
     # ------------------------------------------------------------ on and off
 
-    async def start(self, scheduler: Any) -> None:
+    async def start(self, scheduler: Scheduler) -> None:
         """Called by Dask, possibly twice. Refuses a Dask whose methods are not those that it overrides.
 
         Raises:
@@ -115,7 +121,7 @@ class MeshPlugin(SchedulerPlugin):
             return self._foreign_sampling
         return bool(config.value("placement.foreign-sampling"))
 
-    def _attach(self, scheduler: Any) -> None:
+    def _attach(self, scheduler: Scheduler) -> None:
         extensions = [
             scheduler.extensions[name] for name in ("stealing", "amm", "shuffle") if name in scheduler.extensions
         ]
@@ -128,40 +134,40 @@ class MeshPlugin(SchedulerPlugin):
         self._scheduler = scheduler
         self._loop = asyncio.get_running_loop()
         self._pending: set[str] = set()
-        self._overrides = Overrides()
-        self.speeds = Speeds()
-        self.roster = Roster(
+        self._overrides = PatchSet()
+        self.speeds = SpeedModel()
+        self.roster = WorkerRegistry(
             Limits(**config.section("gates")), Weights(**config.section("scores")), self.speeds, self._changed
         )
-        self.needs = Needs(self.roster)
+        self.needs = ConstraintIndex(self.roster)
         self._constrained_keys = self.needs.of
         sample = int(config.number("placement.sample"))
-        self.decisions = Decisions(scheduler, self.roster, self.needs, sample, self._random)
-        self.placements = Placements(int(config.number("placement.remembered")))
-        self.observing = Observing(scheduler, self.roster, self.speeds, self.decisions, self.placements)
-        self.gating = Gating(scheduler, self.roster, self._on_gate_closed)
-        self.draining = Draining(scheduler, self.roster, self.decisions, lambda: self.stealing.needed())
-        self.jobs = Jobs(scheduler, self.people)
-        self.executions = Executions(
+        self.decisions = PlacementPolicy(scheduler, self.roster, self.needs, sample, self._random)
+        self.placements = PlacementHistory(int(config.number("placement.remembered")))
+        self.observing = TaskObserver(scheduler, self.roster, self.speeds, self.decisions, self.placements)
+        self.gating = EligibilityFilter(scheduler, self.roster, self._on_gate_closed)
+        self.draining = NodeDrainer(scheduler, self.roster, self.decisions, lambda: self.stealing.needed())
+        self.jobs = JobTracker(scheduler, self.people)
+        self.executions = AttemptHistory(
             scheduler, self.roster, self.placements, self.people.first_of_task, self.jobs.stage_of
         )
-        self.losses = Losses(scheduler, self.placements.when, self.report, self.executions)
+        self.losses = FailureLog(scheduler, self.placements.when, self.report, self.executions)
         self._lost_keys = self.losses.open
-        self.checkpoints = Checkpoints(
+        self.checkpoints = CheckpointTracker(
             scheduler, self.roster, self.decisions.sampled, self._shadows_that_go_on, self.report
         )
         self._checkpointed_keys = self.checkpoints.of
-        self._feed = ForeignFeed(scheduler, self.roster)
-        self.answers = Answers(scheduler, self.roster, self.needs, self.placements, self.losses)
-        self.constrained = Constrained(scheduler, self.roster, self.needs, self.people, self.report, self._soon)
-        self.blame = Blame(
+        self._feed = HeartbeatReader(scheduler, self.roster)
+        self.answers = SchedulerQueries(scheduler, self.roster, self.needs, self.placements, self.losses)
+        self.constrained = ConstrainedQueue(scheduler, self.roster, self.needs, self.people, self.report, self._soon)
+        self.blame = FailureAttribution(
             scheduler, self.roster, self.losses, self.constrained, self.report, lambda: self.has_driver,
             partial(self._soon, "blame"),
         )  # fmt: skip
-        self.preemption = Preemption(
+        self.preemption = PreemptionHandler(
             scheduler, self.roster, self.losses, self.blame, lambda ts: self.replication.may_run_twice(ts)
         )
-        self.shadows = Shadows(
+        self.shadows = DuplicateAttempts(
             scheduler, self.roster, self.needs, self.decisions, self.executions, lambda: self.stealing.extension,
             partial(self._soon, "queue"),
         )  # fmt: skip
@@ -172,29 +178,38 @@ class MeshPlugin(SchedulerPlugin):
         self.records = TaskRecords(
             scheduler, self.people, self.answers, self.placements, self.executions, self.losses, self.shadows
         )
-        self.replication = Replication(
-            scheduler, self.roster, self.needs, self.shadows, Patience.configured(), partial(self._soon, "replicas")
+        self.replication = SpeculationPolicy(
+            scheduler,
+            self.roster,
+            self.needs,
+            self.shadows,
+            SpeculationConfig.configured(),
+            partial(self._soon, "replicas"),
         )
-        self.taking_up = TakingUp(scheduler, self.shadows, self.losses, self.replication.may_go_on_twice)
-        agreeing = Agreeing(scheduler, config.size("results.compared"))
-        self.quorum = Quorum(scheduler, self.roster, self.needs, self.shadows, self.replication, agreeing, self.report)
+        self.taking_up = TaskReattachment(scheduler, self.shadows, self.losses, self.replication.may_go_on_twice)
+        agreeing = ResultComparator(scheduler, config.size("results.compared"))
+        self.quorum = QuorumValidator(
+            scheduler, self.roster, self.needs, self.shadows, self.replication, agreeing, self.report
+        )
         self.observing.timed = self.replication.note
-        self.moving = Moving(
+        self.moving = MigrationCoordinator(
             scheduler, self.roster, self.decisions, self.shadows, self.people, self.report, self.draining.notice,
             self.needs,
         )  # fmt: skip
-        self.work = Work(
+        self.work = RunningTasks(
             scheduler, self.roster, self.people, self.moving, self.replication, self.answers.capsule_signal
         )
-        self.stages = Stages(
+        self.stages = JobProgressReporter(
             scheduler, self.jobs, self.executions, self.placements, self.shadows, self.replication.times
         )
-        self.pages = TaskPages(
+        self.pages = TaskDetails(
             scheduler, self.roster, self.people, self.placements, self.answers, self.records, self.jobs,
             self.executions, self.work.one, self.shadows, self.losses,
         )  # fmt: skip
-        worth = Worth.configured()
-        self.keeping = Keeping(scheduler, self.roster, self.needs, self.decisions, worth, partial(self._soon, "copies"))
+        worth = ReplicationConfig.configured()
+        self.keeping = ResultReplicator(
+            scheduler, self.roster, self.needs, self.decisions, worth, partial(self._soon, "copies")
+        )
         self._kept_keys = self.keeping.wanted
         self._notable = min(SHORTEST, worth.seconds)
         self._put_on(scheduler)
@@ -204,12 +219,12 @@ class MeshPlugin(SchedulerPlugin):
         if self._first_nodes:
             self.set_nodes(self._first_nodes)
 
-    def _put_on(self, scheduler: Any) -> None:
+    def _put_on(self, scheduler: Scheduler) -> None:
         overrides = self._overrides
-        self.slots = Slots(scheduler, self.roster, self.decisions.reserved)
+        self.slots = SlotTracker(scheduler, self.roster, self.decisions.reserved)
         self.slots.install(overrides)
         overrides.on_removal(self._show_withheld)
-        for name in Decisions.OVERRIDDEN:
+        for name in PlacementPolicy.OVERRIDDEN:
             overrides.method(scheduler, name, getattr(self.decisions, name))
         overrides.method(
             scheduler,
@@ -233,7 +248,7 @@ class MeshPlugin(SchedulerPlugin):
         self.stealing.install()
         shuffle = scheduler.extensions.get("shuffle")
         if shuffle is not None:
-            self.shuffles = Shuffles(scheduler, shuffle, self.roster)
+            self.shuffles = ShuffleAdapter(scheduler, shuffle, self.roster)
             self.shuffles.install(overrides)
         self.gating.install(overrides)
         self.preemption.install(overrides)
@@ -243,9 +258,9 @@ class MeshPlugin(SchedulerPlugin):
         self.taking_up.install(overrides)
         self.moving.install(overrides, self.replication, self.answers, self.observing, self.checkpoints)
         self.keeping.install(overrides)
-        self.cut_off = CutOff(scheduler, self.roster, self.draining)
+        self.cut_off = PartitionHandler(scheduler, self.roster, self.draining)
         self.cut_off.install(overrides)
-        Copies(scheduler, self.roster, self.shadows, self.keeping).install(overrides)
+        ReplicaPlacement(scheduler, self.roster, self.shadows, self.keeping).install(overrides)
         self._feed.install(overrides)
         self.answers.install(overrides)
         self.checkpoints.install(overrides)
@@ -299,10 +314,10 @@ class MeshPlugin(SchedulerPlugin):
         if self.roster.named - before:
             self.constrained.name_people()
 
-    def add_worker(self, scheduler: Any, worker: str) -> None:
+    def add_worker(self, scheduler: Scheduler, worker: str) -> None:
         """Called by Dask when a worker has come."""
         ws = scheduler.workers[worker]
-        place = Place(ws, ws.address, str(ws.name), ws.status.name)
+        place = WorkerInfo(ws, ws.address, str(ws.name), ws.status.name)
         place.executors = executors_of(ws.metrics)
         self._feed.take(ws)
         self.roster.add(place)
@@ -310,7 +325,7 @@ class MeshPlugin(SchedulerPlugin):
         for watcher in self.worker_watchers:
             watcher(place, False)
 
-    def remove_worker(self, scheduler: Any, worker: str, **kwargs: Any) -> None:
+    def remove_worker(self, scheduler: Scheduler, worker: str, **kwargs: Any) -> None:
         """Called by Dask when a worker has gone."""
         self.draining.notice()
         place = self.roster.remove(worker)
@@ -325,7 +340,7 @@ class MeshPlugin(SchedulerPlugin):
         self.keeping.lost_worker()
         self._soon("queue")
 
-    def _changed(self, places: list[Place]) -> None:
+    def _changed(self, places: list[WorkerInfo]) -> None:
         self.gating.apply(places)
         self.preemption.look(places)
         self.draining.look(places)
@@ -336,14 +351,14 @@ class MeshPlugin(SchedulerPlugin):
         self._soon("waiting")
         self._soon("queue")
 
-    def _on_gate_closed(self, place: Place) -> None:
+    def _on_gate_closed(self, place: WorkerInfo) -> None:
         # One that fell silent answers no request for its tasks.
         if not self.replication.fell_silent(place):
             self.draining.move_queued(place)
 
     # ------------------------------------------------------------ tasks
 
-    def update_graph(self, scheduler: Any, *, client: str, tasks: Iterable[Any], **kwargs: Any) -> None:
+    def update_graph(self, scheduler: Scheduler, *, client: str, tasks: Iterable[Key], **kwargs: Any) -> None:
         """Called by Dask when a graph has come and nothing of it is placed yet."""
         self.taking_up.look()
         self.jobs.take(client, tasks)
@@ -355,7 +370,7 @@ class MeshPlugin(SchedulerPlugin):
         for listener in self.reports:
             listener(kind, text, node, data)
 
-    def transition(self, key: Any, start: str, finish: str, stimulus_id: str = "", **details: Any) -> None:  # type: ignore[override]
+    def transition(self, key: Key, start: str, finish: str, stimulus_id: str = "", **details: Any) -> None:  # type: ignore[override]
         """Called by Dask after each step of a task."""
         if self._scheduler is None:
             return
@@ -395,7 +410,7 @@ class MeshPlugin(SchedulerPlugin):
         if self._checkpointed_keys and finish in ENDED:
             self.checkpoints.end(key)
 
-    def _note(self, key: Any, seconds: float, details: dict[str, Any]) -> None:
+    def _note(self, key: Key, seconds: float, details: dict[str, Any]) -> None:
         """`key` has its result after a run that was not short."""
         # Those that ask for something are recorded however short they were.
         if seconds >= SHORTEST and key not in self._constrained_keys:
@@ -414,10 +429,10 @@ class MeshPlugin(SchedulerPlugin):
             if self.draining.stuck and isinstance(msg, dict) and msg.get("action") == "worker-status-change":
                 self._soon("waiting")
 
-    def _shadows_that_go_on(self, key: Any) -> Iterable[str]:
+    def _shadows_that_go_on(self, key: Key) -> Iterable[str]:
         """Return where shadows of `key` run; those of a quorum are to come to its result by themselves."""
         need = self.needs.of.get(key)
-        return () if isinstance(need, Need) and need.spec.quorum > 1 else self.shadows.of.get(key, ())
+        return () if isinstance(need, ConstraintClass) and need.spec.quorum > 1 else self.shadows.of.get(key, ())
 
     # ------------------------------------------------------------ what follows soon after
 

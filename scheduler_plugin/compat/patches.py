@@ -19,7 +19,7 @@ SUPPORTED = "2026.8.0"
 _MISSING: Any = object()
 
 
-class UnsupportedDask(ComputeMeshError):
+class UnsupportedDaskError(ComputeMeshError):
     """This distributed has methods that the plugin does not know."""
 
 
@@ -102,13 +102,13 @@ def _check(label: str, function: Any, expected: tuple[str, ...], version: str) -
     found = tuple(inspect.signature(function).parameters) if callable(function) else None
     if found != expected:
         has = "does not exist" if found is None else f"takes ({', '.join(found)})"
-        raise UnsupportedDask(
+        raise UnsupportedDaskError(
             f"{label} {has} in distributed {version}, but ComputeMesh's scheduler plugin needs "
             f"({', '.join(expected)}): install distributed=={SUPPORTED} beside this ComputeMesh"
         )
 
 
-class Overrides:
+class PatchSet:
     """What was put over Dask's own, in order, so that it comes off in reverse."""
 
     def __init__(self) -> None:

@@ -15,24 +15,26 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from dask.typing import Key
+from distributed.scheduler import Scheduler
 from distributed.shuffle._core import barrier_key, id_from_key
 from distributed.shuffle._exceptions import ShuffleClosedError
 
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.workers.registry import Roster
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
 
-class Shuffles:
+class ShuffleAdapter:
     """Override of the shuffle extension's one placement decision, and care for shuffles that were given up."""
 
-    def __init__(self, scheduler: Any, extension: Any, roster: Roster) -> None:
+    def __init__(self, scheduler: Scheduler, extension: Any, roster: WorkerRegistry) -> None:
         self._scheduler, self._extension, self._roster = scheduler, extension, roster
         self._stock = extension._calculate_worker_for
         self._stock_barrier = scheduler.handlers["shuffle_barrier"]
-        self.given_up: list[Any] = []
+        self.given_up: list[Key] = []
         """Barriers that are not being run any more, though nobody has said that they are done."""
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Put the override on."""
         overrides.method(self._extension, "_calculate_worker_for", self.calculate_worker_for)
         overrides.entry(self._scheduler.handlers, "shuffle_barrier", self.barrier)

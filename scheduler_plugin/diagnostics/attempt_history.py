@@ -14,17 +14,19 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, TypeVar
 
+from dask.typing import Key
 from distributed import metrics
+from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh.models.usage import Used, heard
-from computemesh.scheduler_plugin.diagnostics.explain import Placements
-from computemesh.scheduler_plugin.workers.registry import Roster
+from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
+from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
 LONGEST_WHY = 300
 """Characters that are kept of an error's text."""
 
 
-class End(StrEnum):
+class AttemptOutcome(StrEnum):
     """How an execution ended, or that it goes on."""
 
     WON = "won"
@@ -49,16 +51,16 @@ class End(StrEnum):
 
 
 @dataclass(slots=True)
-class Execution:
+class AttemptRecord:
     """One that has ended. Times in seconds, `began` since the epoch."""
 
-    key: Any
+    key: Key
     stage: str
     """As `jobs` names it."""
     node: str
     began: float
     seconds: float
-    end: End
+    end: AttemptOutcome
     why: str = ""
     """Where it raised, the error's own text: for its user and administrators alone."""
     user: str = ""
@@ -80,29 +82,29 @@ def kind_of(error: str) -> str:
     return found[0] if found else "an error"
 
 
-def running_for(ts: Any, ws: Any, now: float) -> float | None:
+def running_for(ts: TaskState, ws: WorkerState, now: float) -> float | None:
     """Return for how long `ts` has run on worker `ws`; None where it had not begun it at its last word."""
     seconds = ws.executing.get(ts)
     return None if seconds is None else seconds + max(0.0, now - ws.last_seen)
 
 
-class Executions:
+class AttemptHistory:
     """The newest on one scheduler, as many as placements are remembered. `user_of` says for whom a task runs,
     `stage_of` of which stage it is.
     """
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        placements: Placements,
-        user_of: Callable[[Any], str],
-        stage_of: Callable[[Any], str],
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        placements: PlacementHistory,
+        user_of: Callable[[TaskState], str],
+        stage_of: Callable[[TaskState], str],
     ) -> None:
         self._scheduler, self._roster, self._placements = scheduler, roster, placements
         self._user_of, self._stage_of = user_of, stage_of
         # All by Dask's number of the execution, oldest first.
-        self._ended: OrderedDict[int, Execution] = OrderedDict()
+        self._ended: OrderedDict[int, AttemptRecord] = OrderedDict()
         self._shadows: OrderedDict[int, float] = OrderedDict()
         """Since when further executions of a task run."""
         self.used: OrderedDict[int, Used] = OrderedDict()
@@ -115,12 +117,12 @@ class Executions:
         if len(table) > 2 * self._placements.half:
             table.popitem(last=False)
 
-    def hear(self, message: Any) -> None:
+    def hear(self, message: object) -> None:
         """A worker tells what executions have used."""
         for used in heard(message):
             self.keep(self.used, used.run, used)
 
-    def won(self, key: Any, details: Mapping[str, Any]) -> None:
+    def won(self, key: Key, details: Mapping[str, Any]) -> None:
         """`key` has its result; `details` are those of Dask's message."""
         place = self._roster.places.get(details.get("worker", ""))
         if place is not None:
@@ -131,14 +133,16 @@ class Executions:
             if came > began:
                 # Its process began on another machine: that was another execution.
                 began, seconds = came, max(0.0, seconds - (came - began))
-            about = Execution(key, self._stage_of(ts), place.name, began, seconds, End.WON, user=self._user_of(ts))
+            about = AttemptRecord(
+                key, self._stage_of(ts), place.name, began, seconds, AttemptOutcome.WON, user=self._user_of(ts)
+            )
             self.keep(self._ended, run, about)
 
     def doubled(self, run: int) -> None:
         """A further execution has been sent to a worker."""
         self.keep(self._shadows, run, metrics.time())
 
-    def since(self, ts: Any, run: int, ws: Any) -> tuple[float, float | None]:
+    def since(self, ts: TaskState, run: int, ws: WorkerState) -> tuple[float, float | None]:
         """Return when an execution that goes on began, and for how long it runs; None: not begun at its last word."""
         now = metrics.time()
         seconds = running_for(ts, ws, now)
@@ -148,7 +152,13 @@ class Executions:
         return given, None
 
     def ended(
-        self, ts: Any, address: str, run: int, end: End, why: str = "", spent: tuple[float, float] = (0, 0)
+        self,
+        ts: TaskState,
+        address: str,
+        run: int,
+        end: AttemptOutcome,
+        why: str = "",
+        spent: tuple[float, float] = (0, 0),
     ) -> None:
         """An execution has ended otherwise than as the task's result; the first word on it counts, unless that was that
         its machine is gone.
@@ -156,18 +166,18 @@ class Executions:
         `spent` is when it began to compute and for how long it did, where its worker has told.
         """
         place, known = self._roster.places.get(address), self._ended.get(run)
-        if place is None or (known is not None and known.end is not End.LOST):
+        if place is None or (known is not None and known.end is not AttemptOutcome.LOST):
             return
         began, seconds = spent
         if not began:
             began, ran = self.since(ts, run, place.worker)
             seconds = metrics.time() - began if ran is None else ran
-        about = Execution(
+        about = AttemptRecord(
             ts.key, self._stage_of(ts), place.name, began, seconds, end, why[:LONGEST_WHY], self._user_of(ts)
         )
         self.keep(self._ended, run, about)
 
-    def dropped(self, key: Any) -> None:
+    def dropped(self, key: Key) -> None:
         """`key` left its worker without a result: note it if nobody wanted that any more and it had begun."""
         ts, placed = self._scheduler.tasks.get(key), self._placements.get(key)
         place = self._roster.place_of(placed[0]) if placed is not None else None
@@ -175,16 +185,16 @@ class Executions:
             return
         ws = place.worker
         if ts in ws.executing or placed[3] >= ws.last_seen:
-            self.ended(ts, place.address, ts.run_id, End.CALLED_OFF)
+            self.ended(ts, place.address, ts.run_id, AttemptOutcome.CALLED_OFF)
 
-    def of(self, key: Any) -> Iterator[tuple[int, Execution]]:
+    def of(self, key: Key) -> Iterator[tuple[int, AttemptRecord]]:
         """Yield what has ended of `key`, with Dask's numbers."""
         return ((run, each) for run, each in self._ended.items() if each.key == key)
 
-    def newest(self, count: int) -> Iterator[tuple[int, Execution]]:
+    def newest(self, count: int) -> Iterator[tuple[int, AttemptRecord]]:
         """Yield the `count` that ended last, the newest first, with Dask's numbers."""
         return itertools.islice(reversed(self._ended.items()), count)
 
-    def keys(self) -> list[Any]:
+    def keys(self) -> list[Key]:
         """Return the keys of which something has ended, some more than once."""
         return [each.key for each in self._ended.values()]

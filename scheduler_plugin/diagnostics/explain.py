@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator
-from typing import Any
+
+from dask.typing import Key
 
 from computemesh.models.node import Node
 from computemesh.models.requirements import Requirement
 from computemesh.placement.filters import in_words, unmet
 from computemesh.placement.scoring import Score
 from computemesh.protocol.control import plain
-from computemesh.scheduler_plugin.placement.resources import Free, fitting, lacking
+from computemesh.scheduler_plugin.placement.resources import FreeResources, fitting, lacking
 
 
 def asked_in_words(requirement: Requirement) -> str:
@@ -75,7 +76,7 @@ def parts_of(score: Score | None) -> dict[str, float]:
 
 
 def reasons_against(
-    requirement: Requirement, node: Node | None, gates: tuple[str, ...], free: Free
+    requirement: Requirement, node: Node | None, gates: tuple[str, ...], free: FreeResources
 ) -> tuple[list[str], bool]:
     """Return why a node is not eligible now, and whether it could ever be."""
     lacks = list(unmet(requirement, node)) if node is not None and requirement else []
@@ -121,12 +122,12 @@ def sentence(
 # Remembers where the newest tasks were placed and why, at the price of one entry in a dict for each.
 
 
-Placed = tuple[str, tuple[float, ...], float, float, int]
+PlacementRecord = tuple[str, tuple[float, ...], float, float, int]
 """Node, score parts, penalty in seconds, time, and how many workers were compared; a tuple of plain values, which the
 collector of garbage soon leaves alone."""
 
 
-class Placements:
+class PlacementHistory:
     """The newest placements by key, between half of `most` and `most`: the older half is dropped at once.
 
     Whoever adds to `newer` calls `turn` when `half` of them are there: a call less for every task.
@@ -134,28 +135,28 @@ class Placements:
 
     def __init__(self, most: int) -> None:
         self.half = max(1, most // 2)
-        self.newer: dict[Any, Placed] = {}
-        self._older: dict[Any, Placed] = {}
+        self.newer: dict[Key, PlacementRecord] = {}
+        self._older: dict[Key, PlacementRecord] = {}
 
     def turn(self) -> None:
         """Drop the older half; the newer one is the older from now on."""
         self._older, self.newer = self.newer, {}
 
-    def get(self, key: Any) -> Placed | None:
+    def get(self, key: Key) -> PlacementRecord | None:
         """Return the newest placement of `key`, None when it is not remembered."""
         found = self.newer.get(key)
         return found if found is not None else self._older.get(key)
 
-    def when(self, key: Any) -> float | None:
+    def when(self, key: Key) -> float | None:
         """Return when `key` was placed, in seconds since the epoch; None when it is not remembered."""
         found = self.get(key)
         return found[3] if found is not None else None
 
-    def newest(self, count: int) -> list[tuple[Any, Placed]]:
+    def newest(self, count: int) -> list[tuple[Key, PlacementRecord]]:
         """Return the `count` newest, the newest first."""
         return list(itertools.islice(self._backwards(), count))
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[Key]:
         """Iterate over the keys, newest first."""
         return (key for key, _ in self._backwards())
 
@@ -163,6 +164,6 @@ class Placements:
         """Return how many keys are remembered."""
         return len(self.newer.keys() | self._older.keys())
 
-    def _backwards(self) -> Iterator[tuple[Any, Placed]]:
+    def _backwards(self) -> Iterator[tuple[Key, PlacementRecord]]:
         yield from reversed(self.newer.items())
         yield from ((key, placed) for key, placed in reversed(self._older.items()) if key not in self.newer)

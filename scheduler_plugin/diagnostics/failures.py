@@ -19,12 +19,14 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from dask.typing import Key
 from dask.utils import key_split
 from distributed import metrics
+from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh.models.node import Harvest, Health, Node
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.diagnostics.attempt_history import End, Executions, computed, kind_of
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome, computed, kind_of
 
 REMEMBERED = 10_000
 """Newest losses that are kept."""
@@ -35,7 +37,7 @@ FAILED = "the task failed"
 
 
 @dataclass(slots=True)
-class Loss:
+class FailedAttempt:
     """One execution that came to nothing."""
 
     key: str
@@ -68,8 +70,12 @@ def cause_of(node: Node | None, expected: bool) -> str:
 
 
 def seconds_run(
-    processing: Iterable[tuple[Any, float]], executing: Mapping[Any, float], silence: float, threads: int, now: float
-) -> dict[Any, float]:
+    processing: Iterable[tuple[TaskState, float]],
+    executing: Mapping[TaskState, float],
+    silence: float,
+    threads: int,
+    now: float,
+) -> dict[TaskState, float]:
     """Return for how long each task of a worker has run that the worker had begun.
 
     Args:
@@ -87,36 +93,36 @@ def seconds_run(
     return found
 
 
-class Losses:
+class FailureLog:
     """The losses on one scheduler. `given` says when a task was given to its worker, None when that is not known."""
 
     def __init__(
         self,
-        scheduler: Any,
-        given: Callable[[Any], float | None],
+        scheduler: Scheduler,
+        given: Callable[[Key], float | None],
         report: Callable[[str, str, str, dict[str, Any]], None],
-        executions: Executions,
+        executions: AttemptHistory,
     ) -> None:
         self._scheduler, self._given, self._report, self._executions = scheduler, given, report, executions
-        self._all: deque[Loss] = deque(maxlen=REMEMBERED)
-        self.open: dict[Any, Loss] = {}
+        self._all: deque[FailedAttempt] = deque(maxlen=REMEMBERED)
+        self.open: dict[Key, FailedAttempt] = {}
         """By key, those whose task has not gone on yet."""
-        self._raised: list[Loss] = []
-        self._went_on: list[Loss] = []
+        self._raised: list[FailedAttempt] = []
+        self._went_on: list[FailedAttempt] = []
         """What `look` has to report."""
-        self.beside: Callable[[], list[tuple[Any, int]]] = list
+        self.beside: Callable[[], list[tuple[TaskState, int]]] = list
         """Returns what a worker that is about to go runs of tasks that run elsewhere too, with Dask's run ids."""
         self.erred: Callable[[int], None] = lambda run: None
         """Told Dask's number of each execution that raised."""
-        self.stopped: Callable[[Any], None] = lambda key: None
+        self.stopped: Callable[[Key], None] = lambda key: None
         """Told of each task that raised and runs again."""
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Hear of errors: those that `retries=` forgives reach nobody else."""
         handlers = self._scheduler.stream_handlers
         stock = handlers["task-erred"]
 
-        def erred(key: Any, worker: str, run_id: int, **about: Any) -> None:
+        def erred(key: Key, worker: str, run_id: int, **about: Any) -> None:
             self._hear_error(key, worker, run_id, about)
             stock(key=key, worker=worker, run_id=run_id, **about)
 
@@ -126,11 +132,11 @@ class Losses:
         """Return the newest `count`, oldest first."""
         return [asdict(loss) for loss in list(self._all)[-count:]] if count > 0 else []
 
-    def in_words(self, key: Any) -> str:
+    def in_words(self, key: Key) -> str:
         """Return where the task `key` had begun in vain, and why; empty when it had not."""
         return ", then ".join(f"{loss.seconds:.1f} s lost on {loss.node} ({loss.cause})" for loss in self.of(key))
 
-    def of(self, key: Any) -> list[Loss]:
+    def of(self, key: Key) -> list[FailedAttempt]:
         """Return those of the task `key` after which it was to begin again, oldest first."""
         return [loss for loss in self._all if loss.key == str(key) and loss.recovery != FAILED]
 
@@ -138,7 +144,7 @@ class Losses:
         """Return the keys of all that are remembered, some more than once."""
         return [loss.key for loss in self._all]
 
-    def begun(self, worker: Any) -> dict[Any, float]:
+    def begun(self, worker: WorkerState) -> dict[TaskState, float]:
         """Return for how long the tasks of a worker that is about to go have run."""
         now = metrics.time()
         given = [(ts, when) for ts in worker.processing if (when := self._given(ts.key)) is not None]
@@ -147,7 +153,7 @@ class Losses:
         executing = {ts: seconds for ts, seconds in worker.executing.items() if ts in worker.processing}
         return seconds_run(given, executing, max(0.0, now - worker.last_seen), worker.nthreads, now)
 
-    def add(self, node: str, cause: str, worker: Any) -> None:
+    def add(self, node: str, cause: str, worker: WorkerState) -> None:
         """A worker is about to go, and with it what it has begun."""
         now, begun = metrics.time(), self.begun(worker)
         for ts, run in self.beside():
@@ -156,25 +162,27 @@ class Losses:
             return
         lost = [_loss(ts, node, now, cause, ran) for ts, ran in begun.items()]
         for ts in begun:
-            self._executions.ended(ts, worker.address, ts.run_id, End.LOST)
+            self._executions.ended(ts, worker.address, ts.run_id, AttemptOutcome.LOST)
         self.open.update(zip((ts.key for ts in begun), lost, strict=True))
         self._all.extend(lost)
         seconds = sum(loss.seconds for loss in lost)
         text = f"{_tasks(lost)} of {node} had to begin again, {seconds:.1f} s of work lost: {cause}"
         self._report("tasks-lost", text, node, _named(lost))
 
-    def _goes_on_beside(self, ts: Any, run: int, node: str, cause: str, now: float) -> None:
+    def _goes_on_beside(self, ts: TaskState, run: int, node: str, cause: str, now: float) -> None:
         loss = _loss(ts, node, now, cause, 0.0, run)
         loss.to, loss.recovery = str(ts.processing_on.name), "ran there too"
         self._all.append(loss)
         self._went_on.append(loss)
 
-    def _hear_error(self, key: Any, worker: str, run: int, about: dict[str, Any]) -> None:
+    def _hear_error(self, key: Key, worker: str, run: int, about: dict[str, Any]) -> None:
         ts, ws = self._scheduler.tasks.get(key), self._scheduler.workers.get(worker)
         if ws is None or ts is None or ts.state != "processing" or ts.run_id != run:
             return
         spent, text = computed(about), str(about.get("exception_text", ""))
-        self._executions.ended(ts, worker, run, End.LOST if ts.retries else End.ERRED, text, spent)
+        self._executions.ended(
+            ts, worker, run, AttemptOutcome.LOST if ts.retries else AttemptOutcome.ERRED, text, spent
+        )
         self.erred(run)
         loss = _loss(ts, str(ws.name), metrics.time(), f"it raised {kind_of(text)}", spent[1])
         self._all.append(loss)
@@ -198,7 +206,7 @@ class Losses:
             text = f"{_tasks(losses)} of {node} went on at {places} within {max(loss.after for loss in losses):.1f} s"
             self._report("tasks-went-on", text, node, _named(losses))
 
-    def amend(self, node: str, cause: str, keys: Iterable[Any]) -> None:
+    def amend(self, node: str, cause: str, keys: Iterable[Key]) -> None:
         """The reason for which `node` lost these tasks has shown."""
         wanted = set(map(str, keys))
         for loss in reversed(self._all):
@@ -208,7 +216,7 @@ class Losses:
             if not wanted:
                 return
 
-    def step(self, key: Any, finish: str) -> None:
+    def step(self, key: Key, finish: str) -> None:
         """A task that was lost went to `finish`: to another worker, or nowhere any more."""
         if finish == "processing":
             loss, ts = self.open.pop(key), self._scheduler.tasks[key]
@@ -222,14 +230,14 @@ class Losses:
                 "nobody wanted it any more" if finish == "forgotten" else "the task was given up"
             )
 
-    def goes_on(self, key: Any, node: str) -> None:
+    def goes_on(self, key: Key, node: str) -> None:
         """The machine that was given up with `key` is back, and the task still runs there."""
         for loss in reversed(self.of(key)):
             if loss.node == node:
                 self.open[key] = loss
                 return
 
-    def resumed(self, key: Any, lost: float, what: str) -> float:
+    def resumed(self, key: Key, lost: float, what: str) -> float:
         """`key` goes on from `what`, which was made `lost` seconds before it was given up; return the time lost."""
         loss = next((loss for loss in reversed(self._all) if loss.key == str(key)), None)
         if loss is None:
@@ -238,31 +246,31 @@ class Losses:
         return loss.seconds
 
 
-def _loss(ts: Any, node: str, now: float, cause: str, ran: float, run: int | None = None) -> Loss:
+def _loss(ts: TaskState, node: str, now: float, cause: str, ran: float, run: int | None = None) -> FailedAttempt:
     ran = round(ran, 3)
     number = ts.run_id if run is None else run
-    return Loss(str(ts.key), key_split(ts.key), node, now, cause, ran, ran=ran, run=number)
+    return FailedAttempt(str(ts.key), key_split(ts.key), node, now, cause, ran, ran=ran, run=number)
 
 
-def _ended_well(loss: Loss, ts: Any) -> None:
+def _ended_well(loss: FailedAttempt, ts: TaskState) -> None:
     """`ts` has its result while it still ran on the machine that had been given up, too: nothing is lost if it is that
     one's."""
     if loss.node in {str(ws.name) for ws in ts.who_has or ()}:
         loss.to, loss.recovery, loss.seconds = loss.node, "ended there when its machine was back", 0.0
 
 
-def _tasks(losses: list[Loss]) -> str:
+def _tasks(losses: list[FailedAttempt]) -> str:
     return f"{len(losses)} task{'s' * (len(losses) != 1)}"
 
 
-def _by_node(losses: Iterable[Loss]) -> dict[str, list[Loss]]:
-    found: dict[str, list[Loss]] = {}
+def _by_node(losses: Iterable[FailedAttempt]) -> dict[str, list[FailedAttempt]]:
+    found: dict[str, list[FailedAttempt]] = {}
     for loss in losses:
         found.setdefault(loss.node, []).append(loss)
     return found
 
 
-def _named(losses: list[Loss]) -> dict[str, Any]:
+def _named(losses: list[FailedAttempt]) -> dict[str, Any]:
     """Return what an event tells of losses beside its text."""
     return {
         "tasks": [loss.key for loss in losses[:NAMED]],

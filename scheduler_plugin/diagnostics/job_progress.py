@@ -17,13 +17,16 @@ from operator import attrgetter
 from statistics import median, quantiles
 from typing import Any
 
+from dask.typing import Key
+from distributed.scheduler import Scheduler, TaskGroup, TaskState
+
 from computemesh.exceptions import ComputeMeshError
 from computemesh.models.jobs import record_from, sender_of
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.diagnostics.attempt_history import End, Executions
-from computemesh.scheduler_plugin.diagnostics.explain import Placements
-from computemesh.scheduler_plugin.recovery.attempts import Shadows
-from computemesh.scheduler_plugin.server.auth import People
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome
+from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
+from computemesh.scheduler_plugin.server.auth import ClientUsers
 
 REMEMBERED = 500
 """Newest jobs."""
@@ -40,14 +43,14 @@ SHARE = 100
 AT_ONCE = 2_000
 """Tasks that are counted before the scheduler goes on with its own work."""
 
-GROUP: Callable[[Any], Any] = attrgetter("group")
+GROUP: Callable[[TaskState], TaskGroup] = attrgetter("group")
 
 
 @dataclass(slots=True)
-class Stage:
+class StageState:
     """Tasks of a job that Dask has in one group."""
 
-    group: Any
+    group: TaskGroup
     """Dask's newest of that name: it forgets a group with its last task."""
     sent: int = 0
     failed: int = 0
@@ -69,7 +72,7 @@ class Stage:
 
 
 @dataclass(slots=True, eq=False)
-class Job:
+class TrackedJob:
     """What was sent together. Times in seconds since the epoch."""
 
     number: int
@@ -80,22 +83,22 @@ class Job:
     since: float
     heard: float
     """When its last graph came."""
-    tasks: list[Any] = field(default_factory=list)
+    tasks: list[Key] = field(default_factory=list)
     """Their keys, until all are forgotten."""
-    stages: dict[str, Stage] = field(default_factory=dict)
+    stages: dict[str, StageState] = field(default_factory=dict)
     """By the names of Dask's groups."""
     until: float | None = None
     """How long its results are kept; None: as long as somebody holds them."""
     ended: float = 0.0
     """When nothing was left of it."""
     count_again: float = 0.0
-    keys: set[Any] = field(default_factory=set)
+    keys: set[Key] = field(default_factory=set)
     """The first `read` of `tasks`, for who asks often."""
     read: int = 0
     room: int = 0
     """As `ROOM`, where more than that is left of it."""
 
-    def has(self, key: Any) -> bool:
+    def has(self, key: Key) -> bool:
         """Return whether a task was sent with it."""
         if self.read < len(self.tasks):
             self.keys.update(self.tasks[self.read :])
@@ -103,25 +106,25 @@ class Job:
         return key in self.keys
 
 
-class Jobs:
+class JobTracker:
     """The jobs of one scheduler."""
 
-    def __init__(self, scheduler: Any, people: People) -> None:
+    def __init__(self, scheduler: Scheduler, people: ClientUsers) -> None:
         self._scheduler, self._people = scheduler, people
-        self._jobs: dict[int, Job] = {}
-        self._with: defaultdict[str, list[Job]] = defaultdict(list)
+        self._jobs: dict[int, TrackedJob] = {}
+        self._with: defaultdict[str, list[TrackedJob]] = defaultdict(list)
         """By the names of their stages."""
-        self._last: dict[tuple[str, str], Job] = {}
+        self._last: dict[tuple[str, str], TrackedJob] = {}
         """By client and cell."""
         self._number = 0
         self._told = ("", "")
         """Cell and title of the graph that is just being taken in."""
-        self._erred: Any = None
+        self._erred: Key | None = None
         """The task that left the state of those that failed last."""
         self._looked = 0.0
         people.sender = self._sender_of
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Hear which cell a graph comes from: Dask tells its plugins all else."""
         stock = self._scheduler._create_taskstate_from_graph
 
@@ -133,7 +136,7 @@ class Jobs:
 
     # ------------------------------------------------------------ what comes and goes
 
-    def take(self, client: str, tasks: Iterable[Any]) -> None:
+    def take(self, client: str, tasks: Iterable[Key]) -> None:
         """A graph has come from a client."""
         (cell, title), now = self._told, time.time()
         job = self._last.get((client, cell))
@@ -142,27 +145,27 @@ class Jobs:
         job.heard, job.ended = now, 0.0
         self._add(job, tasks)
 
-    def _new(self, user: str, title: str, now: float) -> Job:
+    def _new(self, user: str, title: str, now: float) -> TrackedJob:
         self._look()
         self._number += 1
-        job = self._jobs[self._number] = Job(self._number, user, title, now, now)
+        job = self._jobs[self._number] = TrackedJob(self._number, user, title, now, now)
         return job
 
-    def _add(self, job: Job, tasks: Iterable[Any]) -> None:
+    def _add(self, job: TrackedJob, tasks: Iterable[Key]) -> None:
         # Those of earlier graphs that it reads from have gone further. There may be a hundred thousand new ones.
         fresh = [ts for ts in map(self._scheduler.tasks.__getitem__, tasks) if ts.state == "released"]
         job.tasks += [ts.key for ts in fresh]
         for group, count in Counter(map(GROUP, fresh)).items():
             if group.name not in job.stages:
                 self._with[group.name].append(job)
-                job.stages[group.name] = Stage(group)
+                job.stages[group.name] = StageState(group)
             stage = job.stages[group.name]
             stage.group = group
             stage.sent += count
         if len(job.tasks) + len(job.stages) > max(ROOM, job.room):
             self._trim(job)
 
-    def _trim(self, job: Job) -> None:
+    def _trim(self, job: TrackedJob) -> None:
         """Forget what is gone of a job that goes on and on, such as a cell that loops for days."""
         tasks, groups = self._scheduler.tasks, self._scheduler.task_groups
         job.tasks, job.keys, job.read = [key for key in job.tasks if key in tasks], set(), 0
@@ -171,12 +174,12 @@ class Jobs:
             del job.stages[name]
         job.room = 2 * (len(job.tasks) + len(job.stages))
 
-    def _leave(self, job: Job, name: str) -> None:
+    def _leave(self, job: TrackedJob, name: str) -> None:
         self._with[name].remove(job)
         if not self._with[name]:
             del self._with[name]
 
-    def step(self, key: Any, start: str) -> None:
+    def step(self, key: Key, start: str) -> None:
         """A task that had failed left that state, or one that was never done is being forgotten."""
         if start == "erred":
             self._erred = key
@@ -210,23 +213,23 @@ class Jobs:
 
     # ------------------------------------------------------------ what is asked
 
-    def of(self, ts: Any) -> Job | None:
+    def of(self, ts: TaskState) -> TrackedJob | None:
         """Return the job that a task was sent with; of several the newest."""
         jobs = self._with.get(ts.group.name, ())
         if len(jobs) == 1:
             return jobs[0]
         return next((job for job in reversed(jobs) if job.has(ts.key)), None)
 
-    def stage_of(self, ts: Any) -> str:
+    def stage_of(self, ts: TaskState) -> str:
         """Return the job and the stage of a task as screens name them."""
         job = self.of(ts)
         return f"{job.number} {ts.group.name}" if job is not None else ""
 
-    def _sender_of(self, ts: Any) -> str:
+    def _sender_of(self, ts: TaskState) -> str:
         job = self.of(ts)
         return job.user if job is not None else ""
 
-    def stage(self, name: str) -> Stage:
+    def stage(self, name: str) -> StageState:
         """Return the stage that `stage_of` names.
 
         Raises:
@@ -238,7 +241,7 @@ class Jobs:
             raise ComputeMeshError("Nothing is known of this stage any more: it has ended")
         return job.stages[group]
 
-    def all(self) -> list[Job]:
+    def all(self) -> list[TrackedJob]:
         """Return those that are remembered, the newest first, with what is kept of them."""
         self._look()
         for job in self._jobs.values():
@@ -250,7 +253,7 @@ class Jobs:
                 holding.title = f"{record.id}: {record.title}"
         return list(reversed(self._jobs.values()))
 
-    def _holding(self, keys: Iterable[Any]) -> Job | None:
+    def _holding(self, keys: Iterable[Key]) -> TrackedJob | None:
         found = (self._scheduler.tasks.get(key) for key in keys)
         return next((job for ts in found if ts is not None and (job := self.of(ts)) is not None), None)
 
@@ -258,7 +261,7 @@ class Jobs:
         """Return what the jobs of `user` are called, of everybody's for an administrator, whose name is empty here."""
         return {str(job.number): job.title for job in self._jobs.values() if job.title and user in ("", job.user)}
 
-    async def count(self, job: Job) -> None:
+    async def count(self, job: TrackedJob) -> None:
         """Count anew what Dask has not counted for itself; while that takes long, only now and then."""
         stages = {name: stage for name, stage in job.stages.items() if not stage.whole}
         if all(stage.counted is not None for stage in stages.values()) and time.monotonic() < job.count_again:
@@ -338,7 +341,7 @@ def liveliness(tasks: Mapping[str, int]) -> tuple[bool, bool, bool]:
 
 
 @dataclass(slots=True)
-class Spent:
+class StageUsage:
     """What the newest executions of a stage came to."""
 
     nodes: set[str] = field(default_factory=set)
@@ -355,16 +358,16 @@ class Spent:
     """Replicas, and those that were begun since another was late."""
 
 
-class Stages:
+class JobProgressReporter:
     """The stages of one scheduler's jobs. `times` returns the newest run times of tasks of a name."""
 
     def __init__(
         self,
-        scheduler: Any,
-        jobs: Jobs,
-        executions: Executions,
-        placements: Placements,
-        shadows: Shadows,
+        scheduler: Scheduler,
+        jobs: JobTracker,
+        executions: AttemptHistory,
+        placements: PlacementHistory,
+        shadows: DuplicateAttempts,
         times: Callable[[str], Iterable[float]],
     ) -> None:
         self._scheduler, self._jobs, self._executions = scheduler, jobs, executions
@@ -402,7 +405,9 @@ class Stages:
             )
         return {"jobs": rows, "more": len(found) - len(rows)}
 
-    def _rows(self, job: Job, stages: Mapping[str, dict[str, int]], spent: Mapping[str, Spent]) -> list[dict[str, Any]]:
+    def _rows(
+        self, job: TrackedJob, stages: Mapping[str, dict[str, int]], spent: Mapping[str, StageUsage]
+    ) -> list[dict[str, Any]]:
         after = {
             name: {each.name for each in job.stages[name].group.dependencies} & stages.keys() - {name}
             for name in stages
@@ -412,7 +417,7 @@ class Stages:
             for name in in_order(after)
         ]
 
-    def _row(self, stage: Stage, tasks: dict[str, int], after: Sequence[str], spent: Spent) -> dict[str, Any]:
+    def _row(self, stage: StageState, tasks: dict[str, int], after: Sequence[str], spent: StageUsage) -> dict[str, Any]:
         group = stage.group
         name = group.prefix.name
         times = sorted(spent.seconds or self._times(name))
@@ -432,17 +437,17 @@ class Stages:
             "after": after,
         }
 
-    def _spent(self) -> defaultdict[str, Spent]:
+    def _spent(self) -> defaultdict[str, StageUsage]:
         """Return by stage what the newest executions came to."""
-        found: defaultdict[str, Spent] = defaultdict(Spent)
+        found: defaultdict[str, StageUsage] = defaultdict(StageUsage)
         tasks, stage_of = self._scheduler.tasks, self._jobs.stage_of
         for run, each in self._executions.newest(LOOKED_AT):
             spent = found[each.stage]
             spent.nodes.add(each.node)
-            if each.end is End.WON:
+            if each.end is AttemptOutcome.WON:
                 spent.seconds.append(each.seconds)
-            spent.again += each.end is End.LOST
-            spent.beside += each.end in (End.BEATEN, End.AGREED, End.ODD)
+            spent.again += each.end is AttemptOutcome.LOST
+            spent.beside += each.end in (AttemptOutcome.BEATEN, AttemptOutcome.AGREED, AttemptOutcome.ODD)
             if (used := self._executions.used.get(run)) is not None:
                 spent.cpu += used.cpu
                 spent.measured += used.seconds

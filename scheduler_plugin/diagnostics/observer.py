@@ -5,28 +5,30 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from dask.typing import Key
 from distributed import metrics
+from distributed.scheduler import Scheduler
 
 from computemesh.protocol.control import SERIES
-from computemesh.scheduler_plugin.diagnostics.explain import Placements
-from computemesh.scheduler_plugin.placement.policy import Decisions
-from computemesh.scheduler_plugin.placement.speed_model import SHORTEST, Speeds
-from computemesh.scheduler_plugin.workers.registry import Roster
+from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
+from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
+from computemesh.scheduler_plugin.placement.speed_model import SHORTEST, SpeedModel
+from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
 PUT_TOGETHER = 1.0
 """Seconds under which a task of a loop's series may be several items, now more, now fewer: no measure of a node."""
 
 
-class Observing:
+class TaskObserver:
     """Notes placements and learns from run times."""
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        speeds: Speeds,
-        decisions: Decisions,
-        placements: Placements,
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        speeds: SpeedModel,
+        decisions: PlacementPolicy,
+        placements: PlacementHistory,
     ) -> None:
         self._scheduler, self._roster, self._speeds, self._decisions = (
             scheduler,
@@ -40,7 +42,7 @@ class Observing:
         self.timed: Callable[[str, float], None] = lambda prefix, seconds: None
         """Told the run time of each task that is not short."""
 
-    def placement(self, key: Any) -> None:
+    def placement(self, key: Key) -> None:
         """`key` was just given to a worker."""
         ws = self._tasks[key].processing_on
         place = self._places.get(ws.address) if ws is not None else None
@@ -50,7 +52,7 @@ class Observing:
             if len(newer) >= self._placements.half:
                 self._placements.turn()
 
-    def run(self, key: Any, details: dict[str, Any]) -> float:
+    def run(self, key: Key, details: dict[str, Any]) -> float:
         """`key` has ended well; `details` are those of Dask's message. Return for how many seconds it ran."""
         seconds = 0.0
         for startstop in details.get("startstops") or ():

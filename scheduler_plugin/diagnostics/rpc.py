@@ -7,48 +7,55 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from dask.typing import Key
 from dask.utils import key_split
+from distributed.scheduler import Scheduler
 
 from computemesh.models.requirements import NOTHING
 from computemesh.placement.scoring import Score
 from computemesh.protocol.control import CAPSULE_SIGNAL, plain
-from computemesh.scheduler_plugin.compat.patches import Overrides
+from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.diagnostics.explain import (
-    Placed,
-    Placements,
+    PlacementHistory,
+    PlacementRecord,
     asked_in_words,
     parts_of,
     reasons_against,
     sentence,
     unschedulable_sentence,
 )
-from computemesh.scheduler_plugin.diagnostics.failures import Losses
-from computemesh.scheduler_plugin.placement.constraints import Need, Needs, Refused, terms_against
+from computemesh.scheduler_plugin.diagnostics.failures import FailureLog
+from computemesh.scheduler_plugin.placement.constraints import (
+    BlockedTask,
+    ConstraintClass,
+    ConstraintIndex,
+    terms_against,
+)
 from computemesh.scheduler_plugin.placement.queue import demand
 from computemesh.scheduler_plugin.recovery.checkpoints import progress_of
 from computemesh.scheduler_plugin.server.dashboard import dask_metrics
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 SIGNALS = ("interrupt", "kill")
 
 
-class Answers:
+class SchedulerQueries:
     """Scheduler handlers ``mesh_why``, ``mesh_nodes``, ``mesh_tasks`` and ``mesh_capsule_signal``."""
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        needs: Needs,
-        placements: Placements,
-        losses: Losses,
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        needs: ConstraintIndex,
+        placements: PlacementHistory,
+        losses: FailureLog,
     ) -> None:
         self._scheduler, self._roster, self._needs = scheduler, roster, needs
         self._placements, self._losses = placements, losses
-        self.stopping: Callable[[Any], None] = lambda key: None
+        self.stopping: Callable[[Key], None] = lambda key: None
         """Told of each task that is about to be signalled."""
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Add the handlers."""
         for name, method in (
             ("mesh_why", self.why),
@@ -72,14 +79,14 @@ class Answers:
         ]
         return found[::-1]
 
-    def why(self, key: Any) -> dict[str, Any]:
+    def why(self, key: Key) -> dict[str, Any]:
         """Explain one task's placement; see `sentence` in the answer first."""
         key = self.known(key)
         ts = self._scheduler.tasks.get(key)
         placed = self._placements.get(key)
         state = ts.state if ts is not None else ("forgotten" if placed is not None else "unknown")
         need = self._needs.of.get(key)
-        if isinstance(need, Refused):
+        if isinstance(need, BlockedTask):
             text = f"{key} {need}"
             return {"key": str(key), "state": state, "requirement": {}, "chosen": None, "eligible": [],
                     "excluded": [], "sentence": text}  # fmt: skip
@@ -108,7 +115,7 @@ class Answers:
             + (f"; {more}" if more else ""),
         }
 
-    def known(self, key: Any) -> Any:
+    def known(self, key: Key) -> Key:
         """A person types a key as text; Dask's may be a tuple."""
         if isinstance(key, list):
             key = tuple(key)
@@ -121,7 +128,7 @@ class Answers:
             return key
         return read
 
-    def _candidates(self, need: Need | None) -> tuple[list[dict[str, Any]], list[dict[str, Any]], bool]:
+    def _candidates(self, need: ConstraintClass | None) -> tuple[list[dict[str, Any]], list[dict[str, Any]], bool]:
         requirement = need.spec.requirement if need is not None else NOTHING
         eligible: list[tuple[float, dict[str, Any]]] = []
         excluded: list[dict[str, Any]] = []
@@ -162,7 +169,7 @@ class Answers:
         """Return every worker with what is known of its node."""
         return [self._about(place) for place in self._roster.places.values()]
 
-    def _about(self, place: Place) -> dict[str, Any]:
+    def _about(self, place: WorkerInfo) -> dict[str, Any]:
         ws = place.worker
         return {
             "node": place.name,
@@ -216,7 +223,7 @@ class Answers:
         waiting = len(self._scheduler.queued) + len(self._scheduler.unrunnable)
         return {"running": {name: count for name, count in running.items() if count}, "waiting": waiting}
 
-    def capsule_signal(self, keys: Iterable[Any], how: str) -> list[Any]:
+    def capsule_signal(self, keys: Iterable[Key], how: str) -> list[Key]:
         """Pass a signal on to the capsules that run `keys`; return the keys that it was sent for.
 
         Only workers that advertise capsules are sent anything: an unknown operation ends a Dask worker.
@@ -235,11 +242,11 @@ class Answers:
         return sent
 
 
-def _no_rights(key: Any, request: str) -> dict[str, Any]:
+def _no_rights(key: Key, request: str) -> dict[str, Any]:
     return {"error": "this scheduler grants no rights to tasks"}
 
 
-def _chosen(placed: Placed) -> dict[str, Any]:
+def _chosen(placed: PlacementRecord) -> dict[str, Any]:
     node, parts, penalty, when, compared = placed
     return {
         "node": node,

@@ -9,11 +9,13 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any
+
+from dask.typing import Key
+from distributed.scheduler import Scheduler
 
 from computemesh.runtime.output import CHARACTERS, heard
-from computemesh.scheduler_plugin.recovery.attempts import Shadows
-from computemesh.scheduler_plugin.server.auth import People
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
+from computemesh.scheduler_plugin.server.auth import ClientUsers
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
@@ -33,7 +35,7 @@ REWRITTEN = re.compile(r"[^\n]*\r(?=[^\r\n])")
 """What a progress bar has written over."""
 
 
-class State(Enum):
+class LogStatus(Enum):
     """What became of the text of an execution."""
 
     THERE = "there"
@@ -46,20 +48,20 @@ class State(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class AttemptLog:
     """What is known of the text of one execution."""
 
     node: str
     text: str
     """Its end; where it is not `THERE`, as it was shown last."""
-    state: State = State.THERE
+    state: LogStatus = LogStatus.THERE
 
 
 @dataclass(frozen=True, slots=True)
-class Printer:
+class LogSource:
     """An execution that has printed."""
 
-    key: Any
+    key: Key
     node: str
     address: str
     """Its worker's."""
@@ -72,7 +74,7 @@ def plain(text: str) -> str:
     return REWRITTEN.sub("", CONTROLS.sub("", text))
 
 
-def page_of(parts: Sequence[Part]) -> str:
+def page_of(parts: Sequence[AttemptLog]) -> str:
     """Return what a task's page shows of its executions, the oldest first; several stand under their nodes."""
     found = []
     for number, part in enumerate(parts, 1):
@@ -85,30 +87,30 @@ def page_of(parts: Sequence[Part]) -> str:
     return "".join(found)
 
 
-def _missing(part: Part) -> str:
+def _missing(part: AttemptLog) -> str:
     else_ = " else" if part.text else ""
     match part.state:
-        case State.THERE:
+        case LogStatus.THERE:
             return ""
-        case State.SILENT:
+        case LogStatus.SILENT:
             return f"{part.node} does not answer just now; what{else_} it printed is there"
-        case State.FORGOTTEN:
+        case LogStatus.FORGOTTEN:
             return f"What{else_} it printed on {part.node} is not kept any more"
-        case State.GONE:
+        case LogStatus.GONE:
             return f"What{else_} it printed went with the worker of {part.node}"
 
 
-class Printed:
+class TaskLogFetcher:
     """The executions of one scheduler that have printed."""
 
-    def __init__(self, scheduler: Any, people: People, shadows: Shadows) -> None:
+    def __init__(self, scheduler: Scheduler, people: ClientUsers, shadows: DuplicateAttempts) -> None:
         self._scheduler, self._people, self._shadows = scheduler, people, shadows
-        self._printers: OrderedDict[int, Printer] = OrderedDict()
+        self._printers: OrderedDict[int, LogSource] = OrderedDict()
         """By Dask's number of the execution, the oldest first."""
         self._shown: OrderedDict[int, str] = OrderedDict()
-        self._saving: set[asyncio.Future[Part]] = set()
+        self._saving: set[asyncio.Future[AttemptLog]] = set()
 
-    def hear(self, message: Any) -> None:
+    def hear(self, message: object) -> None:
         """A worker says that an execution has begun to print."""
         key, run = heard(message) or (None, -1)
         ts = self._scheduler.tasks.get(key)
@@ -118,7 +120,7 @@ class Printed:
         address = next((address for address, number in self._shadows.runs(ts).items() if number == run), None)
         ws = self._scheduler.workers.get(address)
         if ws is not None:
-            self._printers[run] = Printer(key, str(ws.name), ws.address, self._people.for_whom(ts))
+            self._printers[run] = LogSource(key, str(ws.name), ws.address, self._people.for_whom(ts))
             if len(self._printers) > REMEMBERED:
                 self._printers.popitem(last=False)
 
@@ -130,7 +132,7 @@ class Printed:
             self._saving.add(saving)
             saving.add_done_callback(self._saving.discard)
 
-    async def page(self, key: Any, user: str) -> str:
+    async def page(self, key: Key, user: str) -> str:
         """Return what `user`, empty for an administrator, may read of what the newest executions of a task printed."""
         printers = [
             (run, each)
@@ -139,20 +141,20 @@ class Printed:
         ]  # fmt: skip
         return page_of(await asyncio.gather(*(self._part(run, each) for run, each in printers[-EXECUTIONS:])))
 
-    async def _part(self, run: int, printer: Printer) -> Part:
+    async def _part(self, run: int, printer: LogSource) -> AttemptLog:
         shown = self._shown.get(run, "")
         if printer.address not in self._scheduler.workers:
-            return Part(printer.node, shown, State.GONE)
+            return AttemptLog(printer.node, shown, LogStatus.GONE)
         try:
             async with asyncio.timeout(ANSWER_SECONDS):
                 answer = await self._scheduler.rpc(printer.address).mesh_printed(key=printer.key, run=run)
         except Exception as failure:  # of the network, or of a worker that is just leaving: the page says so
             logger.info("%s does not say what %s has printed: %r", printer.node, printer.key, failure)
-            return Part(printer.node, shown, State.SILENT)
+            return AttemptLog(printer.node, shown, LogStatus.SILENT)
         if not answer:
-            return Part(printer.node, shown, State.FORGOTTEN)
+            return AttemptLog(printer.node, shown, LogStatus.FORGOTTEN)
         self._shown[run] = text = str(answer["text"])
         self._shown.move_to_end(run)
         if len(self._shown) > SHOWN:
             self._shown.popitem(last=False)
-        return Part(printer.node, text)
+        return AttemptLog(printer.node, text)

@@ -8,25 +8,33 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from dask.typing import Key
 from dask.utils import key_split
+from distributed.comm import Comm
+from distributed.scheduler import Scheduler, TaskGroup, TaskState, WorkerState
 
 from computemesh.exceptions import ComputeMeshError
 from computemesh.runtime.output import CHARACTERS, topic_of
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.diagnostics.attempt_history import End, Execution, Executions, kind_of
-from computemesh.scheduler_plugin.diagnostics.explain import Placements
-from computemesh.scheduler_plugin.diagnostics.failures import Loss, Losses
-from computemesh.scheduler_plugin.diagnostics.job_progress import Jobs
-from computemesh.scheduler_plugin.diagnostics.rpc import Answers
-from computemesh.scheduler_plugin.diagnostics.task_logs import Printed, plain
-from computemesh.scheduler_plugin.migration.coordinator import Moving
-from computemesh.scheduler_plugin.migration.snapshots import Images
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.diagnostics.attempt_history import (
+    AttemptHistory,
+    AttemptOutcome,
+    AttemptRecord,
+    kind_of,
+)
+from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
+from computemesh.scheduler_plugin.diagnostics.failures import FailedAttempt, FailureLog
+from computemesh.scheduler_plugin.diagnostics.job_progress import JobTracker
+from computemesh.scheduler_plugin.diagnostics.rpc import SchedulerQueries
+from computemesh.scheduler_plugin.diagnostics.task_logs import TaskLogFetcher, plain
+from computemesh.scheduler_plugin.migration.coordinator import MigrationCoordinator
+from computemesh.scheduler_plugin.migration.snapshots import SnapshotCoordinator
 from computemesh.scheduler_plugin.placement.speed_model import SHORTEST
-from computemesh.scheduler_plugin.recovery.attempts import Shadows, in_capsule
-from computemesh.scheduler_plugin.recovery.checkpoints import Checkpoints, progress_at
-from computemesh.scheduler_plugin.recovery.speculation import Replication
-from computemesh.scheduler_plugin.server.auth import People
-from computemesh.scheduler_plugin.workers.registry import Roster
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, in_capsule
+from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointTracker, progress_at
+from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
+from computemesh.scheduler_plugin.server.auth import ClientUsers
+from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 from computemesh.security.certificates import Role, peer_behind
 
 AT_A_TIME = 5_000
@@ -35,7 +43,7 @@ SHOWN = 3
 """Keys that are named when several begin alike."""
 
 
-def beginning_alike(text: str, keys: Iterable[Any]) -> dict[str, Any]:
+def beginning_alike(text: str, keys: Iterable[Key]) -> dict[str, Any]:
     """Return those of `keys` that begin with `text`, by how they are written; a tuple's may begin with its name."""
     bare = text.removeprefix("('")
     found = ((str(key), key) for key in keys)
@@ -47,31 +55,31 @@ class TaskRecords:
 
     def __init__(
         self,
-        scheduler: Any,
-        people: People,
-        answers: Answers,
-        placements: Placements,
-        executions: Executions,
-        losses: Losses,
-        shadows: Shadows,
+        scheduler: Scheduler,
+        people: ClientUsers,
+        answers: SchedulerQueries,
+        placements: PlacementHistory,
+        executions: AttemptHistory,
+        losses: FailureLog,
+        shadows: DuplicateAttempts,
     ) -> None:
         self._scheduler, self._people, self._answers, self._placements = scheduler, people, answers, placements
         self._executions, self._losses, self._shadows = executions, losses, shadows
 
-    def install(self, overrides: Overrides, checkpoints: Checkpoints, images: Images) -> None:
+    def install(self, overrides: PatchSet, checkpoints: CheckpointTracker, images: SnapshotCoordinator) -> None:
         """Add the handler, and hear of what becomes of lost tasks."""
         overrides.entry(self._scheduler.handlers, "mesh_task", self.asked)
         self._losses.install(overrides)
         self._losses.beside = lambda: self._shadows.left
         checkpoints.resumed = images.resumed = self._resumed
 
-        def stopped(key: Any) -> None:
+        def stopped(key: Key) -> None:
             checkpoints.stopped(key)
             images.end(key)
 
         self._losses.stopped = stopped
 
-    def _resumed(self, key: Any, worker: str, saved: float, lost: float, image: bool = False) -> float:
+    def _resumed(self, key: Key, worker: str, saved: float, lost: float, image: bool = False) -> float:
         ts = self._scheduler.tasks.get(key)
         run = self._shadows.of.get(key, {}).get(worker, ts.run_id if ts is not None else None)
         if run is not None:
@@ -81,7 +89,7 @@ class TaskRecords:
                 self._executions.doubled(run)
         return self._losses.resumed(key, lost, "an image of its process" if image else "a checkpoint")
 
-    async def named(self, text: str) -> Any:
+    async def named(self, text: str) -> Key:
         """Return the key that a person means by `text`: the whole key, or a beginning that only one task has.
 
         Raises:
@@ -107,19 +115,19 @@ class TaskRecords:
             )
         return next(iter(found.values()))
 
-    def asked(self, comm: Any, key: Any) -> dict[str, Any]:
+    def asked(self, comm: Comm, key: Key) -> dict[str, Any]:
         """Answer a client, as far as it may read; where there are no certificates everybody may read all."""
         peer = peer_behind(comm)
         return self.task(key, "" if peer is None or peer.role is Role.ADMIN else peer.name)
 
-    def owns(self, user: str, key: Any) -> bool:
+    def owns(self, user: str, key: Key) -> bool:
         """Return whether a task runs or ran for `user`, so that they may read what it printed and raised."""
         ts = self._scheduler.tasks.get(key)
         return (ts is not None and user in self._people.of_task(ts)) or any(
             each.user == user for _, each in self._executions.of(key)
         )
 
-    def task(self, key: Any, user: str = "") -> dict[str, Any]:
+    def task(self, key: Key, user: str = "") -> dict[str, Any]:
         """Return all executions of a task that are known, the oldest first, and the time lost; see `sentence` first.
 
         `user` is who will read it, empty for an administrator; others than the task's own are told errors' types only.
@@ -132,10 +140,14 @@ class TaskRecords:
         rows = [self._lost(loss, ended.get(loss.run) if own else None) for loss in losses.values()]
         for run, each in ended.items():
             if run not in losses:
-                why = each.why if own or each.end is not End.ERRED else kind_of(each.why)
+                why = each.why if own or each.end is not AttemptOutcome.ERRED else kind_of(each.why)
                 rows.append(self._row(run, each.node, each.began, each.seconds, each.end, why))
         rows += self._going_on(ts)
-        if not any(row["end"] == End.WON for row in rows) and about["state"] in ("memory", "released", "forgotten"):
+        if not any(row["end"] == AttemptOutcome.WON for row in rows) and about["state"] in (
+            "memory",
+            "released",
+            "forgotten",
+        ):
             rows += self._brief(key, -1 if ts is None else ts.run_id, rows)
         if rows and about["state"] == "unknown":
             about = {"state": "forgotten", "sentence": f"{key} ran, and its result has been released"}
@@ -148,9 +160,11 @@ class TaskRecords:
             "executions": sorted(rows, key=lambda row: row["began"]),
         }
 
-    def _row(self, run: int, node: str, began: float, seconds: float | None, end: End, why: str = "") -> dict[str, Any]:
+    def _row(
+        self, run: int, node: str, began: float, seconds: float | None, end: AttemptOutcome, why: str = ""
+    ) -> dict[str, Any]:
         used = self._executions.used.get(run)
-        if used is not None and end not in (End.WON, End.ERRED):
+        if used is not None and end not in (AttemptOutcome.WON, AttemptOutcome.ERRED):
             # The worker has measured what was only estimated here.
             began, seconds = began + (seconds or used.seconds) - used.seconds, used.seconds
         return {
@@ -168,28 +182,28 @@ class TaskRecords:
             "checkpoint": self._executions.resumed.get(run),
         }
 
-    def _lost(self, loss: Loss, raised: Execution | None) -> dict[str, Any]:
+    def _lost(self, loss: FailedAttempt, raised: AttemptRecord | None) -> dict[str, Any]:
         cause = f"it raised {raised.why}" if raised is not None and raised.why else loss.cause
-        row = self._row(loss.run, loss.node, loss.when - loss.ran, loss.ran, End.LOST, cause)
+        row = self._row(loss.run, loss.node, loss.when - loss.ran, loss.ran, AttemptOutcome.LOST, cause)
         return {**row, "lost": loss.seconds, "to": loss.to, "after": loss.after, "recovery": loss.recovery}
 
-    def _going_on(self, ts: Any) -> list[dict[str, Any]]:
+    def _going_on(self, ts: TaskState) -> list[dict[str, Any]]:
         workers = self._scheduler.workers
         rows = []
         for address, run in self._shadows.runs(ts).items() if ts is not None else ():
             ws = workers.get(address)
             if ws is not None:
                 began, seconds = self._executions.since(ts, run, ws)
-                end = End.GIVEN if seconds is None else End.RUNNING
+                end = AttemptOutcome.GIVEN if seconds is None else AttemptOutcome.RUNNING
                 rows.append(self._row(run, str(ws.name), began, seconds, end))
         return rows
 
-    def _brief(self, key: Any, run: int, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    def _brief(self, key: Key, run: int, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Return the one execution that was too short for a record of its own: where and when it was placed."""
         placed = self._placements.get(key)
-        if placed is None or any(row["end"] in (End.CALLED_OFF, End.ERRED) for row in rows):
+        if placed is None or any(row["end"] in (AttemptOutcome.CALLED_OFF, AttemptOutcome.ERRED) for row in rows):
             return []
-        return [self._row(run, placed[0], placed[3], None, End.WON, f"within {1000 * SHORTEST:g} ms")]
+        return [self._row(run, placed[0], placed[3], None, AttemptOutcome.WON, f"within {1000 * SHORTEST:g} ms")]
 
 
 # Answers whoever opens a stage or a task on a screen: its tasks, or why it runs there, what it printed and raised.
@@ -201,32 +215,32 @@ LOOKED_AT = 5_000
 """Newest placements that are looked through for tasks of a stage."""
 STATES = {"memory": "done", "released": "done", "erred": "failed", "processing": "given"}
 """What screens call a task's state; all others wait."""
-ENDS = {End.WON: "done", End.ERRED: "failed"}
-Row = tuple[Any, str, str, float | None]
+ENDS = {AttemptOutcome.WON: "done", AttemptOutcome.ERRED: "failed"}
+Row = tuple[Key, str, str, float | None]
 """A task of a stage: key, state, node, seconds."""
 
 
-class TaskPages:
+class TaskDetails:
     """The pages of one scheduler's stages and tasks. `running` returns how a task runs now, if it does."""
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        people: People,
-        placements: Placements,
-        answers: Answers,
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        people: ClientUsers,
+        placements: PlacementHistory,
+        answers: SchedulerQueries,
         records: TaskRecords,
-        jobs: Jobs,
-        executions: Executions,
-        running: Callable[[Any], dict[str, Any] | None],
-        shadows: Shadows,
-        losses: Losses,
+        jobs: JobTracker,
+        executions: AttemptHistory,
+        running: Callable[[Key], dict[str, Any] | None],
+        shadows: DuplicateAttempts,
+        losses: FailureLog,
     ) -> None:
         self._scheduler, self._roster, self._people = scheduler, roster, people
         self._placements, self._answers, self._records = placements, answers, records
         self._jobs, self._executions, self._running_now = jobs, executions, running
-        self.printed = Printed(scheduler, people, shadows)
+        self.printed = TaskLogFetcher(scheduler, people, shadows)
         losses.erred = self.printed.save
 
     def stage(self, name: str) -> dict[str, Any]:
@@ -238,7 +252,7 @@ class TaskPages:
             ComputeMeshError: nothing is known of it any more.
         """
         stage = self._jobs.stage(name)
-        rows: dict[Any, dict[str, Any]] = {}
+        rows: dict[Key, dict[str, Any]] = {}
         found = itertools.chain(self._running(name), self._failed(name), self._ended(name), self._placed(name))
         for key, state, node, seconds in found:
             if len(rows) >= MAX_PAGE_ROWS:
@@ -271,7 +285,7 @@ class TaskPages:
             if ts is not None and self._jobs.stage_of(ts) == stage:
                 yield key, STATES.get(ts.state, "waiting"), placed[0], None
 
-    async def task(self, key: Any, user: str) -> dict[str, Any]:
+    async def task(self, key: Key, user: str) -> dict[str, Any]:
         """Return a task whole for `user`, empty for an administrator; what it said is its owner's alone."""
         printed = self._of_cell(key, user) + await self.printed.page(key, user)
         why, ts = self._answers.why(key), self._scheduler.tasks.get(key)
@@ -290,7 +304,7 @@ class TaskPages:
             "traceback": self._raised(key, ts) if own else "",
         }
 
-    def _raised(self, key: Any, ts: Any) -> str:
+    def _raised(self, key: Key, ts: TaskState) -> str:
         if ts is not None and ts.state == "erred":
             # One that failed by another that it reads from has that one's.
             return str((ts.exception_blame or ts).traceback_text or (ts.exception_blame or ts).exception_text or "")
@@ -299,7 +313,7 @@ class TaskPages:
                 return str(erred.traceback_text or erred.exception_text)
         return ""
 
-    def _of_cell(self, key: Any, user: str) -> str:
+    def _of_cell(self, key: Key, user: str) -> str:
         """Return what a cell's run has printed lately, as its notebook heard it; of others' notebooks nothing."""
         name, pieces = str(key), list[str]()
         for client in list(self._scheduler.clients):
@@ -320,7 +334,7 @@ MOST = 200
 """Rows of one answer."""
 
 
-class Work:
+class RunningTasks:
     """The work on one scheduler.
 
     `signal` has tasks that run in processes of their own interrupted or killed, and returns those that are.
@@ -328,16 +342,16 @@ class Work:
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        people: People,
-        moving: Moving,
-        replication: Replication,
-        signal: Callable[[Iterable[Any], str], list[Any]],
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        people: ClientUsers,
+        moving: MigrationCoordinator,
+        replication: SpeculationPolicy,
+        signal: Callable[[Iterable[Key], str], list[Key]],
     ) -> None:
         self._scheduler, self._roster, self._people = scheduler, roster, people
         self._moving, self._signal = moving, signal
-        self._slowed: dict[Any, int] = {}
+        self._slowed: dict[Key, int] = {}
         """Tasks that somebody has slowed or paused, with Dask's number of the execution."""
         replication.slowed = self._slowed
 
@@ -356,14 +370,14 @@ class Work:
         ]
         return {"tasks": rows, "more": len(found) - len(rows)}
 
-    def one(self, key: Any) -> dict[str, Any] | None:
+    def one(self, key: Key) -> dict[str, Any] | None:
         """Return one task as `running` has it; None: it does not run."""
         ts = self._scheduler.tasks.get(key)
         ws = ts.processing_on if ts is not None else None
         seconds = ws.executing.get(ts) if ws is not None else None
         return None if seconds is None else self._row(ts, ws, seconds)
 
-    def _row(self, ts: Any, ws: Any, seconds: float) -> dict[str, Any]:
+    def _row(self, ts: TaskState, ws: WorkerState, seconds: float) -> dict[str, Any]:
         return {
             "key": str(ts.key),
             "name": ts.prefix.name,
@@ -377,7 +391,7 @@ class Work:
 
     def running_for(self, user: str) -> dict[str, int]:
         """Return how many tasks run for `user`, those whose results only others of theirs read included."""
-        groups: dict[Any, list[Any]] = {}
+        groups: dict[TaskGroup, list[TaskState]] = {}
         for place in self._roster.places.values():
             for ts in place.worker.executing:
                 if ts in place.worker.processing:
@@ -385,7 +399,7 @@ class Work:
         # What is in one group was submitted together.
         return {"running": sum(len(tasks) for tasks in groups.values() if self._people.first_of_task(tasks[0]) == user)}
 
-    def stop(self, key: Any, user: str, how: str) -> dict[str, Any]:
+    def stop(self, key: Key, user: str, how: str) -> dict[str, Any]:
         """Interrupt or kill a running task for `user`, empty for an administrator; return it and its node.
 
         Raises:
@@ -396,7 +410,7 @@ class Work:
             raise ComputeMeshError(f"{key} has just ended, or is on its way to another node: look again")
         return about
 
-    def hold_back(self, key: Any, user: str, slowed: bool) -> dict[str, Any]:
+    def hold_back(self, key: Key, user: str, slowed: bool) -> dict[str, Any]:
         """Somebody slows or pauses a running task, or ends that: while they do its being late says nothing.
 
         Raises:
@@ -410,7 +424,7 @@ class Work:
             self._slowed[key] = tasks[key].run_id
         return about
 
-    def _own_process(self, key: Any, user: str) -> dict[str, Any]:
+    def _own_process(self, key: Key, user: str) -> dict[str, Any]:
         ts = self._scheduler.tasks.get(key)
         if ts is not None and user and user not in self._people.of_task(ts):
             raise ComputeMeshError(f"{key} is not {user}'s: only they and administrators may do that")
@@ -424,11 +438,11 @@ class Work:
             )
         return {"key": str(key), "node": node}
 
-    def _is_confined(self, ts: Any) -> bool:
+    def _is_confined(self, ts: TaskState) -> bool:
         # A node's own policy puts there also what did not ask for it.
         return in_capsule(ts) or ts.key in self._moving.of
 
-    def _progress(self, ws: Any, ts: Any) -> float | None:
+    def _progress(self, ws: WorkerState, ts: TaskState) -> float | None:
         """Return which part of its work a task says that it has done."""
         told = progress_at(ws, ts)
         return None if not told or not told[1] else round(min(1.0, told[0] / told[1]), 3)

@@ -16,25 +16,35 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any
 
+from dask.typing import Key
+from distributed.scheduler import Scheduler, TaskState, WorkerState
+
 from computemesh.config import value
 from computemesh.exceptions import ComputeMeshError
 from computemesh.models.node import Harvest, Health
 from computemesh.protocol.control import CAPSULE_AT, Message, MoveHeard, MoveSettledFor, MoveWanted
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.diagnostics.attempt_history import End
-from computemesh.scheduler_plugin.diagnostics.observer import Observing
-from computemesh.scheduler_plugin.diagnostics.rpc import Answers
-from computemesh.scheduler_plugin.migration.rebalancer import Rebalancing
-from computemesh.scheduler_plugin.migration.snapshots import Images
-from computemesh.scheduler_plugin.migration.state_machine import Act, Event, Phase, may_follow, step, why_leave
-from computemesh.scheduler_plugin.placement.constraints import Needs
-from computemesh.scheduler_plugin.placement.policy import Decisions
-from computemesh.scheduler_plugin.placement.queue import Report
-from computemesh.scheduler_plugin.recovery.attempts import Shadows, in_capsule
-from computemesh.scheduler_plugin.recovery.checkpoints import Checkpoints
-from computemesh.scheduler_plugin.recovery.speculation import Replication
-from computemesh.scheduler_plugin.server.auth import People, tell_users
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptOutcome
+from computemesh.scheduler_plugin.diagnostics.observer import TaskObserver
+from computemesh.scheduler_plugin.diagnostics.rpc import SchedulerQueries
+from computemesh.scheduler_plugin.migration.rebalancer import Rebalancer
+from computemesh.scheduler_plugin.migration.snapshots import SnapshotCoordinator
+from computemesh.scheduler_plugin.migration.state_machine import (
+    MigrationAction,
+    MigrationEvent,
+    MigrationPhase,
+    may_follow,
+    step,
+    why_leave,
+)
+from computemesh.scheduler_plugin.placement.constraints import ConstraintIndex
+from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
+from computemesh.scheduler_plugin.placement.queue import EventReporter
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, in_capsule
+from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointTracker
+from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
+from computemesh.scheduler_plugin.server.auth import ClientUsers, tell_users
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 # Says which machine a running task could go to: one that takes capsules, and has a free slot and what it asks for.
 # On a busy mesh no slot is ever free, for the next task has it at once. So one that must leave its machine also goes
@@ -50,7 +60,7 @@ LOOKED_AT = 100
 
 
 @dataclass(slots=True, eq=False)
-class Capsule:
+class MigratableTask:
     """A running task's capsule that may travel, and where it is."""
 
     name: str
@@ -66,27 +76,27 @@ class Capsule:
     """What it has that keeps it where it is, as its user was told last."""
 
 
-class Targets:
+class TargetSelector:
     """The places on one scheduler, for the tasks `of` that run in such capsules, by key; `going` are on their way."""
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        decisions: Decisions,
-        shadows: Shadows,
-        of: Mapping[Any, Capsule],
-        going: Mapping[Any, Any],
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        decisions: PlacementPolicy,
+        shadows: DuplicateAttempts,
+        of: Mapping[Key, MigratableTask],
+        going: Mapping[Key, Any],
         clock: Callable[[], float],
     ) -> None:
         self._scheduler, self._roster, self._decisions, self._shadows = scheduler, roster, decisions, shadows
         self._of, self._going, self._clock = of, going, clock
 
-    def where(self) -> dict[Any, str]:
+    def where(self) -> dict[Key, str]:
         """Return the tasks that could leave, and the addresses of their workers."""
         return {key: capsule.address for key, capsule in self._of.items() if key not in self._going}
 
-    def elsewhere(self, key: Any, must: bool = False) -> Place | None:
+    def elsewhere(self, key: Key, must: bool = False) -> WorkerInfo | None:
         """Return where a running task could go at once, unasked, or `must` go; None if it is to stay for now."""
         capsule = self._of[key]
         place = self._roster.places.get(capsule.address)
@@ -98,7 +108,7 @@ class Targets:
     def _busy(self) -> Counter[str]:
         return Counter(name for move in self._going.values() for name in (move.source, move.target))
 
-    def best(self, ts: Any, capsule: Capsule, source: Place, must: bool) -> Place | None:
+    def best(self, ts: TaskState, capsule: MigratableTask, source: WorkerInfo, must: bool) -> WorkerInfo | None:
         """Return where a task goes on best: a machine that takes capsules, with a free slot; or one that soon has one,
         for a task that `must` go.
         """
@@ -111,13 +121,13 @@ class Targets:
             and busy[place.name] < AT_ONCE
         ]
 
-        def cost(ws: Any) -> tuple[float, ...]:
+        def cost(ws: WorkerState) -> tuple[float, ...]:
             return capsule.avoid.get(places[ws.address].name, 0.0) > now, *self._decisions.worker_objective(ts, ws)
 
         best = min(able, key=cost, default=None)
         return places[best.address] if best is not None else None
 
-    def _against(self, ts: Any, place: Place, must: bool) -> str:
+    def _against(self, ts: TaskState, place: WorkerInfo, must: bool) -> str:
         """Return why a running task cannot go to a place at the moment; empty when it can."""
         ws = place.worker
         if place.node is None or not place.node.carries:
@@ -133,7 +143,7 @@ class Targets:
             return "runs this task too, or still ends what it ran of it"
         return "" if ws in self._decisions.open_to(ts) else "has not what the task asks for, or no room for it now"
 
-    def asked(self, ts: Any, capsule: Capsule, source: Place, node: str) -> Place:
+    def asked(self, ts: TaskState, capsule: MigratableTask, source: WorkerInfo, node: str) -> WorkerInfo:
         """Return the place that somebody asks for, by the name of its node; empty: the best.
 
         Raises:
@@ -156,7 +166,7 @@ class Targets:
         return place
 
 
-def _long(ws: Any) -> int:
+def _long(ws: WorkerState) -> int:
     """Return how many of a worker's tasks are of kinds not known to end soon. At the end of a long queue they do not
     matter: they wait.
     """
@@ -179,12 +189,12 @@ ANEW = frozenset({"waiting", "no-worker", "queued", "processing"})
 
 
 @dataclass(slots=True, eq=False)
-class Move:
+class ActiveMigration:
     """One capsule on its way. Times are monotonic."""
 
     ticket: str
-    ts: Any
-    capsule: Capsule
+    ts: TaskState
+    capsule: MigratableTask
     source: str
     """Names of nodes, both."""
     target: str
@@ -194,7 +204,7 @@ class Move:
     began: float
     due: float
     """When it must have arrived."""
-    phase: Phase = Phase.TRAVELS
+    phase: MigrationPhase = MigrationPhase.TRAVELS
     behind: str = ""
     """The worker whose execution the target's has replaced."""
     stood: float = 0.0
@@ -215,7 +225,7 @@ class Move:
     """For whoever waits for its end."""
 
 
-class Moving:
+class MigrationCoordinator:
     """The moves on one scheduler.
 
     `tell` reaches the driver, None where there is none; `left` is called when a task has left a worker by moving.
@@ -223,41 +233,41 @@ class Moving:
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        decisions: Decisions,
-        shadows: Shadows,
-        people: People,
-        report: Report,
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        decisions: PlacementPolicy,
+        shadows: DuplicateAttempts,
+        people: ClientUsers,
+        report: EventReporter,
         left: Callable[[], None],
-        needs: Needs,
+        needs: ConstraintIndex,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._scheduler, self._roster = scheduler, roster
         self._shadows, self._people, self._report, self._left = shadows, people, report, left
         self._clock = clock
-        self._placed: Callable[[Any], None] = lambda key: None
+        self._placed: Callable[[Key], None] = lambda key: None
         self.tell: Callable[[Message], None] | None = None
         self.away = False
         """The driver has died: what is said waits for the next one, and nothing begins to move."""
-        self.of: dict[Any, Capsule] = {}
+        self.of: dict[Key, MigratableTask] = {}
         """Tasks that run in capsules which may travel, by key."""
-        self.going: dict[Any, Move] = {}
+        self.going: dict[Key, ActiveMigration] = {}
         """By key."""
         self._settled: OrderedDict[tuple[str, str], bool] = OrderedDict()
         """By ticket and node: whether its copy stays, for an agent that did not hear it."""
-        self.images = Images(scheduler, roster, needs, self.of, self.going, report, self._say, clock)
-        self._targets = Targets(scheduler, roster, decisions, shadows, self.of, self.going, clock)
-        self._rebalancing = Rebalancing(scheduler, roster, needs, self._targets.where, self._targets.elsewhere)
+        self.images = SnapshotCoordinator(scheduler, roster, needs, self.of, self.going, report, self._say, clock)
+        self._targets = TargetSelector(scheduler, roster, decisions, shadows, self.of, self.going, clock)
+        self._rebalancing = Rebalancer(scheduler, roster, needs, self._targets.where, self._targets.elsewhere)
         self._rebalances = bool(value("placement.rebalance"))
 
     def install(
         self,
-        overrides: Overrides,
-        replication: Replication,
-        answers: Answers,
-        observing: Observing,
-        checkpoints: Checkpoints,
+        overrides: PatchSet,
+        replication: SpeculationPolicy,
+        answers: SchedulerQueries,
+        observing: TaskObserver,
+        checkpoints: CheckpointTracker,
     ) -> None:
         """Hear of capsules and of executions that end; have others hear which tasks are on their way, and where to."""
         overrides.entry(self._scheduler.stream_handlers, CAPSULE_AT, self.is_at)
@@ -272,18 +282,18 @@ class Moving:
 
     # ------------------------------------------------------------ what workers say
 
-    def is_at(self, key: Any, run_id: int, name: str, worker: str) -> None:
+    def is_at(self, key: Key, run_id: int, name: str, worker: str) -> None:
         """A worker has a task in a capsule that may travel, newly or since it came there."""
         ts, move = self._scheduler.tasks.get(key), self.going.get(key)
         if ts is None or ts.run_id != run_id or ts.processing_on is None or ts.processing_on.address != worker:
             return
-        self.of[key] = Capsule(name, worker, run_id)
+        self.of[key] = MigratableTask(name, worker, run_id)
         self.images.is_at(ts, name, self._roster.places[worker])
         if move is not None and move.to == worker and move.capsule.name == name:
             move.runs = self._clock()
             self._run(move)
 
-    def step(self, key: Any, finish: str) -> None:
+    def step(self, key: Key, finish: str) -> None:
         """A task went to `finish`; of most nothing is known here."""
         self.images.step(key, finish)
         if finish == "released":
@@ -291,10 +301,10 @@ class Moving:
         self.of.pop(key, None)
         move = self.going.get(key)
         # What begins anew since its machine has gone is overtaken by what arrives from there.
-        if move is not None and not (finish in ANEW and move.phase is Phase.TRAVELS_ALONE):
+        if move is not None and not (finish in ANEW and move.phase is MigrationPhase.TRAVELS_ALONE):
             if move.runs and finish not in ANEW:
                 self._say_moved(move)  # it was quicker than its memory
-            self._take(move, Event.ENDED)
+            self._take(move, MigrationEvent.ENDED)
 
     def _worker_left(self, address: str) -> None:
         if (place := self._roster.places.get(address)) is not None:
@@ -303,12 +313,12 @@ class Moving:
             if move.to == address:
                 self._fail(move, f"{move.target} has left")
             elif move.capsule.address == address:
-                self._take(move, Event.SOURCE_GONE)
+                self._take(move, MigrationEvent.SOURCE_GONE)
                 move.due = min(move.due, self._clock() + ARRIVAL_SECONDS)
 
-    def _gave_up(self, key: Any, worker: str) -> None:
+    def _gave_up(self, key: Key, worker: str) -> None:
         move = self.going.get(key)
-        if move is not None and move.to == worker and move.phase in (Phase.LANDS, Phase.LANDS_ALONE):
+        if move is not None and move.to == worker and move.phase in (MigrationPhase.LANDS, MigrationPhase.LANDS_ALONE):
             self._fail(move, f"{move.target} could not go on with it")
 
     # ------------------------------------------------------------ what agents say
@@ -333,7 +343,7 @@ class Moving:
             move.due = min(move.due, self._clock() + ARRIVAL_SECONDS)
         elif said.what == "arrived" and said.node == move.target:
             move.whole = not said.data.get("follows")
-            if move.phase in (Phase.TRAVELS, Phase.TRAVELS_ALONE):
+            if move.phase in (MigrationPhase.TRAVELS, MigrationPhase.TRAVELS_ALONE):
                 move.followed = not move.whole
                 self._arrived(move, said.data)
             else:
@@ -346,33 +356,33 @@ class Moving:
             if not move.heard:
                 self._fail(move, "the driver ended before it could pass it on")
 
-    def _arrived(self, move: Move, about: dict[str, Any]) -> None:
+    def _arrived(self, move: ActiveMigration, about: dict[str, Any]) -> None:
         if self._scheduler.workers.get(move.to) is None:
             self._fail(move, f"{move.target} has left")
         elif move.ts.state != "processing" or move.ts.processing_on.address == move.to:
             # It has ended, or has begun anew right there meanwhile.
-            self._take(move, Event.ENDED)
+            self._take(move, MigrationEvent.ENDED)
         else:
             move.stood, move.arrived = float(about.get("frozen", 0.0)), self._clock()
-            self._take(move, Event.ARRIVED)
+            self._take(move, MigrationEvent.ARRIVED)
 
-    def _run(self, move: Move) -> None:
+    def _run(self, move: ActiveMigration) -> None:
         if move.runs and move.whole:
-            self._take(move, Event.RUNS)
+            self._take(move, MigrationEvent.RUNS)
 
     # ------------------------------------------------------------ steps
 
-    def _fail(self, move: Move, why: str) -> None:
+    def _fail(self, move: ActiveMigration, why: str) -> None:
         move.failure = why
-        self._take(move, Event.FAILED)
+        self._take(move, MigrationEvent.FAILED)
 
-    def _take(self, move: Move, event: Event) -> None:
+    def _take(self, move: ActiveMigration, event: MigrationEvent) -> None:
         """Do what follows from `event`."""
         phase, acts = step(move.phase, event)
         if phase is None:
             # First: what is done below may be heard of here again.
             del self.going[move.ts.key]
-            if move.phase in (Phase.TRAVELS, Phase.TRAVELS_ALONE):
+            if move.phase in (MigrationPhase.TRAVELS, MigrationPhase.TRAVELS_ALONE):
                 self._shadows.free_room(move.ts.key, move.to)
         else:
             move.phase = phase
@@ -381,26 +391,26 @@ class Moving:
         if phase is None and move.ended is not None and not move.ended.done():
             move.ended.set_result({"moved": bool(move.runs), "failure": move.failure})
 
-    def _do(self, move: Move, act: Act) -> None:
+    def _do(self, move: ActiveMigration, act: MigrationAction) -> None:
         ts = move.ts
         match act:
-            case Act.HAND_OVER:
+            case MigrationAction.HAND_OVER:
                 move.behind = ts.processing_on.address
                 ran = self._clock() - move.began
                 self._shadows.adopt(ts, move.to, {"name": move.capsule.name, "ran": ran})
-            case Act.TAKE_BACK:
+            case MigrationAction.TAKE_BACK:
                 self._shadows.take_back(ts, move.to)
-            case Act.LET_GO:
-                self._shadows.let_go(ts, move.behind, End.MOVED, move.target)
+            case MigrationAction.LET_GO:
+                self._shadows.let_go(ts, move.behind, AttemptOutcome.MOVED, move.target)
                 self._placed(ts.key)
                 self._left()
-            case Act.SOURCE_GOES_ON | Act.SOURCE_ENDS:
-                self._settle(move.ticket, move.source, stays=act is Act.SOURCE_GOES_ON)
-            case Act.TARGET_ENDS:
+            case MigrationAction.SOURCE_GOES_ON | MigrationAction.SOURCE_ENDS:
+                self._settle(move.ticket, move.source, stays=act is MigrationAction.SOURCE_GOES_ON)
+            case MigrationAction.TARGET_ENDS:
                 self._settle(move.ticket, move.target, stays=False)
-            case Act.SAY_MOVED:
+            case MigrationAction.SAY_MOVED:
                 self._say_moved(move)
-            case Act.SAY_FAILED:
+            case MigrationAction.SAY_FAILED:
                 self._say_failed(move)
 
     def _settle(self, ticket: str, node: str, *, stays: bool) -> None:
@@ -413,7 +423,7 @@ class Moving:
         if self.tell is not None:
             self.tell(message)
 
-    def _say_moved(self, move: Move) -> None:
+    def _say_moved(self, move: ActiveMigration) -> None:
         still = round(move.stood + move.runs - move.arrived, 3)
         how = f"stood still for {still:.1f} s" + (", its memory followed" if move.followed else "")
         text = f"{move.ts.key} moved from {move.source} to {move.target} and {how}: {move.why}"
@@ -421,7 +431,7 @@ class Moving:
         about["followed"] = move.followed
         self._report("task-moved", text, move.target, about)
 
-    def _say_failed(self, move: Move) -> None:
+    def _say_failed(self, move: ActiveMigration) -> None:
         capsule = self.of.get(move.ts.key, move.capsule)
         capsule.failures = move.capsule.failures + 1
         until = self._clock() + min(LONGEST_AGAIN, AGAIN * 2 ** (capsule.failures - 1))
@@ -432,7 +442,7 @@ class Moving:
         about = {"key": str(move.ts.key), "from": move.source, "to": move.target, "why": move.why}
         self._report("move-failed", text, move.source, {**about, "failure": move.failure})
 
-    def _say_held(self, move: Move, why: str) -> None:
+    def _say_held(self, move: ActiveMigration, why: str) -> None:
         """Tell those who want the task what keeps it where it is; once, however often it is tried."""
         if move.capsule.held != why:
             move.capsule.held = why
@@ -447,15 +457,15 @@ class Moving:
         for move in list(self.going.values()):
             target = places.get(move.to)
             if target is not None and target.node is not None and target.node.harvest is not Harvest.LENDING:
-                if move.phase is not Phase.LANDS_ALONE:
+                if move.phase is not MigrationPhase.LANDS_ALONE:
                     self._fail(move, f"{move.target} goes back to its owner")
-            elif move.phase in (Phase.TRAVELS, Phase.TRAVELS_ALONE) and now > move.due:
+            elif move.phase in (MigrationPhase.TRAVELS, MigrationPhase.TRAVELS_ALONE) and now > move.due:
                 self._fail(move, "it did not arrive in time")
             elif self._is_unheard(move, now):
                 self._fail(move, f"{move.source} does not answer")
-            elif move.phase is Phase.LANDS and not move.runs and now > move.arrived + ARRIVAL_SECONDS:
+            elif move.phase is MigrationPhase.LANDS and not move.runs and now > move.arrived + ARRIVAL_SECONDS:
                 self._fail(move, f"{move.target} had no thread free for it")
-            elif move.phase is Phase.LANDS and now > move.arrived + TRAVEL_SECONDS:
+            elif move.phase is MigrationPhase.LANDS and now > move.arrived + TRAVEL_SECONDS:
                 self._fail(move, "its memory did not follow in time")
         for key, capsule in list(self.of.items()):
             place = places.get(capsule.address)
@@ -466,14 +476,14 @@ class Moving:
             for key, target, why in self._rebalancing.look(now):
                 self._begin(key, target, why)
 
-    def _is_unheard(self, move: Move, now: float) -> bool:
+    def _is_unheard(self, move: ActiveMigration, now: float) -> bool:
         """Return whether the source has fallen silent, and does not even say that it has heard of the move."""
-        if move.heard or move.phase is not Phase.TRAVELS or now < move.began + HEARD_SECONDS:
+        if move.heard or move.phase is not MigrationPhase.TRAVELS or now < move.began + HEARD_SECONDS:
             return False
         node = self._roster.nodes.get(move.source)
         return node is not None and node.health is Health.SUSPECTED
 
-    def _go_on_elsewhere(self, key: Any) -> None:
+    def _go_on_elsewhere(self, key: Key) -> None:
         """A running task has just saved where it is: if it should leave and cannot move, it goes on from there."""
         ts, capsule = self._scheduler.tasks.get(key), self.of.get(key)
         place = self._roster.places.get(ts.processing_on.address) if ts is not None and ts.processing_on else None
@@ -485,14 +495,16 @@ class Moving:
             self._placed(key)
             self._left()
 
-    def _begin(self, key: Any, target: Place, why: str) -> Move | None:
+    def _begin(self, key: Key, target: WorkerInfo, why: str) -> ActiveMigration | None:
         if self.tell is None or self.away:
             return None
         ts, capsule, now = self._scheduler.tasks[key], self.of[key], self._clock()
         source = self._roster.places[capsule.address]
         ticket = secrets.token_hex(8)
         names = source.name, target.name
-        move = self.going[key] = Move(ticket, ts, capsule, *names, target.address, why, now, now + TRAVEL_SECONDS)
+        move = self.going[key] = ActiveMigration(
+            ticket, ts, capsule, *names, target.address, why, now, now + TRAVEL_SECONDS
+        )
         self._shadows.hold_room(ts, target.address)
         follows = may_follow(source.node, self._roster.limits)
         self.tell(MoveWanted(ticket=ticket, name=capsule.name, source=source.name, target=target.name, follows=follows))
@@ -500,7 +512,7 @@ class Moving:
 
     # ------------------------------------------------------------ when somebody asks
 
-    async def migrate(self, key: Any, node: str = "", user: str = "") -> dict[str, Any]:
+    async def migrate(self, key: Key, node: str = "", user: str = "") -> dict[str, Any]:
         """Move a running task to `node`, or to the best one, for `user` (empty: an administrator); return from and to.
 
         Raises:
@@ -528,8 +540,8 @@ class Moving:
             raise ComputeMeshError(f"{key} goes on at {source.name}: {found['failure']}")
         return {"key": str(key), "from": move.source, "to": move.target, "moved": found["moved"]}
 
-    def stay(self, key: Any) -> None:
+    def stay(self, key: Key) -> None:
         """Somebody wants to stop the task: it is to hear that where it is."""
         move = self.going.get(key)
-        if move is not None and move.phase is Phase.TRAVELS:
+        if move is not None and move.phase is MigrationPhase.TRAVELS:
             self._fail(move, "it was stopped")

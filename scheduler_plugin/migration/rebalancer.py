@@ -7,13 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
-from typing import Any
+
+from dask.typing import Key
+from distributed.scheduler import Scheduler
 
 from computemesh.models.node import NodeFacts
 from computemesh.models.requirements import Requirement
-from computemesh.scheduler_plugin.placement.constraints import Need, Needs
-from computemesh.scheduler_plugin.placement.resources import Hold, capacity_of, fitting
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
+from computemesh.scheduler_plugin.placement.resources import Reservation, capacity_of, fitting
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 PATIENCE = 10.0
 """Seconds that a task waits before others make room for it: most room comes by itself."""
@@ -26,7 +28,7 @@ REST = 120.0
 LOOKED_AT = 8
 """Most tasks a second of which it is asked whether a faster machine takes them."""
 
-Move = tuple[Any, Place, str]
+MigrationProposal = tuple[Key, WorkerInfo, str]
 """Key of a task, where it goes, and why."""
 
 
@@ -39,15 +41,15 @@ def gain(ran: float, here: float, there: float) -> float:
 
 
 def in_the_way(
-    requirement: Requirement, facts: NodeFacts, holds: Mapping[Any, Hold], movable: Collection[Any]
-) -> list[Any]:
+    requirement: Requirement, facts: NodeFacts, holds: Mapping[Key, Reservation], movable: Collection[Key]
+) -> list[Key]:
     """Return who must leave a node so that a task with this `requirement` fits there; empty if that does not help.
 
     `holds` is what all tasks there hold, by key, and `movable` are those of them that can leave. One goes alone if that
     is enough, the smallest such.
     """
 
-    def fits(gone: Collection[Any]) -> bool:
+    def fits(gone: Collection[Key]) -> bool:
         left = [hold for key, hold in holds.items() if key not in gone]
         return fitting(requirement, capacity_of(facts, left)) is not None
 
@@ -67,7 +69,7 @@ def in_the_way(
     return gone
 
 
-class Rebalancing:
+class Rebalancer:
     """Looks for such tasks on one scheduler.
 
     `where` are the workers of the tasks that can move, as addresses by key; `elsewhere` returns where one could go
@@ -76,22 +78,22 @@ class Rebalancing:
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        needs: Needs,
-        where: Callable[[], Mapping[Any, str]],
-        elsewhere: Callable[[Any], Place | None],
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        needs: ConstraintIndex,
+        where: Callable[[], Mapping[Key, str]],
+        elsewhere: Callable[[Key], WorkerInfo | None],
     ) -> None:
         self._scheduler, self._roster, self._needs = scheduler, roster, needs
         self._where, self._elsewhere = where, elsewhere
-        self.held: Collection[Any] = ()
+        self.held: Collection[Key] = ()
         """Tasks that somebody has paused or slowed where they are, by key."""
-        self._since: dict[Need, float] = {}
+        self._since: dict[ConstraintClass, float] = {}
         """Since when nobody has room for a kind of task that waits."""
-        self._asked: dict[Any, float] = {}
+        self._asked: dict[Key, float] = {}
         """When a task was sent elsewhere for the mesh's sake, by key."""
 
-    def look(self, now: float) -> Iterator[Move]:
+    def look(self, now: float) -> Iterator[MigrationProposal]:
         """Yield what should move now; each is to be begun before the next is asked for."""
         # Many tasks of a kind may wait, and each kind is asked about once.
         full = {need for need in set(self._needs.waiting.values()) if not self._needs.room(need)}
@@ -107,14 +109,14 @@ class Rebalancing:
         if not self._needs.waiting and not self._scheduler.queued and self._roster.uneven:
             yield from self._noted(now, self._to_faster(free))
 
-    def _noted(self, now: float, moves: Iterator[Move]) -> Iterator[Move]:
+    def _noted(self, now: float, moves: Iterator[MigrationProposal]) -> Iterator[MigrationProposal]:
         for move in moves:
             self._asked[move[0]] = now
             yield move
 
-    def _make_room(self, need: Need, movable: Mapping[Any, str]) -> Iterator[Move]:
+    def _make_room(self, need: ConstraintClass, movable: Mapping[Key, str]) -> Iterator[MigrationProposal]:
         """Have as few tasks as possible leave one machine, if all of them have somewhere to go."""
-        ways: list[tuple[int, int, int, Place, list[Any]]] = []
+        ways: list[tuple[int, int, int, WorkerInfo, list[Key]]] = []
         for place in self._roster.places.values():
             if place.worker in need.eligible and not place.gates and place.node is not None:
                 there = [key for key, address in movable.items() if address == place.address]
@@ -129,13 +131,13 @@ class Rebalancing:
                         yield key, target, f"a task waits for its room on {place.name}"
                 return
 
-    def _to_faster(self, movable: Mapping[Any, str]) -> Iterator[Move]:
+    def _to_faster(self, movable: Mapping[Key, str]) -> Iterator[MigrationProposal]:
         """Have tasks that have run for long leave slow machines while much faster ones have nothing to do."""
         places, idle = self._roster.places, self._scheduler.idle_task_count
         best = next((places[ws.address].slowness for ws in self._roster.fastest if ws in idle), None)
         if best is None:
             return
-        gains: list[tuple[float, int, Any]] = []
+        gains: list[tuple[float, int, Key]] = []
         for key, address in movable.items():
             place, ts = places.get(address), self._scheduler.tasks.get(key)
             if place is not None and place.slowness >= FASTER * best:

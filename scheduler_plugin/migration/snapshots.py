@@ -16,6 +16,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from dask.typing import Key
+from distributed.comm import Comm
+from distributed.scheduler import Scheduler, TaskState
+
 from computemesh.models.node import LOANS_HALF_LIFE, Harvest, Health, Reliability
 from computemesh.protocol.control import (
     IMAGED,
@@ -26,12 +30,12 @@ from computemesh.protocol.control import (
     MoveWanted,
     SaveWanted,
 )
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.placement.constraints import Need, Needs
-from computemesh.scheduler_plugin.placement.queue import Report
-from computemesh.scheduler_plugin.recovery.checkpoints import Saved, speaker, to_keep
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
+from computemesh.scheduler_plugin.placement.queue import EventReporter
+from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointRecord, speaker, to_keep
 from computemesh.scheduler_plugin.server.auth import tell_users
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 # How often an image of a running task is worth what it costs, after Young and Daly.
 
@@ -74,7 +78,7 @@ ENDED = frozenset({"memory", "erred", "forgotten"})
 
 
 @dataclass(slots=True)
-class Image(Saved):
+class SnapshotRecord(CheckpointRecord):
     """One image; its holders are nodes, by name."""
 
     ran: float = 0.0
@@ -86,11 +90,11 @@ class Image(Saved):
 
 
 @dataclass(slots=True, eq=False)
-class Book:
+class TaskSnapshots:
     """The images of one task. Times are monotonic."""
 
-    key: Any
-    ts: Any
+    key: Key
+    ts: TaskState
     name: str
     """Of its capsule."""
     every: float
@@ -99,7 +103,7 @@ class Book:
     """Where it runs, or ran last."""
     begun: float
     due: float
-    saved: list[Image] = field(default_factory=list)
+    saved: list[SnapshotRecord] = field(default_factory=list)
     """Newest first."""
     taking: str = ""
     """The image that is being taken or copied, since when, and who is to have the copy."""
@@ -116,26 +120,26 @@ class Book:
 
 
 @dataclass(slots=True, eq=False)
-class Coming:
+class PendingRestore:
     """An image on its way to a worker whose task is to go on from it."""
 
-    book: Book
+    book: TaskSnapshots
     holder: str
-    target: Place
+    target: WorkerInfo
     ended: asyncio.Future[MoveHeard]
     due: float
     """When it must have arrived, and then when it must have been taken over."""
-    image: Image | None = None
+    image: SnapshotRecord | None = None
     """Which it was, once it has arrived."""
 
 
-def _useful(book: Book) -> tuple[str, ...]:
+def _useful(book: TaskSnapshots) -> tuple[str, ...]:
     """Return the names of the images that are still of use, and of the one that is being taken."""
     found = to_keep(book.saved, book.node, "")
     return found if book.taking in ("", *found) else (*found, book.taking)
 
 
-class Images:
+class SnapshotCoordinator:
     """The books of one scheduler.
 
     `running` and `going` are the capsules that can be saved and those that are moving, by key; `tell` reaches the
@@ -144,43 +148,43 @@ class Images:
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        needs: Needs,
-        running: Mapping[Any, Any],
-        going: Mapping[Any, Any],
-        report: Report,
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        needs: ConstraintIndex,
+        running: Mapping[Key, Any],
+        going: Mapping[Key, Any],
+        report: EventReporter,
         tell: Callable[[Message], None],
         clock: Callable[[], float],
     ) -> None:
         self._scheduler, self._roster, self._needs = scheduler, roster, needs
         self._running, self._going = running, going
         self._report, self._tell, self._clock = report, tell, clock
-        self.of: dict[Any, Book] = {}
+        self.of: dict[Key, TaskSnapshots] = {}
         """By key."""
-        self.kept: set[Any] = set()
+        self.kept: set[Key] = set()
         """Keys of tasks that have an image."""
-        self._coming: dict[str, Coming] = {}
+        self._coming: dict[str, PendingRestore] = {}
         """By ticket."""
-        self.resumed: Callable[[Any, str, float, float, bool], float] = lambda key, worker, saved, lost, image: lost
+        self.resumed: Callable[[Key, str, float, float, bool], float] = lambda key, worker, saved, lost, image: lost
         """Told of each task that goes on, as `Checkpoints.resumed` is; returns the time lost."""
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Add the handler by which workers ask."""
         overrides.entry(self._scheduler.handlers, "mesh_image", self.ask)
 
     # ------------------------------------------------------------ a task's life
 
-    def is_at(self, ts: Any, name: str, place: Place) -> None:
+    def is_at(self, ts: TaskState, name: str, place: WorkerInfo) -> None:
         """A task runs in the capsule `name` there: newly, since it moved, or since it went on from an image."""
         need, book, now = self._needs.of.get(ts.key), self.of.get(ts.key), self._clock()
-        if not isinstance(need, Need) or (every := need.spec.images) is None:
+        if not isinstance(need, ConstraintClass) or (every := need.spec.images) is None:
             return
         if book is not None and (book.ts is not ts or book.name != name):
             self.end(ts.key)
             book = None
         if book is None:
-            self.of[ts.key] = Book(ts.key, ts, name, every, place.name, now, now + (every or FIRST))
+            self.of[ts.key] = TaskSnapshots(ts.key, ts, name, every, place.name, now, now + (every or FIRST))
             return
         book.node = place.name
         for ticket, coming in list(self._coming.items()):
@@ -188,7 +192,7 @@ class Images:
                 del self._coming[ticket]
                 self._goes_on(coming, coming.image)
 
-    def step(self, key: Any, finish: str) -> None:
+    def step(self, key: Key, finish: str) -> None:
         """A task went to `finish`."""
         if finish in ENDED:
             self.end(key)
@@ -196,7 +200,7 @@ class Images:
             # What it ran has come to nothing.
             self.of[key].lost = self._clock()
 
-    def end(self, key: Any) -> None:
+    def end(self, key: Key) -> None:
         """The images of a task go."""
         self.kept.discard(key)
         book = self.of.pop(key, None)
@@ -211,7 +215,7 @@ class Images:
         for node in book.told:
             self._tell(ImagesWanted(node=node, name=book.name, keep=()))
 
-    def lose(self, place: Place) -> None:
+    def lose(self, place: WorkerInfo) -> None:
         """A worker is about to go."""
         for book in self.of.values():
             if book.node == place.name:
@@ -242,7 +246,7 @@ class Images:
             elif now > coming.due:
                 self._fail(coming, "it did not arrive in time")
 
-    def _begin(self, book: Book, place: Place, now: float) -> None:
+    def _begin(self, book: TaskSnapshots, place: WorkerInfo, now: float) -> None:
         book.taking, book.since = secrets.token_hex(8), now
         book.due = now + AGAIN
         book.buddy = self._buddy(book, place, now)
@@ -250,7 +254,7 @@ class Images:
             book.told.setdefault(node, ())
         self._tell(SaveWanted(ticket=book.taking, name=book.name, source=place.name, target=book.buddy))
 
-    def _buddy(self, book: Book, place: Place, now: float) -> str:
+    def _buddy(self, book: TaskSnapshots, place: WorkerInfo, now: float) -> str:
         """Return the node that is to have a copy: who has the last one, else another machine, at another site."""
         able = [
             each
@@ -263,7 +267,7 @@ class Images:
         ]
         site = place.node.facts.site if place.node is not None else ""
 
-        def cost(each: Place) -> tuple[Any, ...]:
+        def cost(each: WorkerInfo) -> tuple[Any, ...]:
             near = each.node is not None and bool(site) and each.node.facts.site == site
             return each.worker.host == place.worker.host, each.name not in book.told, near, each.penalty, each.name
 
@@ -293,8 +297,8 @@ class Images:
         self._arrange(book)
         return True
 
-    def _new(self, book: Book) -> Image:
-        image = Image(book.taking, set(), book.since, book.since - book.begun)
+    def _new(self, book: TaskSnapshots) -> SnapshotRecord:
+        image = SnapshotRecord(book.taking, set(), book.since, book.since - book.begun)
         book.saved.insert(0, image)
         book.why_not = ""
         self.kept.add(book.key)
@@ -302,7 +306,7 @@ class Images:
             book.ts.annotations = {**(book.ts.annotations or {}), IMAGED: True}
         return image
 
-    def _has(self, book: Book, image: Image, said: MoveHeard) -> None:
+    def _has(self, book: TaskSnapshots, image: SnapshotRecord, said: MoveHeard) -> None:
         """A node has an image: the task's own, or the one with the copy."""
         image.holders.add(said.node)
         if "frozen" in said.data:
@@ -314,7 +318,7 @@ class Images:
         if len(image.holders) > 1 or not book.buddy:
             book.taking = ""
 
-    def _not_saved(self, book: Book, why: str) -> None:
+    def _not_saved(self, book: TaskSnapshots, why: str) -> None:
         """Say it once, however often it is tried."""
         book.taking, book.due = "", book.since + (book.every or FIRST)
         if not book.why_not:
@@ -323,7 +327,7 @@ class Images:
             tell_users(self._scheduler, book.ts, text)
         book.why_not = why
 
-    def _not_copied(self, book: Book, image: Image | None) -> None:
+    def _not_copied(self, book: TaskSnapshots, image: SnapshotRecord | None) -> None:
         now = self._clock()
         if book.buddy:
             book.avoid[book.buddy], book.buddy = now + AVOIDED, ""
@@ -332,7 +336,7 @@ class Images:
         if image is not None:
             book.taking = ""
 
-    def _arrange(self, book: Book) -> None:
+    def _arrange(self, book: TaskSnapshots) -> None:
         """Have removed what is of no more use."""
         keep = _useful(book)
         book.saved = [each for each in book.saved if each.name in keep]
@@ -343,7 +347,7 @@ class Images:
 
     # ------------------------------------------------------------ going on from them
 
-    async def ask(self, comm: Any, worker: str, key: Any) -> dict[str, Any]:
+    async def ask(self, comm: Comm, worker: str, key: Key) -> dict[str, Any]:
         """Answer a worker that is about to begin `key`: which capsule has come to its node with the task in it.
 
         Empty: it is to begin anew.
@@ -369,17 +373,17 @@ class Images:
         known = self._roster.nodes.get(node)
         return known is not None and known.health is not Health.DEAD
 
-    def _holders(self, book: Book, place: Place) -> list[str]:
+    def _holders(self, book: TaskSnapshots, place: WorkerInfo) -> list[str]:
         """Return who can send an image there, the best first: the node itself, then who is not in its owner's way."""
         there = {node for image in book.saved for node in image.holders if self._is_there(node)}
         lent = {node: self._roster.nodes[node].harvest is Harvest.LENDING for node in there}
         return sorted(there, key=lambda node: (node != place.name, not lent[node], node))
 
-    async def _brought(self, book: Book, holder: str, place: Place) -> MoveHeard:
+    async def _brought(self, book: TaskSnapshots, holder: str, place: WorkerInfo) -> MoveHeard:
         """Have an image sent to a node; return how that ended."""
         ticket, images = secrets.token_hex(8), tuple(each.name for each in book.saved if holder in each.holders)
         ended: asyncio.Future[MoveHeard] = asyncio.get_running_loop().create_future()
-        self._coming[ticket] = Coming(book, holder, place, ended, self._clock() + TRAVEL_SECONDS)
+        self._coming[ticket] = PendingRestore(book, holder, place, ended, self._clock() + TRAVEL_SECONDS)
         self._tell(MoveWanted(ticket=ticket, name=book.name, source=holder, target=place.name, images=images))
         said = await ended
         if said.what != "arrived":
@@ -395,11 +399,11 @@ class Images:
         coming.image = next(each for each in coming.book.saved if each.name == said.data["image"])
         return coming.image.ran
 
-    def _fail(self, coming: Coming, why: str) -> None:
+    def _fail(self, coming: PendingRestore, why: str) -> None:
         if not coming.ended.done():
             coming.ended.set_result(MoveHeard(ticket="", node=coming.target.name, what="failed", text=why))
 
-    def _goes_on(self, coming: Coming, image: Image) -> None:
+    def _goes_on(self, coming: PendingRestore, image: SnapshotRecord) -> None:
         book, node, now = coming.book, coming.target.name, self._clock()
         saved = time.time() - (now - image.when)
         lost = self.resumed(book.key, coming.target.address, saved, max(0.0, book.lost - image.when), True)

@@ -17,7 +17,7 @@ from computemesh.models.node import Harvest, Health, Node
 from computemesh.placement.filters import Limits
 
 
-class Phase(StrEnum):
+class MigrationPhase(StrEnum):
     """How far a move is."""
 
     TRAVELS = auto()
@@ -30,7 +30,7 @@ class Phase(StrEnum):
     """So it is, and the source's worker is given up."""
 
 
-class Event(StrEnum):
+class MigrationEvent(StrEnum):
     """What is heard of a move."""
 
     ARRIVED = auto()
@@ -45,7 +45,7 @@ class Event(StrEnum):
     """The task has its result or its error, nobody wants it any more, or it began anew."""
 
 
-class Act(StrEnum):
+class MigrationAction(StrEnum):
     """What follows, in this order."""
 
     HAND_OVER = auto()
@@ -61,25 +61,54 @@ class Act(StrEnum):
     SAY_FAILED = auto()
 
 
-_STEPS: dict[tuple[Phase, Event], tuple[Phase | None, tuple[Act, ...]]] = {
-    (Phase.TRAVELS, Event.ARRIVED): (Phase.LANDS, (Act.HAND_OVER,)),
-    (Phase.TRAVELS, Event.FAILED): (None, (Act.TARGET_ENDS, Act.SOURCE_GOES_ON, Act.SAY_FAILED)),
-    (Phase.TRAVELS, Event.SOURCE_GONE): (Phase.TRAVELS_ALONE, ()),
-    (Phase.TRAVELS, Event.ENDED): (None, (Act.TARGET_ENDS, Act.SOURCE_ENDS)),
-    (Phase.TRAVELS_ALONE, Event.ARRIVED): (Phase.LANDS_ALONE, (Act.HAND_OVER,)),
-    (Phase.TRAVELS_ALONE, Event.FAILED): (None, (Act.TARGET_ENDS, Act.SOURCE_GOES_ON, Act.SAY_FAILED)),
-    (Phase.TRAVELS_ALONE, Event.ENDED): (None, (Act.TARGET_ENDS, Act.SOURCE_ENDS)),
-    (Phase.LANDS, Event.RUNS): (None, (Act.LET_GO, Act.SOURCE_ENDS, Act.SAY_MOVED)),
-    (Phase.LANDS, Event.FAILED): (None, (Act.TAKE_BACK, Act.TARGET_ENDS, Act.SOURCE_GOES_ON, Act.SAY_FAILED)),
-    (Phase.LANDS, Event.SOURCE_GONE): (Phase.LANDS_ALONE, ()),
-    (Phase.LANDS, Event.ENDED): (None, (Act.TARGET_ENDS, Act.SOURCE_ENDS)),
-    (Phase.LANDS_ALONE, Event.RUNS): (None, (Act.LET_GO, Act.SOURCE_ENDS, Act.SAY_MOVED)),
-    (Phase.LANDS_ALONE, Event.FAILED): (None, (Act.TARGET_ENDS, Act.SOURCE_GOES_ON, Act.SAY_FAILED)),
-    (Phase.LANDS_ALONE, Event.ENDED): (None, (Act.TARGET_ENDS, Act.SOURCE_ENDS)),
+_STEPS: dict[tuple[MigrationPhase, MigrationEvent], tuple[MigrationPhase | None, tuple[MigrationAction, ...]]] = {
+    (MigrationPhase.TRAVELS, MigrationEvent.ARRIVED): (MigrationPhase.LANDS, (MigrationAction.HAND_OVER,)),
+    (MigrationPhase.TRAVELS, MigrationEvent.FAILED): (
+        None,
+        (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_GOES_ON, MigrationAction.SAY_FAILED),
+    ),
+    (MigrationPhase.TRAVELS, MigrationEvent.SOURCE_GONE): (MigrationPhase.TRAVELS_ALONE, ()),
+    (MigrationPhase.TRAVELS, MigrationEvent.ENDED): (None, (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_ENDS)),
+    (MigrationPhase.TRAVELS_ALONE, MigrationEvent.ARRIVED): (MigrationPhase.LANDS_ALONE, (MigrationAction.HAND_OVER,)),
+    (MigrationPhase.TRAVELS_ALONE, MigrationEvent.FAILED): (
+        None,
+        (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_GOES_ON, MigrationAction.SAY_FAILED),
+    ),
+    (MigrationPhase.TRAVELS_ALONE, MigrationEvent.ENDED): (
+        None,
+        (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_ENDS),
+    ),
+    (MigrationPhase.LANDS, MigrationEvent.RUNS): (
+        None,
+        (MigrationAction.LET_GO, MigrationAction.SOURCE_ENDS, MigrationAction.SAY_MOVED),
+    ),
+    (MigrationPhase.LANDS, MigrationEvent.FAILED): (
+        None,
+        (
+            MigrationAction.TAKE_BACK,
+            MigrationAction.TARGET_ENDS,
+            MigrationAction.SOURCE_GOES_ON,
+            MigrationAction.SAY_FAILED,
+        ),
+    ),
+    (MigrationPhase.LANDS, MigrationEvent.SOURCE_GONE): (MigrationPhase.LANDS_ALONE, ()),
+    (MigrationPhase.LANDS, MigrationEvent.ENDED): (None, (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_ENDS)),
+    (MigrationPhase.LANDS_ALONE, MigrationEvent.RUNS): (
+        None,
+        (MigrationAction.LET_GO, MigrationAction.SOURCE_ENDS, MigrationAction.SAY_MOVED),
+    ),
+    (MigrationPhase.LANDS_ALONE, MigrationEvent.FAILED): (
+        None,
+        (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_GOES_ON, MigrationAction.SAY_FAILED),
+    ),
+    (MigrationPhase.LANDS_ALONE, MigrationEvent.ENDED): (
+        None,
+        (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_ENDS),
+    ),
 }
 
 
-def step(phase: Phase, event: Event) -> tuple[Phase | None, tuple[Act, ...]]:
+def step(phase: MigrationPhase, event: MigrationEvent) -> tuple[MigrationPhase | None, tuple[MigrationAction, ...]]:
     """Return the next phase (None: the move is over) and what is to be done; what is heard late changes nothing."""
     return _STEPS.get((phase, event), (phase, ()))
 

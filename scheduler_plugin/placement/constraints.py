@@ -1,6 +1,6 @@
 """Constrained tasks: which places each kind of task may go to, what it holds there, and who waits for what.
 
-Tasks with the same spec share one `Need`, with the set of places that could ever run them and the part of it that
+Tasks with the same spec share one `ConstraintClass`, with the set of places that could ever run them and the part of it that
 has room now. Both are kept up to date when a node changes or a task comes or goes, never by looking over all tasks.
 """
 
@@ -9,21 +9,23 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any
+
+from dask.typing import Key
+from distributed.scheduler import WorkerState
 
 from computemesh.models.node import Node
 from computemesh.models.task_options import TaskSpec
 from computemesh.placement.filters import against_terms, unmet
 from computemesh.protocol.control import MOVABLE
-from computemesh.scheduler_plugin.placement.resources import Hold, fitting
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.placement.resources import Reservation, fitting
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 HEADS = 64
 """Most kinds of waiting tasks that are tried when room has appeared."""
 
 
 @dataclass(slots=True, eq=False)
-class Need:
+class ConstraintClass:
     """All tasks of one spec. `slotted` ones wait for a free thread, as Dask's own root tasks do.
 
     `user` is whose they are where some owner's terms name that person, else empty.
@@ -33,26 +35,26 @@ class Need:
     slotted: bool
     user: str = ""
     version: int = -1
-    eligible: set[Any] = field(default_factory=set)
+    eligible: set[WorkerState] = field(default_factory=set)
     """Workers that have what the spec asks when nothing else runs there."""
-    free: set[Any] = field(default_factory=set)
+    free: set[WorkerState] = field(default_factory=set)
     """Those of them that have it now."""
     possible: bool = False
     """Whether any node could ever run it, with a worker on it or not."""
     tasks: int = 0
-    waiting: list[tuple[Any, int, Any]] = field(default_factory=list)
+    waiting: list[tuple[tuple[float, ...], int, Key]] = field(default_factory=list)
     """Heap of (priority, arrival, key)."""
     told: bool = False
     """Whether it was said that no node can ever run it."""
 
 
 @dataclass(slots=True, eq=False)
-class Refused:
+class BlockedTask:
     """A task that is run nowhere, and why."""
 
     error: Exception | None
     """What makes no sense in its spec; None: it may have ended too many workers, and that is being found out."""
-    asked: Need | None = None
+    asked: ConstraintClass | None = None
     """What it asked for before."""
 
     def __str__(self) -> str:
@@ -61,89 +63,89 @@ class Refused:
         return f"was refused: {self.error}"
 
 
-class Needs:
+class ConstraintIndex:
     """The books of constrained tasks."""
 
-    def __init__(self, roster: Roster) -> None:
+    def __init__(self, roster: WorkerRegistry) -> None:
         self._roster = roster
-        self._kinds: dict[tuple[TaskSpec, bool, str], Need] = {}
+        self._kinds: dict[tuple[TaskSpec, bool, str], ConstraintClass] = {}
         self._arrivals = 0
-        self._where: dict[Any, list[Place]] = {}
-        self.of: dict[Any, Need | Refused] = {}
+        self._where: dict[Key, list[WorkerInfo]] = {}
+        self.of: dict[Key, ConstraintClass | BlockedTask] = {}
         """By key, constrained and refused tasks only."""
-        self.waiting: dict[Any, Need] = {}
+        self.waiting: dict[Key, ConstraintClass] = {}
         """Constrained tasks that wait for room, by key."""
 
     # ------------------------------------------------------------ tasks come and go
 
-    def enter(self, key: Any, spec: TaskSpec, slotted: bool, user: str = "") -> Need:
+    def enter(self, key: Key, spec: TaskSpec, slotted: bool, user: str = "") -> ConstraintClass:
         """Note that `key` asks for `spec`; one that asked for it already keeps its place among those that wait."""
         known = self.of.get(key)
-        if isinstance(known, Need) and (known.spec, known.slotted, known.user) == (spec, slotted, user):
+        if isinstance(known, ConstraintClass) and (known.spec, known.slotted, known.user) == (spec, slotted, user):
             return known
         self.leave(key)
         need = self._kinds.get((spec, slotted, user))
         if need is None:
-            need = self._kinds[spec, slotted, user] = Need(spec, slotted, user)
+            need = self._kinds[spec, slotted, user] = ConstraintClass(spec, slotted, user)
         need.tasks += 1
         self.of[key] = need
         return need
 
-    def refuse(self, key: Any, error: Exception) -> None:
+    def refuse(self, key: Key, error: Exception) -> None:
         """Note that what `key` asks makes no sense."""
         self.leave(key)
-        self.of[key] = Refused(error)
+        self.of[key] = BlockedTask(error)
 
-    def hold_back(self, key: Any) -> None:
+    def hold_back(self, key: Key) -> None:
         """Have `key` run nowhere until `let_go`."""
         asked = self.of.get(key)
         self.leave(key)
-        self.of[key] = Refused(None, asked if isinstance(asked, Need) else None)
+        self.of[key] = BlockedTask(None, asked if isinstance(asked, ConstraintClass) else None)
 
-    def let_go(self, key: Any) -> Need | None:
+    def let_go(self, key: Key) -> ConstraintClass | None:
         """Let `key` run again; return what it asks for, None for nothing."""
         held = self.of.get(key)
-        if not isinstance(held, Refused):
+        if not isinstance(held, BlockedTask):
             # A later graph has named it meanwhile.
             return held
         self.leave(key)
         asked = held.asked
         return None if asked is None else self.enter(key, asked.spec, asked.slotted, asked.user)
 
-    def leave(self, key: Any) -> None:
+    def leave(self, key: Key) -> None:
         """Forget `key`."""
         need = self.of.pop(key, None)
         self.waiting.pop(key, None)
-        if isinstance(need, Need):
+        if isinstance(need, ConstraintClass):
             need.tasks -= 1
             if not need.tasks:
                 self._kinds.pop((need.spec, need.slotted, need.user), None)
 
-    def kinds(self) -> Iterable[Need]:
+    def kinds(self) -> Iterable[ConstraintClass]:
         """Return the kinds of tasks there are."""
         return self._kinds.values()
 
     # ------------------------------------------------------------ where they may go
 
-    def room(self, need: Need) -> set[Any]:
+    def room(self, need: ConstraintClass) -> set[WorkerState]:
         """Return the workers that have room for one more task of this kind; not to be changed."""
         if need.version != self._roster.version:
             self._refresh(need)
         return need.free
 
-    def possible(self, need: Need) -> bool:
+    def possible(self, need: ConstraintClass) -> bool:
         """Return whether any node that is known could ever run it."""
         if need.version != self._roster.version:
             self._refresh(need)
         return need.possible
 
-    def eligible(self, need: Need) -> set[Any]:
+    def eligible(self, need: ConstraintClass) -> set[WorkerState]:
         """Return the workers that could ever run it; not to be changed."""
         if need.version != self._roster.version:
             self._refresh(need)
         return need.eligible
 
-    def _refresh(self, need: Need) -> None:
+    def _refresh(self, need: ConstraintClass) -> None:
         places = self._roster.places.values()
         capsules = need.spec.executor == "capsule" and any("capsule" in place.executors for place in places)
         able = [place for place in places if _able(place, need) and (not capsules or "capsule" in place.executors)]
@@ -160,17 +162,17 @@ class Needs:
 
     # ------------------------------------------------------------ what they hold
 
-    def hold(self, key: Any, place: Place) -> None:
+    def hold(self, key: Key, place: WorkerInfo) -> None:
         """Take what `key` needs at `place`, even beyond what is free: Dask has decided."""
         need = self.of.get(key)
-        if not isinstance(need, Need) or key in place.holds:
+        if not isinstance(need, ConstraintClass) or key in place.holds:
             return
         requirement = need.spec.requirement
-        place.holds[key] = fitting(requirement, place.free) or Hold(requirement)
+        place.holds[key] = fitting(requirement, place.free) or Reservation(requirement)
         self._where.setdefault(key, []).append(place)
         self._recount(place)
 
-    def release(self, key: Any, but: Place | None = None) -> list[Place]:
+    def release(self, key: Key, but: WorkerInfo | None = None) -> list[WorkerInfo]:
         """Give back what `key` holds anywhere, except at `but`; return where."""
         places = self._where.pop(key, None)
         if places is None:
@@ -183,7 +185,7 @@ class Needs:
                 self._recount(place)
         return freed
 
-    def release_at(self, key: Any, place: Place) -> None:
+    def release_at(self, key: Key, place: WorkerInfo) -> None:
         """Give back what `key` holds at `place` alone."""
         if place.holds.pop(key, None) is None:
             return
@@ -196,7 +198,7 @@ class Needs:
         """Return whether anything is held anywhere."""
         return bool(self._where)
 
-    def _recount(self, place: Place) -> None:
+    def _recount(self, place: WorkerInfo) -> None:
         place.recount()
         worker = place.worker
         for need in self._kinds.values():
@@ -208,25 +210,25 @@ class Needs:
 
     # ------------------------------------------------------------ who waits
 
-    def wait(self, key: Any, priority: Any) -> None:
+    def wait(self, key: Key, priority: tuple[float, ...]) -> None:
         """`key` found no room."""
         need = self.of.get(key)
-        if isinstance(need, Need) and key not in self.waiting:
+        if isinstance(need, ConstraintClass) and key not in self.waiting:
             self._arrivals += 1
             heapq.heappush(need.waiting, (priority, self._arrivals, key))
             self.waiting[key] = need
 
-    def go(self, key: Any) -> None:
+    def go(self, key: Key) -> None:
         """`key` waits no longer."""
         self.waiting.pop(key, None)
 
-    def heads(self, startable: Callable[[Any], bool]) -> Iterator[Any]:
+    def heads(self, startable: Callable[[Key], bool]) -> Iterator[Key]:
         """Yield waiting keys to try, best priority first, while room lasts.
 
         A kind whose head could not be started (it still waits after its turn) is left alone this time. Each turn
         costs as much as there are kinds with room, at most `HEADS`.
         """
-        open_kinds: list[tuple[Any, int, Need]] = []
+        open_kinds: list[tuple[tuple[float, ...], int, ConstraintClass]] = []
         for need in set(self.waiting.values()) if len(self.waiting) < HEADS else list(self._kinds.values()):
             head = self._head(need, startable)
             if head is not None and self.room(need):
@@ -243,7 +245,9 @@ class Needs:
             if key not in self.waiting and (following := self._head(need, startable)) and self.room(need):
                 heapq.heappush(open_kinds, (following[0], following[1], need))
 
-    def _head(self, need: Need, startable: Callable[[Any], bool]) -> tuple[Any, int, Any] | None:
+    def _head(
+        self, need: ConstraintClass, startable: Callable[[Key], bool]
+    ) -> tuple[tuple[float, ...], int, Key] | None:
         while need.waiting:
             key = need.waiting[0][2]
             if self.waiting.get(key) is need and startable(key):
@@ -252,7 +256,7 @@ class Needs:
         return None
 
 
-def terms_against(need: Need | None, node: Node | None) -> str:
+def terms_against(need: ConstraintClass | None, node: Node | None) -> str:
     """Return in words why a node's owner keeps this kind of task away; `need` None is a task that asks for nothing."""
     if node is None or not node.terms:
         return ""
@@ -261,7 +265,7 @@ def terms_against(need: Need | None, node: Node | None) -> str:
     return against_terms(node.terms, need.spec.requirement.pool, need.spec.executor, need.user)
 
 
-def _able(place: Place, need: Need) -> bool:
+def _able(place: WorkerInfo, need: ConstraintClass) -> bool:
     if terms_against(need, place.node):
         return False
     if not need.spec.requirement:

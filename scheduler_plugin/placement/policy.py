@@ -14,10 +14,12 @@ from itertools import islice
 from random import Random
 from typing import Any, TypeVar
 
-from computemesh.scheduler_plugin.placement.constraints import Need, Needs
+from distributed.scheduler import Scheduler, TaskState, WorkerState
+
+from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.placement.slots import SHORT
 from computemesh.scheduler_plugin.placement.speed_model import rest_done, worth_starting
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 # Which nodes one decision looks at, so that its cost stays flat in a mesh of a thousand.
 
@@ -47,21 +49,23 @@ PREFIXES = 64
 """Most task prefixes whose queued work is added up one by one."""
 
 
-class Decisions:
+class PlacementPolicy:
     """Where a task goes."""
 
-    def __init__(self, scheduler: Any, roster: Roster, needs: Needs, sample: int, random: Random) -> None:
+    def __init__(
+        self, scheduler: Scheduler, roster: WorkerRegistry, needs: ConstraintIndex, sample: int, random: Random
+    ) -> None:
         self._scheduler = scheduler
         self._roster, self._needs = roster, needs
         self._places = roster.places
         self._sample, self._random = sample, random
         self._stock: dict[str, Any] = {name: getattr(scheduler, name) for name in self.OVERRIDDEN}
         self._stock_valid, self._stock_rootish = scheduler.valid_workers, scheduler.is_rootish
-        self._asking: Any = None
+        self._asking: TaskState | None = None
         """The task that Dask asks about where its question carries none."""
-        self.withheld: set[Any] = set()
+        self.withheld: set[WorkerState] = set()
         """Workers with a free slot that are left idle since others will be done sooner."""
-        self.reserved: set[Any] = set()
+        self.reserved: set[WorkerState] = set()
         """Workers with a free slot for tasks that their owners' terms let in; the others do not see it."""
         self.considered = 0
         """How many workers the last decision compared."""
@@ -78,15 +82,15 @@ class Decisions:
 
     # ------------------------------------------------------------ what may be
 
-    def valid_workers(self, ts: Any) -> set[Any] | None:
+    def valid_workers(self, ts: TaskState) -> set[WorkerState] | None:
         """Return the workers that may run `ts` now; None for all that run."""
-        allowed: set[Any] | None = self._stock_valid(ts)
+        allowed: set[WorkerState] | None = self._stock_valid(ts)
         need = self._needs.of.get(ts.key) if self._needs.of else None
         if need is None:
             return (
                 self._plain(self._scheduler.running if allowed is None else allowed) if self._roster.choosy else allowed
             )
-        if not isinstance(need, Need):
+        if not isinstance(need, ConstraintClass):
             return set()
         room = self._needs.room(need)
         fitting = room & self._scheduler.running if len(room) else set()
@@ -95,25 +99,25 @@ class Decisions:
         # Loose restrictions let go of the user's choice of workers, never of what the task needs.
         return (fitting & allowed) or (fitting if ts.loose_restrictions else set())
 
-    def _plain(self, workers: set[Any]) -> set[Any]:
+    def _plain(self, workers: set[WorkerState]) -> set[WorkerState]:
         """Return those of `workers` that take any task."""
         return workers - self._roster.choosy if self._roster.choosy else workers
 
-    def open_to(self, ts: Any, but: Any = None) -> set[Any]:
+    def open_to(self, ts: TaskState, but: WorkerState | None = None) -> set[WorkerState]:
         """Return the workers that may be given `ts` now, `but` one; not to be changed.
 
         The user's loose choice is let go of where it leaves none.
         """
         # Dask calls the override too, so that another plugin's own restrictions count.
-        valid: set[Any] | None = self._scheduler.valid_workers(ts)
-        running: set[Any] = self._scheduler.running
+        valid: set[WorkerState] | None = self._scheduler.valid_workers(ts)
+        running: set[WorkerState] = self._scheduler.running
         if but is not None:
             valid, running = valid and valid - {but}, running - {but}
         if valid is None or (not valid and ts.loose_restrictions and ts.key not in self._needs.of):
             return self._plain(running)
         return valid
 
-    def is_rootish(self, ts: Any) -> bool:
+    def is_rootish(self, ts: TaskState) -> bool:
         """Return whether Dask may queue `ts` and then place it without looking at it."""
         if self._needs.of and ts.key in self._needs.of:
             return False
@@ -124,17 +128,19 @@ class Decisions:
 
     # ------------------------------------------------------------ what is best
 
-    def backlog(self, ws: Any, place: Place | None) -> float:
+    def backlog(self, ws: WorkerState, place: WorkerInfo | None) -> float:
         """Return the seconds until a thread of `ws` has done its share of what is assigned there."""
         seconds: float = ws.occupancy / ws.nthreads
         return seconds * place.slowness if place is not None else seconds
 
-    def duration(self, ts: Any) -> float:
+    def duration(self, ts: TaskState) -> float:
         """Return the seconds that `ts` takes on a node of mean speed, as far as is known."""
         seconds: float = self._scheduler._get_prefix_duration(ts.prefix)
         return seconds
 
-    def cost(self, ts: Any, ws: Any, backlog: float, transfer: float, duration: float) -> tuple[float, float]:
+    def cost(
+        self, ts: TaskState, ws: WorkerState, backlog: float, transfer: float, duration: float
+    ) -> tuple[float, float]:
         """Return (seconds until `ts` would be done at `ws` with its penalty, full penalty to break a tie).
 
         A task with dependencies pays at most the penalty that moving them all would cost, so that a node's score
@@ -148,7 +154,7 @@ class Decisions:
             counted = min(counted, ts.get_nbytes_deps() / self._scheduler.bandwidth)
         return backlog + transfer + duration * place.slowness + counted, place.penalty
 
-    def worker_objective(self, ts: Any, ws: Any) -> tuple[float, ...]:
+    def worker_objective(self, ts: TaskState, ws: WorkerState) -> tuple[float, ...]:
         """Return what the best worker for `ts` has least of."""
         if not self._roster.awake:
             stock: tuple[float, ...] = self._stock["worker_objective"](ts, ws)
@@ -158,15 +164,15 @@ class Decisions:
         cost, tie = self.cost(ts, ws, self.backlog(ws, place), transfer, self.duration(ts))
         return (len(ws.actors), cost, tie, ws.nbytes) if ts.actor else (cost, tie, ws.nbytes)
 
-    def _free_thread_first(self, ts: Any, ws: Any) -> tuple[float, ...]:
+    def _free_thread_first(self, ts: TaskState, ws: WorkerState) -> tuple[float, ...]:
         return (len(ws.processing) >= ws.nthreads, *self.worker_objective(ts, ws))
 
-    def _least_loaded(self, ws: Any) -> tuple[float, ...]:
+    def _least_loaded(self, ws: WorkerState) -> tuple[float, ...]:
         place = self._places.get(ws.address)
         load = len(ws.processing) / ws.nthreads
         return (load >= 1, place.penalty if place is not None else 0.0, load)
 
-    def sampled(self, pool: Collection[Any]) -> Collection[Any]:
+    def sampled(self, pool: Collection[WorkerState]) -> Collection[WorkerState]:
         """Return the workers of `pool` that a decision looks at."""
         if len(pool) <= self._sample:
             return pool
@@ -175,20 +181,20 @@ class Decisions:
 
     # ------------------------------------------------------------ the decisions
 
-    def decide_worker_non_rootish(self, ts: Any) -> Any:
+    def decide_worker_non_rootish(self, ts: TaskState) -> WorkerState | None:
         """Return the worker for `ts`, or None when no worker has room for it."""
         need = self._needs.of.get(ts.key) if self._needs.of else None
         if need is None and not self._roster.awake:
             return self._stock["decide_worker_non_rootish"](ts)
         running = self._scheduler.running
-        if not running or (need is not None and not isinstance(need, Need)):
+        if not running or (need is not None and not isinstance(need, ConstraintClass)):
             return None
         ws = self._stock["decide_worker_non_rootish"](ts) if ts.actor else self._decided(ts, need)
-        if ws is not None and isinstance(need, Need):
+        if ws is not None and isinstance(need, ConstraintClass):
             self._settle(ts, need, ws)
         return ws
 
-    def _decided(self, ts: Any, need: Need | None) -> Any:
+    def _decided(self, ts: TaskState, need: ConstraintClass | None) -> WorkerState | None:
         running = self._scheduler.running
         valid = self.open_to(ts)
         if need is not None and need.slotted:
@@ -206,9 +212,9 @@ class Decisions:
             return next(iter(looked_at))
         return min(looked_at, key=partial(self._free_thread_first, ts), default=None)
 
-    def _near_data(self, ts: Any, valid: set[Any]) -> Any:
+    def _near_data(self, ts: TaskState, valid: set[WorkerState]) -> WorkerState | None:
         """Return the best of the workers that hold a dependency of `ts`, of all valid ones when none of them does."""
-        held: dict[Any, int] = {}
+        held: dict[WorkerState, int] = {}
         total = 0
         for dts in ts.dependencies:
             size = dts.get_nbytes()
@@ -216,14 +222,16 @@ class Decisions:
             for ws in dts.who_has or ():
                 held[ws] = held.get(ws, 0) + size
         running = self._scheduler.running
-        near: Collection[Any] = [ws for ws in held if ws in running and (valid is running or ws in valid)]
+        near: Collection[WorkerState] = [ws for ws in held if ws in running and (valid is running or ws in valid)]
         looked_at = self.sampled(near or (valid if valid is running else valid & running))
         self.considered = len(looked_at)
         if len(looked_at) == 1:
             return next(iter(looked_at))
         return self._cheapest(ts, looked_at, held, total)
 
-    def _cheapest(self, ts: Any, looked_at: Collection[Any], held: dict[Any, int], total: int) -> Any:
+    def _cheapest(
+        self, ts: TaskState, looked_at: Collection[WorkerState], held: dict[WorkerState, int], total: int
+    ) -> WorkerState | None:
         """Return the best worker by `worker_objective`, with what is the same for all computed once.
 
         Of the `total` bytes of dependencies a worker has `held` already.
@@ -241,7 +249,7 @@ class Decisions:
                 best, best_cost = ws, found
         return best
 
-    def _settle(self, ts: Any, need: Need, ws: Any) -> None:
+    def _settle(self, ts: TaskState, need: ConstraintClass, ws: WorkerState) -> None:
         """Reserve what `ts` needs at `ws` and choose its executor there."""
         place = self._places.get(ws.address)
         if place is None:
@@ -254,7 +262,7 @@ class Decisions:
         elif wanted is None and annotations.get("executor") == "capsule" and need.spec.executor == "capsule":
             ts.annotations = {name: value for name, value in annotations.items() if name != "executor"}
 
-    def decide_worker_rootish_queuing_disabled(self, ts: Any) -> Any:
+    def decide_worker_rootish_queuing_disabled(self, ts: TaskState) -> WorkerState | None:
         """Return the worker for a root-ish task where Dask does not queue: siblings together, faster nodes more."""
         self._asking = None
         roster, s = self._roster, self._scheduler
@@ -278,7 +286,7 @@ class Decisions:
         group.last_worker_tasks_left -= 1
         return ws
 
-    def decide_worker_rootish_queuing_enabled(self) -> Any:
+    def decide_worker_rootish_queuing_enabled(self) -> WorkerState | None:
         """Return the worker for the next root-ish task, or None when it is to wait in the queue."""
         ts, self._asking = self._asking, None
         if not self._roster.awake:
@@ -299,7 +307,7 @@ class Decisions:
         self.considered = len(looked_at)
         return self._soonest_done(ts, self.duration(ts), looked_at)
 
-    def _next_free(self, pool: Collection[Any]) -> Any:
+    def _next_free(self, pool: Collection[WorkerState]) -> WorkerState | None:
         """Return the best node of `pool` with a free thread, else the least loaded of some: for short tasks."""
         self.considered = min(len(pool), self._sample)
         if len(pool) == 1:
@@ -310,13 +318,13 @@ class Decisions:
         return min(self.sampled(pool), key=self._least_loaded)
 
     @staticmethod
-    def _known_long(ts: Any) -> bool:
+    def _known_long(ts: TaskState) -> bool:
         """Return whether it matters which free node runs `ts`; a duration that is a guess decides nothing."""
         prefix = ts.prefix
         known: bool = prefix.duration_average >= SHORT or (prefix.duration_average < 0 and prefix.max_exec_time > 0)
         return known
 
-    def _soonest_done(self, ts: Any, duration: float, looked_at: Collection[Any]) -> Any:
+    def _soonest_done(self, ts: TaskState, duration: float, looked_at: Collection[WorkerState]) -> WorkerState | None:
         """Return the worker that is done first, if the queue should not rather wait for a faster one."""
         best, best_key, best_done = None, (math.inf, math.inf), math.inf
         for ws in looked_at:
@@ -332,7 +340,7 @@ class Decisions:
         self._withhold()
         return None
 
-    def _worth(self, ws: Any, done: float, duration: float, unqueued: bool) -> bool:
+    def _worth(self, ws: WorkerState, done: float, duration: float, unqueued: bool) -> bool:
         s = self._scheduler
         if not s._task_prefix_count_global:
             return True

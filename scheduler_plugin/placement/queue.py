@@ -10,36 +10,38 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from dask.typing import Key
 from distributed.protocol import pickle as dask_pickle
+from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh import config
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.task_annotations import Reader
 from computemesh.models.task_options import PLAIN, TaskSpec
 from computemesh.scheduler_plugin.diagnostics.explain import unschedulable_sentence
-from computemesh.scheduler_plugin.placement.constraints import Need, Needs, Refused
-from computemesh.scheduler_plugin.server.auth import People
-from computemesh.scheduler_plugin.workers.registry import Roster
+from computemesh.scheduler_plugin.placement.constraints import BlockedTask, ConstraintClass, ConstraintIndex
+from computemesh.scheduler_plugin.server.auth import ClientUsers
+from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
 
-Report = Callable[[str, str, str, dict[str, Any]], None]
+EventReporter = Callable[[str, str, str, dict[str, Any]], None]
 """Called with kind, text, node and data of what belongs into the journal."""
 
 _UNPLACED = frozenset({"released", "waiting", "no-worker"})
 
 
-class Constrained:
+class ConstrainedQueue:
     """Constrained tasks on one scheduler. `soon` asks for a turn of ``waiting`` or ``refused`` in the loop's next."""
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        needs: Needs,
-        people: People,
-        report: Report,
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        needs: ConstraintIndex,
+        people: ClientUsers,
+        report: EventReporter,
         soon: Callable[[str], None],
     ) -> None:
         self._scheduler, self._roster, self._needs, self._people = scheduler, roster, needs, people
@@ -50,7 +52,7 @@ class Constrained:
 
     # ------------------------------------------------------------ a graph comes
 
-    def read(self, keys: Iterable[Any], user: str = "") -> None:
+    def read(self, keys: Iterable[Key], user: str = "") -> None:
         """Read what tasks of `user` that are not placed yet ask for; empty: nobody knows whose they are."""
         known = self._scheduler.tasks
         user = user if user in self._roster.named else ""
@@ -73,10 +75,10 @@ class Constrained:
     def name_people(self) -> None:
         """An owner's terms name somebody anew: what is not placed yet of that person's tasks may go there too."""
         asked: dict[str, frozenset[str]] = {}
-        steps: dict[Any, str] = {}
+        steps: dict[Key, str] = {}
         for key, ts in self._scheduler.tasks.items():
             known = self._needs.of.get(key)
-            if ts.run_spec is None or ts.state not in _UNPLACED | {"queued"} or isinstance(known, Refused):
+            if ts.run_spec is None or ts.state not in _UNPLACED | {"queued"} or isinstance(known, BlockedTask):
                 continue
             people = asked.get(ts.group.name)
             if people is None:
@@ -89,7 +91,7 @@ class Constrained:
                 steps[key] = "released"
         self._scheduler.transitions(steps, f"mesh-named-{time.time()}")
 
-    def _take(self, ts: Any, spec: TaskSpec, user: str) -> None:
+    def _take(self, ts: TaskState, spec: TaskSpec, user: str) -> None:
         if spec.retries and not ts.retries:
             ts.retries = spec.retries
         if spec.timeout or spec.travels:
@@ -110,7 +112,7 @@ class Constrained:
         for need in self._needs.kinds():
             self._say_if_unschedulable(need)
 
-    def _say_if_unschedulable(self, need: Need) -> None:
+    def _say_if_unschedulable(self, need: ConstraintClass) -> None:
         if not need.spec.requirement or self._needs.possible(need):
             need.told = False
         elif not need.told:
@@ -121,7 +123,7 @@ class Constrained:
 
     # ------------------------------------------------------------ a task takes a step
 
-    def step(self, key: Any, start: str, finish: str) -> None:
+    def step(self, key: Key, start: str, finish: str) -> None:
         """A constrained task went from `start` to `finish`."""
         ts = self._scheduler.tasks[key]
         # An actor lives on where it was made, and so does what it holds.
@@ -131,7 +133,7 @@ class Constrained:
         if start == "no-worker":
             self._needs.go(key)
         if finish == "no-worker":
-            if isinstance(self._needs.of[key], Refused):
+            if isinstance(self._needs.of[key], BlockedTask):
                 self._soon("refused")
             else:
                 self._needs.wait(key, ts.priority)
@@ -143,7 +145,7 @@ class Constrained:
         s = self._scheduler
         stimulus = f"mesh-room-{time.time()}"
 
-        def startable(key: Any) -> bool:
+        def startable(key: Key) -> bool:
             ts = s.tasks.get(key)
             return ts is not None and ts.state == "no-worker"
 
@@ -162,10 +164,10 @@ class Constrained:
         s = self._scheduler
         for key, refused in list(self._needs.of.items()):
             ts = s.tasks.get(key)
-            if isinstance(refused, Refused) and refused.error is not None and ts is not None:
+            if isinstance(refused, BlockedTask) and refused.error is not None and ts is not None:
                 self.fail(ts, refused.error)
 
-    def fail(self, ts: Any, error: Exception) -> None:
+    def fail(self, ts: TaskState, error: Exception) -> None:
         """Let a task that runs nowhere fail with `error`."""
         s, key = self._scheduler, ts.key
         exception, text = dask_pickle.dumps(error), "\n".join([str(error), *getattr(error, "__notes__", ())])
@@ -178,21 +180,21 @@ class Constrained:
             ts.exception, ts.exception_text, ts.exception_blame = exception, text, ts
             s.transitions({key: "erred"}, stimulus)
 
-    def hold(self, key: Any) -> None:
+    def hold(self, key: Key) -> None:
         """Have a task run nowhere until `let_go`."""
         self._needs.hold_back(key)
 
-    def let_go(self, ts: Any) -> None:
+    def let_go(self, ts: TaskState) -> None:
         """Let a task that was held back run again, if it has not failed."""
         need = self._needs.let_go(ts.key)
         if need is not None and ts.state == "no-worker":
             self._needs.wait(ts.key, ts.priority)
         self._soon("plain" if need is None else "waiting")
 
-    def bulk_schedule(self, ws: Any) -> dict[Any, str]:
+    def bulk_schedule(self, ws: WorkerState) -> dict[Key, str]:
         """Override: which waiting tasks a new worker may take; constrained ones start from their own heaps."""
         if not self._needs.waiting:
-            found: dict[Any, str] = self._stock_bulk(ws)
+            found: dict[Key, str] = self._stock_bulk(ws)
             return found
         self._soon("waiting")
         s = self._scheduler
@@ -211,12 +213,12 @@ KINDS = 100
 """Most kinds that are told, those with most tasks."""
 
 
-def demand(scheduler: Any, needs: Needs) -> list[dict[str, Any]]:
+def demand(scheduler: Scheduler, needs: ConstraintIndex) -> list[dict[str, Any]]:
     """Return how many tasks of each kind wait: requirement, executor and user, as the owners of machines see them.
 
     Tasks that ask for nothing wait in Dask's queue, or on workers that have more of them than threads.
     """
-    constrained: Counter[Need] = Counter(needs.waiting.values())
+    constrained: Counter[ConstraintClass] = Counter(needs.waiting.values())
     queued = sum(ts.key not in needs.waiting for ts in (*scheduler.queued, *scheduler.unrunnable))
     behind = sum(max(0, len(ws.processing) - ws.nthreads) for ws in scheduler.workers.values())
     kinds = [

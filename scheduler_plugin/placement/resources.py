@@ -17,7 +17,7 @@ _ROUNDING = 1e-9
 
 
 @dataclass(frozen=True, slots=True)
-class GpuFree:
+class FreeGpu:
     """What is free of one GPU."""
 
     share: float
@@ -25,16 +25,16 @@ class GpuFree:
 
 
 @dataclass(frozen=True, slots=True)
-class Free:
+class FreeResources:
     """What is free of one node; negative when its owner now lends less than tasks hold."""
 
     cpu: float = 0.0
     ram: int = 0
-    gpus: tuple[GpuFree, ...] = ()
+    gpus: tuple[FreeGpu, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Hold:
+class Reservation:
     """What one task holds on a node; `gpus` are (index, share) pairs."""
 
     requirement: Requirement
@@ -46,23 +46,23 @@ class Hold:
         return max(0, math.ceil(self.requirement.cpu - _ROUNDING) - 1)
 
 
-def capacity_of(facts: NodeFacts, holds: Iterable[Hold] = ()) -> Free:
+def capacity_of(facts: NodeFacts, holds: Iterable[Reservation] = ()) -> FreeResources:
     """Return what is free of all that the node lends, less `holds`."""
-    free = Free(facts.cores, facts.ram, tuple(GpuFree(1.0, gpu.vram) for gpu in facts.gpus))
+    free = FreeResources(facts.cores, facts.ram, tuple(FreeGpu(1.0, gpu.vram) for gpu in facts.gpus))
     for hold in holds:
         free = _taken(free, hold)
     return free
 
 
-def fitting(requirement: Requirement, free: Free) -> Hold | None:
+def fitting(requirement: Requirement, free: FreeResources) -> Reservation | None:
     """Return how a task fits into what is free, or None."""
     if requirement.cpu > free.cpu + _ROUNDING or requirement.ram > free.ram:
         return None
     gpus = _allocated(requirement, free.gpus)
-    return None if gpus is None else Hold(requirement, gpus)
+    return None if gpus is None else Reservation(requirement, gpus)
 
 
-def lacking(requirement: Requirement, free: Free) -> str:
+def lacking(requirement: Requirement, free: FreeResources) -> str:
     """Return in words what is taken just now, for a task that does not fit."""
     if requirement.cpu > free.cpu + _ROUNDING:
         return f"has {max(0.0, free.cpu):g} of {requirement.cpu:g} cores free now"
@@ -71,11 +71,11 @@ def lacking(requirement: Requirement, free: Free) -> str:
     return "has its GPUs taken by other tasks now"
 
 
-def _taken(free: Free, hold: Hold) -> Free:
+def _taken(free: FreeResources, hold: Reservation) -> FreeResources:
     gpus = list(free.gpus)
     for index, share in hold.gpus:
         if index < len(gpus):
-            gpus[index] = GpuFree(gpus[index].share - share, gpus[index].vram - hold.requirement.vram)
+            gpus[index] = FreeGpu(gpus[index].share - share, gpus[index].vram - hold.requirement.vram)
     return replace(
         free,
         cpu=free.cpu - hold.requirement.cpu,
@@ -84,7 +84,7 @@ def _taken(free: Free, hold: Hold) -> Free:
     )
 
 
-def _allocated(requirement: Requirement, gpus: tuple[GpuFree, ...]) -> tuple[tuple[int, float], ...] | None:
+def _allocated(requirement: Requirement, gpus: tuple[FreeGpu, ...]) -> tuple[tuple[int, float], ...] | None:
     """Whole GPUs first, then the fraction; each the tightest fit, so that large GPUs stay free for large tasks."""
     whole = math.floor(requirement.gpu + _ROUNDING)
     fraction = requirement.gpu - whole if requirement.gpu - whole > _ROUNDING else 0.0

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import Any
 
 from distributed.core import Status
+from distributed.scheduler import Scheduler, WorkerState
 
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 SHORT = 0.1
 """Seconds of work on a thread up to which a worker may be sent a task more than it has threads: that one hides the
@@ -22,21 +22,21 @@ way from the scheduler, which is a hundredth of this."""
 _RUNNING = Status.running
 
 
-class Slots:
+class SlotTracker:
     """Keeps Dask's sets of idle, saturated and open workers on one scheduler."""
 
-    def __init__(self, scheduler: Any, roster: Roster, reserved: set[Any]) -> None:
+    def __init__(self, scheduler: Scheduler, roster: WorkerRegistry, reserved: set[WorkerState]) -> None:
         """`reserved` holds the workers with a slot that Dask is not to see, since their owners are choosy."""
         self._scheduler, self._places = scheduler, roster.places
         self._choosy, self._reserved = roster.choosy, reserved
         self._stock = scheduler.check_idle_saturated
         self._by_threads: dict[int, float] = {}
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Put the override on."""
         overrides.method(self._scheduler, "check_idle_saturated", self.check_idle_saturated)
 
-    def check_idle_saturated(self, ws: Any, occ: float = -1.0) -> None:
+    def check_idle_saturated(self, ws: WorkerState, occ: float = -1.0) -> None:
         """Note whether `ws` is idle or saturated, and whether it may be sent a task from the queue.
 
         `occ` is its occupancy in seconds where the caller knows it; what it costs to find out is half of this method's
@@ -92,7 +92,7 @@ class Slots:
         self._by_threads[threads] = most
         return most
 
-    def _shown(self, ws: Any, free: bool) -> bool:
+    def _shown(self, ws: WorkerState, free: bool) -> bool:
         """Return whether Dask may see the free slot of `ws`; a choosy owner's is kept aside."""
         choosy = ws in self._choosy
         if free and choosy:
@@ -101,7 +101,7 @@ class Slots:
             self._reserved.discard(ws)
         return free and not choosy
 
-    def look(self, places: Iterable[Place]) -> bool:
+    def look(self, places: Iterable[WorkerInfo]) -> bool:
         """Hide or show the slots of workers whose owners have changed their terms; return whether any is shown."""
         shown = False
         for place in places:

@@ -20,28 +20,28 @@ WIDEST = 16.0
 
 
 @dataclass(frozen=True, slots=True)
-class Mean:
+class MovingAverage:
     """A mean that forgets."""
 
     value: float = 0.0
     count: int = 0
 
-    def with_value(self, value: float) -> Mean:
+    def with_value(self, value: float) -> MovingAverage:
         """Return the mean after one more observation."""
         count = min(self.count + 1, MEMORY)
-        return Mean(self.value + (value - self.value) / count, count)
+        return MovingAverage(self.value + (value - self.value) / count, count)
 
 
 @dataclass(slots=True)
-class Speeds:
+class SpeedModel:
     """What was learned. `promised` is each node's speed from its benchmark, in any unit."""
 
     promised: Mapping[str, float] = field(default_factory=dict)
     usual: float = 1.0
     """What a node without a benchmark counts as."""
-    work: dict[str, Mean] = field(default_factory=dict)
+    work: dict[str, MovingAverage] = field(default_factory=dict)
     """By task prefix; seconds on a node of speed 1."""
-    corrections: dict[str, Mean] = field(default_factory=dict)
+    corrections: dict[str, MovingAverage] = field(default_factory=dict)
     """By node; logarithm of real ÷ promised speed."""
 
     def correction(self, node: str) -> float:
@@ -57,18 +57,18 @@ class Speeds:
         """Learn from one task that ran for `seconds` on `node`."""
         if seconds < SHORTEST:
             return
-        known = self.work.get(prefix, Mean())
+        known = self.work.get(prefix, MovingAverage())
         if known.count:
             ratio = known.value / (seconds * self.promised.get(node, self.usual))
             bounded = max(-math.log(WIDEST), min(math.log(WIDEST), math.log(ratio)))
-            self.corrections[node] = self.corrections.get(node, Mean()).with_value(bounded)
+            self.corrections[node] = self.corrections.get(node, MovingAverage()).with_value(bounded)
         self.work[prefix] = known.with_value(seconds * self.speed(node))
 
     def seed(self, corrections: Mapping[str, float]) -> None:
         """Start from what an earlier scheduler had observed, for nodes not observed here yet."""
         for node, correction in corrections.items():
             if correction > 0 and node not in self.corrections:
-                self.corrections[node] = Mean(math.log(correction), 1)
+                self.corrections[node] = MovingAverage(math.log(correction), 1)
 
     def keep(self, nodes: Mapping[str, object], prefixes: int = 10_000) -> None:
         """Forget nodes that left, and the oldest prefixes above `prefixes`."""

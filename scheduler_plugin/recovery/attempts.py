@@ -12,23 +12,25 @@ from collections.abc import Callable
 from typing import Any
 
 from dask._task_spec import Task
+from dask.typing import Key
 from distributed import metrics
 from distributed.protocol.serialize import ToPickle
+from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh.protocol.control import ADOPT, SHADOW
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.diagnostics.attempt_history import End, Executions, computed
-from computemesh.scheduler_plugin.placement.constraints import Needs
-from computemesh.scheduler_plugin.placement.policy import Decisions
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome, computed
+from computemesh.scheduler_plugin.placement.constraints import ConstraintIndex
+from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
-Runs = dict[str, int]
+RunIds = dict[str, int]
 """Run ids by worker address."""
 FIRST = (-(10**9), 0, 0)
 """Dask's priority of what goes before all else."""
 
 
-class Shadows:
+class DuplicateAttempts:
     """The shadows on one scheduler.
 
     `stealing` returns Dask's work stealing, if it is on; `freed` is called when a worker has a slot more.
@@ -36,35 +38,35 @@ class Shadows:
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        needs: Needs,
-        decisions: Decisions,
-        executions: Executions,
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        needs: ConstraintIndex,
+        decisions: PlacementPolicy,
+        executions: AttemptHistory,
         stealing: Callable[[], Any],
         freed: Callable[[], None],
     ) -> None:
         self._scheduler, self._roster, self._needs, self._decisions = scheduler, roster, needs, decisions
         self.executions = executions
         self._stealing, self._freed = stealing, freed
-        self.of: dict[Any, Runs] = {}
+        self.of: dict[Key, RunIds] = {}
         """The shadows of each task, by key."""
-        self.judge: Callable[[Any, str, dict[str, Any]], bool] = lambda ts, worker, message: False
+        self.judge: Callable[[TaskState, str, dict[str, Any]], bool] = lambda ts, worker, message: False
         """Asked of each execution that ended well whether its result must wait for others."""
         self.left_by: Callable[[str], None] = lambda address: None
         """Told of each worker that leaves, before Dask places its tasks anew."""
-        self.gave_up: Callable[[Any, str], None] = lambda key, worker: None
+        self.gave_up: Callable[[Key, str], None] = lambda key, worker: None
         """Told of each execution that came to nothing while another of its task goes on."""
-        self._beaten: dict[Any, Runs] = {}
+        self._beaten: dict[Key, RunIds] = {}
         """Executions that were called off and whose last word may be under way."""
-        self._lingering: dict[tuple[Any, str], float] = {}
+        self._lingering: dict[tuple[Key, str], float] = {}
         """Threads that nobody can stop, by key and address, and since when their results are not wanted."""
         self._stock: dict[str, Any] = {}
         """Dask's own handlers while ours stand before them."""
-        self.left: list[tuple[Any, int]] = []
+        self.left: list[tuple[TaskState, int]] = []
         """What the worker that went last was running of tasks that run elsewhere too, with Dask's run ids."""
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Hear of workers that leave before Dask does."""
         s = self._scheduler
         stock_remove = s.remove_worker
@@ -78,11 +80,11 @@ class Shadows:
         overrides.entry(s.handlers, "unregister", remove_worker)
         overrides.on_removal(self._end_all)
 
-    def runs(self, ts: Any) -> Runs:
+    def runs(self, ts: TaskState) -> RunIds:
         """Return all executions of `ts` that go on, the official one first."""
         return {ts.processing_on.address: ts.run_id, **self.of.get(ts.key, {})} if ts.processing_on is not None else {}
 
-    def readers(self, ts: Any) -> set[Any]:
+    def readers(self, ts: TaskState) -> set[WorkerState]:
         """Return the workers on which a shadow reads the result of `ts`."""
         workers = self._scheduler.workers
         return {
@@ -99,7 +101,7 @@ class Shadows:
 
     # ------------------------------------------------------------ one more execution
 
-    def add(self, ts: Any, idle_only: bool = False) -> bool:
+    def add(self, ts: TaskState, idle_only: bool = False) -> bool:
         """Run `ts` on one more machine as well, on a free one if `idle_only`; return whether there was one."""
         if ts.state != "processing" or ts.actor or self.is_moving(ts):
             return False
@@ -109,17 +111,17 @@ class Shadows:
         self.run_on(ts, ws)
         return True
 
-    def is_moving(self, ts: Any) -> bool:
+    def is_moving(self, ts: TaskState) -> bool:
         """Return whether Dask is just asking for `ts` to be run on another worker."""
         stealing = self._stealing()
         return stealing is not None and ts in stealing.in_flight
 
-    def run_on(self, ts: Any, ws: Any) -> None:
+    def run_on(self, ts: TaskState, ws: WorkerState) -> None:
         """Run `ts`, which runs elsewhere, on this worker as well."""
         self.hold_room(ts, ws.address)
         self._send(ts, ws.address, {SHADOW: True})
 
-    def _send(self, ts: Any, address: str, annotations: dict[str, Any], **otherwise: Any) -> None:
+    def _send(self, ts: TaskState, address: str, annotations: dict[str, Any], **otherwise: Any) -> None:
         """Send a further execution to a worker with room for it."""
         s, stealing, official = self._scheduler, self._stealing(), ts.run_id
         message = {**s._task_to_msg(ts), **otherwise}  # takes a fresh run id, which is the shadow's
@@ -132,14 +134,14 @@ class Shadows:
             stealing.remove_key_from_stealable(ts)
         s.worker_send(address, message)
 
-    def hold_room(self, ts: Any, address: str) -> None:
+    def hold_room(self, ts: TaskState, address: str) -> None:
         """Keep a slot of a worker, and what `ts` needs there, for an execution that is about to come."""
         place = self._roster.places.get(address)
         if place is not None:
             self._needs.hold(ts.key, place)
         self._occupy(address, 1)
 
-    def free_room(self, key: Any, address: str) -> None:
+    def free_room(self, key: Key, address: str) -> None:
         """Give back what `hold_room` kept: nothing came."""
         place, ts = self._roster.places.get(address), self._scheduler.tasks.get(key)
         if place is not None:
@@ -148,14 +150,14 @@ class Shadows:
             self._occupy(address, -1)
             self._freed()
 
-    def adopt(self, ts: Any, address: str, capsule: dict[str, Any]) -> None:
+    def adopt(self, ts: TaskState, address: str, capsule: dict[str, Any]) -> None:
         """Have a worker with room kept for it go on with a capsule that came there; it is official from now on."""
         # It has all that it needs, and is not to wait behind others.
         nothing = {"who_has": {}, "nbytes": {}, "run_spec": ToPickle(Task(ts.key, dict)), "priority": FIRST}
         self._send(ts, address, {ADOPT: capsule, "executor": "capsule"}, **nothing)
         self.promote(ts, address)
 
-    def _best(self, ts: Any, idle_only: bool) -> Any:
+    def _best(self, ts: TaskState, idle_only: bool) -> WorkerState | None:
         places = self._roster.places
         addresses = {ts.processing_on.address, *self.of.get(ts.key, ())}
         there = [place.node.facts for address in addresses if (place := places.get(address)) and place.node]
@@ -172,7 +174,7 @@ class Shadows:
             and (not confined or (place := places.get(ws.address)) is None or "capsule" in place.executors)
         }
 
-        def cost(ws: Any) -> tuple[float, ...]:
+        def cost(ws: WorkerState) -> tuple[float, ...]:
             place = places.get(ws.address)
             facts = place.node.facts if place is not None and place.node is not None else None
             near = facts is not None and (facts.hostname in hosts, facts.site in sites)
@@ -183,7 +185,7 @@ class Shadows:
 
     # ------------------------------------------------------------ who counts
 
-    def promote(self, ts: Any, address: str) -> None:
+    def promote(self, ts: TaskState, address: str) -> None:
         """Make the execution at `address` the official one, and the official one a shadow."""
         s = self._scheduler
         if self.is_moving(ts):
@@ -204,16 +206,16 @@ class Shadows:
         self._occupy(old.address, 1)
         self._occupy(address, -1)
 
-    def settle(self, key: Any) -> None:
+    def settle(self, key: Key) -> None:
         """`key` is not being processed any more: call off what else runs of it."""
         ts = self._scheduler.tasks.get(key)
-        end = End.BEATEN if ts is not None and ts.state == "memory" else End.CALLED_OFF
+        end = AttemptOutcome.BEATEN if ts is not None and ts.state == "memory" else AttemptOutcome.CALLED_OFF
         for address, run in self.of.pop(key, {}).items():
             if ts is not None:
                 self.executions.ended(ts, address, run, end)
             self.call_off(key, address, run)
 
-    def call_off(self, key: Any, address: str, run: int) -> None:
+    def call_off(self, key: Key, address: str, run: int) -> None:
         """End one execution whose result nobody wants: a capsule at once; a thread's result is dropped."""
         s = self._scheduler
         if address not in s.workers:
@@ -230,12 +232,12 @@ class Shadows:
         else:
             self._lingering[key, address] = metrics.time()
 
-    def take_back(self, ts: Any, address: str) -> None:
+    def take_back(self, ts: TaskState, address: str) -> None:
         """Make another execution official if the one at `address` is, which comes to nothing."""
         if ts.processing_on is not None and ts.processing_on.address == address:
             self._goes_on(ts.key, address, ts.run_id)
 
-    def let_go(self, ts: Any, address: str, end: End, why: str) -> None:
+    def let_go(self, ts: TaskState, address: str, end: AttemptOutcome, why: str) -> None:
         """End one that is not the official execution."""
         runs = self.of.get(ts.key, {})
         run = runs.pop(address, None)
@@ -246,20 +248,20 @@ class Shadows:
         self.executions.ended(ts, address, run, end, why)
         self.call_off(ts.key, address, run)
 
-    def replace(self, ts: Any, why: str) -> bool:
+    def replace(self, ts: TaskState, why: str) -> bool:
         """Have a free machine run `ts` in the place of the one that does; return whether there was one."""
         before = ts.processing_on.address
         if not self.add(ts, idle_only=True):
             return False
         self.promote(ts, next(reversed(self.of[ts.key])))
-        self.let_go(ts, before, End.LOST, why)
+        self.let_go(ts, before, AttemptOutcome.LOST, why)
         return True
 
-    def let_be(self, key: Any, address: str) -> None:
+    def let_be(self, key: Key, address: str) -> None:
         """Count one execution no more: it has ended, and its result stays where it is."""
         run = self.of.get(key, {}).pop(address, None)
         if run is not None:
-            self.executions.ended(self._scheduler.tasks[key], address, run, End.AGREED)
+            self.executions.ended(self._scheduler.tasks[key], address, run, AttemptOutcome.AGREED)
             self._occupy(address, -1)
 
     def _occupy(self, address: str, slots: int) -> None:
@@ -285,7 +287,7 @@ class Shadows:
             runs.pop(address, None)
 
     def _is_gated(self, address: str) -> bool:
-        place: Place | None = self._roster.places.get(address)
+        place: WorkerInfo | None = self._roster.places.get(address)
         return place is not None and bool(place.gates)
 
     def look(self, judging: bool) -> None:
@@ -326,7 +328,7 @@ class Shadows:
         """Give Dask a worker's word that a task is finished."""
         self._stock["task-finished"](**message)
 
-    def _is_beaten(self, key: Any, worker: str, run: int) -> bool:
+    def _is_beaten(self, key: Key, worker: str, run: int) -> bool:
         runs = self._beaten.get(key)
         if runs is None or runs.get(worker) != run:
             return False
@@ -334,7 +336,7 @@ class Shadows:
         del runs[worker]
         return True
 
-    def _finished(self, key: Any, worker: str, run_id: int, **about: Any) -> None:
+    def _finished(self, key: Key, worker: str, run_id: int, **about: Any) -> None:
         if self._is_beaten(key, worker, run_id):
             return
         message = {"key": key, "worker": worker, "run_id": run_id, **about}
@@ -348,16 +350,18 @@ class Shadows:
                 self.promote(ts, worker)
         self._stock["task-finished"](**message)
 
-    def _erred(self, key: Any, worker: str, run_id: int, **about: Any) -> None:
+    def _erred(self, key: Key, worker: str, run_id: int, **about: Any) -> None:
         """An execution failed: only the last that lives may fail the task."""
         if self._is_beaten(key, worker, run_id):
             return
         if self.of.get(key) and (ts := self._scheduler.tasks.get(key)) is not None:
-            self.executions.ended(ts, worker, run_id, End.ERRED, about.get("exception_text", ""), computed(about))
+            self.executions.ended(
+                ts, worker, run_id, AttemptOutcome.ERRED, about.get("exception_text", ""), computed(about)
+            )
         if not self._goes_on(key, worker, run_id):
             self._stock["task-erred"](key=key, worker=worker, run_id=run_id, **about)
 
-    def _rescheduled(self, key: Any, worker: str | None = None, **about: Any) -> None:
+    def _rescheduled(self, key: Key, worker: str | None = None, **about: Any) -> None:
         ts = self._scheduler.tasks.get(key)
         runs = self.of.get(key, {})
         run = runs.get(worker or "")
@@ -366,7 +370,7 @@ class Shadows:
         if run is None or not self._goes_on(key, str(worker), run):
             self._stock["reschedule"](key=key, worker=worker, **about)
 
-    def _goes_on(self, key: Any, worker: str, run: int) -> bool:
+    def _goes_on(self, key: Key, worker: str, run: int) -> bool:
         """Drop one execution that came to nothing; return whether another of the same task goes on."""
         ts, runs = self._scheduler.tasks.get(key), self.of.get(key)
         if ts is None or ts.state != "processing" or not runs:
@@ -386,6 +390,6 @@ class Shadows:
         return True
 
 
-def in_capsule(ts: Any) -> bool:
+def in_capsule(ts: TaskState) -> bool:
     """Return whether `ts` runs in a process of its own."""
     return (ts.annotations or {}).get("executor") == "capsule"

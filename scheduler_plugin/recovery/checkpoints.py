@@ -13,10 +13,14 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from dask.typing import Key
+from distributed.comm import Comm
+from distributed.scheduler import Scheduler, TaskState, WorkerState
+
 from computemesh.protocol.control import CHECKPOINT, SAVED
 from computemesh.runtime.checkpoints import EXTENSION, LAST_ORDER, how_far
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.workers.registry import Roster
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 from computemesh.security.certificates import peer_behind
 
 MOST = 10_000
@@ -29,7 +33,7 @@ ENDED = frozenset({"memory", "forgotten"})
 
 
 @dataclass(slots=True)
-class Saved:
+class CheckpointRecord:
     """One checkpoint."""
 
     name: str
@@ -40,17 +44,17 @@ class Saved:
 
 
 @dataclass(slots=True, eq=False)
-class Book:
+class TrackedCheckpoints:
     """The checkpoints of one task."""
 
-    key: Any
-    ts: Any
+    key: Key
+    ts: TaskState
     """Dask's own; a task that is sent anew under the same key is another one, with other code or arguments."""
     task: str
     """The word under which workers keep them. Nobody can guess it, so that no other task comes by them."""
     runner: str = ""
     """Address of the worker that runs the task, or ran it last."""
-    saved: list[Saved] = field(default_factory=list)
+    saved: list[CheckpointRecord] = field(default_factory=list)
     """Newest first."""
     copying: tuple[str, str, str] = NOTHING
     """The name of one that is being copied, to which worker, and from which."""
@@ -65,7 +69,7 @@ class Book:
     """When its runner was lost, in monotonic seconds."""
 
 
-def to_keep(saved: Sequence[Saved], runner: str, copying: str) -> tuple[str, ...]:
+def to_keep(saved: Sequence[CheckpointRecord], runner: str, copying: str) -> tuple[str, ...]:
     """Return the names of the checkpoints that are still of use, newest first.
 
     Beside the newest ones those are the newest on other machines than the runner's: a network that is slower than the
@@ -76,14 +80,14 @@ def to_keep(saved: Sequence[Saved], runner: str, copying: str) -> tuple[str, ...
     return tuple(each.name for each in saved if each.name in wanted or each.name == copying)
 
 
-def speaker(scheduler: Any, comm: Any, worker: str) -> Any:
+def speaker(scheduler: Scheduler, comm: Comm, worker: str) -> WorkerState | None:
     """Return the worker at an address if it is the one that speaks; where there are no certificates, believe it."""
     ws = scheduler.workers.get(worker)
     peer = peer_behind(comm)
     return ws if ws is not None and (peer is None or str(ws.name) == peer.name) else None
 
 
-class Checkpoints:
+class CheckpointTracker:
     """The books of one scheduler.
 
     `sampled` returns the workers of a pool that a decision looks at, `shadows` the addresses of those that run a task
@@ -92,32 +96,32 @@ class Checkpoints:
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        sampled: Callable[[Collection[Any]], Collection[Any]],
-        shadows: Callable[[Any], Iterable[str]],
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        sampled: Callable[[Collection[WorkerState]], Collection[WorkerState]],
+        shadows: Callable[[Key], Iterable[str]],
         report: Callable[[str, str, str, dict[str, Any]], None],
     ) -> None:
         self._scheduler, self._roster, self._sampled = scheduler, roster, sampled
         self._shadows, self._report = shadows, report
-        self.of: dict[Any, Book] = {}
+        self.of: dict[Key, TrackedCheckpoints] = {}
         """By key, only tasks that have asked."""
-        self.resumed: Callable[[Any, str, float, float], float] = lambda key, worker, saved, lost: lost
+        self.resumed: Callable[[Key, str, float, float], float] = lambda key, worker, saved, lost: lost
         """Told of each task that goes on: where, from when its checkpoint is (seconds since the epoch), and how long
         before the task was given up that was. Returns the time lost."""
-        self.safe: Callable[[Any], None] = lambda key: None
+        self.safe: Callable[[Key], None] = lambda key: None
         """Told of each task whose newest checkpoint outlives its machine."""
-        self._alone: set[Any] = set()
+        self._alone: set[Key] = set()
         """Tasks whose newest checkpoint nobody else could take."""
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Add the handlers."""
         overrides.entry(self._scheduler.handlers, "mesh_checkpoints", self.ask)
         overrides.entry(self._scheduler.handlers, "mesh_checkpoint_told", self.hear)
 
     # ------------------------------------------------------------ what workers ask and tell
 
-    async def ask(self, comm: Any, worker: str, key: Any) -> dict[str, Any]:
+    async def ask(self, comm: Comm, worker: str, key: Key) -> dict[str, Any]:
         """Answer a worker that runs `key`: the word for its checkpoints, and those that there are, with holders.
 
         Empty for anybody else.
@@ -130,7 +134,7 @@ class Checkpoints:
         book = self.of.get(key)
         if book is None or book.ts is not ts:
             self.end(key)
-            book = self.of[key] = Book(key, ts, secrets.token_hex(16))
+            book = self.of[key] = TrackedCheckpoints(key, ts, secrets.token_hex(16))
             if len(self.of) > MOST:
                 self.end(next(iter(self.of)))
         if ts.processing_on is ws:
@@ -141,7 +145,7 @@ class Checkpoints:
         return {"task": book.task, "kept": [[name, holders or [""]] for name, holders in found]}
 
     async def hear(
-        self, comm: Any, worker: str, what: str, key: Any, task: str, name: str, shared: bool = False
+        self, comm: Comm, worker: str, what: str, key: Key, task: str, name: str, shared: bool = False
     ) -> dict[str, Any] | None:
         """Note what became of a checkpoint at a worker.
 
@@ -178,7 +182,7 @@ class Checkpoints:
             self.safe(book.key)
         return answer
 
-    def _kept(self, book: Book, worker: str, name: str) -> bool:
+    def _kept(self, book: TrackedCheckpoints, worker: str, name: str) -> bool:
         """Note a checkpoint; return False for a new one of a worker that does not run the task any more."""
         if book.copying[:2] == (name, worker):
             book.copying = NOTHING
@@ -186,7 +190,7 @@ class Checkpoints:
         if known is None:
             if worker != book.runner:
                 return False
-            known = Saved(name, set(), time.monotonic())
+            known = CheckpointRecord(name, set(), time.monotonic())
             book.saved.insert(0, known)
             if SAVED not in (book.ts.annotations or {}):
                 book.ts.annotations = {**(book.ts.annotations or {}), SAVED: True}
@@ -194,7 +198,7 @@ class Checkpoints:
             known.holders.add(worker)
         return True
 
-    def _not_copied(self, book: Book, worker: str, what: str) -> None:
+    def _not_copied(self, book: TrackedCheckpoints, worker: str, what: str) -> None:
         name, to, source = book.copying
         if to != worker:
             return
@@ -207,7 +211,7 @@ class Checkpoints:
                 each.holders.discard(source)
         book.saved = [each for each in book.saved if each.holders]
 
-    def _say_that_it_goes_on(self, book: Book, worker: str, name: str) -> None:
+    def _say_that_it_goes_on(self, book: TrackedCheckpoints, worker: str, name: str) -> None:
         since = next((each.when for each in book.saved if each.name == name), book.lost)
         saved = time.time() - (time.monotonic() - since)
         lost = self.resumed(book.key, worker, saved, max(0.0, book.lost - since) if book.lost else 0.0)
@@ -217,7 +221,7 @@ class Checkpoints:
 
     # ------------------------------------------------------------ what follows
 
-    def _arrange(self, book: Book, keep: tuple[str, ...]) -> None:
+    def _arrange(self, book: TrackedCheckpoints, keep: tuple[str, ...]) -> None:
         """Have the newest on two machines, and what is of no more use removed."""
         self._alone.discard(book.key)
         newest = book.saved[0] if book.saved and not book.shared else None
@@ -244,7 +248,7 @@ class Checkpoints:
             else:
                 self._arrange(book, to_keep(book.saved, book.runner, book.copying[0]))
 
-    def _buddy(self, book: Book, holders: set[str]) -> str:
+    def _buddy(self, book: TrackedCheckpoints, holders: set[str]) -> str:
         """Return the worker that is to have a copy: who has the last one, else one on another machine with room."""
         runner = self._scheduler.workers.get(book.runner)
         places = self._roster.places
@@ -265,13 +269,13 @@ class Checkpoints:
         address: str = best.address
         return address
 
-    def _tell(self, book: Book, worker: str, keep: Sequence[str], **further: Any) -> None:
+    def _tell(self, book: TrackedCheckpoints, worker: str, keep: Sequence[str], **further: Any) -> None:
         if worker in self._scheduler.workers:
             book.orders += 1
             about = {"key": book.key, "task": book.task, "keep": list(keep), "order": book.orders}
             self._scheduler.worker_send(worker, {"op": CHECKPOINT, **about, **further})
 
-    def end(self, key: Any) -> None:
+    def end(self, key: Key) -> None:
         """The task has its result, or nobody wants it: its checkpoints go."""
         book = self.of.pop(key, None)
         if book is None:
@@ -283,7 +287,7 @@ class Checkpoints:
         for address in sorted(holders)[: 1 if book.shared else None]:
             self._tell(book, address, (), order=LAST_ORDER)
 
-    def stopped(self, key: Any) -> None:
+    def stopped(self, key: Key) -> None:
         """The task has raised, and runs again."""
         book = self.of.get(key)
         if book is not None:
@@ -306,17 +310,17 @@ class Checkpoints:
             self._arrange(book, to_keep(book.saved, book.runner, book.copying[0]))
 
 
-def _bytes_at(ws: Any) -> int:
+def _bytes_at(ws: WorkerState) -> int:
     return int(ws.metrics.get(EXTENSION, {}).get("bytes", 0))
 
 
-def progress_at(ws: Any, ts: Any) -> Sequence[Any]:
+def progress_at(ws: WorkerState, ts: TaskState) -> Sequence[Any]:
     """Return how far a task says that it is on a worker: done, total and a note; empty when it says nothing."""
     told: Sequence[Any] = ws.metrics.get(EXTENSION, {}).get("progress", {}).get(str(ts.key)) or ()
     return told
 
 
-def progress_of(ts: Any) -> str:
+def progress_of(ts: TaskState) -> str:
     """Return how far a running task says that it is, in words; empty when it says nothing."""
     told = progress_at(ts.processing_on, ts) if ts is not None and ts.processing_on is not None else ()
     return how_far(*told) if told else ""

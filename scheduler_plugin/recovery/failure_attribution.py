@@ -12,14 +12,14 @@ import logging
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any
 
-from distributed.scheduler import KilledWorker
+from dask.typing import Key
+from distributed.scheduler import KilledWorker, Scheduler, TaskState, WorkerState
 
 from computemesh.models.node import Harvest, Health, Node
-from computemesh.scheduler_plugin.diagnostics.failures import Losses, cause_of
-from computemesh.scheduler_plugin.placement.queue import Constrained, Report
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.diagnostics.failures import FailureLog, cause_of
+from computemesh.scheduler_plugin.placement.queue import ConstrainedQueue, EventReporter
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
@@ -37,25 +37,25 @@ def expected_to_go(node: Node | None) -> bool:
 
 
 @dataclass(slots=True, eq=False)
-class Death:
+class WorkerDeath:
     """The end of a worker that nobody had expected."""
 
     node: str
-    worker: Any
+    worker: WorkerState
     since: float
     """Monotonic seconds."""
-    keys: list[Any]
+    keys: list[Key]
     """The tasks that it had."""
     how: str = ""
     """In words, such as ``was killed by SIGSEGV``; empty while nobody has said."""
 
 
-def in_words(deaths: Iterable[Death]) -> str:
+def in_words(deaths: Iterable[WorkerDeath]) -> str:
     """Return on which nodes workers ended, and how, the first one first."""
     return ", then ".join(f"the worker of {death.node} {death.how or 'vanished'}" for death in deaths)
 
 
-class Blame:
+class FailureAttribution:
     """The blame on one scheduler.
 
     `told` says whether there is a driver that passes on how workers ended, `soon` asks for a call of `judge`.
@@ -63,30 +63,30 @@ class Blame:
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        losses: Losses,
-        constrained: Constrained,
-        report: Report,
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        losses: FailureLog,
+        constrained: ConstrainedQueue,
+        report: EventReporter,
         told: Callable[[], bool],
         soon: Callable[[], None],
     ) -> None:
         self._scheduler, self._roster, self._losses, self._constrained = scheduler, roster, losses, constrained
         self._report, self._told, self._soon = report, told, soon
-        self._open: dict[str, Death] = {}
+        self._open: dict[str, WorkerDeath] = {}
         """Deaths of which it may still turn out that no task did it, by the worker's address."""
-        self._of: dict[Any, list[Death]] = {}
+        self._of: dict[Key, list[WorkerDeath]] = {}
         """By key, the deaths that a task is blamed for."""
         self._early: dict[str, tuple[str, str]] = {}
         """By address: node and last word of workers that the scheduler still believes in."""
-        self.held: dict[Any, bool] = {}
+        self.held: dict[Key, bool] = {}
         """Tasks that have ended one worker too many, and whether one of those turned out not to be their fault."""
 
-    def add(self, place: Place) -> None:
+    def add(self, place: WorkerInfo) -> None:
         """A worker is about to go that nobody expected to; Dask is about to blame its tasks."""
         address, limit = place.address, self._scheduler.allowed_failures
         tasks = list(place.worker.processing)
-        death = Death(place.name, place.worker, time.monotonic(), [ts.key for ts in tasks])
+        death = WorkerDeath(place.name, place.worker, time.monotonic(), [ts.key for ts in tasks])
         self._open[address] = death
         for ts in tasks:
             self._of.setdefault(ts.key, []).append(death)
@@ -130,7 +130,7 @@ class Blame:
             self._of = {key: deaths for key, deaths in self._of.items() if key in self._scheduler.tasks}
         self.judge()
 
-    def _absolve(self, death: Death, cause: str) -> None:
+    def _absolve(self, death: WorkerDeath, cause: str) -> None:
         self._losses.amend(death.node, cause, death.keys)
         for ts in filter(None, map(self._scheduler.tasks.get, death.keys)):
             if death not in (deaths := self._of.get(ts.key, [])):
@@ -157,7 +157,7 @@ class Blame:
                 self._give_up(ts, deaths)
             self._constrained.let_go(ts)
 
-    def _give_up(self, ts: Any, deaths: list[Death]) -> None:
+    def _give_up(self, ts: TaskState, deaths: list[WorkerDeath]) -> None:
         limit = ts.suspicious = self._scheduler.allowed_failures + 1
         error = KilledWorker(ts.key, deaths[-1].worker.clean(), limit - 1)
         text = in_words(deaths)

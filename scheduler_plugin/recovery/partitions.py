@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any
 
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.workers.drain import Draining
-from computemesh.scheduler_plugin.workers.registry import Roster
+from dask.typing import Key
+from distributed.scheduler import Scheduler
+
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.workers.drain import NodeDrainer
+from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
 PATIENCE = 2.0
 """Seconds that a result may take to come after its worker has asked where it is."""
@@ -20,20 +22,20 @@ MISSING = "find-missing"
 """What Dask's worker calls the question; it asks too while those who have a result are merely busy."""
 
 
-class CutOff:
+class PartitionHandler:
     """Moves tasks whose worker cannot have what they need, on one scheduler."""
 
-    def __init__(self, scheduler: Any, roster: Roster, draining: Draining) -> None:
+    def __init__(self, scheduler: Scheduler, roster: WorkerRegistry, draining: NodeDrainer) -> None:
         self._scheduler, self._roster, self._draining = scheduler, roster, draining
         self._answer = scheduler.stream_handlers["request-refresh-who-has"]
-        self.waits: set[tuple[str, Any]] = set()
+        self.waits: set[tuple[str, Key]] = set()
         """Workers with the results that they asked for a moment ago."""
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Hear what workers miss."""
         overrides.entry(self._scheduler.stream_handlers, "request-refresh-who-has", self.asked)
 
-    def asked(self, keys: Iterable[Any], worker: str, stimulus_id: str) -> None:
+    def asked(self, keys: Iterable[Key], worker: str, stimulus_id: str) -> None:
         """A worker asks where results are."""
         keys = list(keys)
         self._answer(keys=keys, worker=worker, stimulus_id=stimulus_id)
@@ -43,7 +45,7 @@ class CutOff:
                 self.waits |= new
                 asyncio.get_running_loop().call_later(PATIENCE, self._look, worker, new)
 
-    def _look(self, worker: str, asked: set[tuple[str, Any]]) -> None:
+    def _look(self, worker: str, asked: set[tuple[str, Key]]) -> None:
         self.waits -= asked
         place, tasks = self._roster.places.get(worker), self._scheduler.tasks
         if place is None:

@@ -15,17 +15,19 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from dask.typing import Key
 from distributed.protocol import pickle as dask_pickle
+from distributed.scheduler import Scheduler, TaskState
 
 from computemesh.exceptions import ComputeMeshError, QuorumError
 from computemesh.models.task_options import Agree, Agreement, packed
 from computemesh.placement.filters import in_words
-from computemesh.scheduler_plugin.diagnostics.attempt_history import End
-from computemesh.scheduler_plugin.placement.constraints import Need, Needs
-from computemesh.scheduler_plugin.placement.queue import Report
-from computemesh.scheduler_plugin.recovery.attempts import Shadows
-from computemesh.scheduler_plugin.recovery.speculation import Replication
-from computemesh.scheduler_plugin.workers.registry import Roster
+from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptOutcome
+from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
+from computemesh.scheduler_plugin.placement.queue import EventReporter
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
+from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
+from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
@@ -37,7 +39,7 @@ COMPARING_SECONDS = 120.0
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class ReplicaResult:
     """One machine's."""
 
     worker: str
@@ -48,13 +50,15 @@ class Result:
     """The results that agree have the same; empty while it is in none."""
 
 
-class Agreeing:
+class ResultComparator:
     """Compares results on one scheduler. At most `largest` bytes are copied for it."""
 
-    def __init__(self, scheduler: Any, largest: int) -> None:
+    def __init__(self, scheduler: Scheduler, largest: int) -> None:
         self._scheduler, self._largest = scheduler, largest
 
-    async def group_of(self, key: Any, new: Result, others: Iterable[Result], agree: Agree | Agreement) -> str | None:
+    async def group_of(
+        self, key: Key, new: ReplicaResult, others: Iterable[ReplicaResult], agree: Agree | Agreement
+    ) -> str | None:
         """Return the group of the first of `others` that agrees with `new`; empty: none does; None: nobody could tell.
 
         Raises:
@@ -74,7 +78,9 @@ class Agreeing:
                 apart.add(other.group)
         return None if unsure else ""
 
-    async def _compared(self, key: Any, one: Result, other: Result, name: str, function: bytes) -> bool | None:
+    async def _compared(
+        self, key: Key, one: ReplicaResult, other: ReplicaResult, name: str, function: bytes
+    ) -> bool | None:
         """Return whether two results agree; None when neither machine could have the other's."""
         small, large = sorted((one, other), key=lambda result: result.size)
         if small.size > self._largest:
@@ -116,23 +122,23 @@ ASKING_SECONDS = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class QuorumDecision:
     """What follows from the digests so far: the `agreed` one; or else whether `more` executions are needed."""
 
     agreed: str = ""
     more: bool = False
 
 
-def verdict(digests: Mapping[str, str], quorum: int, running: int) -> Verdict:
+def verdict(digests: Mapping[str, str], quorum: int, running: int) -> QuorumDecision:
     """Judge the digests by machine, an empty one being still asked for, while `running` executions go on."""
     known = Counter(digest for digest in digests.values() if digest)
     if known:
         digest, count = known.most_common(1)[0]
         if count >= quorum:
-            return Verdict(agreed=digest)
+            return QuorumDecision(agreed=digest)
     most = max(known.values(), default=0)
     coming = running + sum(not digest for digest in digests.values())
-    return Verdict(more=most + coming < quorum)
+    return QuorumDecision(more=most + coming < quorum)
 
 
 @dataclass(slots=True)
@@ -146,33 +152,33 @@ class _Vote:
     """Whether nobody could compare it with another."""
 
 
-class Quorum:
+class QuorumValidator:
     """Holds results back until enough machines agree."""
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        needs: Needs,
-        shadows: Shadows,
-        replication: Replication,
-        agreeing: Agreeing,
-        report: Report,
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        needs: ConstraintIndex,
+        shadows: DuplicateAttempts,
+        replication: SpeculationPolicy,
+        agreeing: ResultComparator,
+        report: EventReporter,
     ) -> None:
         self._scheduler, self._roster, self._needs = scheduler, roster, needs
         self._shadows, self._replication, self._report = shadows, replication, report
         self._agreeing = agreeing
-        self._turns: dict[Any, asyncio.Lock] = {}
+        self._turns: dict[Key, asyncio.Lock] = {}
         """By key: results are compared by functions one after another, so that each meets all before it."""
-        self._votes: dict[Any, dict[str, _Vote]] = {}
+        self._votes: dict[Key, dict[str, _Vote]] = {}
         """By key and worker address."""
         self._asking: set[asyncio.Task[None]] = set()
         shadows.judge = self.hear
 
-    def step(self, key: Any, start: str, finish: str) -> None:
+    def step(self, key: Key, start: str, finish: str) -> None:
         """A task that asks for something took a step."""
         need = self._needs.of.get(key)
-        if finish == "processing" and isinstance(need, Need) and need.spec.quorum > 1:
+        if finish == "processing" and isinstance(need, ConstraintClass) and need.spec.quorum > 1:
             self._shadows.stand_before_dask()
         elif start == "processing":
             self._votes.pop(key, None)
@@ -182,10 +188,10 @@ class Quorum:
         """Return whether any task wants a quorum."""
         return any(need.spec.quorum > 1 for need in self._needs.kinds())
 
-    def hear(self, ts: Any, worker: str, message: dict[str, Any]) -> bool:
+    def hear(self, ts: TaskState, worker: str, message: dict[str, Any]) -> bool:
         """An execution has ended well; return whether its result must wait for others."""
         need = self._needs.of.get(ts.key)
-        if not isinstance(need, Need) or need.spec.quorum < 2:
+        if not isinstance(need, ConstraintClass) or need.spec.quorum < 2:
             return False
         self._votes.setdefault(ts.key, {})[worker] = _Vote(message)
         ws, place = self._scheduler.workers[worker], self._roster.places.get(worker)
@@ -200,7 +206,7 @@ class Quorum:
         asking.add_done_callback(self._asking.discard)
         return True
 
-    async def _ask(self, key: Any, worker: str, run: int) -> None:
+    async def _ask(self, key: Key, worker: str, run: int) -> None:
         try:
             async with asyncio.timeout(ASKING_SECONDS):
                 answer = await self._scheduler.rpc(worker).mesh_digest(key=key)
@@ -212,7 +218,7 @@ class Quorum:
             return
         vote.own, vote.unsure = digest, digest.startswith(UNREAD)
         need = self._needs.of.get(key)
-        if not isinstance(need, Need) or need.spec.agree is None or vote.unsure:
+        if not isinstance(need, ConstraintClass) or need.spec.agree is None or vote.unsure:
             vote.digest = digest
         else:
             async with self._turns.setdefault(key, asyncio.Lock()):
@@ -225,22 +231,22 @@ class Quorum:
                     return
         self._judge(key)
 
-    async def _find_group(self, key: Any, worker: str, vote: _Vote, agree: Agree | Agreement) -> None:
+    async def _find_group(self, key: Key, worker: str, vote: _Vote, agree: Agree | Agreement) -> None:
         """Find a result that agrees with that of `vote`: one of the same contents, else one by the user's function."""
         known = self._votes.get(key, {})
         votes = {other: each for other, each in known.items() if each.digest and not each.own.startswith(UNREAD)}
         same = next((each.digest for each in votes.values() if each.own == vote.own), "")
         if not same:
             there = self._scheduler.workers
-            others = [Result(each, *_size(votes[each])) for each in votes if each in there]
-            group = await self._agreeing.group_of(key, Result(worker, *_size(vote)), others, agree)
+            others = [ReplicaResult(each, *_size(votes[each])) for each in votes if each in there]
+            group = await self._agreeing.group_of(key, ReplicaResult(worker, *_size(vote)), others, agree)
             vote.unsure = group is None
             same = group or vote.own
         vote.digest = same
 
-    def _judge(self, key: Any) -> None:
+    def _judge(self, key: Key) -> None:
         ts, need, votes = self._scheduler.tasks.get(key), self._needs.of.get(key), self._votes.get(key)
-        if ts is None or ts.state != "processing" or not isinstance(need, Need) or not votes:
+        if ts is None or ts.state != "processing" or not isinstance(need, ConstraintClass) or not votes:
             return
         there = set(self._shadows.runs(ts))
         found = verdict(
@@ -257,7 +263,7 @@ class Quorum:
         elif found.more:
             self._give_up(ts, need.spec.quorum)
 
-    def _deliver(self, ts: Any, digest: str, there: set[str]) -> None:
+    def _deliver(self, ts: TaskState, digest: str, there: set[str]) -> None:
         key, votes = ts.key, self._votes[ts.key]
         agreeing = [worker for worker in votes if votes[worker].digest == digest and worker in there]
         if not agreeing:
@@ -279,13 +285,13 @@ class Quorum:
             # Their results are good: the mesh has copies of this one at once.
             self._scheduler.add_keys(worker=worker, keys=[key])
 
-    def _say_odd(self, ts: Any, worker: str, run: int) -> None:
+    def _say_odd(self, ts: TaskState, worker: str, run: int) -> None:
         place = self._roster.places.get(worker)
-        self._shadows.executions.ended(ts, worker, run, End.ODD)
+        self._shadows.executions.ended(ts, worker, run, AttemptOutcome.ODD)
         text = f"{self._name(worker)} came to another result than the others for {ts.key}"
         self._report("quorum-odd", text, place.name if place is not None else "", {"key": str(ts.key)})
 
-    def _give_up(self, ts: Any, quorum: int) -> None:
+    def _give_up(self, ts: TaskState, quorum: int) -> None:
         names = ", ".join(sorted(self._name(worker) for worker in self._votes[ts.key]))
         text = (
             f"{ts.key} ran on {len(self._votes[ts.key])} machines ({names}), and no {quorum} of them came to the same "
@@ -294,7 +300,7 @@ class Quorum:
         )
         self._fail(ts.key, QuorumError(text))
 
-    def _fail(self, key: Any, error: QuorumError) -> None:
+    def _fail(self, key: Key, error: QuorumError) -> None:
         ts = self._scheduler.tasks.get(key)
         if ts is None or ts.state != "processing":
             return

@@ -9,16 +9,18 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any
+
+from dask.typing import Key
+from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh import config
 from computemesh.models.task_options import number_of_machines
 from computemesh.protocol.control import SHARED
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.placement.constraints import Need, Needs, terms_against
-from computemesh.scheduler_plugin.placement.policy import Decisions
-from computemesh.scheduler_plugin.recovery.attempts import Shadows
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex, terms_against
+from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 MOST = 20_000
 """Most results that are copied unasked, the newest: Dask's memory manager looks at each copy every two seconds."""
@@ -29,7 +31,7 @@ AGAIN = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Worth:
+class ReplicationConfig:
     """Which results are copied unasked, from configuration (``computemesh.results``)."""
 
     copies: int = 2
@@ -40,7 +42,7 @@ class Worth:
     """Run time at least: what is quicker is computed again sooner than copied."""
 
     @classmethod
-    def configured(cls) -> Worth:
+    def configured(cls) -> ReplicationConfig:
         """Return what is configured."""
         return cls(int(config.number("results.copies")), config.size("results.small"), config.seconds("results.worth"))
 
@@ -49,33 +51,33 @@ class Worth:
         return self.copies > 1 and size <= self.size and seconds >= self.seconds
 
 
-class Keeping:
+class ResultReplicator:
     """Keeps copies of results on one scheduler. `soon` asks for a call of `copy` in the loop's next turn."""
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        needs: Needs,
-        decisions: Decisions,
-        worth: Worth,
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        needs: ConstraintIndex,
+        decisions: PlacementPolicy,
+        worth: ReplicationConfig,
         soon: Callable[[], None],
     ) -> None:
         self._scheduler, self._roster, self._needs, self._decisions = scheduler, roster, needs, decisions
         self.worth, self._soon = worth, soon
-        self.wanted: dict[Any, int] = {}
+        self.wanted: dict[Key, int] = {}
         """On how many machines a result is to be, by key, oldest first."""
-        self._asked: dict[Any, float] = {}
+        self._asked: dict[Key, float] = {}
         """Of them those that somebody asked for, which count when they are computed anew too; by key, and until when a
         task may be unknown."""
-        self._short: dict[Any, float] = {}
+        self._short: dict[Key, float] = {}
         """Results with fewer copies than wanted, by key, and when one was last asked for."""
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Add the handler ``mesh_keep``."""
         overrides.entry(self._scheduler.handlers, "mesh_keep", self.keep)
 
-    def keep(self, keys: Iterable[Any], copies: int) -> int:
+    def keep(self, keys: Iterable[Key], copies: int) -> int:
         """Have these results on so many machines from now on; return how many they are.
 
         Their tasks may still be to run, and even be under way to the scheduler.
@@ -94,12 +96,12 @@ class Keeping:
         return len(asked)
 
     @property
-    def _tasks(self) -> Any:
+    def _tasks(self) -> dict[Key, TaskState]:
         return self._scheduler.tasks
 
     # ------------------------------------------------------------ what comes and goes
 
-    def finished(self, key: Any, seconds: float) -> None:
+    def finished(self, key: Key, seconds: float) -> None:
         """`key` has come to a result within `seconds`."""
         if key in self._asked:
             self._short[key] = 0.0
@@ -112,12 +114,12 @@ class Keeping:
             return
         self._soon()
 
-    def ended(self, key: Any, forgotten: bool) -> None:
+    def ended(self, key: Key, forgotten: bool) -> None:
         """The result of `key` is not there any more, nor to come if `forgotten`."""
         if forgotten or key not in self._asked:
             self._let_go(key)
 
-    def _let_go(self, key: Any) -> None:
+    def _let_go(self, key: Key) -> None:
         self.wanted.pop(key, None)
         self._short.pop(key, None)
         self._asked.pop(key, None)
@@ -134,7 +136,7 @@ class Keeping:
 
     # ------------------------------------------------------------ copying
 
-    def is_kept(self, ts: Any, dropping: int) -> bool:
+    def is_kept(self, ts: TaskState, dropping: int) -> bool:
         """Return whether no copy of a result may go, while `dropping` of them already do."""
         copies = self.wanted.get(ts.key, 1)
         return copies > 1 and len(ts.who_has or ()) - dropping <= copies
@@ -142,7 +144,7 @@ class Keeping:
     def copy(self) -> None:
         """Ask for what is missing of copies, one more of each result at a time."""
         now, tasks = time.monotonic(), self._tasks
-        orders: dict[str, list[Any]] = {}
+        orders: dict[str, list[Key]] = {}
         for key, asked in list(self._short.items()):
             ts = tasks.get(key)
             if ts is None:
@@ -156,7 +158,7 @@ class Keeping:
         for address, keys in orders.items():
             self._scheduler.request_acquire_replicas(address, keys, stimulus_id=f"mesh-keep-{time.time()}")
 
-    def _recipient(self, ts: Any) -> Any:
+    def _recipient(self, ts: TaskState) -> WorkerState | None:
         """Return the worker that a copy goes to: on another machine, else nobody."""
         places = self._roster.places
         there = [(ws, place.node.facts) for ws in ts.who_has if (place := places.get(ws.address)) and place.node]
@@ -164,9 +166,9 @@ class Keeping:
         machines = {(facts.hostname, ws.host) for ws, facts in there if facts.hostname}
         sites = {facts.site for _, facts in there} - {""}
         need = self._needs.of.get(ts.key)
-        need = need if isinstance(need, Need) else None
+        need = need if isinstance(need, ConstraintClass) else None
 
-        def takes(place: Place | None) -> bool:
+        def takes(place: WorkerInfo | None) -> bool:
             if place is None or place.gates or terms_against(need, place.node):
                 return False
             return place.node is None or (place.node.facts.hostname, place.worker.host) not in machines
@@ -174,7 +176,7 @@ class Keeping:
         pool = self._decisions.sampled(self._scheduler.running - ts.who_has)
         fitting = [ws for ws in pool if takes(places.get(ws.address))]
 
-        def cost(ws: Any) -> tuple[float, ...]:
+        def cost(ws: WorkerState) -> tuple[float, ...]:
             node = places[ws.address].node
             near = node is not None and node.facts.site in sites
             return near, ws.nbytes, places[ws.address].penalty
@@ -185,22 +187,26 @@ class Keeping:
 # Where copies of results go, and which of them stay: what the mesh asks of Dask's active memory manager.
 
 
-class Copies:
+class ReplicaPlacement:
     """Overrides of the memory manager on one scheduler."""
 
-    def __init__(self, scheduler: Any, roster: Roster, shadows: Shadows, keeping: Keeping) -> None:
+    def __init__(
+        self, scheduler: Scheduler, roster: WorkerRegistry, shadows: DuplicateAttempts, keeping: ResultReplicator
+    ) -> None:
         self._scheduler, self._roster, self._shadows, self._keeping = scheduler, roster, shadows, keeping
         self._amm = scheduler.extensions.get("amm")
         if self._amm is not None:
             self._recipient, self._dropper = self._amm._find_recipient, self._amm._find_dropper
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Put the overrides on, where the scheduler has a memory manager."""
         if self._amm is not None:
             overrides.method(self._amm, "_find_recipient", self.find_recipient)
             overrides.method(self._amm, "_find_dropper", self.find_dropper)
 
-    def find_recipient(self, ts: Any, candidates: Any, pending_repl: Any) -> Any:
+    def find_recipient(
+        self, ts: TaskState, candidates: set[WorkerState] | None, pending_repl: set[WorkerState]
+    ) -> WorkerState | None:
         """Return who gets a copy of a result: among those that Dask would take, one of the better half."""
         if not self._roster.awake:
             return self._recipient(ts, candidates, pending_repl)
@@ -213,7 +219,9 @@ class Copies:
             free = free[: (len(free) + 1) // 2]
         return self._recipient(ts, set(free) if free else pool, pending_repl)
 
-    def find_dropper(self, ts: Any, candidates: Any, pending_drop: Any) -> Any:
+    def find_dropper(
+        self, ts: TaskState, candidates: set[WorkerState] | None, pending_drop: set[WorkerState]
+    ) -> WorkerState | None:
         """Return who drops its copy of a result; nobody of what a notebook shares with all that it sends.
 
         Dask would drop it between two cells, and send it to the same machines once more. A copy that is kept against

@@ -6,16 +6,17 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from statistics import median
-from typing import Any
 
+from dask.typing import Key
 from distributed import metrics
+from distributed.scheduler import Scheduler, TaskState
 
 from computemesh import config
 from computemesh.models.node import Harvest, Health
 from computemesh.models.task_annotations import Reader
-from computemesh.scheduler_plugin.placement.constraints import Need, Needs
-from computemesh.scheduler_plugin.recovery.attempts import Shadows
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 REMEMBERED = 101
 """Run times of a prefix that its median is taken from."""
@@ -28,7 +29,7 @@ AT_ONCE = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
+class SpeculationConfig:
     """When a task counts as a straggler, from configuration (``computemesh.speculation``)."""
 
     factor: float = 1.5
@@ -39,44 +40,44 @@ class Patience:
     """Tasks of plain Dask too, not only those of `@mesh.task` and ``%%mesh``."""
 
     @classmethod
-    def configured(cls) -> Patience:
+    def configured(cls) -> SpeculationConfig:
         """Return what is configured."""
         factor, least = config.number("speculation.factor"), config.seconds("speculation.least")
         return cls(factor, least, bool(config.value("speculation.all-tasks")))
 
 
-def is_straggler(elapsed: float, known: Iterable[float], patience: Patience) -> bool:
+def is_straggler(elapsed: float, known: Iterable[float], patience: SpeculationConfig) -> bool:
     """Return whether a task that runs for `elapsed` seconds is late, given run times of others of its prefix."""
     times = tuple(known)
     return len(times) >= ENOUGH and elapsed > max(patience.least, patience.factor * median(times))
 
 
-class Replication:
+class SpeculationPolicy:
     """Decides which tasks get shadows. `soon` asks for a call of `replenish` in the loop's next turn."""
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        needs: Needs,
-        shadows: Shadows,
-        patience: Patience,
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        needs: ConstraintIndex,
+        shadows: DuplicateAttempts,
+        patience: SpeculationConfig,
         soon: Callable[[], None],
     ) -> None:
         self._scheduler, self._roster, self._needs, self._shadows = scheduler, roster, needs, shadows
         self._patience, self._soon = patience, soon
         self._reader = Reader()
-        self._short: dict[Any, None] = {}
+        self._short: dict[Key, None] = {}
         """Tasks that run on fewer machines than they ask for, by key, oldest first."""
-        self.further: dict[Any, int] = {}
+        self.further: dict[Key, int] = {}
         """How many more executions than it asked for a task needs until its results agree, by key."""
-        self.moving: Collection[Any] = ()
+        self.moving: Collection[Key] = ()
         """Tasks that are on their way to another machine, by key."""
         self.leave: Callable[[], None] = lambda: None
         """Sends running tasks away from machines that should not have them."""
-        self.imaged: Collection[Any] = ()
+        self.imaged: Collection[Key] = ()
         """Tasks of which there is an image: they go on from that, and need not begin anew beside a late one."""
-        self.slowed: Collection[Any] = ()
+        self.slowed: Collection[Key] = ()
         """Tasks that somebody has slowed or paused: their being late says nothing of their machines."""
         self._times: dict[str, deque[float]] = {}
 
@@ -91,7 +92,7 @@ class Replication:
 
     # ------------------------------------------------------------ replicas
 
-    def step(self, key: Any, finish: str) -> None:
+    def step(self, key: Key, finish: str) -> None:
         """A task that asks for something went to `finish`."""
         if finish == "processing":
             if self.wanted(key) > 1:
@@ -100,15 +101,15 @@ class Replication:
             self._short.pop(key, None)
             self.further.pop(key, None)
 
-    def is_short(self, key: Any) -> None:
+    def is_short(self, key: Key) -> None:
         """`key` should run on one machine more."""
         self._short[key] = None
         self._soon()
 
-    def wanted(self, key: Any) -> int:
+    def wanted(self, key: Key) -> int:
         """Return on how many machines `key` is to run."""
         need = self._needs.of.get(key)
-        asked = need.spec.copies if isinstance(need, Need) else 1
+        asked = need.spec.copies if isinstance(need, ConstraintClass) else 1
         return asked + self.further.get(key, 0)
 
     def replenish(self) -> None:
@@ -135,7 +136,7 @@ class Replication:
 
     # ------------------------------------------------------------ silent machines
 
-    def fell_silent(self, place: Place) -> bool:
+    def fell_silent(self, place: WorkerInfo) -> bool:
         """Double all that a machine was given if it is merely silent; return whether it is."""
         if place.node is None or place.node.health is not Health.SUSPECTED:
             return False
@@ -146,15 +147,15 @@ class Replication:
                 self._shadows.add(ts)
         return True
 
-    def may_run_twice(self, ts: Any) -> bool:
+    def may_run_twice(self, ts: TaskState) -> bool:
         """Return whether nothing forbids a second execution of `ts` beside its first, such as its way elsewhere."""
         if ts.key in self.moving:
             return False
         need = self._needs.of.get(ts.key)
-        spec = need.spec if isinstance(need, Need) else self._reader.spec_of(ts.run_spec, ts.annotations)
+        spec = need.spec if isinstance(need, ConstraintClass) else self._reader.spec_of(ts.run_spec, ts.annotations)
         return bool(spec.speculation)
 
-    def may_go_on_twice(self, ts: Any) -> bool:
+    def may_go_on_twice(self, ts: TaskState) -> bool:
         """Return whether a run of `ts` on a machine that is back may go on beside the one that has begun since.
 
         Not where that went on from an image: of two copies of one process nobody could tell what each has said.
@@ -182,7 +183,7 @@ class Replication:
         if not s.idle_task_count or s.queued or not self._times:
             return
         now = metrics.time()
-        late: list[tuple[float, int, Any]] = []
+        late: list[tuple[float, int, TaskState]] = []
         for ws in s.workers.values():
             place = self._roster.places.get(ws.address)
             frozen = place is not None and place.node is not None and place.node.harvest is Harvest.SUSPENDED

@@ -21,12 +21,12 @@ import dask
 from distributed import Scheduler
 
 from computemesh.exceptions import ComputeMeshError
-from computemesh.scheduler_plugin.compat.patches import Overrides
+from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.plugin import MeshPlugin
-from computemesh.scheduler_plugin.server.auth import Delegating
-from computemesh.scheduler_plugin.server.dashboard import Plots
+from computemesh.scheduler_plugin.server.auth import DelegationHandler
+from computemesh.scheduler_plugin.server.dashboard import DaskDashboardServer
 from computemesh.scheduler_plugin.server.driver_connection import LOG_FORMAT, Link
-from computemesh.scheduler_plugin.workers.reconnect import Returning
+from computemesh.scheduler_plugin.workers.reconnect import ReconnectHandler
 from computemesh.security.allowlist import Allowlist
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import load_identity
@@ -75,7 +75,7 @@ async def collect_in_pauses() -> None:
         before = time.process_time()
 
 
-class SilentScheduler(Scheduler):
+class SchedulerWithoutHttp(Scheduler):
     """Dask's scheduler without its plain HTTP port, which it opens even when its dashboard is off."""
 
     def start_http_server(self, *_: Any, **__: Any) -> None:
@@ -104,7 +104,7 @@ async def serve(
     await link.open(link_socket)
     protocol, _, where = listen.partition("://")
     host, _, port = where.rpartition(":")
-    kind = SilentScheduler if dashboard is None else Scheduler
+    kind = SchedulerWithoutHttp if dashboard is None else Scheduler
     scheduler = kind(
         protocol=protocol,
         host=host.strip("[]") or None,
@@ -114,16 +114,16 @@ async def serve(
         dashboard_address=f"127.0.0.1:{dashboard or 0}",
         preload=[],
     )
-    delegating = Delegating(scheduler, plugin.people, link.delegate)
+    delegating = DelegationHandler(scheduler, plugin.people, link.delegate)
     guard.on_client = delegating.on_client
     guard.install(scheduler)
-    plots = None if plots_socket is None else Plots(scheduler, plots_socket)
+    plots = None if plots_socket is None else DaskDashboardServer(scheduler, plots_socket)
     if plots is not None:
         link.plots = plots.names
     async with scheduler:
         await scheduler.register_scheduler_plugin(plugin, idempotent=True)
-        delegating.install(Overrides())
-        Returning(scheduler, plugin.taking_up.wants).install(Overrides())
+        delegating.install(PatchSet())
+        ReconnectHandler(scheduler, plugin.taking_up.wants).install(PatchSet())
         collecting = asyncio.create_task(collect_in_pauses())
         link.started(scheduler.address)
         ending = asyncio.create_task(_until_told())

@@ -6,10 +6,14 @@ import itertools
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from dask.typing import Key
+from distributed.comm import Comm
+from distributed.scheduler import Scheduler, TaskState
+
 from computemesh.exceptions import ComputeMeshError
 from computemesh.protocol.control import SECEDE
 from computemesh.runtime.output import topic_of
-from computemesh.scheduler_plugin.compat.patches import Overrides
+from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.security.certificates import Peer, Role, peer_behind
 
 LOOKED_AT = 10_000
@@ -18,21 +22,21 @@ BRANCHES = 10
 """Dependents of one task that are followed where any of them will do."""
 
 
-def tell_users(scheduler: Any, ts: Any, text: str) -> None:
+def tell_users(scheduler: Scheduler, ts: TaskState, text: str) -> None:
     """Say something of a task in the notebooks that want its result."""
     for client in ts.who_wants or ():
         scheduler.log_event(topic_of(client.client_key), {"of": str(ts.key), "text": text})
 
 
-class People:
+class ClientUsers:
     """The people of one scheduler's clients; nobody is known where there are no certificates."""
 
     def __init__(self) -> None:
         self._behind: dict[str, Peer] = {}
-        self.sender: Callable[[Any], str] = lambda ts: ""
+        self.sender: Callable[[TaskState], str] = lambda ts: ""
         """Returns who sent a task, asked where nobody wants it: the notebook of a job that is kept may have ended."""
 
-    def is_behind(self, client: str, peer: Peer, scheduler: Any) -> None:
+    def is_behind(self, client: str, peer: Peer, scheduler: Scheduler) -> None:
         """A client is being registered by `peer`."""
         if len(self._behind) > 2 * len(scheduler.clients) + 100:
             self._behind = {key: who for key, who in self._behind.items() if key in scheduler.clients}
@@ -47,7 +51,7 @@ class People:
         peer = self._behind.get(client)
         return peer.name if peer is not None and peer.role in (Role.USER, Role.ADMIN) else ""
 
-    def of_task(self, ts: Any) -> frozenset[str]:
+    def of_task(self, ts: TaskState) -> frozenset[str]:
         """Return the names of those who want the task's result or one that depends on it."""
         seen, waiting = {ts}, [ts]
         found: set[str] = set()
@@ -59,12 +63,12 @@ class People:
             waiting += further
         return frozenset(found or filter(None, [self.sender(ts)]))
 
-    def for_whom(self, ts: Any) -> frozenset[str]:
+    def for_whom(self, ts: TaskState) -> frozenset[str]:
         """Return the names of those who want the task's own result; where nobody does, of one who wants a later one."""
         direct = {name for client in ts.who_wants or () if (name := self.of_client(client.client_key))}
         return frozenset(direct or filter(None, [self.first_of_task(ts)]))
 
-    def first_of_task(self, ts: Any) -> str:
+    def first_of_task(self, ts: TaskState) -> str:
         """Return the name of one who wants what the task leads to; the nearest is found in a few steps."""
         seen, waiting = {ts}, [ts]
         while waiting and len(seen) < LOOKED_AT:
@@ -85,15 +89,15 @@ Grant = Callable[[str, str, str, str], Awaitable[dict[str, Any]]]
 """Called with user, node, key and signing request; returns `certificate` and `serial`."""
 
 
-class Delegating:
+class DelegationHandler:
     """Scheduler handler ``mesh_delegate``."""
 
-    def __init__(self, scheduler: Any, people: People, grant: Grant) -> None:
+    def __init__(self, scheduler: Scheduler, people: ClientUsers, grant: Grant) -> None:
         self._scheduler, self._people, self._grant = scheduler, people, grant
-        self._tasks: dict[int, Any] = {}
+        self._tasks: dict[int, Key] = {}
         """Keys of running tasks that were granted a certificate, by its serial number."""
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Add the handler."""
         overrides.entry(self._scheduler.handlers, "mesh_delegate", self.delegate)
 
@@ -105,7 +109,7 @@ class Delegating:
         if ws is not None:
             self._scheduler.stream_comms[ws.address].send({"op": SECEDE, "key": ts.key})
 
-    async def delegate(self, comm: Any, key: Any, request: str) -> dict[str, Any]:
+    async def delegate(self, comm: Comm, key: Key, request: str) -> dict[str, Any]:
         """Answer a node: the user's name and a certificate for the key in `request`, or ``error`` in words."""
         try:
             node = peer_behind(comm)
@@ -120,7 +124,7 @@ class Delegating:
         self._tasks[int(granted["serial"])] = key
         return {"user": user, "certificate": granted["certificate"], "error": ""}
 
-    def _user_of(self, key: Any, node: Peer | None) -> str:
+    def _user_of(self, key: Key, node: Peer | None) -> str:
         """Return for whom `node` runs the task.
 
         Raises:

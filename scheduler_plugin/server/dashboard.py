@@ -10,6 +10,7 @@ import socket
 from importlib import import_module
 from typing import Any
 
+from distributed.scheduler import Scheduler
 from tornado.httpserver import HTTPServer
 
 from computemesh.exceptions import ComputeMeshError
@@ -18,10 +19,10 @@ PREFIX = "/individual-"
 """Of the pages that show one plot each."""
 
 
-class Plots:
+class DaskDashboardServer:
     """The plots of one scheduler, served on `listener` from the first question on."""
 
-    def __init__(self, scheduler: Any, listener: socket.socket) -> None:
+    def __init__(self, scheduler: Scheduler, listener: socket.socket) -> None:
         self._scheduler, self._socket = scheduler, listener
         listener.setblocking(False)
         self._opening = asyncio.Lock()
@@ -62,7 +63,7 @@ class Plots:
 # What Dask tells Prometheus of its scheduler. The mesh's opens no HTTP port, so the driver's page shows it too.
 
 
-def dask_metrics(scheduler: Any) -> str:
+def dask_metrics(scheduler: Scheduler) -> str:
     """Return Dask's own metrics of `scheduler` in Prometheus' text format."""
     from distributed.http.scheduler.prometheus.core import COLLECTORS
     from prometheus_client import CollectorRegistry, generate_latest

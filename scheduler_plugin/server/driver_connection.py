@@ -40,7 +40,7 @@ from computemesh.protocol.control import (
     plain,
 )
 from computemesh.scheduler_plugin.plugin import MeshPlugin
-from computemesh.scheduler_plugin.workers.registry import Place
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
@@ -291,7 +291,7 @@ class Link:
         except ConnectionError:
             pass  # the reading side sees the same end and says so
 
-    def _on_worker(self, place: Place, gone: bool) -> None:
+    def _on_worker(self, place: WorkerInfo, gone: bool) -> None:
         speed = self._observed(place.name)
         self._told[place.name] = speed
         self._send(WorkerSeen(node=place.name, address=place.address, gone=gone, speed=speed))

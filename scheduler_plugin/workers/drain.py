@@ -7,10 +7,12 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from dask.typing import Key
 from distributed.active_memory_manager import ActiveMemoryManagerExtension, RetireWorker
+from distributed.scheduler import Scheduler, TaskState, WorkerState
 
-from computemesh.scheduler_plugin.placement.policy import Decisions
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 POLL = 0.1
 """Seconds between looks at whether a draining worker's results have been copied, which Dask does not announce."""
@@ -20,14 +22,14 @@ REFUSALS = 5
 """Rounds in a row without anybody to take a result after which it is left where it is, and counted."""
 
 
-class Draining:
+class NodeDrainer:
     """Empties nodes."""
 
     def __init__(
         self,
-        scheduler: Any,
-        roster: Roster,
-        decisions: Decisions,
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        decisions: PlacementPolicy,
         stealing: Callable[[], Any],
     ) -> None:
         self._scheduler, self._roster, self._decisions = scheduler, roster, decisions
@@ -35,16 +37,16 @@ class Draining:
         self._noticed = asyncio.Event()
         self.going_on = 0
         """Drains that wait for tasks to end."""
-        self.stuck: dict[Any, Place] = {}
+        self.stuck: dict[Key, WorkerInfo] = {}
         """Tasks on gated nodes that nobody had room for, or that could not be moved just then, by key."""
-        self._choosy: set[Any] = set()
+        self._choosy: set[WorkerState] = set()
         """Workers whose owners' terms were acted on."""
 
     def notice(self) -> None:
         """A task has left some worker, or a worker the mesh."""
         self._noticed.set()
 
-    def move_queued(self, place: Place) -> int:
+    def move_queued(self, place: WorkerInfo) -> int:
         """Ask the worker for every task that it has not begun, each for the best other one; return how many.
 
         The worker refuses what it already executes, so nothing runs twice.
@@ -55,7 +57,7 @@ class Draining:
             [ts for ts in tasks if ts not in place.worker.long_running and not ts.actor],
         )
 
-    def look(self, places: list[Place]) -> None:
+    def look(self, places: list[WorkerInfo]) -> None:
         """Move what has not begun from where its owner lets it run no longer."""
         for place in places:
             ws = place.worker
@@ -76,10 +78,10 @@ class Draining:
             if place.gates or place.worker not in self._decisions.open_to(ts):
                 self.move(place, [ts])
 
-    def move(self, place: Place, tasks: list[Any]) -> int:
+    def move(self, place: WorkerInfo, tasks: list[TaskState]) -> int:
         """Ask the worker for `tasks`, each for the best other one; return how many may move."""
         ws, moved = place.worker, 0
-        coming: dict[Any, int] = {}
+        coming: dict[WorkerState, int] = {}
         for ts in tasks:
             thief = self._thief(ts, ws, coming)
             if thief is None or self._stealing().move_task_request(ts, ws, thief) == "in-flight":
@@ -89,11 +91,11 @@ class Draining:
             moved += 1
         return moved
 
-    def _thief(self, ts: Any, victim: Any, coming: Mapping[Any, int]) -> Any:
+    def _thief(self, ts: TaskState, victim: WorkerState, coming: Mapping[WorkerState, int]) -> WorkerState | None:
         pool = self._decisions.open_to(ts, but=victim)
         looked_at = self._decisions.sampled(pool)
 
-        def cost(ws: Any) -> tuple[float, ...]:
+        def cost(ws: WorkerState) -> tuple[float, ...]:
             first, *rest = self._decisions.worker_objective(ts, ws)
             return (
                 first + coming.get(ws, 0) * self._decisions.duration(ts) / ws.nthreads,
@@ -139,10 +141,10 @@ class Draining:
         found = self.left_at(name)
         return {**found, "empty": not found["running"] and not found["left"]}
 
-    def _there(self, place: Place) -> bool:
+    def _there(self, place: WorkerInfo) -> bool:
         return self._scheduler.workers.get(place.address) is place.worker
 
-    async def _copy_results(self, place: Place) -> None:
+    async def _copy_results(self, place: WorkerInfo) -> None:
         amm = ActiveMemoryManagerExtension(self._scheduler, policies=set(), register=False, start=False)
         policy = RetireWorker(place.address)
         amm.add_policy(policy)

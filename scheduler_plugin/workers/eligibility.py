@@ -11,29 +11,30 @@ from collections.abc import Callable
 from typing import Any
 
 from distributed.core import Status
+from distributed.scheduler import Scheduler, WorkerState
 
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 _STIMULUS = "mesh-gate-"
 
 
-class Gating:
+class EligibilityFilter:
     """Keeps the scheduler's view of each worker's status in line with its node's gates."""
 
-    def __init__(self, scheduler: Any, roster: Roster, on_closed: Callable[[Place], None]) -> None:
+    def __init__(self, scheduler: Scheduler, roster: WorkerRegistry, on_closed: Callable[[WorkerInfo], None]) -> None:
         self._scheduler, self._roster, self._on_closed = scheduler, roster, on_closed
         self._count = itertools.count()
         self._reported = scheduler.stream_handlers["worker-status-change"]
         self._rebalance = scheduler.handlers["rebalance"]
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Hear what workers report, keep Dask's rebalance off gated nodes, and open all gates at the end."""
         overrides.on_removal(self._open_all)
         overrides.entry(self._scheduler.stream_handlers, "worker-status-change", self.on_report)
         overrides.entry(self._scheduler.handlers, "rebalance", self.rebalance)
 
-    def apply(self, places: list[Place]) -> None:
+    def apply(self, places: list[WorkerInfo]) -> None:
         """Pause and wake workers as their nodes' gates say."""
         for place in places:
             ws = place.worker
@@ -43,7 +44,7 @@ class Gating:
             elif ws.status == Status.paused and not place.gates and place.reported == "running":
                 self._set(ws, Status.running)
 
-    def on_report(self, status: Any, worker: Any, stimulus_id: str) -> None:
+    def on_report(self, status: Any, worker: WorkerState, stimulus_id: str) -> None:
         """A worker says how it is."""
         name = worker if isinstance(worker, str) else worker.address
         place = self._roster.places.get(name)
@@ -51,7 +52,7 @@ class Gating:
             place.reported = status if isinstance(status, str) else status.name
         self._reported(status=status, worker=worker, stimulus_id=stimulus_id)
 
-    def on_log_event(self, topic: str, message: Any) -> None:
+    def on_log_event(self, topic: str, message: object) -> None:
         """Called by Dask's event log, in the middle of each change of status: close the gate again at once."""
         if not isinstance(message, dict) or message.get("action") != "worker-status-change":
             return
@@ -69,7 +70,7 @@ class Gating:
             workers = [address for address in chosen if s.workers.get(address) in s.running]
         return await self._rebalance(keys=keys, workers=workers, stimulus_id=stimulus_id)
 
-    def _set(self, ws: Any, status: Status) -> None:
+    def _set(self, ws: WorkerState, status: Status) -> None:
         self._scheduler.handle_worker_status_change(status, ws, f"{_STIMULUS}{next(self._count)}")
 
     def _open_all(self) -> None:

@@ -5,27 +5,29 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from distributed.scheduler import Scheduler, WorkerState
+
 from computemesh.exceptions import DriverError
 from computemesh.models.node import Node, NodeFacts, Sample
 from computemesh.protocol.control import typed
-from computemesh.scheduler_plugin.compat.patches import Overrides
+from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.workers import external_monitor as foreign
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
 
-class ForeignFeed:
+class HeartbeatReader:
     """Node data from heartbeats. Where a driver gives the nodes, only the workers' executors are read."""
 
-    def __init__(self, scheduler: Any, roster: Roster) -> None:
+    def __init__(self, scheduler: Scheduler, roster: WorkerRegistry) -> None:
         self._scheduler, self._roster = scheduler, roster
         self._heartbeat = scheduler.handlers["heartbeat_worker"]
         self._found: dict[str, Node] = {}
         self._dirty = False
         self.sampling = False
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Look at each heartbeat after Dask has."""
         overrides.entry(self._scheduler.handlers, "heartbeat_worker", self._on_heartbeat)
 
@@ -36,7 +38,7 @@ class ForeignFeed:
         self.sampling = True
         cloudpickle.register_pickle_by_value(foreign)
         try:
-            plugin = cloudpickle.dumps(foreign.Sampler())
+            plugin = cloudpickle.dumps(foreign.ExternalWorkerMonitor())
         finally:
             cloudpickle.unregister_pickle_by_value(foreign)
         await self._scheduler.register_worker_plugin(None, plugin, foreign.NAME, idempotent=True)
@@ -54,7 +56,7 @@ class ForeignFeed:
             self.take(ws)
         return reply
 
-    def take(self, ws: Any) -> None:
+    def take(self, ws: WorkerState) -> None:
         """Read the newest heartbeat of one worker."""
         said = ws.metrics.get("mesh")
         if not isinstance(said, dict):
@@ -84,7 +86,7 @@ class ForeignFeed:
             self._dirty = False
             self._roster.set_nodes(self._found.values())
 
-    def forget(self, place: Place) -> None:
+    def forget(self, place: WorkerInfo) -> None:
         """A worker has gone."""
         if self._found.pop(place.name, None) is not None:
             self._dirty = True

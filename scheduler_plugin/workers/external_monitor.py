@@ -14,18 +14,19 @@ import sys
 import time
 from typing import Any
 
+from distributed import Worker
 from distributed.diagnostics.plugin import WorkerPlugin
 
 NAME = "computemesh-sampler"
 
 
-class Sampler(WorkerPlugin):
+class ExternalWorkerMonitor(WorkerPlugin):
     """Adds `mesh` to the worker's heartbeat metrics: facts and the newest sample, at most once a second."""
 
     name = NAME
     idempotent = True
 
-    def setup(self, worker: Any) -> None:
+    def setup(self, worker: Worker) -> None:
         """Called by Dask with the worker."""
         import psutil
 
@@ -39,14 +40,14 @@ class Sampler(WorkerPlugin):
         self._taken = 0.0
         worker.metrics["mesh"] = self._metrics
 
-    def teardown(self, worker: Any) -> None:
+    def teardown(self, worker: Worker) -> None:
         """Called by Dask when the plugin is taken off."""
         if self._before is not None:
             worker.metrics["mesh"] = self._before
         else:
             worker.metrics.pop("mesh", None)
 
-    def _metrics(self, worker: Any) -> dict[str, Any]:
+    def _metrics(self, worker: Worker) -> dict[str, Any]:
         now = time.monotonic()
         if not self._newest or now - self._taken >= 1.0:
             self._taken = now
@@ -54,7 +55,7 @@ class Sampler(WorkerPlugin):
         before = self._before(worker) if callable(self._before) else {}
         return {**(before or {}), "node": self._newest}
 
-    def _facts(self, worker: Any) -> dict[str, Any]:
+    def _facts(self, worker: Worker) -> dict[str, Any]:
         memory = self._psutil.virtual_memory().total
         return {
             "name": str(worker.name),

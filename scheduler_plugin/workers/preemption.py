@@ -12,12 +12,13 @@ from collections.abc import Callable
 from typing import Any
 
 from distributed import metrics
+from distributed.scheduler import Scheduler, TaskState
 
 from computemesh.models.node import Harvest, Health, Node
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.diagnostics.failures import Losses, cause_of
-from computemesh.scheduler_plugin.recovery.failure_attribution import Blame, expected_to_go
-from computemesh.scheduler_plugin.workers.registry import Place, Roster
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.diagnostics.failures import FailureLog, cause_of
+from computemesh.scheduler_plugin.recovery.failure_attribution import FailureAttribution, expected_to_go
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 GIVEN_BACK = frozenset({Harvest.EVICTING, Harvest.OWNER, Harvest.IDLE})
 SILENT_SECONDS = 8.0
@@ -37,14 +38,19 @@ def is_gone(node: Node | None, silence: float) -> bool:
     return node is not None and node.health is Health.DEAD and silence > SILENT_SECONDS
 
 
-class Preemption:
+class PreemptionHandler:
     """Removes the workers of machines that are given back or gone, on one scheduler.
 
     `may_run_twice` says of a task whether it may begin elsewhere though its first worker may have begun it.
     """
 
     def __init__(
-        self, scheduler: Any, roster: Roster, losses: Losses, blame: Blame, may_run_twice: Callable[[Any], bool]
+        self,
+        scheduler: Scheduler,
+        roster: WorkerRegistry,
+        losses: FailureLog,
+        blame: FailureAttribution,
+        may_run_twice: Callable[[TaskState], bool],
     ) -> None:
         self._scheduler, self._roster, self._losses, self._blame = scheduler, roster, losses, blame
         self._may_run_twice = may_run_twice
@@ -55,7 +61,7 @@ class Preemption:
         self._named: set[str] = set()
         """Nodes that have named their worker: only such a one can take it away."""
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """See to it that no task is blamed for its machine's owner."""
         overrides.method(self._scheduler, "remove_worker", self.remove_worker)
 
@@ -69,7 +75,7 @@ class Preemption:
             self._blame.add(place)
         return await self._stock(address, stimulus_id=stimulus_id, expected=expected, close=close)
 
-    def look(self, places: list[Place]) -> None:
+    def look(self, places: list[WorkerInfo]) -> None:
         """Remove the workers of those nodes that have given them back."""
         for place in places:
             if place.node is not None and place.node.worker:
@@ -78,7 +84,7 @@ class Preemption:
                 self._named.discard(place.name)
                 self._remove(place)
 
-    def _remove(self, place: Place, *, gone: bool = False) -> None:
+    def _remove(self, place: WorkerInfo, *, gone: bool = False) -> None:
         if place.address not in self._scheduler.workers:
             return
         removal = asyncio.ensure_future(self._removed(place.address, gone))
@@ -95,7 +101,7 @@ class Preemption:
             # Dask would read on: a worker that wakes would speak of what it does not have any more.
             stream.abort()
 
-    def _take_queue(self, place: Place) -> None:
+    def _take_queue(self, place: WorkerInfo) -> None:
         """Place anew what a worker has not begun that was frozen in the middle of a word.
 
         Should it have begun one after all, that run ends when it wakes, and its result is too old to count.

@@ -12,11 +12,15 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from dask.typing import Key
+from distributed.comm import Comm
+from distributed.scheduler import Scheduler, TaskState, WorkerState
+
 from computemesh.protocol.control import STILL_RUNS
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.diagnostics.failures import Losses
-from computemesh.scheduler_plugin.recovery.attempts import Shadows, in_capsule
-from computemesh.scheduler_plugin.workers.registry import Place
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.diagnostics.failures import FailureLog
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, in_capsule
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo
 from computemesh.security.certificates import peer_behind
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
@@ -26,21 +30,27 @@ LATER = frozenset({"waiting", "queued", "no-worker"})
 """States of a task that has not begun anew: Dask may yet send it to where it still runs."""
 
 
-class TakingUp:
+class TaskReattachment:
     """The tasks of workers that went, until these are back, on one scheduler.
 
     `may_run_twice` says of a task whether it may go on there although it has begun elsewhere.
     """
 
-    def __init__(self, scheduler: Any, shadows: Shadows, losses: Losses, may_run_twice: Callable[[Any], bool]) -> None:
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        shadows: DuplicateAttempts,
+        losses: FailureLog,
+        may_run_twice: Callable[[TaskState], bool],
+    ) -> None:
         self._scheduler, self._shadows, self._losses = scheduler, shadows, losses
         self._may_run_twice = may_run_twice
-        self._left: dict[str, dict[Any, Any]] = {}
+        self._left: dict[str, dict[Key, TaskState]] = {}
         """By node, what its last worker had: Dask's tasks by key. One that is sent anew under a key is another task."""
-        self._back: dict[Any, tuple[Any, Any]] = {}
+        self._back: dict[Key, tuple[TaskState, WorkerState]] = {}
         """By key: a task that still runs on a worker that is back, and that worker."""
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Hear of workers that go before anybody else does."""
         s = self._scheduler
         stock = s.remove_worker
@@ -52,7 +62,7 @@ class TakingUp:
         overrides.method(s, "remove_worker", remove_worker)
         overrides.entry(s.handlers, "mesh_still_wanted", self.asked)
 
-    def _leaves(self, ws: Any) -> None:
+    def _leaves(self, ws: WorkerState) -> None:
         if ws is None:
             return
         tasks = self._scheduler.tasks
@@ -60,7 +70,7 @@ class TakingUp:
         if had := {ts.key: ts for ts in ws.processing} | shadows:
             self._left[str(ws.name)] = had
 
-    async def asked(self, comm: Any, node: str, keys: Iterable[Any]) -> bool:
+    async def asked(self, comm: Comm, node: str, keys: Iterable[Key]) -> bool:
         """Answer a node whose worker has lost its connection whether it should keep what runs there."""
         peer = peer_behind(comm)
         if peer is not None and peer.name != node:
@@ -68,7 +78,7 @@ class TakingUp:
         # While its end has not been heard of here its tasks are its own.
         return node in self._scheduler.aliases or self.wants(node, keys)
 
-    def wants(self, node: str, keys: Iterable[Any]) -> bool:
+    def wants(self, node: str, keys: Iterable[Key]) -> bool:
         """Return whether any of these tasks, which the last worker of `node` had, is of use where it runs.
 
         None is while there runs one in a thread, which nobody can stop, that must not run twice at a time.
@@ -79,12 +89,12 @@ class TakingUp:
             return False
         return any(map(self._is_wanted, tasks))
 
-    def _is_wanted(self, ts: Any) -> bool:
+    def _is_wanted(self, ts: TaskState) -> bool:
         if self._scheduler.tasks.get(ts.key) is not ts:
             return False
         return ts.state in LATER or (ts.state == "processing" and self._may_run_twice(ts))
 
-    def came(self, place: Place) -> None:
+    def came(self, place: WorkerInfo) -> None:
         """A worker has registered."""
         had = self._left.pop(place.name, {})
         runs = (place.worker.extra or {}).get(STILL_RUNS) or ()
@@ -111,7 +121,7 @@ class TakingUp:
                 if (left := {key: ts for key, ts in had.items() if known.get(key) is ts})
             }
 
-    def _goes_on(self, ts: Any, ws: Any) -> bool:
+    def _goes_on(self, ts: TaskState, ws: WorkerState) -> bool:
         """Have a run that goes on count, or end it; return whether it is too early for either."""
         if self._scheduler.workers.get(ws.address) is not ws:
             return False
@@ -132,7 +142,7 @@ class TakingUp:
         self._losses.goes_on(ts.key, str(ws.name))
         return False
 
-    def _end(self, ws: Any, keys: Iterable[Any]) -> None:
+    def _end(self, ws: WorkerState, keys: Iterable[Key]) -> None:
         if keys := list(keys):
             order = {"op": "free-keys", "keys": keys, "stimulus_id": f"mesh-unwanted-{time.time()}"}
             self._scheduler.worker_send(ws.address, order)
@@ -145,21 +155,21 @@ class TakingUp:
 # one that must not run twice and cannot be stopped, is turned away: its process ends with them, and a new one comes.
 
 
-class Returning:
+class ReconnectHandler:
     """Stands before ``register-worker`` of a scheduler that the role guard protects.
 
     `wants` says whether any of the tasks that a node's worker still runs is wanted.
     """
 
-    def __init__(self, scheduler: Any, wants: Callable[[str, Iterable[Any]], bool]) -> None:
+    def __init__(self, scheduler: Scheduler, wants: Callable[[str, Iterable[Key]], bool]) -> None:
         self._scheduler, self._wants = scheduler, wants
         self._stock = scheduler.handlers["register-worker"]
 
-    def install(self, overrides: Overrides) -> None:
+    def install(self, overrides: PatchSet) -> None:
         """Replace the handler."""
         overrides.entry(self._scheduler.handlers, "register-worker", self.add_worker)
 
-    async def add_worker(self, comm: Any, *, address: str, name: Any, **about: Any) -> None:
+    async def add_worker(self, comm: Comm, *, address: str, name: Any, **about: Any) -> None:
         """Register a worker as Dask does, after an earlier one of its name was removed; no task is blamed for that."""
         earlier = self._scheduler.aliases.get(name)
         if earlier is not None and earlier != address:

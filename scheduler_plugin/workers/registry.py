@@ -8,13 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, fields
 from operator import attrgetter
-from typing import Any
+
+from dask.typing import Key
+from distributed.scheduler import WorkerState
 
 from computemesh.models.node import Node
 from computemesh.placement.filters import Limits, closed_gates
 from computemesh.placement.scoring import Largest, Score, Weights, largest_of, penalty, score
-from computemesh.scheduler_plugin.placement.resources import Free, Hold, capacity_of
-from computemesh.scheduler_plugin.placement.speed_model import Speeds
+from computemesh.scheduler_plugin.placement.resources import FreeResources, Reservation, capacity_of
+from computemesh.scheduler_plugin.placement.speed_model import SpeedModel
 
 _parts: Callable[[Score], tuple[float, ...]] = attrgetter(*(part.name for part in fields(Score)))
 UNEVEN = 0.05
@@ -22,10 +24,10 @@ UNEVEN = 0.05
 
 
 @dataclass(slots=True, eq=False)
-class Place:
+class WorkerInfo:
     """One Dask worker and what is known of its node."""
 
-    worker: Any
+    worker: WorkerState
     address: str
     name: str
     reported: str = "running"
@@ -42,8 +44,8 @@ class Place:
     uneven: bool = False
     """Whether the mesh's nodes differ in speed."""
     executors: tuple[str, ...] = ()
-    free: Free = field(default_factory=Free)
-    holds: dict[Any, Hold] = field(default_factory=dict)
+    free: FreeResources = field(default_factory=FreeResources)
+    holds: dict[Key, Reservation] = field(default_factory=dict)
     """What constrained tasks hold here, by key."""
     extra_slots: int = 0
     shadows: int = 0
@@ -52,32 +54,32 @@ class Place:
     def recount(self) -> None:
         """Compute what is free from what is held."""
         holds = self.holds.values()
-        self.free = capacity_of(self.node.facts, holds) if self.node is not None else Free()
+        self.free = capacity_of(self.node.facts, holds) if self.node is not None else FreeResources()
         self.extra_slots = sum(hold.extra_slots for hold in holds)
 
 
 @dataclass(slots=True)
-class Roster:
+class WorkerRegistry:
     """All places and nodes. `changed` is called after each change with the places it concerns."""
 
     limits: Limits
     weights: Weights
-    speeds: Speeds
-    changed: Callable[[list[Place]], None]
+    speeds: SpeedModel
+    changed: Callable[[list[WorkerInfo]], None]
     nodes: dict[str, Node] = field(default_factory=dict)
-    places: dict[str, Place] = field(default_factory=dict)
+    places: dict[str, WorkerInfo] = field(default_factory=dict)
     """By worker address."""
     version: int = 0
     awake: bool = False
     """Whether any node is known; without one the plugin changes nothing."""
     uneven: bool = False
-    ranking: list[Any] = field(default_factory=list)
+    ranking: list[WorkerState] = field(default_factory=list)
     """Workers of known nodes, best first."""
-    fastest: list[Any] = field(default_factory=list)
+    fastest: list[WorkerState] = field(default_factory=list)
     """Workers, fastest first."""
     mean_speed: float = 1.0
     """In the unit of the benchmark, weighted by threads."""
-    choosy: set[Any] = field(default_factory=set)
+    choosy: set[WorkerState] = field(default_factory=set)
     """Workers whose owners' terms keep some tasks away; such a one gets only tasks of kinds that they let in."""
     named: frozenset[str] = frozenset()
     """People whom some owner's terms name."""
@@ -113,7 +115,7 @@ class Roster:
         self.version += 1
         self.changed(concerned)
 
-    def add(self, place: Place) -> None:
+    def add(self, place: WorkerInfo) -> None:
         """A worker has come."""
         self.places[place.address] = place
         self._look_up(place)
@@ -121,7 +123,7 @@ class Roster:
         self.version += 1
         self.changed([place])
 
-    def remove(self, address: str) -> Place | None:
+    def remove(self, address: str) -> WorkerInfo | None:
         """A worker has gone."""
         place = self.places.pop(address, None)
         if place is not None:
@@ -131,7 +133,7 @@ class Roster:
             self.changed([])
         return place
 
-    def set_executors(self, place: Place, executors: tuple[str, ...]) -> None:
+    def set_executors(self, place: WorkerInfo, executors: tuple[str, ...]) -> None:
         """A worker says which executors it has."""
         if executors != place.executors:
             place.executors = executors
@@ -155,11 +157,11 @@ class Roster:
         """Take what was learned about speeds into account."""
         self._compare()
 
-    def place_of(self, name: str) -> Place | None:
+    def place_of(self, name: str) -> WorkerInfo | None:
         """Return where the worker of node `name` stands."""
         return next((place for place in self.places.values() if place.name == name), None)
 
-    def _look_up(self, place: Place) -> None:
+    def _look_up(self, place: WorkerInfo) -> None:
         place.node = node = self.nodes.get(place.name)
         forced = self.forced.get(place.name)
         place.gates = (
@@ -205,7 +207,7 @@ def _promised(nodes: Iterable[Node]) -> tuple[dict[str, float], float]:
     return measured, (sum(measured.values()) / len(measured) if measured else 1.0)
 
 
-def executors_of(metrics: Any) -> tuple[str, ...]:
+def executors_of(metrics: object) -> tuple[str, ...]:
     """Return what a worker's metrics say that it can run tasks in beside threads."""
     mesh = metrics.get("mesh") if isinstance(metrics, dict) else None
     found = mesh.get("executors", ()) if isinstance(mesh, dict) else ()

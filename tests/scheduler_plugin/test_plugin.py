@@ -14,7 +14,7 @@ from distributed import Client, Scheduler
 
 from computemesh.models.node import Harvest
 from computemesh.scheduler_plugin import MeshPlugin
-from computemesh.scheduler_plugin.compat.patches import UnsupportedDask
+from computemesh.scheduler_plugin.compat.patches import UnsupportedDaskError
 from computemesh.testing import async_wait_for
 from computemesh.testing.dask_cluster import in_process_cluster
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -113,7 +113,7 @@ async def test_another_dask_is_refused_by_the_methods_name(name, monkeypatch):
     monkeypatch.setattr(Scheduler, name, lambda self, task, strategy: None)
     async with plain_cluster(names=()) as (scheduler, _):
         before = traces(scheduler)
-        with pytest.raises(UnsupportedDask, match=f"Scheduler.{name} takes \\(self, task, strategy\\)"):
+        with pytest.raises(UnsupportedDaskError, match=f"Scheduler.{name} takes \\(self, task, strategy\\)"):
             await MeshPlugin(foreign_sampling=False).start(scheduler)
         assert traces(scheduler) == before
 

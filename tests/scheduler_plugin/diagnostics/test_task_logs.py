@@ -15,7 +15,7 @@ import pytest
 from computemesh.node_agent.executors.process.output import Tail
 from computemesh.node_agent.worker.task_logs import Printing, forgettable
 from computemesh.runtime.output import CHARACTERS, heard, told
-from computemesh.scheduler_plugin.diagnostics.task_logs import EARLIER, Part, State, page_of, plain
+from computemesh.scheduler_plugin.diagnostics.task_logs import EARLIER, AttemptLog, LogStatus, page_of, plain
 from computemesh.security.certificates import Peer, Role
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
@@ -25,13 +25,16 @@ from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
     ("parts", "shown"),
     [
         ([], ""),
-        ([Part("desk", "one\n")], "one\n"),
-        ([Part("desk", "", State.GONE)], "[What it printed went with the worker of desk]\n"),
-        ([Part("desk", "one", State.GONE)], "one\n[What else it printed went with the worker of desk]\n"),
-        ([Part("desk", "", State.FORGOTTEN)], "[What it printed on desk is not kept any more]\n"),
-        ([Part("desk", "", State.SILENT)], "[desk does not answer just now; what it printed is there]\n"),
-        ([Part("desk", "one"), Part("rack", "two")], "[desk, 1 of 2]\none\n[rack, 2 of 2]\ntwo"),
-        ([Part("desk", "x" * CHARACTERS), Part("desk", "")], f"[desk, 1 of 2]\n{'x' * EARLIER}\n[desk, 2 of 2]\n"),
+        ([AttemptLog("desk", "one\n")], "one\n"),
+        ([AttemptLog("desk", "", LogStatus.GONE)], "[What it printed went with the worker of desk]\n"),
+        ([AttemptLog("desk", "one", LogStatus.GONE)], "one\n[What else it printed went with the worker of desk]\n"),
+        ([AttemptLog("desk", "", LogStatus.FORGOTTEN)], "[What it printed on desk is not kept any more]\n"),
+        ([AttemptLog("desk", "", LogStatus.SILENT)], "[desk does not answer just now; what it printed is there]\n"),
+        ([AttemptLog("desk", "one"), AttemptLog("rack", "two")], "[desk, 1 of 2]\none\n[rack, 2 of 2]\ntwo"),
+        (
+            [AttemptLog("desk", "x" * CHARACTERS), AttemptLog("desk", "")],
+            f"[desk, 1 of 2]\n{'x' * EARLIER}\n[desk, 2 of 2]\n",
+        ),
     ],
 )
 def test_a_page_shows_each_execution_and_says_what_is_missing(parts, shown):

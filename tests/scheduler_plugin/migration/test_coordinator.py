@@ -27,8 +27,15 @@ from computemesh.node_agent.executors.process.plugin import EveryTask
 from computemesh.placement.filters import Limits
 from computemesh.protocol.control import ADOPT, CAPSULE_AT, Message, MoveHeard, MoveSettledFor, MoveWanted
 from computemesh.runtime.output import topic_of
-from computemesh.scheduler_plugin.diagnostics.attempt_history import Executions
-from computemesh.scheduler_plugin.migration.state_machine import Act, Event, Phase, may_follow, step, why_leave
+from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory
+from computemesh.scheduler_plugin.migration.state_machine import (
+    MigrationAction,
+    MigrationEvent,
+    MigrationPhase,
+    may_follow,
+    step,
+    why_leave,
+)
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
 
@@ -41,7 +48,7 @@ class World:
 
     source: str = "runs"
     target: str = "none"
-    phase: Phase | None = Phase.TRAVELS
+    phase: MigrationPhase | None = MigrationPhase.TRAVELS
     official: str = "source"
     began_anew: bool = False
     ended: bool = False
@@ -50,26 +57,26 @@ class World:
     lacks: bool = False
     to_source: deque[str] = field(default_factory=lambda: deque(["depart"]))
     to_target: deque[str] = field(default_factory=deque)
-    to_arbiter: deque[Event] = field(default_factory=deque)
+    to_arbiter: deque[MigrationEvent] = field(default_factory=deque)
 
-    def hear(self, event: Event) -> None:
+    def hear(self, event: MigrationEvent) -> None:
         if self.phase is None:
-            if event is Event.ARRIVED:
+            if event is MigrationEvent.ARRIVED:
                 self.to_target.append("end")
             return
         self.phase, acts = step(self.phase, event)
         for act in acts:
             match act:
-                case Act.HAND_OVER:
+                case MigrationAction.HAND_OVER:
                     self.official = "target"
                     self.to_target.append("adopt")
-                case Act.TAKE_BACK:
+                case MigrationAction.TAKE_BACK:
                     self.official = "source"
-                case Act.SOURCE_GOES_ON:
+                case MigrationAction.SOURCE_GOES_ON:
                     self.to_source.append("go on")
-                case Act.SOURCE_ENDS:
+                case MigrationAction.SOURCE_ENDS:
                     self.to_source.append("end")
-                case Act.TARGET_ENDS:
+                case MigrationAction.TARGET_ENDS:
                     self.to_target.append("end")
 
     def at_source(self) -> None:
@@ -90,11 +97,11 @@ class World:
             return
         if word == "capsule":
             self.target = "frozen"
-            self.to_arbiter.append(Event.ARRIVED)
+            self.to_arbiter.append(MigrationEvent.ARRIVED)
         elif word == "adopt" and self.target == "frozen":
             self.target, self.lacks = "runs", self.follows
             if not self.follows:
-                self.to_arbiter.append(Event.RUNS)
+                self.to_arbiter.append(MigrationEvent.RUNS)
         elif word == "end":
             self.target = "dead"
 
@@ -103,21 +110,21 @@ class World:
         if self.lacks and self.target == "runs":
             self.lacks = False
             if self.source == "frozen":
-                self.to_arbiter.append(Event.RUNS)
+                self.to_arbiter.append(MigrationEvent.RUNS)
             else:
                 self.target_dies()
 
     def source_dies(self) -> None:
         if self.source != "dead":
             self.source = "dead"
-            self.hear(Event.SOURCE_GONE)
+            self.hear(MigrationEvent.SOURCE_GONE)
             if self.official == "source" and not self.ended:
                 self.began_anew = True
 
     def source_sleeps(self) -> None:
         """Its worker is given up, and the task begins anew unless it has left; on waking the machine is as it was."""
         if self.source != "dead" and self.phase is not None:
-            self.hear(Event.SOURCE_GONE)
+            self.hear(MigrationEvent.SOURCE_GONE)
             self.began_anew = self.began_anew or self.official == "source"
 
     def target_dies(self) -> None:
@@ -126,7 +133,7 @@ class World:
             # Once the move is over the source's execution is called off, whether its machine has heard it or not.
             alone = self.official == "target" and (self.phase is None or self.source == "dead")
             self.official = "source"
-            self.hear(Event.FAILED)
+            self.hear(MigrationEvent.FAILED)
             if alone and not self.ended:
                 self.began_anew = True
 
@@ -135,13 +142,13 @@ class World:
             self.hear(self.to_arbiter.popleft())
 
     def takes_too_long(self) -> None:
-        if self.phase in (Phase.TRAVELS, Phase.TRAVELS_ALONE):
-            self.hear(Event.FAILED)
+        if self.phase in (MigrationPhase.TRAVELS, MigrationPhase.TRAVELS_ALONE):
+            self.hear(MigrationEvent.FAILED)
 
     def task_ends(self) -> None:
         if not self.ended and "runs" in (self.source if self.official == "source" else self.target):
             self.ended = True
-            self.hear(Event.ENDED)
+            self.hear(MigrationEvent.ENDED)
 
 
 MOMENTS: list[Callable[[World], None]] = [
@@ -370,7 +377,7 @@ async def test_on_a_busy_mesh_it_takes_the_next_slot_of_short_tasks_and_waits_fo
 def test_of_a_task_that_moved_each_machine_has_its_own_time():
     task, placements = SimpleNamespace(run_id=7), SimpleNamespace(half=10)
     roster: Any = SimpleNamespace(places={"tcp://b": SimpleNamespace(name="b")})
-    executions = Executions(SimpleNamespace(tasks={"x": task}), roster, cast(Any, placements), str, str)
+    executions = AttemptHistory(SimpleNamespace(tasks={"x": task}), roster, cast(Any, placements), str, str)
     executions.doubled(7)
     arrived = metrics.time()
     span = {"action": "compute", "start": arrived - 60, "stop": arrived + 5}

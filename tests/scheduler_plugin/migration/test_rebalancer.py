@@ -16,7 +16,7 @@ from computemesh.protocol.control import MoveWanted
 from computemesh.scheduler_plugin.migration import coordinator as moving
 from computemesh.scheduler_plugin.migration import rebalancer as rebalancing
 from computemesh.scheduler_plugin.migration.rebalancer import gain, in_the_way
-from computemesh.scheduler_plugin.placement.resources import Hold, capacity_of, fitting
+from computemesh.scheduler_plugin.placement.resources import Reservation, capacity_of, fitting
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.migration.test_coordinator import begun, both, carrying
 from tests.scheduler_plugin.real_mesh import GB, latch, mesh
@@ -42,7 +42,9 @@ def test_a_task_gains_what_the_other_machine_is_faster():
     ],
 )
 def test_as_few_leave_as_are_in_the_way(wanted: Requirement, gone: list[str]):
-    holds = {name: Hold(Requirement(ram=size * GB)) for name, size in {"large": 5, "small": 3, "stays": 8}.items()}
+    holds = {
+        name: Reservation(Requirement(ram=size * GB)) for name, size in {"large": 5, "small": 3, "stays": 8}.items()
+    }
     assert in_the_way(wanted, NODE, holds, ["large", "small"]) == gone
 
 
@@ -53,7 +55,9 @@ def test_as_few_leave_as_are_in_the_way(wanted: Requirement, gone: list[str]):
 )
 def test_who_leaves_is_enough_and_nobody_leaves_in_vain(tasks: list[tuple[int, int, bool]], cpu: int, ram: int):
     wanted = Requirement(cpu=cpu, ram=ram * GB)
-    holds = {number: Hold(Requirement(cpu=cores, ram=size * GB)) for number, (cores, size, _) in enumerate(tasks)}
+    holds = {
+        number: Reservation(Requirement(cpu=cores, ram=size * GB)) for number, (cores, size, _) in enumerate(tasks)
+    }
     movable = [number for number, (_, _, moves) in enumerate(tasks) if moves]
 
     def fits(gone: Any) -> bool:

@@ -15,8 +15,8 @@ from computemesh.models.requirements import Requirement, requirement_from
 from computemesh.models.task_options import PLAIN, TaskSpec, fused, task_spec_from
 from computemesh.scheduler_plugin.diagnostics.explain import asked_in_words, unschedulable_sentence
 from computemesh.scheduler_plugin.placement.policy import sampled
-from computemesh.scheduler_plugin.placement.resources import Free, capacity_of, fitting, lacking
-from computemesh.scheduler_plugin.placement.speed_model import Speeds, rest_done, worth_starting
+from computemesh.scheduler_plugin.placement.resources import FreeResources, capacity_of, fitting, lacking
+from computemesh.scheduler_plugin.placement.speed_model import SpeedModel, rest_done, worth_starting
 from tests.scheduler_plugin.real_mesh import GB, node
 
 
@@ -88,7 +88,7 @@ def test_tasks_come_and_go_in_any_order_and_never_take_more_than_there_is(asked,
 
 
 def test_nothing_asked_fits_anywhere_even_where_nothing_is_free():
-    assert fitting(Requirement(), Free(cpu=0.0, ram=0)) is not None
+    assert fitting(Requirement(), FreeResources(cpu=0.0, ram=0)) is not None
 
 
 # ---------------------------------------------------------------- sampling
@@ -114,7 +114,7 @@ def test_a_decision_looks_at_a_bounded_number_and_always_at_somebody(free, extra
 def test_speeds_are_learned_from_tasks_alone(seed):
     random = Random(seed)
     true = {"a": 1.0, "b": 2.0, "c": 4.0}
-    speeds = Speeds()
+    speeds = SpeedModel()
     for _ in range(300):
         prefix = random.choice(["load", "fit"])
         name = random.choice(list(true))
@@ -127,7 +127,7 @@ def test_speeds_are_learned_from_tasks_alone(seed):
 
 
 def test_a_benchmark_that_lied_is_corrected_and_a_change_is_followed():
-    speeds = Speeds(promised={"a": 1.0, "b": 1.0})
+    speeds = SpeedModel(promised={"a": 1.0, "b": 1.0})
     for _ in range(40):
         speeds.observe("p", "a", 1.0)
         speeds.observe("p", "b", 0.5)
@@ -139,7 +139,7 @@ def test_a_benchmark_that_lied_is_corrected_and_a_change_is_followed():
 
 
 def test_tiny_tasks_teach_nothing_and_faults_are_bounded():
-    speeds = Speeds()
+    speeds = SpeedModel()
     speeds.observe("p", "a", 0.001)
     assert not speeds.work
     for _ in range(50):
@@ -149,7 +149,7 @@ def test_tiny_tasks_teach_nothing_and_faults_are_bounded():
 
 
 def test_what_left_is_forgotten():
-    speeds = Speeds()
+    speeds = SpeedModel()
     speeds.observe("p", "a", 1.0)
     speeds.observe("p", "b", 1.0)
     speeds.keep({"a": None})

@@ -12,7 +12,7 @@ from distributed import Client
 
 from computemesh.models.node import ANY_TASK, Terms
 from computemesh.placement.filters import against_terms
-from computemesh.scheduler_plugin.server.auth import People
+from computemesh.scheduler_plugin.server.auth import ClientUsers
 from computemesh.security.certificates import Peer, Role
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -147,7 +147,7 @@ async def test_the_plugin_taken_off_forgets_terms():
 
 def test_people_behind_clients():
     scheduler = SimpleNamespace(clients={"one": None})
-    people = People()
+    people = ClientUsers()
     people.is_behind("one", Peer(Role.USER, "ada", 1), scheduler)
     people.is_behind("one", Peer(Role.USER, "eve", 2), scheduler)
     people.is_behind("two", Peer(Role.NODE, "n1", 3), scheduler)

@@ -12,8 +12,8 @@ from distributed import get_worker
 from computemesh.exceptions import QuorumError
 from computemesh.models.node import Health
 from computemesh.node_agent.worker.quorum import DigestPlugin
-from computemesh.scheduler_plugin.recovery.quorum import Verdict, verdict
-from computemesh.scheduler_plugin.recovery.speculation import Patience, is_straggler
+from computemesh.scheduler_plugin.recovery.quorum import QuorumDecision, verdict
+from computemesh.scheduler_plugin.recovery.speculation import SpeculationConfig, is_straggler
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
 
@@ -160,7 +160,7 @@ async def test_a_cancelled_task_takes_its_shadows_along():
     ],
 )
 def test_a_straggler_is_late_by_the_median_of_its_kind(elapsed, known, late):
-    assert is_straggler(elapsed, known, Patience()) is late
+    assert is_straggler(elapsed, known, SpeculationConfig()) is late
 
 
 def brief(gate: str) -> str:
@@ -200,13 +200,13 @@ async def test_a_straggler_of_ours_gets_a_shadow_on_an_idle_machine(ours):
 @pytest.mark.parametrize(
     ("digests", "quorum", "running", "expected"),
     [
-        ({"a": "x"}, 2, 1, Verdict()),
-        ({"a": "x", "b": ""}, 2, 0, Verdict()),
-        ({"a": "x", "b": "x"}, 2, 0, Verdict(agreed="x")),
-        ({"a": "x", "b": "y"}, 2, 0, Verdict(more=True)),
-        ({"a": "x", "b": "y"}, 2, 1, Verdict()),
-        ({"a": "x", "b": "y", "c": "y"}, 2, 0, Verdict(agreed="y")),
-        ({"a": "x", "b": "y", "c": "y"}, 3, 0, Verdict(more=True)),
+        ({"a": "x"}, 2, 1, QuorumDecision()),
+        ({"a": "x", "b": ""}, 2, 0, QuorumDecision()),
+        ({"a": "x", "b": "x"}, 2, 0, QuorumDecision(agreed="x")),
+        ({"a": "x", "b": "y"}, 2, 0, QuorumDecision(more=True)),
+        ({"a": "x", "b": "y"}, 2, 1, QuorumDecision()),
+        ({"a": "x", "b": "y", "c": "y"}, 2, 0, QuorumDecision(agreed="y")),
+        ({"a": "x", "b": "y", "c": "y"}, 3, 0, QuorumDecision(more=True)),
     ],
 )
 def test_who_agrees(digests, quorum, running, expected):

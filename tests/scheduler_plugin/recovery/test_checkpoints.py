@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from computemesh.scheduler_plugin.recovery.checkpoints import Saved, to_keep
+from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointRecord, to_keep
 
 
-def saved(*holders: str) -> list[Saved]:
+def saved(*holders: str) -> list[CheckpointRecord]:
     """Return checkpoints with falling numbers, each with those who have it, a letter each."""
-    return [Saved(str(len(holders) - place), {*each}, 0.0) for place, each in enumerate(holders)]
+    return [CheckpointRecord(str(len(holders) - place), {*each}, 0.0) for place, each in enumerate(holders)]
 
 
 @pytest.mark.parametrize(

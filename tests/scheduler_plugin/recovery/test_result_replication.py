@@ -10,7 +10,7 @@ import pytest
 from distributed import wait
 
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.scheduler_plugin.recovery.result_replication import Worth
+from computemesh.scheduler_plugin.recovery.result_replication import ReplicationConfig
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, mesh, node
 
@@ -50,8 +50,8 @@ async def lose(m: Mesh, name: str) -> None:
     [(10, 0.1, True), (1_000_000, 9, True), (1_000_001, 9, False), (10, 0.09, False)],
 )
 def test_what_is_small_and_took_a_while_is_worth_a_copy(size: int, seconds: float, copied: bool):
-    assert Worth().covers(size, seconds) is copied
-    assert not Worth(copies=1).covers(size, seconds)
+    assert ReplicationConfig().covers(size, seconds) is copied
+    assert not ReplicationConfig(copies=1).covers(size, seconds)
 
 
 async def test_small_results_survive_a_machine_without_running_again():

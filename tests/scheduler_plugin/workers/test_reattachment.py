@@ -8,8 +8,8 @@ from distributed import Worker, get_worker
 
 from computemesh.node_agent.worker.__main__ import notice_closing
 from computemesh.node_agent.worker.reconnect import KeptRuns
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.workers.reconnect import Returning
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.workers.reconnect import ReconnectHandler
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
 
@@ -129,7 +129,7 @@ async def test_another_task_of_the_same_key_is_another_task():
 async def test_a_worker_with_a_run_that_nobody_can_stop_and_must_not_go_on_is_turned_away():
     first = latch("first")
     async with mesh("laptop", "desk", nodes=NODES) as m:
-        Returning(m.scheduler, m.plugin.taking_up.wants).install(Overrides())
+        ReconnectHandler(m.scheduler, m.plugin.taking_up.wants).install(PatchSet())
         with dask.annotate(mesh={"speculation": False}):
             once = m.client.submit(held, 5, "first", **THERE)
         twice = m.client.submit(held, 6, "first", **THERE)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import dask
 
-from computemesh.scheduler_plugin.compat.patches import Overrides
-from computemesh.scheduler_plugin.workers.reconnect import Returning
+from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.workers.reconnect import ReconnectHandler
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
 
@@ -13,7 +13,7 @@ from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
 async def test_a_nodes_new_worker_takes_the_place_of_one_whose_end_nobody_heard():
     go = latch("latch")
     async with mesh("laptop", nodes=(node("laptop"),)) as m:
-        Returning(m.scheduler, m.plugin.taking_up.wants).install(Overrides())
+        ReconnectHandler(m.scheduler, m.plugin.taking_up.wants).install(PatchSet())
         task = m.client.submit(held, 7, key="work")
         await async_wait_for(lambda: m.state(task) == "processing")
         earlier = m.workers["laptop"]
