@@ -41,8 +41,8 @@ class Work:
         self._tasks: list[dict[str, Any]] = [
             {
                 "key": f"{stage}-{random.getrandbits(128):032x}", "name": stage, "node": node,
-                "user": random.choice(USERS), "own_process": number % 5 != 4, "movable": number % 4 == 0,
-                "since": self._begun - random.uniform(1, 4000), "progress": random.random() if number % 2 else None,
+                "user": random.choice(USERS), "isolated": number % 5 != 4, "migratable": number % 4 == 0,
+                "start_time": self._begun - random.uniform(1, 4000), "progress": random.random() if number % 2 else None,
             }
             for number, node in enumerate(self._nodes[::3])
             for stage in [random.choice(list(STAGES))]
@@ -54,8 +54,8 @@ class Work:
         stage = random.choice(list(STAGES))
         return {
             "key": f"{stage}-{random.getrandbits(128):032x}", "node": node, "prefix": stage,
-            "when": self._begun - random.uniform(0, 9000), "cause": random.choice(CAUSES),
-            "seconds": random.uniform(0.1, 900), "to": to, "after": random.uniform(0, 9), "recovery": "ran again",
+            "time": self._begun - random.uniform(0, 9000), "cause": random.choice(CAUSES),
+            "seconds": random.uniform(0.1, 900), "recovery_node": to, "recovery_delay": random.uniform(0, 9), "recovery": "ran again",
         }  # fmt: skip
 
     def answer(self, what: str, argument: str, node: str) -> dict[str, Any] | None:
@@ -64,23 +64,23 @@ class Work:
             case "running":
                 return {"running": Counter(task["node"] for task in self._tasks), "waiting": 40 * len(self._nodes)}
             case "stages":
-                return {"jobs": [self._job(*about) for about in JOBS.items()], "more": 0}
+                return {"jobs": [self._job(*about) for about in JOBS.items()], "omitted": 0}
             case "titles":
                 return {number: title for number, (title, *_) in JOBS.items()}
             case "working":
                 found = [self._running(task) for task in self._tasks if node in ("", task["node"])]
-                return {"tasks": found[:SHOWN], "more": max(0, len(found) - SHOWN)}
+                return {"tasks": found[:SHOWN], "omitted": max(0, len(found) - SHOWN)}
             case "failures":
-                return {"failures": sorted(self._lost, key=lambda loss: float(loss["when"]))}
+                return {"failures": sorted(self._lost, key=lambda loss: float(loss["time"]))}
             case "stage":
                 found = [self._running(task) for task in self._tasks if argument.endswith(f" {task['name']}")]
-                return {"tasks": [{**task, "state": "running"} for task in found[:100]], "more": 12_400}
+                return {"tasks": [{**task, "state": "running"} for task in found[:100]], "omitted": 12_400}
             case "whole-task":
                 return self._task(argument)
         return None
 
     def _running(self, task: dict[str, Any]) -> dict[str, Any]:
-        return {**task, "seconds": round(time.time() - task["since"], 1)}
+        return {**task, "seconds": round(time.time() - task["start_time"], 1)}
 
     def _job(self, number: str, about: tuple[str, str, tuple[str, ...]]) -> dict[str, Any]:
         stages = [self._stage(name) for name in about[2]]
@@ -88,8 +88,8 @@ class Work:
         for stage in stages:
             tasks.update(stage["tasks"])
         return {
-            "id": number, "user": about[1], "since": self._begun - 900, "until": None, "tasks": tasks, "stages": stages,
-            "more": 0,
+            "id": number, "user": about[1], "start_time": self._begun - 900, "expires": None, "tasks": tasks, "stages": stages,
+            "omitted": 0,
         }  # fmt: skip
 
     def _stage(self, name: str) -> dict[str, Any]:
@@ -97,34 +97,41 @@ class Work:
         done = int(9 * (time.time() - self._begun)) + 4000
         return {
             "id": name, "name": name, "median": 4.2, "p95": 11.0,
-            "results": 3_400_000_000, "memory": 1_200_000_000, "cpu": 0.93, "nodes": 41,
+            "result_bytes": 3_400_000_000, "memory": 1_200_000_000, "cpu": 0.93, "nodes": 41,
             "tasks": {
-                "waiting": 9000, "running": running, "done": done, "failed": 3 * (name == "clean"), "dropped": 0,
+                "waiting": 9000, "running": running, "done": done, "failed": 3 * (name == "clean"), "cancelled": 0,
             },
-            "again": 2 * (name == "train_model"), "beside": 3 * (name == "clean"), "after": STAGES[name],
+            "retries": 2 * (name == "train_model"), "duplicates": 3 * (name == "clean"), "dependencies": STAGES[name],
         }  # fmt: skip
 
     def _task(self, key: str) -> dict[str, Any]:
         loss = next((each for each in self._lost if each["key"] == key), self._lost[0])
         node = next((task["node"] for task in self._tasks if task["key"] == key), self._nodes[0])
-        row = {"cpu": 31.0, "peak": 2_100_000_000, "why": "", "lost": 0.0, "to": "", "recovery": ""}
+        row = {
+            "cpu": 31.0,
+            "peak_memory": 2_100_000_000,
+            "reason": "",
+            "time_lost": 0.0,
+            "recovery_node": "",
+            "recovery": "",
+        }
         return {
-            "key": key, "name": key.rpartition("-")[0], "state": "processing", "yours": True, "traceback": "",
+            "key": key, "name": key.rpartition("-")[0], "state": "processing", "is_owner": True, "traceback": "",
             "running": next((self._running(task) for task in self._tasks if task["key"] == key), None),
-            "sentence": f"{key} runs on {node}, the best of {len(self._nodes)} nodes",
-            "executions": [
-                {**row, "node": loss["node"], "began": loss["when"] - 40, "seconds": 40.0, "end": "lost",
-                 "why": loss["cause"], "lost": 40.0, "to": node, "recovery": "ran again"},
-                {**row, "node": node, "began": loss["when"], "seconds": None, "end": "running"},
+            "message": f"{key} runs on {node}, the best of {len(self._nodes)} nodes",
+            "attempts": [
+                {**row, "node": loss["node"], "start_time": loss["time"] - 40, "seconds": 40.0, "outcome": "lost",
+                 "reason": loss["cause"], "time_lost": 40.0, "recovery_node": node, "recovery": "ran again"},
+                {**row, "node": node, "start_time": loss["time"], "seconds": None, "outcome": "running"},
             ],
-            "eligible": [{"node": name, "order": 1 / (1 + place)} for place, name in enumerate(self._nodes[:100])],
+            "eligible": [{"node": name, "weighted_score": 1 / (1 + place)} for place, name in enumerate(self._nodes[:100])],
             "excluded": [{"node": name, "reasons": ["has no GPU", "is cordoned"]} for name in self._nodes[-100:]],
             "log": "".join(f"epoch {number}: loss {1 / number:.4f}\n" for number in range(1, 200)),
         }  # fmt: skip
 
     def processes(self, node: str) -> ProcessesSeen:
         """Return what the node's agent says of its processes."""
-        own = [task["key"] for task in self._tasks if task["node"] == node and task["own_process"]]
+        own = [task["key"] for task in self._tasks if task["node"] == node and task["isolated"]]
         return ProcessesSeen(
             processes=(
                 Process(411, command="python3", role="worker", cpu=2.1, memory=91_000_000, seconds=8000),

@@ -121,7 +121,7 @@ def moves(driver: DriverClient, key: str) -> tuple[float, str]:
     def moved() -> float:
         asked = time.time()
         try:
-            return asked if driver.post("/v1/migrate", {"key": key, "node": ""}, timeout=600)["moved"] else 0.0
+            return asked if driver.post("/v1/migrate", {"key": key, "node": ""}, timeout=600)["migrated"] else 0.0
         except Refused as error:
             if "No other node" not in str(error):
                 raise
@@ -142,13 +142,13 @@ def running(client: Any, log: Path, work: Callable[..., Any], *arguments: Any) -
 
 def node_of(driver: DriverClient, key: str) -> str:
     """Return where a task runs."""
-    return str(driver.post("/v1/task", {"key": key})["executions"][-1]["node"])
+    return str(driver.post("/v1/task", {"key": key})["attempts"][-1]["node"])
 
 
 def lends(pool: Cluster, name: str) -> None:
     """Lend a node again, and wait until it takes running tasks."""
     pool.lend(name)
-    wait_for(lambda: all(node["carries"] and not node["gates"] for node in pool.api.get("/v1/nodes")))
+    wait_for(lambda: all(node["carries"] and not node["unschedulable_reasons"] for node in pool.api.get("/v1/nodes")))
 
 
 def settled(pool: Cluster) -> bool:

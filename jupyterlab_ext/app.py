@@ -27,8 +27,8 @@ class MeshExtension(ExtensionApp):
     def initialize_handlers(self) -> None:
         """Add the routes; called by the Jupyter server."""
         self.handlers.append((r"/computemesh/feed", FeedHandler, {"upstream": self._upstream}))
-        self.handlers.append((r"/computemesh/act", ActHandler))
-        self.handlers.append((r"/computemesh/glance", GlanceHandler))
+        self.handlers.append((r"/computemesh/actions", ActHandler))
+        self.handlers.append((r"/computemesh/summary", GlanceHandler))
         self.handlers.append((rf"/computemesh/{PAGES}", PlotHandler))
         self.handlers.append((rf"/computemesh/{SOCKETS}", PlotSocketHandler))
 

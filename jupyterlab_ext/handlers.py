@@ -18,7 +18,7 @@ from tornado import web
 from computemesh.dashboard.bokeh_proxy import PlotServer, PlotSocket, pass_on, plots_of
 from computemesh.exceptions import ComputeMeshError, Refused
 from computemesh.net.api_client import DriverClient
-from computemesh.protocol.dashboard import FOR_NODES, FOR_OWNERS, FOR_TASKS, QUESTIONS, orders_of
+from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, TASK_ACTIONS, allowed_actions
 from computemesh.security.credentials import find_identity, home_folder
 from computemesh.utils.concurrency import in_a_thread
 
@@ -38,14 +38,14 @@ def order(asked: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
     Raises:
         Refused: it is none of the verbs, or names nothing.
     """
-    verb, node, key, about, name = (asked.get(word, "") for word in ("do", "node", "key", "about", "name"))
+    verb, node, key, about, name = (asked.get(word, "") for word in ("action", "node", "key", "details", "name"))
     if not all(isinstance(each, str) for each in (verb, node, key, about, name)):
         raise Refused("Give do with node or key, or about with name, as texts", 400)
-    if about in QUESTIONS and name:
-        return f"/v1/about/{about}", {"name": name}
-    if verb in FOR_TASKS and key:
+    if about in DETAIL_KINDS and name:
+        return f"/v1/details/{about}", {"name": name}
+    if verb in TASK_ACTIONS and key:
         return f"/v1/{verb}", {"key": key, "node": node} if verb == "migrate" else {"key": key}
-    if verb in (*FOR_NODES, *FOR_OWNERS) and node:
+    if verb in (*NODE_ACTIONS, *OWNER_ACTIONS) and node:
         more: dict[str, dict[str, Any]] = {
             "drain": {"timeout": DRAIN_SECONDS},
             "label": {word: asked.get(word) for word in ("site", "pools")},
@@ -74,9 +74,9 @@ class ActHandler(APIHandler):
         try:
             who = find_identity(home_folder(None))
         except ComputeMeshError as error:
-            self.finish({"name": "", "orders": [], "error": str(error)})
+            self.finish({"name": "", "actions": [], "error": str(error)})
             return
-        self.finish({"name": who.name, "orders": orders_of(who.role)})
+        self.finish({"name": who.name, "actions": allowed_actions(who.role)})
 
     @web.authenticated
     @authorized
@@ -85,7 +85,7 @@ class ActHandler(APIHandler):
         try:
             asked = self.get_json_body() or {}
             path, body = order(asked)
-            self._track_activity = "do" in asked
+            self._track_activity = "action" in asked
             client = DriverClient(find_identity(home_folder(None)), timeout=PATIENCE_SECONDS)
             self.finish(await in_a_thread(lambda: client.post(path, body)))
         except ComputeMeshError as error:
@@ -126,7 +126,7 @@ class GlanceHandler(APIHandler):
         """Return how many nodes are lent, and how many of this user's tasks run; ``error`` when nobody can say."""
         try:
             client = DriverClient(find_identity(home_folder(None)), search=False)
-            self.finish(await in_a_thread(lambda: client.get("/v1/glance")))
+            self.finish(await in_a_thread(lambda: client.get("/v1/summary")))
         except ComputeMeshError as error:
             self.finish({"error": str(error)})
 

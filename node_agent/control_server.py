@@ -246,7 +246,7 @@ class OwnersDesk:
     def _standing(self) -> dict[str, Any]:
         return {
             "state": str(self._lending.state),
-            "sentence": self._lending.explain(),
+            "message": self._lending.explain(),
             "policy_file": str(self._lending.file),
             "policy_error": self._lending.error,
             "settings": self._lending.shown(),

@@ -16,7 +16,7 @@ from tornado import websocket
 
 from computemesh.exceptions import ComputeMeshError
 from computemesh.protocol.control import decode
-from computemesh.protocol.dashboard import FeedLook
+from computemesh.protocol.dashboard import Subscribe
 
 logger = logging.getLogger("computemesh.screen_socket")
 
@@ -170,12 +170,12 @@ class ScreenSocket(websocket.WebSocketHandler):
     def on_message(self, message: str | bytes) -> None:
         """Hear what a screen shows; called by tornado."""
         try:
-            looks = decode(message, FeedLook)
+            looks = decode(message, Subscribe)
         except ComputeMeshError as error:
             self.misunderstood(error)
             return
         if self._mesh_reader is not None:
-            self._upstream.look(self._mesh_reader, looks.at)
+            self._upstream.look(self._mesh_reader, looks.topics)
 
     def misunderstood(self, error: ComputeMeshError) -> None:
         """The other end has said something that it should not."""

@@ -22,13 +22,13 @@ from computemesh.protocol.control import Message, decode, encode
 from computemesh.protocol.dashboard import (
     FEED_VERSION,
     FeedDelta,
-    FeedLook,
+    FeedMessage,
     FeedNotice,
     FeedSnapshot,
+    FeedState,
     FeedTopic,
-    FromDriver,
-    Picture,
-    picture_after,
+    Subscribe,
+    apply_feed_message,
 )
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
@@ -49,7 +49,7 @@ class Upstream:
     def __init__(self, find: Callable[[], Identity], first_pause: float = FIRST_PAUSE) -> None:
         self._find, self._first_pause = find, first_pause
         self._audience = Audience(self._whole)
-        self._picture = Picture()
+        self._picture = FeedState()
         self._notice: FeedNotice | None = None
         self._following: asyncio.Task[None] | None = None
         self._connection: websocket.WebSocketClientConnection | None = None
@@ -62,7 +62,7 @@ class Upstream:
     def _say_what_is_looked_at(self) -> None:
         if self._connection is not None:
             with contextlib.suppress(websocket.WebSocketClosedError):
-                self._connection.write_message(encode(FeedLook(at=tuple(sorted(self._audience.topics)))))
+                self._connection.write_message(encode(Subscribe(topics=tuple(sorted(self._audience.topics)))))
 
     def join(self, send: Callable[[bytes], Awaitable[None]]) -> Reader:
         """Begin to tell a screen: all that is known at once, or why nothing is, then what changes."""
@@ -129,7 +129,7 @@ class Upstream:
                 f"The driver's feed is of version {message.version}, this machine's {FEED_VERSION}: install the same "
                 "computemesh on both, and restart the Jupyter server or `mesh ui`"
             )
-        self._picture = picture_after(self._picture, message)
+        self._picture = apply_feed_message(self._picture, message)
         self._notice = None
         self._tell(message)
 
@@ -171,7 +171,7 @@ async def _feed(identity: Identity, connected: Callable[[websocket.WebSocketClie
     try:
         connected(connection)
         while (text := await connection.read_message()) is not None:
-            yield decode(text, FromDriver)
+            yield decode(text, FeedMessage)
         if connection.close_reason:
             raise AuthenticationError(connection.close_reason)
         raise DriverUnreachable(f"The driver at {identity.driver} ended the connection: is it being restarted?")

@@ -254,7 +254,7 @@ def enrol(address: str, pin: str, token: str, folder: Path, name: str = "", role
         "time": time.time(),
         "versions": asdict(own_versions()),
     }
-    answer = _exchange(_connected(host, port, context, TIMEOUT), "POST", "/v1/enrol", body)
+    answer = _exchange(_connected(host, port, context, TIMEOUT), "POST", "/v1/enroll", body)
     identity = Identity(folder, Role(answer["role"]), answer["name"], f"{host}:{port}")
     save_identity(identity, authority, answer["certificate"].encode(), key_pem(key))
     return identity

@@ -1,7 +1,7 @@
-"""What a screen is told of the mesh: a snapshot of all nodes, then what is different, as rows ready to be shown.
+"""Messages of the dashboard feed, and the actions that a dashboard may request.
 
-One WebSocket carries it from the driver to whoever may watch, and from there to the browser. Nothing secret is in it:
-no addresses, owners, file paths or package lists.
+The driver sends a snapshot of all nodes over a WebSocket, followed by deltas and subscribed topics. Every user may read
+the feed, so it contains no addresses, owners, file paths or package lists.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from computemesh.models.node import Harvest, Health
 from computemesh.protocol.control import Message
 from computemesh.security.certificates import Role
 
-FEED_VERSION = 2
-"""Grows when an older screen could misread a message."""
+FEED_VERSION = 3
+"""Increment this when an older client could misread a message."""
 
 
 class NodeRow(Struct, frozen=True):
-    """One node as a screen shows it."""
+    """One row of the dashboard's node table."""
 
     name: str
     site: str = ""
@@ -32,122 +32,119 @@ class NodeRow(Struct, frozen=True):
     cordoned: bool = False
     draining: bool = False
     worker: bool = False
-    """Whether it has a Dask worker."""
+    """Whether the node has a Dask worker."""
     reasons: tuple[str, ...] = ()
-    """Why it is given no work, in words; empty when it is."""
+    """Reasons why the node is unschedulable. Empty if it accepts tasks."""
     cores: float = 0.0
     ram: int = 0
-    """Bytes lent to the mesh."""
+    """Memory shared with the mesh, in bytes."""
     gpus: tuple[str, ...] = ()
     load: int | None = None
-    """CPU in percent of the machine."""
+    """CPU load of the whole machine, in percent."""
     gpu_load: int | None = None
-    """The busiest GPU's load in percent."""
+    """Load of the busiest GPU, in percent."""
     tasks: int | None = None
-    """Tasks that run there now; None while the scheduler does not say."""
+    """Number of running tasks, or None if the scheduler is unavailable."""
 
 
 if TYPE_CHECKING:
     NodeChange = dict[str, Any]
 else:
-    # Read as what they are in a row: they can be put into one as they come.
+    # Decode values with the field types of NodeRow, so that they can be applied without conversion.
     NodeChange = TypedDict("NodeChange", get_type_hints(NodeRow), total=False)
 
 
 @dataclass(frozen=True, slots=True)
-class Headline:
-    """The whole mesh in one line. Cores, memory in bytes and GPUs are those of the healthy nodes."""
+class ClusterTotals:
+    """Cluster-wide counts. `cores`, `ram` (bytes) and `gpus` include only healthy nodes."""
 
     nodes: int = 0
     healthy: int = 0
     busy: int = 0
-    """Healthy nodes that run tasks."""
+    """Number of healthy nodes with running tasks."""
     offline: int = 0
     cores: float = 0.0
     ram: int = 0
     gpus: int = 0
     running: int | None = None
     waiting: int | None = None
-    """Tasks that wait for a free or fitting node; None, as `running`, while the scheduler does not say."""
+    """Number of tasks waiting for a node. This and `running` are None if the scheduler is unavailable."""
 
 
 class FeedSnapshot(Message, frozen=True, kw_only=True, tag="snapshot"):
-    """All that there is; replaces what was known."""
+    """The complete state, which replaces the client's copy."""
 
     version: int
-    headline: Headline
+    totals: ClusterTotals
     nodes: tuple[NodeRow, ...]
 
 
 class FeedDelta(Message, frozen=True, kw_only=True, tag="delta"):
-    """What is different since the last message."""
+    """Changes since the previous message."""
 
-    headline: Headline | None = None
+    totals: ClusterTotals | None = None
     nodes: tuple[NodeRow, ...] = ()
-    """Nodes that are new."""
+    """Added nodes."""
     changes: dict[str, NodeChange] = {}
-    """By node, those fields of its row that are other than before."""
-    gone: tuple[str, ...] = ()
+    """Changed fields, by node name."""
+    removed: tuple[str, ...] = ()
 
     def __bool__(self) -> bool:
-        """Whether anything is different."""
-        return bool(self.headline or self.nodes or self.changes or self.gone)
+        """Return whether anything changed."""
+        return bool(self.totals or self.nodes or self.changes or self.removed)
 
 
 class FeedNotice(Message, frozen=True, kw_only=True, tag="notice"):
-    """From the Jupyter server alone: why there is nothing to show just now.
+    """Sent by a proxy, such as the Jupyter server, while the feed is unavailable.
 
-    `kind` is ``connecting``, ``no-mesh``, ``unreachable`` or ``refused``; `text` says it to the person, and what to do.
+    `kind` is ``connecting``, ``no-mesh``, ``unreachable`` or ``refused``. `text` is shown to the user.
     """
 
     kind: str
     text: str
 
 
-class FeedLook(Message, frozen=True, kw_only=True, tag="look"):
-    """From a screen: what it shows beside the nodes. Replaces what it looked at before.
+class Subscribe(Message, frozen=True, kw_only=True, tag="subscribe"):
+    """Sent by a client to replace its topic subscriptions. Node updates need no subscription.
 
-    Topics are ``work``, ``running``, ``failures``, ``savings``, ``saved``, and ``node:`` with a node's name.
+    The topics are ``jobs``, ``running``, ``failures``, ``savings``, ``savings-total`` and ``node:<name>``.
     """
 
-    at: tuple[str, ...] = ()
+    topics: tuple[str, ...] = ()
 
 
 class FeedTopic(Message, frozen=True, kw_only=True, tag="topic"):
-    """All that there is to show of one topic; replaces what was known of it.
-
-    `error` says in words why there is nothing, which may pass.
-    """
+    """The complete current data of one topic, or an error message if it is unavailable."""
 
     topic: str
     data: dict[str, Any] = {}
     error: str = ""
 
 
-FromDriver = FeedSnapshot | FeedDelta | FeedTopic
+FeedMessage = FeedSnapshot | FeedDelta | FeedTopic
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
-    """The mesh at one moment."""
+class FeedState:
+    """The state that results from a snapshot and the deltas after it."""
 
-    headline: Headline = Headline()
+    totals: ClusterTotals = ClusterTotals()
     nodes: Mapping[str, NodeRow] = field(default_factory=dict)
 
     def snapshot(self) -> FeedSnapshot:
-        """Return the message that says all of it."""
-        return FeedSnapshot(version=FEED_VERSION, headline=self.headline, nodes=tuple(self.nodes.values()))
+        """Return this state as a snapshot message."""
+        return FeedSnapshot(version=FEED_VERSION, totals=self.totals, nodes=tuple(self.nodes.values()))
 
 
-COUNTED = frozenset({"health", "cores", "ram", "gpus", "tasks"})
-"""What of its rows a headline sums up."""
+TOTALS_FIELDS = frozenset({"health", "cores", "ram", "gpus", "tasks"})
+"""The `NodeRow` fields that `ClusterTotals` depends on."""
 
 
-def headline_of(rows: Collection[NodeRow], waiting: int | None) -> Headline:
-    """Return the headline above `rows`."""
+def summarize_nodes(rows: Collection[NodeRow], waiting: int | None) -> ClusterTotals:
+    """Compute the cluster totals from the node rows and the number of waiting tasks."""
     healthy = [row for row in rows if row.health is Health.ALIVE]
     running = [row.tasks for row in healthy if row.tasks]
-    return Headline(
+    return ClusterTotals(
         nodes=len(rows),
         healthy=len(healthy),
         busy=len(running),
@@ -160,35 +157,33 @@ def headline_of(rows: Collection[NodeRow], waiting: int | None) -> Headline:
     )
 
 
-def changes_of(before: NodeRow, now: NodeRow) -> NodeChange:
-    """Return those fields of a node's row that are other than before."""
-    fields = zip(now.__struct_fields__, astuple(now), astuple(before), strict=True)
+def diff_rows(previous: NodeRow, current: NodeRow) -> NodeChange:
+    """Return the fields of `current` that differ from `previous`."""
+    fields = zip(current.__struct_fields__, astuple(current), astuple(previous), strict=True)
     return {name: new for name, new, old in fields if new != old}
 
 
-def picture_after(picture: Picture, message: FeedSnapshot | FeedDelta) -> Picture:
-    """Return the picture that `message` makes of `picture`."""
+def apply_feed_message(state: FeedState, message: FeedSnapshot | FeedDelta) -> FeedState:
+    """Return a new state with `message` applied."""
     if isinstance(message, FeedSnapshot):
-        return Picture(message.headline, {row.name: row for row in message.nodes})
-    nodes = dict(picture.nodes)
-    for name in message.gone:
+        return FeedState(message.totals, {row.name: row for row in message.nodes})
+    nodes = dict(state.nodes)
+    for name in message.removed:
         del nodes[name]
     for name, change in message.changes.items():
         nodes[name] = replace(nodes[name], **change)
     nodes.update({row.name: row for row in message.nodes})
-    return Picture(message.headline or picture.headline, nodes)
+    return FeedState(message.totals or state.totals, nodes)
 
 
-# What a person can order on a screen, and ask about. The driver decides each time whether they may.
+# The driver authorizes each of these requests.
+NODE_ACTIONS = ("cordon", "uncordon", "drain", "label", "wake")
+OWNER_ACTIONS = ("pause", "resume")
+"""Actions with which a node's owner pauses or resumes sharing."""
+TASK_ACTIONS = ("stop", "kill", "pause", "throttle", "resume", "migrate")
+DETAIL_KINDS = ("task", "stage", "titles", "node")
 
 
-FOR_NODES = ("cordon", "uncordon", "drain", "label", "wake")
-FOR_OWNERS = ("pause", "resume")
-"""Of a machine's own owner, about its lending."""
-FOR_TASKS = ("stop", "kill", "pause", "slow", "resume", "migrate")
-QUESTIONS = ("task", "stage", "titles", "node")
-
-
-def orders_of(role: Role) -> list[str]:
-    """Return what a screen offers to somebody of `role`; of their own tasks and machines, unless an administrator."""
-    return [*(FOR_NODES if role is Role.ADMIN else ()), *FOR_TASKS]
+def allowed_actions(role: Role) -> list[str]:
+    """Return the actions that the dashboard offers to `role`. Non-administrators may act only on their own tasks."""
+    return [*(NODE_ACTIONS if role is Role.ADMIN else ()), *TASK_ACTIONS]

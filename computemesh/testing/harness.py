@@ -176,7 +176,7 @@ class MeshHarness(ProcessGroup):
             node = self.node(name)
         except KeyError:
             return ""
-        return str(node["worker"]) if node["health"] == "alive" and not node["gates"] else ""
+        return str(node["worker"]) if node["health"] == "alive" and not node["unschedulable_reasons"] else ""
 
     def wait_for_nodes(self, *names: str, timeout: float = DEFAULT_TIMEOUT) -> list[str]:
         """Wait up to `timeout` seconds for each node to accept tasks, and return the workers' addresses."""

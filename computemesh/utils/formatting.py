@@ -11,13 +11,13 @@ from computemesh.placement.filters import in_words
 COLUMNS = ("node", "began", "ran", "CPU", "peak memory", "lost", "how it ended")
 
 _ENDS = {
-    "won": "its result counts",
-    "agreed": "came to the same result",
-    "odd": "came to another result than the others",
-    "beaten": "another was first",
-    "called off": "called off: nobody wanted the result any more",
+    "succeeded": "its result counts",
+    "matched": "came to the same result",
+    "mismatch": "came to another result than the others",
+    "superseded": "another was first",
+    "cancelled": "called off: nobody wanted the result any more",
     "running": "runs",
-    "given": "is there, and had not begun at its node's last word",
+    "assigned": "is there, and had not begun at its node's last word",
 }
 
 
@@ -28,19 +28,21 @@ def moment_in_words(seconds: float) -> str:
 
 def went_on_in_words(loss: Mapping[str, Any]) -> str:
     """Return how, where and after how long the task of an execution that was lost went on."""
-    if not loss["to"]:
+    if not loss["recovery_node"]:
         return str(loss["recovery"]) or "not begun again"
-    return f"{loss['recovery']} at {loss['to']}" + (f" after {loss['after']:.1f} s" if loss["after"] else "")
+    return f"{loss['recovery']} at {loss['recovery_node']}" + (
+        f" after {loss['recovery_delay']:.1f} s" if loss["recovery_delay"] else ""
+    )
 
 
 def end_in_words(execution: Mapping[str, Any]) -> str:
     """Return what became of an execution, as `mesh task` tells it."""
-    end, why = str(execution["end"]), str(execution["why"])
+    end, why = str(execution["outcome"]), str(execution["reason"])
     if end == "lost":
         text = f"lost: {why}; {went_on_in_words(execution)}"
     elif end == "erred":
         text = f"raised {why}"
-    elif end == "moved":
+    elif end == "migrated":
         text = f"went on at {why}"
     else:
         text = _ENDS.get(end, end) + (f" ({why})" if why else "")
@@ -50,14 +52,14 @@ def end_in_words(execution: Mapping[str, Any]) -> str:
 
 def cells_of(execution: Mapping[str, Any]) -> tuple[str, ...]:
     """Return an execution as the texts of a table with `COLUMNS`; a dash is what nobody has measured."""
-    seconds, cpu, peak = execution["seconds"], execution["cpu"], execution["peak"]
+    seconds, cpu, peak = execution["seconds"], execution["cpu"], execution["peak_memory"]
     return (
         str(execution["node"]),
-        moment_in_words(execution["began"]),
+        moment_in_words(execution["start_time"]),
         "-" if seconds is None else f"{seconds:.1f} s",
         "-" if cpu is None else f"{cpu:.1f} s",
         in_words(peak) if peak else "-",
-        f"{execution['lost']:.1f} s" if execution["end"] == "lost" else "-",
+        f"{execution['time_lost']:.1f} s" if execution["outcome"] == "lost" else "-",
         end_in_words(execution),
     )
 

@@ -66,7 +66,7 @@ def summary(rows: Iterable[tuple[Place, Usage]], by: str, prices: Prices) -> dic
             groups[name] += usage
             money[name] += value
     lines = [{by: name, **_line(groups[name], money[name])} for name in sorted(groups)]
-    return {"by": by, "currency": prices.currency, "lines": lines, "total": _line(total, saved)}
+    return {"by": by, "currency": prices.currency, "rows": lines, "total": _line(total, saved)}
 
 
 def names_of(place: Place, by: str) -> list[str]:
@@ -91,11 +91,11 @@ def day_of(hour: float) -> str:
 def _line(usage: Usage, saved: float) -> dict[str, Any]:
     return {
         "hours": usage.lent / HOUR,
-        "core_hours_lent": usage.cores_lent / HOUR,
+        "core_hours_available": usage.cores_lent / HOUR,
         "core_hours_used": usage.cores_used / HOUR,
-        "gpu_hours_lent": usage.gpus_lent / HOUR,
+        "gpu_hours_available": usage.gpus_lent / HOUR,
         "gpu_hours_used": usage.gpus_used / HOUR,
-        "used": usage.cores_used / usage.cores_lent if usage.cores_lent else 0.0,
+        "utilization": usage.cores_used / usage.cores_lent if usage.cores_lent else 0.0,
         "saved": saved,
     }
 

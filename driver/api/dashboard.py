@@ -8,12 +8,12 @@ from computemesh.driver.api.rest import Handler, Migrate, NodeAction
 from computemesh.driver.core import Driver
 from computemesh.driver.nodes.processes import with_use
 from computemesh.exceptions import Refused
-from computemesh.protocol.dashboard import FOR_NODES, FOR_OWNERS, QUESTIONS
+from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS
 from computemesh.security.certificates import Role
 
 SLOWED = 0.25
 """Part of the time for which a slowed task runs, where nobody says another."""
-DONE = {"stop": "stopped", "kill": "killed", "pause": "paused", "slow": "slowed", "resume": "let go on"}
+DONE = {"stop": "stopped", "kill": "killed", "pause": "paused", "throttle": "throttled", "resume": "let go on"}
 
 
 class TaskOrder(Handler):
@@ -22,11 +22,11 @@ class TaskOrder(Handler):
     async def post(self, what: str) -> None:
         """Do it to the task ``key``, and write down who said so."""
         asked = self.body()
-        key, part = asked.get("key"), asked.get("part", SLOWED)
+        key, part = asked.get("key"), asked.get("duty_cycle", SLOWED)
         if not isinstance(key, str) or not key:
             raise Refused("Give the task's key", 400)
         if not isinstance(part, int | float) or not 0 < part < 1:
-            raise Refused(f"part={part!r} is not usable: give a part of the time, such as 0.25", 400)
+            raise Refused(f"duty_cycle={part!r} is not usable: give a part of the time, such as 0.25", 400)
         user = "" if self.peer.role is Role.ADMIN else self.peer.name
         if what in ("stop", "kill"):
             said = await self.driver.child.ask(what, key, user=user)
@@ -90,12 +90,12 @@ def machine(driver: Driver, name: str, who: str) -> dict[str, Any]:
     return {
         "addresses": sorted({address for address in (live.address, live.worker) if address}),
         "owner": facts["owner"],
-        "yours": bool(facts["owner"]) and facts["owner"] == who,
+        "is_owner": bool(facts["owner"]) and facts["owner"] == who,
         "cpu": facts["cpu_model"],
         "system": facts["system"],
         "architecture": facts["architecture"],
         "container": facts["container"],
-        "kept_back": facts["priority"],
+        "priority": facts["priority"],
         "sandbox": facts["sandbox"],
         "versions": {
             "Python": facts["python"],
@@ -109,10 +109,10 @@ def machine(driver: Driver, name: str, who: str) -> dict[str, Any]:
 
 
 SCREENS: list[tuple[str, type[Handler]]] = [
-    (rf"/v1/nodes/([^/]+)/({'|'.join(FOR_NODES)})", NodeAction),
-    (rf"/v1/nodes/([^/]+)/({'|'.join(FOR_OWNERS)})", OwnersWord),
+    (rf"/v1/nodes/([^/]+)/({'|'.join(NODE_ACTIONS)})", NodeAction),
+    (rf"/v1/nodes/([^/]+)/({'|'.join(OWNER_ACTIONS)})", OwnersWord),
     (rf"/v1/({'|'.join(DONE)})", TaskOrder),
     (r"/v1/migrate", Migrate),
-    (rf"/v1/about/({'|'.join(QUESTIONS)})", About),
+    (rf"/v1/details/({'|'.join(DETAIL_KINDS)})", About),
 ]
 """All that a screen may ask and order beside the feed."""

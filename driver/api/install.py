@@ -50,7 +50,7 @@ class UpgradeRoute(Handler):
     def post(self) -> None:
         """Begin with the nodes named, or all, so many at once."""
         asked = self.body()
-        nodes, at_once = asked.get("nodes", []), asked.get("at_once", 1)
+        nodes, at_once = asked.get("nodes", []), asked.get("max_unavailable", 1)
         if not isinstance(at_once, int) or at_once < 1 or not isinstance(nodes, list):
             raise Refused("Give the names of nodes, and how many may change at once, 1 or more", 400)
         self.answer(self._upgrades.begin([str(name) for name in nodes], at_once))

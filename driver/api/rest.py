@@ -231,7 +231,7 @@ class Migrate(Handler):
             raise Refused("Give the task's key, and the name of a node or nothing", 400)
         user = "" if self.peer.role is Role.ADMIN else self.peer.name
         said = await migrate(self.driver.child, key, node, user)
-        if said["moved"]:
+        if said["migrated"]:
             text = f"{self.peer.name} had {said['key']} moved from {said['from']} to {said['to']}"
             self.driver.record("task-migrate", text, said["to"], key=said["key"])
         self.answer(said)
@@ -379,7 +379,7 @@ def routes(driver: Driver) -> list[Any]:
     """Return all routes but the agents' WebSocket."""
     name = "([^/]+)"
     table: list[tuple[str, type[Handler]]] = [
-        (r"/v1/enrol", Enrol),
+        (r"/v1/enroll", Enrol),
         (r"/v1/renew", Renew),
         (r"/v1/status", StatusRoute),
         (r"/v1/throughput", Throughput),

@@ -122,7 +122,7 @@ def migrate(key: str, node: str, as_json: bool, home: Path | None) -> None:
     moved = administer(home).post("/v1/migrate", {"key": key, "node": node}, timeout=MOVE_SECONDS)
     if as_json:
         click.echo(json.dumps(moved))
-    elif moved["moved"]:
+    elif moved["migrated"]:
         click.echo(f"{moved['key']} went on at {moved['to']}; it was at {moved['from']}.")
     else:
         click.echo(f"{moved['key']} ended at {moved['from']} before it had moved.")
@@ -517,11 +517,11 @@ def upgrade(names: tuple[str, ...], at_once: int, home: Path | None) -> None:
     from computemesh.exceptions import Refused
 
     client = administer(home)
-    began = client.post("/v1/upgrade", {"nodes": list(names), "at_once": at_once})
-    for word, found in (("already there", began["have"]), ("away, and as they are", began["away"])):
+    began = client.post("/v1/upgrade", {"nodes": list(names), "max_unavailable": at_once})
+    for word, found in (("already there", began["up_to_date"]), ("away, and as they are", began["offline"])):
         if found:
             click.echo(f"{word}: {', '.join(found)}")
-    if not began["going"]:
+    if not began["upgrading"]:
         click.echo(f"No node is here that lacks version {began['version']}.")
         return
     for event in client.follow("/v1/events?count=100&follow=1"):

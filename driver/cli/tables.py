@@ -50,7 +50,7 @@ def show_nodes(nodes: Iterable[Mapping[str, Any]]) -> None:
             f"{ours:.0f} %",
             facts["site"] or "-",
             f"{node['score']['total']:.2f}",
-            "; ".join(node["gates"]),
+            "; ".join(node["unschedulable_reasons"]),
         )
     console = _console()
     if not found:
@@ -67,7 +67,7 @@ def show_pools(pools: Iterable[Mapping[str, Any]]) -> None:
         table.add_row(
             pool["pool"],
             str(pool["nodes"]),
-            str(pool["lending"]),
+            str(pool["available"]),
             f"{pool['cores']:g}",
             in_words(pool["ram"]),
             str(pool["gpus"]),
@@ -84,13 +84,13 @@ def show_savings(found: Mapping[str, Any]) -> None:
     """Print what was harvested, a line a node, pool, site or day, and the total."""
     by, currency = str(found["by"]), found["currency"]
     table = _table(by.upper(), "LENT FOR", "CORE HOURS", "USED", "OF CAPACITY", "GPU HOURS USED", f"SAVED {currency}")
-    for line in [*found["lines"], {by: "total", **found["total"]}]:
+    for line in [*found["rows"], {by: "total", **found["total"]}]:
         table.add_row(
             line[by],
             hours_in_words(line["hours"]),
-            f"{line['core_hours_lent']:.2f}",
+            f"{line['core_hours_available']:.2f}",
             f"{line['core_hours_used']:.2f}",
-            f"{100 * line['used']:.0f} %",
+            f"{100 * line['utilization']:.0f} %",
             f"{line['gpu_hours_used']:.2f}",
             f"{line['saved']:.2f}",
             style="bold" if line[by] == "total" else "",
@@ -109,7 +109,7 @@ def show_node(node: Mapping[str, Any]) -> None:
     facts, sample, score = node["facts"], node["sample"] or {}, node["score"]
     console = _console()
     table = Table(box=None, pad_edge=False, show_header=False)
-    state = "; ".join(node["gates"]) or "takes tasks"
+    state = "; ".join(node["unschedulable_reasons"]) or "takes tasks"
     gpus = ", ".join(f"{gpu['name']} ({in_words(gpu['vram'])})" for gpu in facts["gpus"]) or "none"
     rows = {
         "state": f"{node['health']}, {node['harvest']}: {state}",
@@ -177,7 +177,7 @@ def show_failures(found: Sequence[Mapping[str, Any]]) -> None:
     table = _table("WHEN", "TASK", "NODE", "CAUSE", "LOST", "THEN")
     for loss in found:
         row = (loss["key"], loss["node"], loss["cause"], f"{loss['seconds']:.1f} s", went_on_in_words(loss))
-        table.add_row(moment_in_words(loss["when"]), *map(Text, row))
+        table.add_row(moment_in_words(loss["time"]), *map(Text, row))
     console.print(table)
     seconds = sum(loss["seconds"] for loss in found)
     console.print(f"{len(found)} executions, {seconds:.1f} s of work lost.", highlight=False)
@@ -186,28 +186,28 @@ def show_failures(found: Sequence[Mapping[str, Any]]) -> None:
 def show_task(found: Mapping[str, Any]) -> None:
     """Print a line for each execution of a task."""
     console = _console()
-    console.print(found["sentence"], markup=False, highlight=False)
-    if not found["executions"]:
+    console.print(found["message"], markup=False, highlight=False)
+    if not found["attempts"]:
         return
     table = _table(*(title.upper() for title in COLUMNS))
-    for execution in found["executions"]:
+    for execution in found["attempts"]:
         table.add_row(*map(Text, cells_of(execution)))
     console.print(table)
-    if found["lost"]:
-        console.print(f"{found['lost']:.1f} s lost in all.", highlight=False)
+    if found["time_lost"]:
+        console.print(f"{found['time_lost']:.1f} s lost in all.", highlight=False)
 
 
 def show_why(answer: Mapping[str, Any]) -> None:
     """Print the explanation of a placement."""
     console = _console()
-    console.print(answer.get("sentence", ""), markup=False, highlight=False)
+    console.print(answer.get("message", ""), markup=False, highlight=False)
     table = _table("NODE", "ORDER", "SCORE", *(part.upper() for part in _PARTS))
     chosen = (answer.get("chosen") or {}).get("node")
     for node in answer.get("eligible", ()):
-        parts = node["parts"]
+        parts = node["scores"]
         table.add_row(
             Text(node["node"], "green" if node["node"] == chosen else ""),
-            f"{node['order']:.3f}",
+            f"{node['weighted_score']:.3f}",
             f"{parts.get('total', 0.0):.3f}",
             *(f"{parts[part]:.2f}" for part in _PARTS),
         )

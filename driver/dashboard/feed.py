@@ -22,14 +22,14 @@ from computemesh.models.node import Health, Node
 from computemesh.placement.filters import Limits, closed_gates
 from computemesh.protocol.control import encode
 from computemesh.protocol.dashboard import (
-    COUNTED,
+    TOTALS_FIELDS,
+    ClusterTotals,
     FeedDelta,
+    FeedState,
     FeedTopic,
-    Headline,
     NodeRow,
-    Picture,
-    changes_of,
-    headline_of,
+    diff_rows,
+    summarize_nodes,
 )
 
 logger = logging.getLogger("computemesh.driver")
@@ -108,11 +108,11 @@ class Painter:
         self._nodes: Sequence[Node] = ()
         self._running = Running()
         self._rows: dict[str, NodeRow] = {}
-        self._headline = Headline()
+        self._totals = ClusterTotals()
 
-    def picture(self) -> Picture:
+    def picture(self) -> FeedState:
         """Return the mesh as it was looked at last."""
-        return Picture(self._headline, dict(self._rows))
+        return FeedState(self._totals, dict(self._rows))
 
     def look(self, nodes: Sequence[Node], running: Running) -> FeedDelta:
         """Take in how the nodes are now; return what is other on a screen."""
@@ -126,20 +126,20 @@ class Painter:
             row = row_of(node, self._limits, running.at(name), told or NEW)
             if told is None:
                 new.append(row)
-            elif change := changes_of(told, row):
+            elif change := diff_rows(told, row):
                 changes[name] = change
             self._rows[name] = row
         for name in gone:
             del self._rows[name]
-        before = self._headline
-        counted = new or gone or any(COUNTED & change.keys() for change in changes.values())
+        before = self._totals
+        counted = new or gone or any(TOTALS_FIELDS & change.keys() for change in changes.values())
         if counted or running.waiting != before.waiting:
-            self._headline = headline_of(self._rows.values(), running.waiting)
+            self._totals = summarize_nodes(self._rows.values(), running.waiting)
         return FeedDelta(
-            headline=None if self._headline == before else self._headline,
+            totals=None if self._totals == before else self._totals,
             nodes=tuple(new),
             changes=changes,
-            gone=tuple(sorted(gone)),
+            removed=tuple(sorted(gone)),
         )
 
 
@@ -270,7 +270,7 @@ class Topics:
         """
         ask = self._driver.child.ask
         match topic:
-            case "work":
+            case "jobs":
                 return await ask("stages")
             case "running":
                 found = await ask("working")
@@ -279,7 +279,7 @@ class Topics:
                 return {"failures": (await ask("failures", str(FAILURES)))["failures"][::-1]}
             case "savings":
                 return await self._savings(SUM_SECONDS)
-            case "saved":
+            case "savings-total":
                 sums = await self._savings(SAVED_SECONDS)
                 total = sums["by_day"]
                 return {"days": DAYS, "currency": total["currency"], "saved": round(total["total"]["saved"], 2)}
@@ -323,7 +323,7 @@ class Topics:
     def _sum(self, since: float) -> dict[str, Any]:
         rows, prices = self._driver.ledger.rows(since, "day"), self._driver.prices
         sums = {f"by_{kind}": summary(rows, kind, prices) for kind in ("day", "pool", "site")}
-        days = [line["day"] for line in sums["by_day"]["lines"]]
+        days = [line["day"] for line in sums["by_day"]["rows"]]
         over_time = {kind: by_day_and(rows, kind, prices, days) for kind in ("pool", "site")}
         return {"days": DAYS, **sums, "over_time": over_time}
 
@@ -343,17 +343,17 @@ def about_node(
         "site": facts["site"],
         "pools": facts["pools"],
         "state": node["harvest"],
-        "sentence": node["harvest_reason"],
-        "gates": node["gates"],
+        "message": node["harvest_reason"],
+        "unschedulable_reasons": node["unschedulable_reasons"],
         "score": node["score"],
-        "loans": node["reliability"],
+        "reliability": node["reliability"],
         "ram_free": newest.ram_free if newest else None,
         "battery": newest.battery if newest else None,
         "charging": newest.charging if newest else None,
         "temperature": newest.temperature if newest else None,
         "history": plotted(history.past()),
-        "lost": [each for each in lost if each["node"] == facts["name"]][-LOST:][::-1],
-        "events": [{"when": event.time, "text": event.text} for event in events if event.kind not in ADDRESSED],
+        "failures": [each for each in lost if each["node"] == facts["name"]][-LOST:][::-1],
+        "events": [{"time": event.time, "text": event.text} for event in events if event.kind not in ADDRESSED],
     }
 
 
@@ -373,7 +373,7 @@ def plotted(past: Sequence[Past]) -> dict[str, list[float | None]]:
     return {
         "time": [part[-1].time for part in parts],
         "load": [_mean([each.cpu for each in part]) for part in parts],
-        "ours": [_mean([each.cpu_ours for each in part]) for part in parts],
+        "mesh_load": [_mean([each.cpu_ours for each in part]) for part in parts],
         "gpu": [_mean([each.gpu for each in part if each.gpu is not None]) for part in parts],
         "ram_free": [_mean([each.ram_free for each in part]) for part in parts],
         "network": [_mean([each.network for each in part if each.network is not None]) for part in parts],

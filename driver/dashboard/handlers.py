@@ -76,7 +76,7 @@ class Glance(Handler):
             for node in self.driver.nodes()
             if node.health is Health.ALIVE and node.harvest is Harvest.LENDING and node.worker
         ]
-        self.answer({"lent": len(lent), **await self.driver.child.ask("running-for", user=self.peer.name)})
+        self.answer({"available": len(lent), **await self.driver.child.ask("running-for", user=self.peer.name)})
 
 
 class PlotPage(Handler):
@@ -137,7 +137,7 @@ class PlotPeer(PlotSocket, PeerSocket):
 def lab_routes(driver: Driver) -> list[tuple[str, type, dict[str, Driver]]]:
     """Return them."""
     known = {"driver": driver}
-    return [(r"/v1/glance", Glance, known), (rf"/v1/{PAGES}", PlotPage, known), (rf"/v1/{SOCKETS}", PlotPeer, known)]
+    return [(r"/v1/summary", Glance, known), (rf"/v1/{PAGES}", PlotPage, known), (rf"/v1/{SOCKETS}", PlotPeer, known)]
 
 
 # The page that shows the mesh under a certificate that browsers know, on a port of its own.  The mesh's own

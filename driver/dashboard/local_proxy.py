@@ -19,7 +19,7 @@ from computemesh.driver.auth.sessions import SignedIn
 from computemesh.driver.dashboard.page import browser_peer, page_routes
 from computemesh.exceptions import ConfigurationError, Refused
 from computemesh.net.api_client import DriverClient
-from computemesh.protocol.dashboard import FOR_NODES, FOR_OWNERS, FOR_TASKS, QUESTIONS
+from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, TASK_ACTIONS
 from computemesh.security.certificates import Peer
 from computemesh.security.credentials import Identity, find_identity
 from computemesh.utils.concurrency import in_a_thread
@@ -103,8 +103,8 @@ def application(home: Path, upstream: Upstream, signed_in: SignedIn) -> web.Appl
     """Return what answers browsers."""
     served = web.Application(default_handler_class=Elsewhere, log_function=lambda _: None)
     order = (
-        rf"/ui/v1/(?:nodes/[^/]+/(?:{'|'.join((*FOR_NODES, *FOR_OWNERS))})|{'|'.join(FOR_TASKS)}"
-        rf"|about/(?:{'|'.join(QUESTIONS)}))"
+        rf"/ui/v1/(?:nodes/[^/]+/(?:{'|'.join((*NODE_ACTIONS, *OWNER_ACTIONS))})|{'|'.join(TASK_ACTIONS)}"
+        rf"|details/(?:{'|'.join(DETAIL_KINDS)}))"
     )
     served.add_handlers(
         r"(?:127\.0\.0\.1|localhost)",

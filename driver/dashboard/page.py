@@ -17,7 +17,7 @@ from tornado import web
 from computemesh.driver.api.base import JsonHandler
 from computemesh.driver.auth.sessions import SignedIn
 from computemesh.exceptions import AuthenticationError, Refused
-from computemesh.protocol.dashboard import orders_of
+from computemesh.protocol.dashboard import allowed_actions
 from computemesh.security.certificates import Peer
 
 ByToken = Callable[[str, str], tuple[Peer, float]]
@@ -103,9 +103,9 @@ class Session(JsonHandler):
         try:
             peer = browser_peer(self.request, self._signed_in)
         except AuthenticationError as error:
-            self.answer({"error": str(error), "takes_tokens": self._by_token is not None}, 401)
+            self.answer({"error": str(error), "accepts_tokens": self._by_token is not None}, 401)
             return
-        self.answer({"name": peer.name, "orders": orders_of(peer.role)})
+        self.answer({"name": peer.name, "actions": allowed_actions(peer.role)})
 
     def post(self) -> None:
         """Trade the secret of an address, or a token, for a cookie."""

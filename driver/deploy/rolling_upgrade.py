@@ -81,7 +81,7 @@ class Upgrades:
             text = f"{_nodes(going)} to version {__version__}, {at_once} at once"
             since = self._driver.record("upgrade-began", text).sequence
             self._rolling = asyncio.create_task(self._roll(going, at_once), name="upgrade")
-        return {"version": __version__, "going": going, "have": have, "away": away, "since": since}
+        return {"version": __version__, "upgrading": going, "up_to_date": have, "offline": away, "since": since}
 
     def stop(self) -> None:
         """Begin no more."""

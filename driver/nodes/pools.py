@@ -127,7 +127,7 @@ def pool_rows(rules: Iterable[Rule], nodes: Iterable[Node]) -> list[dict[str, An
                 "pool": name,
                 "rule": texts.get(name, ""),
                 "nodes": len(members),
-                "lending": len(lending),
+                "available": len(lending),
                 "cores": sum(node.facts.cores for node in lending),
                 "ram": sum(node.facts.ram for node in lending),
                 "gpus": sum(len(node.facts.gpus) for node in lending),

@@ -100,13 +100,13 @@ def used_by_tasks(processes: Iterable[Process]) -> dict[str, dict[str, Any]]:
     found: dict[str, dict[str, Any]] = {}
     for process in processes:
         if process.task:
-            sums = found.setdefault(process.task, {"cpu": 0.0, "memory": 0, "part": process.part})
+            sums = found.setdefault(process.task, {"cpu": 0.0, "memory": 0, "duty_cycle": process.part})
             sums["cpu"] = round(sums["cpu"] + process.cpu, 1)
             sums["memory"] += process.memory
     return found
 
 
-UNKNOWN: Mapping[str, Any] = {"cpu": None, "memory": None, "part": 1.0}
+UNKNOWN: Mapping[str, Any] = {"cpu": None, "memory": None, "duty_cycle": 1.0}
 """Of a task that shares its worker's process, and of one that nobody has told of yet."""
 
 
@@ -118,7 +118,7 @@ def with_use(
     rows = []
     for task in tasks:
         node = task["node"]
-        if task["own_process"] and node not in used:
+        if task["isolated"] and node not in used:
             used[node] = used_by_tasks(processes_on(node))
         rows.append({**task, **used.get(node, {}).get(task["key"], UNKNOWN)})
     return rows

@@ -265,7 +265,7 @@ def described(nodes: Sequence[Node], weights: scores.Weights, limits: Limits, on
     for node in nodes if not only else [node for node in nodes if node.facts.name == only]:
         about = plain(node)
         about["score"] = plain(scores.score(node, largest, weights))
-        about["gates"] = list(closed_gates(node, limits))
+        about["unschedulable_reasons"] = list(closed_gates(node, limits))
         # The package list is long and asked for alone (`mesh node NAME`).
         about["facts"]["packages"] = None
         found.append(about)

@@ -132,7 +132,7 @@ def nodes_of_mesh(identity: Identity) -> NodeList:
 
 def _row_from_mesh(node: Mapping[str, Any]) -> NodeRow:
     facts, sample = node["facts"], node.get("sample") or {}
-    gates, score = list(node.get("gates") or ()), node.get("score") or {}
+    gates, score = list(node.get("unschedulable_reasons") or ()), node.get("score") or {}
     if not node.get("worker"):
         gates.append("has no worker yet")
     return NodeRow(
@@ -157,7 +157,7 @@ def rows_from_plugin(places: Iterable[Mapping[str, Any]], info: Mapping[str, Any
     known = {row.worker: row for row in rows_from_dask(info)}
     rows = []
     for place in places:
-        gates = list(place.get("gates") or ())
+        gates = list(place.get("unschedulable_reasons") or ())
         row = known.get(place["address"]) or NodeRow(place["node"], "", False, float(place.get("threads", 1)), 0)
         rows.append(
             replace(
@@ -199,21 +199,21 @@ class Execution:
     """One execution of a task. Times in seconds, moments since the epoch, memory in bytes; None: not measured."""
 
     node: str
-    began: float
+    start_time: float
     seconds: float | None
     cpu: float | None
     """Of tasks in a process of their own."""
-    peak: int | None
+    peak_memory: int | None
     """Likewise, most memory that it used."""
-    end: str
-    """``won``, ``agreed``, ``odd``, ``beaten``, ``erred``, ``called off``, ``lost``, ``running`` or ``given``."""
-    why: str
+    outcome: str
+    """One of succeeded, matched, mismatch, superseded, erred, migrated, cancelled, lost, running or assigned."""
+    reason: str
     """The cause, where it raised or was lost."""
-    lost: float
+    time_lost: float
     """Time lost: what had to be run again."""
-    to: str
+    recovery_node: str
     """Where the task went on after it was lost."""
-    after: float
+    recovery_delay: float
     recovery: str
     """How it went on, in words."""
     checkpoint: float | None
@@ -227,34 +227,34 @@ class Executions(tuple[Execution, ...]):
     """The executions of one task, the oldest first."""
 
     key: str
-    sentence: str
+    message: str
     """Where the task is, in a sentence."""
-    lost: float
+    time_lost: float
     """Time lost in all, in seconds."""
 
-    def __new__(cls, rows: Iterable[Execution], key: str, sentence: str, lost: float = 0.0) -> Executions:  # noqa: D102
+    def __new__(cls, rows: Iterable[Execution], key: str, message: str, time_lost: float = 0.0) -> Executions:  # noqa: D102
         made = super().__new__(cls, rows)
-        made.key, made.sentence, made.lost = key, sentence, lost
+        made.key, made.message, made.time_lost = key, message, time_lost
         return made
 
     def _rows(self) -> list[tuple[str, ...]]:
         return [cells_of({name: getattr(each, name) for name in _FIELDS}) for each in self]
 
     def _total(self) -> str:
-        return f"{self.lost:.1f} s lost in all" if self.lost else ""
+        return f"{self.time_lost:.1f} s lost in all" if self.time_lost else ""
 
     def __repr__(self) -> str:
         table = [COLUMNS, *self._rows()] if self else []
         widths = [max(map(len, column)) for column in zip(*table, strict=True)]
         lines = ["  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)) for line in table]
-        return "\n".join(filter(None, (self.sentence, *(line.rstrip() for line in lines), self._total())))
+        return "\n".join(filter(None, (self.message, *(line.rstrip() for line in lines), self._total())))
 
     def _repr_html_(self) -> str:
-        html = f"<p>{escape(self.sentence)}</p>"
+        html = f"<p>{escape(self.message)}</p>"
         if self:
             lines = [_line("th", COLUMNS), *(_line("td", row) for row in self._rows())]
             html += f"<table>{''.join(lines)}</table>"
-        return html + (f"<p>{self._total()}</p>" if self.lost else "")
+        return html + (f"<p>{self._total()}</p>" if self.time_lost else "")
 
 
 def _line(tag: str, texts: Iterable[str]) -> str:
@@ -263,8 +263,8 @@ def _line(tag: str, texts: Iterable[str]) -> str:
 
 def executions_of(answer: Mapping[str, Any]) -> Executions:
     """Read the plugin's answer; what a newer one says besides is passed over."""
-    rows = [Execution(**{name: row[name] for name in _FIELDS}) for row in answer["executions"]]
-    return Executions(rows, str(answer["key"]), str(answer["sentence"]), float(answer["lost"]))
+    rows = [Execution(**{name: row[name] for name in _FIELDS}) for row in answer["attempts"]]
+    return Executions(rows, str(answer["key"]), str(answer["message"]), float(answer["time_lost"]))
 
 
 def executions(task: Any) -> Executions:
@@ -280,7 +280,7 @@ def executions(task: Any) -> Executions:
     answer = mesh.about(task, "mesh_task")
     if answer is not None:
         return executions_of(answer)
-    return Executions((), str(getattr(task, "key", task)), mesh.why(task).sentence)
+    return Executions((), str(getattr(task, "key", task)), mesh.why(task).message)
 
 
 # What ``mesh.why()`` returns: why a task runs where it does, or why it does not run.
@@ -294,9 +294,9 @@ class Candidate:
     """A node that could have run the task."""
 
     node: str
-    order: float
+    weighted_score: float
     """What candidates are ordered by: NodeScore × (0.8 + 0.1 battery + 0.1 idleness)."""
-    parts: Mapping[str, float] = field(default_factory=dict)
+    scores: Mapping[str, float] = field(default_factory=dict)
     """The score's parts and their ``total``, the NodeScore; each in 0…1."""
 
 
@@ -305,7 +305,7 @@ class Placement:
     """The explanation of one task's placement; shows itself as text and as a table."""
 
     key: str
-    sentence: str
+    message: str
     chosen: str = ""
     """The node that got the task; empty while none has."""
     eligible: tuple[Candidate, ...] = ()
@@ -313,17 +313,17 @@ class Placement:
     """The other nodes, and why they could not get it."""
 
     def __repr__(self) -> str:
-        lines = [self.sentence]
+        lines = [self.message]
         width = max((len(candidate.node) for candidate in self.eligible), default=0)
         for candidate in self.eligible:
             mark = "→" if candidate.node == self.chosen else " "
-            shown = "  ".join(f"{name} {candidate.parts[name]:.2f}" for name in PARTS if name in candidate.parts)
-            lines.append(f"{mark} {candidate.node:<{width}}  {candidate.order:.2f}   {shown}")
+            shown = "  ".join(f"{name} {candidate.scores[name]:.2f}" for name in PARTS if name in candidate.scores)
+            lines.append(f"{mark} {candidate.node:<{width}}  {candidate.weighted_score:.2f}   {shown}")
         lines += [f"  {node}: {'; '.join(reasons)}" for node, reasons in self.excluded.items()]
         return "\n".join(lines)
 
     def _repr_html_(self) -> str:
-        html = f"<p>{escape(self.sentence)}</p>"
+        html = f"<p>{escape(self.message)}</p>"
         if self.eligible:
             titles = ("", "node", "order", "score", *PARTS)
             head = "".join(f"<th>{escape(title)}</th>" for title in titles)
@@ -336,7 +336,7 @@ class Placement:
         return html
 
     def _html_row(self, candidate: Candidate) -> str:
-        numbers = [candidate.order, *(candidate.parts.get(name) for name in ("total", *PARTS))]
+        numbers = [candidate.weighted_score, *(candidate.scores.get(name) for name in ("total", *PARTS))]
         texts = [
             "→" if candidate.node == self.chosen else "",
             escape(candidate.node),
@@ -349,10 +349,10 @@ def placement_from_mesh(key: str, answer: Mapping[str, Any]) -> Placement:
     """Read the plugin's answer."""
     return Placement(
         key=key,
-        sentence=str(answer.get("sentence") or f"Nothing is known about {key}"),
+        message=str(answer.get("message") or f"Nothing is known about {key}"),
         chosen=str((answer.get("chosen") or {}).get("node", "")),
         eligible=tuple(
-            Candidate(str(each["node"]), float(each.get("order", 0.0)), dict(each.get("parts") or {}))
+            Candidate(str(each["node"]), float(each.get("weighted_score", 0.0)), dict(each.get("scores") or {}))
             for each in answer.get("eligible") or ()
         ),
         excluded={str(each["node"]): tuple(each["reasons"]) for each in answer.get("excluded") or ()},
@@ -363,7 +363,7 @@ def placement_from_dask(key: str, holders: Sequence[str], info: Mapping[str, Any
     """Say what plain Dask knows, where there is no plugin."""
     names = [shown_name(info["workers"].get(holder, {}).get("name", holder)) for holder in holders]
     if names:
-        sentence = f"{key} ran on {', '.join(names)}, chosen by Dask alone: this scheduler has no ComputeMesh plugin"
+        message = f"{key} ran on {', '.join(names)}, chosen by Dask alone: this scheduler has no ComputeMesh plugin"
     else:
-        sentence = f"{key} has no result yet or is unknown; this scheduler has no ComputeMesh plugin to explain it"
-    return Placement(key, sentence, names[0] if names else "")
+        message = f"{key} has no result yet or is unknown; this scheduler has no ComputeMesh plugin to explain it"
+    return Placement(key, message, names[0] if names else "")

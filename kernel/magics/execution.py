@@ -252,7 +252,7 @@ class CellRun:
             answer = self._mesh.ask("mesh_why", key=self._tasks.keys[0])
         except (OSError, ComputeMeshError, ValueError, KeyError):
             return ""
-        return str(answer.get("sentence", "")) if answer else ""
+        return str(answer.get("message", "")) if answer else ""
 
     # ------------------------------------------------------------ stopping
 

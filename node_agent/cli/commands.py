@@ -55,7 +55,7 @@ def pause(duration: tuple[str, ...], home: Path | None) -> None:
             raise click.BadParameter(f"{words!r} cannot be used: {error}", param_hint="DURATION") from None
         if seconds <= 0:
             raise click.BadParameter("give a duration above 0, such as 2h", param_hint="DURATION")
-    click.echo(_ask(home, "pause", seconds=seconds)["sentence"])
+    click.echo(_ask(home, "pause", seconds=seconds)["message"])
 
 
 @click.command()
@@ -63,7 +63,7 @@ def pause(duration: tuple[str, ...], home: Path | None) -> None:
 def resume(home: Path | None) -> None:
     """End a pause of this machine."""
     said = _ask(home, "resume")
-    click.echo(said["sentence"] if said["was_paused"] else f"It was not paused. {said['sentence']}")
+    click.echo(said["message"] if said["was_paused"] else f"It was not paused. {said['message']}")
 
 
 @click.command()
@@ -95,7 +95,7 @@ def status(as_json: bool, home: Path | None) -> None:
         return
     known = "connected to" if said["connected"] else "looking for"
     tasks = "1 task" if said["tasks"] == 1 else f"{said['tasks']} tasks"
-    click.echo(f"{said['name']}, {known} the driver at {said['driver']}, {tasks}. {said['sentence']}")
+    click.echo(f"{said['name']}, {known} the driver at {said['driver']}, {tasks}. {said['message']}")
     if said["policy_error"]:
         click.secho(f"The policy file is wrong, and the last good one counts: {said['policy_error']}", fg="yellow")
     if said.get("none_can_leave"):
@@ -193,7 +193,7 @@ def check(file: Path | None, home: Path | None) -> None:
 @with_agent_home
 def explain(home: Path | None) -> None:
     """Say in one sentence why this machine is or is not lent now, and when that changes."""
-    click.echo(_ask(home, "status")["sentence"])
+    click.echo(_ask(home, "status")["message"])
 
 
 # ---------------------------------------------------------------- the service

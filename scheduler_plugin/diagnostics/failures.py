@@ -43,18 +43,18 @@ class FailedAttempt:
     key: str
     prefix: str
     node: str
-    when: float
+    time: float
     """Seconds since the epoch."""
     cause: str
     seconds: float
     """Time lost, as this module defines it."""
-    to: str = ""
+    recovery_node: str = ""
     """Where the task went on; empty while it has not."""
-    after: float = 0.0
+    recovery_delay: float = 0.0
     """Seconds until it did."""
     recovery: str = ""
     """How it went on, or ended, in words; empty while it has not."""
-    ran: float = 0.0
+    runtime: float = 0.0
     """Seconds that the execution had run."""
     run: int = -1
     """Dask's number of the execution."""
@@ -171,7 +171,7 @@ class FailureLog:
 
     def _goes_on_beside(self, ts: TaskState, run: int, node: str, cause: str, now: float) -> None:
         loss = _loss(ts, node, now, cause, 0.0, run)
-        loss.to, loss.recovery = str(ts.processing_on.name), "ran there too"
+        loss.recovery_node, loss.recovery = str(ts.processing_on.name), "ran there too"
         self._all.append(loss)
         self._went_on.append(loss)
 
@@ -202,8 +202,8 @@ class FailureLog:
             self._report("tasks-lost", f"{text}: {losses[0].cause}", node, _named(losses))
         went_on, self._went_on = self._went_on, []
         for node, losses in _by_node(went_on).items():
-            places = ", ".join(sorted({loss.to for loss in losses}))
-            text = f"{_tasks(losses)} of {node} went on at {places} within {max(loss.after for loss in losses):.1f} s"
+            places = ", ".join(sorted({loss.recovery_node for loss in losses}))
+            text = f"{_tasks(losses)} of {node} went on at {places} within {max(loss.recovery_delay for loss in losses):.1f} s"
             self._report("tasks-went-on", text, node, _named(losses))
 
     def amend(self, node: str, cause: str, keys: Iterable[Key]) -> None:
@@ -220,7 +220,7 @@ class FailureLog:
         """A task that was lost went to `finish`: to another worker, or nowhere any more."""
         if finish == "processing":
             loss, ts = self.open.pop(key), self._scheduler.tasks[key]
-            loss.to, loss.after = str(ts.processing_on.name), round(metrics.time() - loss.when, 3)
+            loss.recovery_node, loss.recovery_delay = str(ts.processing_on.name), round(metrics.time() - loss.time, 3)
             loss.recovery = "began again"
             self._went_on.append(loss)
         elif finish == "memory":
@@ -242,21 +242,21 @@ class FailureLog:
         loss = next((loss for loss in reversed(self._all) if loss.key == str(key)), None)
         if loss is None:
             return lost
-        loss.recovery, loss.seconds = f"went on from {what}", round(min(lost, loss.ran), 3)
+        loss.recovery, loss.seconds = f"went on from {what}", round(min(lost, loss.runtime), 3)
         return loss.seconds
 
 
 def _loss(ts: TaskState, node: str, now: float, cause: str, ran: float, run: int | None = None) -> FailedAttempt:
     ran = round(ran, 3)
     number = ts.run_id if run is None else run
-    return FailedAttempt(str(ts.key), key_split(ts.key), node, now, cause, ran, ran=ran, run=number)
+    return FailedAttempt(str(ts.key), key_split(ts.key), node, now, cause, ran, runtime=ran, run=number)
 
 
 def _ended_well(loss: FailedAttempt, ts: TaskState) -> None:
     """`ts` has its result while it still ran on the machine that had been given up, too: nothing is lost if it is that
     one's."""
     if loss.node in {str(ws.name) for ws in ts.who_has or ()}:
-        loss.to, loss.recovery, loss.seconds = loss.node, "ended there when its machine was back", 0.0
+        loss.recovery_node, loss.recovery, loss.seconds = loss.node, "ended there when its machine was back", 0.0
 
 
 def _tasks(losses: list[FailedAttempt]) -> str:

@@ -311,7 +311,7 @@ def counts(states: Mapping[str, int], failed: int = 0, dropped: int = 0) -> dict
         "running": states.get("processing", 0),
         "done": sum(states.get(name, 0) for name in DONE) - failed - dropped,
         "failed": states.get("erred", 0) + failed,
-        "dropped": dropped,
+        "cancelled": dropped,
     }
 
 
@@ -396,14 +396,14 @@ class JobProgressReporter:
                 {
                     "id": str(job.number),
                     "user": job.user,
-                    "since": job.since,
-                    "until": job.until,
+                    "start_time": job.since,
+                    "expires": job.until,
                     "tasks": tasks,
                     "stages": self._rows(job, some, spent),
-                    "more": len(stages) - len(some),
+                    "omitted": len(stages) - len(some),
                 }
             )
-        return {"jobs": rows, "more": len(found) - len(rows)}
+        return {"jobs": rows, "omitted": len(found) - len(rows)}
 
     def _rows(
         self, job: TrackedJob, stages: Mapping[str, dict[str, int]], spent: Mapping[str, StageUsage]
@@ -428,13 +428,13 @@ class JobProgressReporter:
             "tasks": tasks,
             "median": round(typical, 4),
             "p95": round(quantiles(times, n=20)[-1] if len(times) > 1 else typical, 4),
-            "results": max(0, group.nbytes_total) if stage.whole else 0,
+            "result_bytes": max(0, group.nbytes_total) if stage.whole else 0,
             "memory": spent.peak,
             "cpu": round(spent.cpu / spent.measured, 2) if spent.measured else None,
             "nodes": len(spent.nodes),
-            "again": spent.again,
-            "beside": spent.beside,
-            "after": after,
+            "retries": spent.again,
+            "duplicates": spent.beside,
+            "dependencies": after,
         }
 
     def _spent(self) -> defaultdict[str, StageUsage]:

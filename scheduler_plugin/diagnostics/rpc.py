@@ -74,7 +74,7 @@ class SchedulerQueries:
     def placements(self, count: int) -> list[dict[str, Any]]:
         """Return the newest `count` placements that are remembered, oldest first."""
         found = [
-            {"key": str(key), "prefix": key_split(key), "node": node, "when": when}
+            {"key": str(key), "prefix": key_split(key), "node": node, "time": when}
             for key, (node, _, _, when, _) in self._placements.newest(count)
         ]
         return found[::-1]
@@ -89,7 +89,7 @@ class SchedulerQueries:
         if isinstance(need, BlockedTask):
             text = f"{key} {need}"
             return {"key": str(key), "state": state, "requirement": {}, "chosen": None, "eligible": [],
-                    "excluded": [], "sentence": text}  # fmt: skip
+                    "excluded": [], "message": text}  # fmt: skip
         requirement = need.spec.requirement if need is not None else None
         eligible, excluded, possible = self._candidates(need)
         progress = progress_of(ts)
@@ -102,7 +102,7 @@ class SchedulerQueries:
             "chosen": None if placed is None else _chosen(placed),
             "eligible": eligible,
             "excluded": excluded,
-            "sentence": sentence(
+            "message": sentence(
                 str(key),
                 state,
                 requirement or NOTHING,
@@ -150,8 +150,8 @@ class SchedulerQueries:
                 order = place.score.order if place.score is not None else 1.0
                 about = {
                     "node": place.name,
-                    "order": round(order, 4),
-                    "parts": parts_of(place.score),
+                    "weighted_score": round(order, 4),
+                    "scores": parts_of(place.score),
                 }
                 eligible.append((-order, {**about, "penalty": round(place.penalty, 4)}))
         standing = {place.name for place in self._roster.places.values()}
@@ -176,7 +176,7 @@ class SchedulerQueries:
             "address": place.address,
             "status": ws.status.name,
             "known": place.node is not None,
-            "gates": list(place.gates),
+            "unschedulable_reasons": list(place.gates),
             "score": parts_of(place.score),
             "penalty": round(place.penalty, 4),
             "slowness": round(place.slowness, 4),
@@ -184,7 +184,7 @@ class SchedulerQueries:
             "processing": len(ws.processing),
             "executors": list(place.executors),
             "free": plain(place.free),
-            "holds": {str(key): hold.requirement.to_spec() for key, hold in place.holds.items()},
+            "reservations": {str(key): hold.requirement.to_spec() for key, hold in place.holds.items()},
         }
 
     def tasks(self) -> dict[str, Any]:
@@ -195,9 +195,9 @@ class SchedulerQueries:
         unschedulable = [
             {
                 "requirement": need.spec.shown(),
-                "asks": asked_in_words(need.spec.requirement),
+                "description": asked_in_words(need.spec.requirement),
                 "tasks": need.tasks,
-                "sentence": unschedulable_sentence(need.spec.requirement, self._roster.nodes.values()),
+                "message": unschedulable_sentence(need.spec.requirement, self._roster.nodes.values()),
             }
             for need in self._needs.kinds()
             if need.told
@@ -250,8 +250,8 @@ def _chosen(placed: PlacementRecord) -> dict[str, Any]:
     node, parts, penalty, when, compared = placed
     return {
         "node": node,
-        "parts": parts_of(Score(*parts) if parts else None),
+        "scores": parts_of(Score(*parts) if parts else None),
         "penalty": round(penalty, 4),
-        "when": when,
+        "time": when,
         "compared": compared,
     }

@@ -143,21 +143,21 @@ class TaskRecords:
                 why = each.why if own or each.end is not AttemptOutcome.ERRED else kind_of(each.why)
                 rows.append(self._row(run, each.node, each.began, each.seconds, each.end, why))
         rows += self._going_on(ts)
-        if not any(row["end"] == AttemptOutcome.WON for row in rows) and about["state"] in (
+        if not any(row["outcome"] == AttemptOutcome.WON for row in rows) and about["state"] in (
             "memory",
             "released",
             "forgotten",
         ):
             rows += self._brief(key, -1 if ts is None else ts.run_id, rows)
         if rows and about["state"] == "unknown":
-            about = {"state": "forgotten", "sentence": f"{key} ran, and its result has been released"}
+            about = {"state": "forgotten", "message": f"{key} ran, and its result has been released"}
         return {
             "key": str(key),
             "state": about["state"],
-            "sentence": about["sentence"],
+            "message": about["message"],
             "retries_left": ts.retries if ts is not None else 0,
-            "lost": round(sum(loss.seconds for loss in losses.values()), 3),
-            "executions": sorted(rows, key=lambda row: row["began"]),
+            "time_lost": round(sum(loss.seconds for loss in losses.values()), 3),
+            "attempts": sorted(rows, key=lambda row: row["start_time"]),
         }
 
     def _row(
@@ -169,23 +169,29 @@ class TaskRecords:
             began, seconds = began + (seconds or used.seconds) - used.seconds, used.seconds
         return {
             "node": node,
-            "began": round(began, 3),
+            "start_time": round(began, 3),
             "seconds": None if seconds is None else round(seconds, 3),
             "cpu": None if used is None else round(used.cpu, 3),
-            "peak": None if used is None else used.peak,
-            "end": str(end),
-            "why": why,
-            "lost": 0.0,
-            "to": "",
-            "after": 0.0,
+            "peak_memory": None if used is None else used.peak,
+            "outcome": str(end),
+            "reason": why,
+            "time_lost": 0.0,
+            "recovery_node": "",
+            "recovery_delay": 0.0,
             "recovery": "",
             "checkpoint": self._executions.resumed.get(run),
         }
 
     def _lost(self, loss: FailedAttempt, raised: AttemptRecord | None) -> dict[str, Any]:
         cause = f"it raised {raised.why}" if raised is not None and raised.why else loss.cause
-        row = self._row(loss.run, loss.node, loss.when - loss.ran, loss.ran, AttemptOutcome.LOST, cause)
-        return {**row, "lost": loss.seconds, "to": loss.to, "after": loss.after, "recovery": loss.recovery}
+        row = self._row(loss.run, loss.node, loss.time - loss.runtime, loss.runtime, AttemptOutcome.LOST, cause)
+        return {
+            **row,
+            "time_lost": loss.seconds,
+            "recovery_node": loss.recovery_node,
+            "recovery_delay": loss.recovery_delay,
+            "recovery": loss.recovery,
+        }
 
     def _going_on(self, ts: TaskState) -> list[dict[str, Any]]:
         workers = self._scheduler.workers
@@ -201,7 +207,7 @@ class TaskRecords:
     def _brief(self, key: Key, run: int, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Return the one execution that was too short for a record of its own: where and when it was placed."""
         placed = self._placements.get(key)
-        if placed is None or any(row["end"] in (AttemptOutcome.CALLED_OFF, AttemptOutcome.ERRED) for row in rows):
+        if placed is None or any(row["outcome"] in (AttemptOutcome.CALLED_OFF, AttemptOutcome.ERRED) for row in rows):
             return []
         return [self._row(run, placed[0], placed[3], None, AttemptOutcome.WON, f"within {1000 * SHORTEST:g} ms")]
 
@@ -213,7 +219,7 @@ MAX_PAGE_ROWS = 100
 """Tasks of a stage that are named, and nodes of a placement."""
 LOOKED_AT = 5_000
 """Newest placements that are looked through for tasks of a stage."""
-STATES = {"memory": "done", "released": "done", "erred": "failed", "processing": "given"}
+STATES = {"memory": "done", "released": "done", "erred": "failed", "processing": "assigned"}
 """What screens call a task's state; all others wait."""
 ENDS = {AttemptOutcome.WON: "done", AttemptOutcome.ERRED: "failed"}
 Row = tuple[Key, str, str, float | None]
@@ -258,7 +264,11 @@ class TaskDetails:
             if len(rows) >= MAX_PAGE_ROWS:
                 break
             rows.setdefault(key, {"key": str(key), "state": state, "node": node, "seconds": seconds})
-        return {"name": stage.group.prefix.name, "tasks": list(rows.values()), "more": max(0, stage.sent - len(rows))}
+        return {
+            "name": stage.group.prefix.name,
+            "tasks": list(rows.values()),
+            "omitted": max(0, stage.sent - len(rows)),
+        }
 
     def _running(self, stage: str) -> Iterator[Row]:
         for place in self._roster.places.values():
@@ -294,11 +304,11 @@ class TaskDetails:
         return {
             **found,
             "name": key_split(key),
-            "asks": why["requirement"],
+            "requirement": why["requirement"],
             "eligible": why["eligible"][:MAX_PAGE_ROWS],
             "excluded": why["excluded"][:MAX_PAGE_ROWS],
             "chosen": why["chosen"],
-            "yours": own or bool(printed),
+            "is_owner": own or bool(printed),
             "running": self._running_now(key),
             "log": printed,
             "traceback": self._raised(key, ts) if own else "",
@@ -368,7 +378,7 @@ class RunningTasks:
             self._row(ts, place.worker, seconds)
             for seconds, place, ts in heapq.nlargest(MOST, found, key=lambda each: each[0])
         ]
-        return {"tasks": rows, "more": len(found) - len(rows)}
+        return {"tasks": rows, "omitted": len(found) - len(rows)}
 
     def one(self, key: Key) -> dict[str, Any] | None:
         """Return one task as `running` has it; None: it does not run."""
@@ -384,8 +394,8 @@ class RunningTasks:
             "node": str(ws.name),
             "user": ", ".join(sorted(self._people.for_whom(ts))),
             "seconds": round(seconds, 1),
-            "own_process": self._is_confined(ts),
-            "movable": ts.key in self._moving.of and ts.key not in self._moving.going,
+            "isolated": self._is_confined(ts),
+            "migratable": ts.key in self._moving.of and ts.key not in self._moving.going,
             "progress": self._progress(ws, ts),
         }
 

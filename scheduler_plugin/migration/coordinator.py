@@ -389,7 +389,7 @@ class MigrationCoordinator:
         for act in acts:
             self._do(move, act)
         if phase is None and move.ended is not None and not move.ended.done():
-            move.ended.set_result({"moved": bool(move.runs), "failure": move.failure})
+            move.ended.set_result({"migrated": bool(move.runs), "failure": move.failure})
 
     def _do(self, move: ActiveMigration, act: MigrationAction) -> None:
         ts = move.ts
@@ -538,7 +538,7 @@ class MigrationCoordinator:
         found = await move.ended
         if found["failure"]:
             raise ComputeMeshError(f"{key} goes on at {source.name}: {found['failure']}")
-        return {"key": str(key), "from": move.source, "to": move.target, "moved": found["moved"]}
+        return {"key": str(key), "from": move.source, "to": move.target, "migrated": found["migrated"]}
 
     def stay(self, key: Key) -> None:
         """Somebody wants to stop the task: it is to hear that where it is."""

@@ -11,10 +11,10 @@ from computemesh.jupyterlab_ext.handlers import order
 @pytest.mark.parametrize(
     ("asked", "path", "body"),
     [
-        ({"do": "cordon", "node": "desk"}, "/v1/nodes/desk/cordon", {}),
-        ({"do": "drain", "node": "../tokens?x"}, "/v1/nodes/..%2Ftokens%3Fx/drain", {"timeout": 600.0}),
-        ({"do": "stop", "key": "sum-1"}, "/v1/stop", {"key": "sum-1"}),
-        ({"do": "migrate", "key": "sum-1"}, "/v1/migrate", {"key": "sum-1", "node": ""}),
+        ({"action": "cordon", "node": "desk"}, "/v1/nodes/desk/cordon", {}),
+        ({"action": "drain", "node": "../tokens?x"}, "/v1/nodes/..%2Ftokens%3Fx/drain", {"timeout": 600.0}),
+        ({"action": "stop", "key": "sum-1"}, "/v1/stop", {"key": "sum-1"}),
+        ({"action": "migrate", "key": "sum-1"}, "/v1/migrate", {"key": "sum-1", "node": ""}),
     ],
 )
 def test_an_order_is_one_request_of_a_fixed_list(asked, path, body):
@@ -22,7 +22,14 @@ def test_an_order_is_one_request_of_a_fixed_list(asked, path, body):
 
 
 @pytest.mark.parametrize(
-    "asked", [{}, {"do": "revoke", "node": "desk"}, {"do": "cordon"}, {"do": "stop", "key": ["a"]}, {"do": "stop"}]
+    "asked",
+    [
+        {},
+        {"action": "revoke", "node": "desk"},
+        {"action": "cordon"},
+        {"action": "stop", "key": ["a"]},
+        {"action": "stop"},
+    ],
 )
 def test_anything_else_is_refused(asked):
     with pytest.raises(Refused):

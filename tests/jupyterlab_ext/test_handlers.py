@@ -19,7 +19,7 @@ from computemesh.security.certificates import Role
 from computemesh.security.credentials import HOME_VARIABLE
 
 KNOWN = {"Authorization": "token right"}
-GETS = ("act", "glance", "plots/", "plots/individual-progress")
+GETS = ("actions", "summary", "plots/", "plots/individual-progress")
 SOCKETS = ("feed", "plots/individual-progress/ws")
 
 OTHERS = ("ipyparallel", "jupyter_lsp", "jupyter_server_terminals", "jupyterlab", "notebook_shim")
@@ -99,7 +99,7 @@ async def test_nobody_gets_anywhere_without_a_login(jupyter: Jupyter):
     for path in GETS:
         assert (await jupyter.ask(path))[0] in (302, 403), path
         assert (await jupyter.ask(path, Authorization="token wrong"))[0] in (302, 403), path
-    assert (await jupyter.ask("act", {"do": "stop", "key": "x"}))[0] == 403
+    assert (await jupyter.ask("actions", {"action": "stop", "key": "x"}))[0] == 403
     for path in SOCKETS:
         assert not await jupyter.opens(path)
         assert not await jupyter.opens(path, Authorization="token wrong")
@@ -110,10 +110,10 @@ async def test_another_sites_page_can_do_nothing_with_the_users_cookie(jupyter: 
     monkeypatch.setattr(acting, "DriverClient", Driver)
     monkeypatch.setattr(acting, "find_identity", lambda _: None)
     cookies = await logged_in(jupyter)
-    order = {"do": "stop", "key": "x"}
-    assert (await jupyter.ask("act", order, Cookie=cookies))[0] == 403, "it cannot read the token against forgery"
+    order = {"action": "stop", "key": "x"}
+    assert (await jupyter.ask("actions", order, Cookie=cookies))[0] == 403, "it cannot read the token against forgery"
     own = {"Cookie": f"{cookies}; _xsrf=a1", "X-XSRFToken": "a1"}
-    assert await jupyter.ask("act", order, **own) == (200, {"asked": "/v1/stop"})
+    assert await jupyter.ask("actions", order, **own) == (200, {"asked": "/v1/stop"})
     for path in SOCKETS:
         assert await jupyter.opens(path, Cookie=cookies, Origin=jupyter.origin)
         assert not await jupyter.opens(path, Cookie=cookies, Origin="https://evil.example")
@@ -128,8 +128,8 @@ async def logged_in(jupyter: Jupyter) -> str:
 
 async def test_who_may_only_read_orders_nothing_and_who_may_not_sees_nothing(jupyter: Jupyter, monkeypatch):
     monkeypatch.setattr(Allows, "actions", {"read"})
-    assert (await jupyter.ask("act", **KNOWN))[0] == 200
-    assert (await jupyter.ask("act", {"do": "stop", "key": "x"}, **KNOWN))[0] == 403
+    assert (await jupyter.ask("actions", **KNOWN))[0] == 200
+    assert (await jupyter.ask("actions", {"action": "stop", "key": "x"}, **KNOWN))[0] == 403
     assert await jupyter.opens("feed", **KNOWN)
     monkeypatch.setattr(Allows, "actions", set())
     for path in GETS:
@@ -142,11 +142,14 @@ async def test_an_open_page_is_no_activity_and_an_order_is(jupyter: Jupyter, mon
     monkeypatch.setattr(acting, "find_identity", lambda _: acting_as(Role.USER))
     last: Callable[[], Any] = lambda: jupyter.app.web_app.settings.get("api_last_activity")  # noqa: E731
     before = last()
-    assert (await jupyter.ask("act", **KNOWN))[1]["name"] == "ada"
-    assert await jupyter.ask("act", {"about": "node", "name": "desk"}, **KNOWN) == (200, {"asked": "/v1/about/node"})
-    await jupyter.ask("glance", **KNOWN)
+    assert (await jupyter.ask("actions", **KNOWN))[1]["name"] == "ada"
+    assert await jupyter.ask("actions", {"details": "node", "name": "desk"}, **KNOWN) == (
+        200,
+        {"asked": "/v1/details/node"},
+    )
+    await jupyter.ask("summary", **KNOWN)
     assert last() == before
-    refused = await jupyter.ask("act", {"do": "cordon", "node": "desk"}, **KNOWN)
+    refused = await jupyter.ask("actions", {"action": "cordon", "node": "desk"}, **KNOWN)
     assert refused == (403, {"error": "A user certificate may not do this"})
     assert last() != before
 

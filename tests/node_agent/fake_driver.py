@@ -98,7 +98,7 @@ class FakeDriver:
             ("/v1/agent", AgentHandler, {"driver": self}),
             ("/v1/throughput", Throughput, {"driver": self}),
             ("/v1/renew", Renewal, {"driver": self}),
-            ("/v1/enrol", Enrolment, {"driver": self}),
+            ("/v1/enroll", Enrolment, {"driver": self}),
         ]
         self.server = HTTPServer(Application(routes), ssl_options=context)
         sockets = bind_sockets(self.port, "127.0.0.1")

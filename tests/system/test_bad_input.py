@@ -408,7 +408,7 @@ async def test_an_agent_with_another_dask_is_heard_but_gets_no_scheduler_until_i
     connection = await greeted(up, tmp_path, distributed="2025.1.0")
     assert heard(await connection.read_message(), DriverOrder).scheduler == ""
     name = next(node["facts"]["name"] for node in up.api.nodes() if node["facts"]["distributed"] == "2025.1.0")
-    assert f"`mesh upgrade --node {name}`" in up.node(name)["gates"][0]
+    assert f"`mesh upgrade --node {name}`" in up.node(name)["unschedulable_reasons"][0]
     connection.close()
 
 

@@ -22,7 +22,7 @@ from computemesh.exceptions import Interrupted, Refused
 from computemesh.models.node import Harvest, Health
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.control import encode
-from computemesh.protocol.dashboard import NodeRow, Picture, headline_of
+from computemesh.protocol.dashboard import FeedState, NodeRow, summarize_nodes
 from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
 from computemesh.testing.browser import BASE_URL, JupyterLab, chromium
@@ -264,7 +264,7 @@ def test_whatever_breaks_is_said_and_the_panel_goes_on(lab: JupyterLab, watched:
         own.get_by_text("live", exact=True).wait_for(timeout=SOON)  # signed in as before
         own.close()
 
-        about = re.compile(r"/computemesh/act\?")
+        about = re.compile(r"/computemesh/actions\?")
         page.route(about, lambda route: route.fulfill(status=403, json={"message": "Forbidden"}))
         row(panel, "desk").get_by_role("button").click()
         panel.get_by_text("Jupyter does not allow it (Forbidden)").wait_for(timeout=SOON)
@@ -430,7 +430,7 @@ def test_a_large_mesh_is_drawn_and_used_like_a_small_one(watched: MeshHarness):
                 worker=True, load=number % 100, gpus=("L4",) if number == 2 else ())
         for number in range(2000)
     ]  # fmt: skip
-    told = encode(Picture(headline_of(rows, 0), {row.name: row for row in rows}).snapshot()).decode()
+    told = encode(FeedState(summarize_nodes(rows, 0), {row.name: row for row in rows}).snapshot()).decode()
     with chromium() as page:
         page.route_web_socket(re.compile("/ui/feed$"), lambda feed: feed.send(told))
         page.goto(run_cli("ui", "--link", "--home", str(watched.home)).stdout.strip())
@@ -463,13 +463,15 @@ def test_a_large_mesh_is_drawn_and_used_like_a_small_one(watched: MeshHarness):
 def test_a_look_needs_a_login_to_jupyter_and_an_order_the_role_for_it(lab: JupyterLab, watched: MeshHarness):
     log_in(watched, lab.home)
     known = {"Authorization": f"token {lab.token}"}
-    paths = ("glance", "plots/", "plots/individual-progress")
+    paths = ("summary", "plots/", "plots/individual-progress")
     for path in paths:
         assert "error" not in read(f"{lab.address}computemesh/{path}", known).decode()
         status, text = answer_to(f"{lab.address}computemesh/{path}")
         assert status == 403 or "Password or token" in text
         assert answer_to(f"{lab.address}computemesh/{path}", "POST", **known)[0] in (403, 405)
-    status, text = answer_to(f"{lab.address}computemesh/act", "POST", b'{"do": "cordon", "node": "desk"}', **known)
+    status, text = answer_to(
+        f"{lab.address}computemesh/actions", "POST", b'{"action": "cordon", "node": "desk"}', **known
+    )
     assert status == 403
     assert "may not do this" in text
     person = DriverClient(load_identity(lab.home / "user"))

@@ -16,13 +16,13 @@ from computemesh.net.api_client import DriverClient
 from computemesh.protocol.control import decode, encode
 from computemesh.protocol.dashboard import (
     FEED_VERSION,
-    FeedLook,
+    FeedMessage,
     FeedNotice,
     FeedSnapshot,
+    FeedState,
     FeedTopic,
-    FromDriver,
-    Picture,
-    picture_after,
+    Subscribe,
+    apply_feed_message,
 )
 from computemesh.runtime.output import emit, topic_of
 from computemesh.security.certificates import Role
@@ -44,25 +44,25 @@ class Watched:
     """The mesh as one watcher sees it."""
 
     def __init__(self, connection: websocket.WebSocketClientConnection) -> None:
-        self.connection, self.picture = connection, Picture()
+        self.connection, self.picture = connection, FeedState()
 
-    async def read_until(self, true) -> Picture:
+    async def read_until(self, true) -> FeedState:
         async with asyncio.timeout(30):
             while not true(self.picture):
                 text = await self.connection.read_message()
                 assert text is not None, (self.connection.close_code, self.connection.close_reason)
-                self.picture = picture_after(self.picture, decode(text, FromDriver))
+                self.picture = apply_feed_message(self.picture, decode(text, FeedMessage))
         return self.picture
 
 
 async def test_a_user_sees_nodes_cordons_and_running_tasks(shared_cluster: MeshHarness, tmp_path):
     identity = shared_cluster.login("watcher", tmp_path)
     watched = Watched(await watching(identity))
-    first = decode(await watched.connection.read_message(), FromDriver)
+    first = decode(await watched.connection.read_message(), FeedMessage)
     assert isinstance(first, FeedSnapshot)
     assert (first.version, [row.name for row in first.nodes]) == (FEED_VERSION, ["desk", "rack"])
-    watched.picture = picture_after(watched.picture, first)
-    assert watched.picture.headline.healthy == 2
+    watched.picture = apply_feed_message(watched.picture, first)
+    assert watched.picture.totals.healthy == 2
 
     admin = shared_cluster.api
     await asyncio.to_thread(admin.post, "/v1/nodes/desk/cordon")
@@ -75,11 +75,11 @@ async def test_a_user_sees_nodes_cordons_and_running_tasks(shared_cluster: MeshH
     go = shared_cluster.shared / "go"
     with shared_cluster.dask_client() as client:
         futures = client.map(waiting_for, [str(go)] * 5, pure=False)
-        busy = await watched.read_until(lambda now: now.headline.running == 2 and now.headline.waiting)
-        assert (busy.headline.busy, busy.nodes["desk"].tasks, busy.nodes["rack"].tasks) == (2, 1, 1)
+        busy = await watched.read_until(lambda now: now.totals.running == 2 and now.totals.waiting)
+        assert (busy.totals.busy, busy.nodes["desk"].tasks, busy.nodes["rack"].tasks) == (2, 1, 1)
         go.touch()
         assert await asyncio.to_thread(client.gather, futures) == [str(go)] * 5
-    await watched.read_until(lambda now: (now.headline.running, now.headline.waiting, now.headline.busy) == (0, 0, 0))
+    await watched.read_until(lambda now: (now.totals.running, now.totals.waiting, now.totals.busy) == (0, 0, 0))
     watched.connection.close()
 
 
@@ -90,13 +90,15 @@ def forever(go: str) -> str:
 async def test_work_failures_savings_and_a_node_are_told_to_who_looks_at_them(shared_cluster: MeshHarness, tmp_path):
     identity = shared_cluster.login("looker", tmp_path)
     connection = await watching(identity)
-    await connection.write_message(encode(FeedLook(at=("work", "running", "failures", "savings", "node:desk", "no"))))
+    await connection.write_message(
+        encode(Subscribe(topics=("jobs", "running", "failures", "savings", "node:desk", "no")))
+    )
     told: dict[str, FeedTopic] = {}
 
     async def read_until(true) -> None:
         async with asyncio.timeout(30):
             while not true():
-                message = decode(await connection.read_message(), FromDriver)
+                message = decode(await connection.read_message(), FeedMessage)
                 if isinstance(message, FeedTopic):
                     told[message.topic] = message
 
@@ -107,10 +109,10 @@ async def test_work_failures_savings_and_a_node_are_told_to_who_looks_at_them(sh
         after = client.submit(len, future)
         await read_until(lambda: "running" in told and told["running"].data["tasks"])
         (row,) = told["running"].data["tasks"]
-        assert (row["key"], row["name"], row["own_process"]) == (future.key, "forever", True)
-        await read_until(lambda: any(stage["name"] == "len" for stage in told["work"].data["jobs"][0]["stages"]))
-        stages = {stage["name"]: stage for stage in told["work"].data["jobs"][0]["stages"]}
-        assert stages["len"]["after"] == ["forever"]
+        assert (row["key"], row["name"], row["isolated"]) == (future.key, "forever", True)
+        await read_until(lambda: any(stage["name"] == "len" for stage in told["jobs"].data["jobs"][0]["stages"]))
+        stages = {stage["name"]: stage for stage in told["jobs"].data["jobs"][0]["stages"]}
+        assert stages["len"]["dependencies"] == ["forever"]
         assert stages["forever"]["tasks"]["running"] == stages["len"]["tasks"]["waiting"] == 1
         stop = DriverClient(identity).post
         with pytest.raises(Refused, match="is not looker's"):
@@ -139,12 +141,12 @@ async def test_a_task_is_looked_into_held_back_and_killed_by_its_owner_and_admin
 ):
     ada, eve = (shared_cluster.login(name, tmp_path / name) for name in ("ada", "eve"))
     feed = await watching(ada)
-    await feed.write_message(encode(FeedLook(at=("work", "running", "node:desk"))))
+    await feed.write_message(encode(Subscribe(topics=("jobs", "running", "node:desk"))))
 
     async def read_until(topic: str, true) -> FeedTopic:
         async with asyncio.timeout(30):
             while True:
-                message = decode(await feed.read_message(), FromDriver)
+                message = decode(await feed.read_message(), FeedMessage)
                 if isinstance(message, FeedTopic) and message.topic == topic and true(message.data):
                     return message
 
@@ -158,33 +160,33 @@ async def test_a_task_is_looked_into_held_back_and_killed_by_its_owner_and_admin
             future = client.submit(tells, topic_of(client.id), str(go), **where, pure=False)
         about = await read_until("running", lambda data: any(row["cpu"] is not None for row in data["tasks"]))
         (row,) = about.data["tasks"]
-        assert (row["user"], row["part"], row["memory"] > 10**6) == ("ada", 1.0, True)
+        assert (row["user"], row["duty_cycle"], row["memory"] > 10**6) == ("ada", 1.0, True)
         with pytest.raises(Refused, match="is not eve's"):
             await ask(eve, "pause", key=future.key)
         assert await ask(ada, "pause", key=future.key) == {"key": future.key, "node": "desk"}
-        await read_until("running", lambda data: data["tasks"] and data["tasks"][0]["part"] == 0)
+        await read_until("running", lambda data: data["tasks"] and data["tasks"][0]["duty_cycle"] == 0)
         page = await read_until("node:desk", lambda data: data["tasks"] and data["processes"])
         assert "worker" in {process["role"] for process in page.data["processes"]}
         assert page.data["history"]["ram_free"]
-        await ask(ada, "slow", key=future.key, part=0.5)
-        await read_until("running", lambda data: data["tasks"] and data["tasks"][0]["part"] == 0.5)
+        await ask(ada, "throttle", key=future.key, duty_cycle=0.5)
+        await read_until("running", lambda data: data["tasks"] and data["tasks"][0]["duty_cycle"] == 0.5)
         await ask(ada, "resume", key=future.key)
 
-        whole = await ask(ada, "about/task", name=future.key)
-        assert (whole["log"], whole["state"], whole["yours"]) == ("half way\n", "processing", True)
+        whole = await ask(ada, "details/task", name=future.key)
+        assert (whole["log"], whole["state"], whole["is_owner"]) == ("half way\n", "processing", True)
         assert whole["excluded"] or whole["eligible"]
         assert whole["running"]["memory"] > 10**6
-        assert await ask(ada, "about/titles", name="mine") == {}, "no notebook sent it"
+        assert await ask(ada, "details/titles", name="mine") == {}, "no notebook sent it"
         go.touch()
         with pytest.raises(ValueError, match="fail-now"):
             await asyncio.to_thread(future.result, 30)
-        whole = await ask(ada, "about/task", name=future.key)
+        whole = await ask(ada, "details/task", name=future.key)
         assert "in tells" in whole["traceback"]
         assert whole["log"] == "half way\nwent on\n"
-        others = await ask(eve, "about/task", name=future.key)
-        assert (others["log"], others["traceback"], others["yours"]) == ("", "", False)
-        work = await read_until("work", lambda data: data["jobs"] and data["jobs"][0]["tasks"]["failed"])
-        (task,) = (await ask(eve, "about/stage", name=f"{work.data['jobs'][0]['id']} tells"))["tasks"]
+        others = await ask(eve, "details/task", name=future.key)
+        assert (others["log"], others["traceback"], others["is_owner"]) == ("", "", False)
+        work = await read_until("jobs", lambda data: data["jobs"] and data["jobs"][0]["tasks"]["failed"])
+        (task,) = (await ask(eve, "details/stage", name=f"{work.data['jobs'][0]['id']} tells"))["tasks"]
         assert (task["key"], task["state"], task["node"]) == (future.key, "failed", "desk")
 
         with dask.annotate(executor="capsule"):
@@ -194,7 +196,7 @@ async def test_a_task_is_looked_into_held_back_and_killed_by_its_owner_and_admin
         with pytest.raises(Interrupted):
             await asyncio.to_thread(second.result, 30)
     said = [event["text"] for event in shared_cluster.events() if event["kind"].startswith("task-")]
-    for words in ("ada paused", "ada slowed", "ada let", "ada killed"):
+    for words in ("ada paused", "ada throttled", "ada let", "ada killed"):
         assert any(text.startswith(words) for text in said), said
     feed.close()
 
@@ -213,8 +215,8 @@ async def test_an_administrator_labels_a_node_and_its_owner_alone_pauses_it_from
     assert "site london/floor2, pools night" in done.stdout, done.stderr
     facts = shared_cluster.node("rack")["facts"]
     assert (facts["site"], facts["pools"]) == ("london/floor2", ["night"])
-    page = await asyncio.to_thread(eve, "/v1/about/node", {"name": "rack"})
-    assert (page["yours"], page["labels"]) == (False, {"site": "london/floor2", "pools": ["night"]})
+    page = await asyncio.to_thread(eve, "/v1/details/node", {"name": "rack"})
+    assert (page["is_owner"], page["labels"]) == (False, {"site": "london/floor2", "pools": ["night"]})
     assert page["packages"]["distributed"]
 
 
@@ -259,7 +261,7 @@ class Panel:
         self.reader = upstream.join(self.send)
 
     async def send(self, message: bytes) -> None:
-        self.news.put_nowait(decode(message, FromDriver | FeedNotice))
+        self.news.put_nowait(decode(message, FeedMessage | FeedNotice))
 
     async def read_until(self, true, bound: float = 60):
         async with asyncio.timeout(bound):

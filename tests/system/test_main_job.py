@@ -84,7 +84,7 @@ def test_the_quickstart_fans_out_over_all_nodes(shared_cluster: MeshHarness):
     assert {placement["node"] for placement in placements} == {"desk", "rack"}
     answer = shared_cluster.api.why(placements[-1]["key"])
     assert {node["node"] for node in answer["eligible"]} == {"desk", "rack"}
-    assert "ran on" in answer["sentence"]
+    assert "ran on" in answer["message"]
 
 
 def test_tab_knows_the_nodes_before_a_cell_has_run(shared_cluster: MeshHarness, monkeypatch):
@@ -233,10 +233,10 @@ def test_a_node_that_dies_during_a_fan_out_loses_nothing(cluster: MeshHarness):
         answer = client.execute_interactive("assert y == [x * x for x in range(20)], y", timeout=60)
         assert answer["content"]["status"] == "ok", answer["content"]
     lost = cluster.api.get("/v1/failures")
-    assert {(loss["node"], loss["to"]) for loss in lost} == {("desk", "rack")}
+    assert {(loss["node"], loss["recovery_node"]) for loss in lost} == {("desk", "rack")}
     record = cluster.api.post("/v1/task", {"key": lost[0]["key"]})
-    assert [row["end"] for row in record["executions"]][:1] == ["lost"]
-    assert record["lost"] >= lost[0]["seconds"]
+    assert [row["outcome"] for row in record["attempts"]][:1] == ["lost"]
+    assert record["time_lost"] >= lost[0]["seconds"]
     assert "lost: its " in run_cli("task", lost[0]["key"], "--home", str(cluster.home)).stdout
     assert "No task is known" in run_cli("task", "no-such", "--home", str(cluster.home)).stderr
     assert "at rack" in run_cli("failures", "--home", str(cluster.home)).stdout

@@ -146,9 +146,9 @@ def test_a_cell_whose_machine_falls_silent_goes_on_from_its_image(lan: MeshHarne
         notebook.kill()
         notebook.wait()
     assert came_to(said) == first
-    lost, won = lan.api.post("/v1/task", {"key": placed["key"]})["executions"]
+    lost, won = lan.api.post("/v1/task", {"key": placed["key"]})["attempts"]
     assert (lost["node"], lost["recovery"]) == (first, "went on from an image of its process")
-    assert 0 < lost["lost"] < lost["seconds"] + 1
+    assert 0 < lost["time_lost"] < lost["seconds"] + 1
     assert won["node"] != first
     wait_for(lambda: not [each for image in images for each in image.glob("*")], "no image of a task that is done")
     lan.wait_for_nodes(first)
@@ -210,8 +210,8 @@ def test_a_cell_leaves_two_machines_while_it_runs_and_nothing_of_it_is_lost_or_t
     assert came_to(said) == first
     assert {first, second, third} == set(NODES)
     task = lan.api.post("/v1/task", {"key": key})
-    assert [(row["node"], row["end"]) for row in task["executions"]] == [
-        (first, "moved"),
-        (second, "moved"),
-        (third, "won"),
+    assert [(row["node"], row["outcome"]) for row in task["attempts"]] == [
+        (first, "migrated"),
+        (second, "migrated"),
+        (third, "succeeded"),
     ]

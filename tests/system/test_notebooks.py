@@ -42,7 +42,7 @@ RESULTS = {
     "hyper_parameters": "accuracy > 0.9 and scores.shape == (4, 4) and scores.max() == search.best_score_",
     "monte_carlo": "agrees and outcomes.shape == (31, 12_000) and len(set(map(float, outcomes[-1, ::2000]))) == 6",
     "pipeline": "len(places) == 8 and abs(off).mean() < 0.25 * sum(truth) / 8 and cell.argmax() == 312",
-    "placement": "ran_on.total() == 20 and set(ran_on) == {'desk', 'rack'} and '8 GPUs' in reasons.sentence",
+    "placement": "ran_on.total() == 20 and set(ran_on) == {'desk', 'rack'} and '8 GPUs' in reasons.message",
     "report": "list(summary.index) == gauges and len(report) == 366 and (summary['max'] > summary['mean']).all()",
 }
 """What is true at each notebook's end."""

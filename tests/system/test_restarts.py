@@ -210,7 +210,7 @@ def test_an_owners_limits_and_a_drivers_ports_are_kept_for_the_next_start(cluste
     cluster.start_cli("desk", "join", cluster.address, *given)
     cluster.wait_for_nodes("desk")
     assert cluster.stop("desk", signal.SIGINT) == 0
-    wait_for(lambda: cluster.node("desk")["gates"] == ["has left"], "its leaving in words")
+    wait_for(lambda: cluster.node("desk")["unschedulable_reasons"] == ["has left"], "its leaving in words")
     assert cluster.stop("driver") == 0
     cluster.start_cli("driver", "up", "--home", str(cluster.home))
     wait_for(lambda: cluster.api.status().scheduler, "the driver at the same ports")

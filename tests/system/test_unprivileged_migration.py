@@ -122,7 +122,7 @@ def kill_all(cluster: Ordinary, name: str) -> None:
 
 def executions(cluster: Ordinary, key: str) -> list[dict[str, Any]]:
     """Return where a task has run, and what became of that."""
-    found: list[dict[str, Any]] = cluster.api.post("/v1/task", {"key": key})["executions"]
+    found: list[dict[str, Any]] = cluster.api.post("/v1/task", {"key": key})["attempts"]
     return found
 
 

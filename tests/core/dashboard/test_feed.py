@@ -1,4 +1,4 @@
-"""A snapshot replaces what was known, a headline sums up, and a slow reader costs nothing."""
+"""A snapshot replaces what was known, a totals sums up, and a slow reader costs nothing."""
 
 import asyncio
 
@@ -9,15 +9,15 @@ from computemesh.dashboard.broadcast import Audience
 from computemesh.models.node import Health
 from computemesh.protocol.control import decode, encode
 from computemesh.protocol.dashboard import (
+    ClusterTotals,
     FeedDelta,
+    FeedMessage,
     FeedSnapshot,
+    FeedState,
     FeedTopic,
-    FromDriver,
-    Headline,
     NodeRow,
-    Picture,
-    headline_of,
-    picture_after,
+    apply_feed_message,
+    summarize_nodes,
 )
 
 ROWS = st.builds(
@@ -28,12 +28,12 @@ ROWS = st.builds(
     gpus=st.lists(st.just("H200"), max_size=2).map(tuple),
     tasks=st.none() | st.integers(0, 3),
 )
-PICTURES = st.builds(Picture, nodes=st.lists(ROWS).map(lambda rows: {row.name: row for row in rows}))
+PICTURES = st.builds(FeedState, nodes=st.lists(ROWS).map(lambda rows: {row.name: row for row in rows}))
 
 
 @given(PICTURES, PICTURES)
 def test_a_snapshot_replaces_whatever_was_known(before, now):
-    assert picture_after(before, decode(encode(now.snapshot()), FromDriver)) == now
+    assert apply_feed_message(before, decode(encode(now.snapshot()), FeedMessage)) == now
 
 
 def test_the_headline_sums_up_the_healthy_nodes():
@@ -43,10 +43,10 @@ def test_the_headline_sums_up_the_healthy_nodes():
         NodeRow("lap", health=Health.SUSPECTED, cores=8, ram=16),
         NodeRow("gone", health=Health.DEAD, cores=8, ram=16),
     ]
-    assert headline_of(rows, 5) == Headline(
+    assert summarize_nodes(rows, 5) == ClusterTotals(
         nodes=4, healthy=2, busy=1, offline=2, cores=36, ram=72, gpus=2, running=2, waiting=5
     )
-    assert headline_of(rows, None).running is None, "nobody knows while the scheduler says nothing"
+    assert summarize_nodes(rows, None).running is None, "nobody knows while the scheduler says nothing"
 
 
 class SlowReader:
@@ -58,7 +58,7 @@ class SlowReader:
 
     async def send(self, message):
         await self.may.acquire()
-        self.got.append(decode(message, FromDriver))
+        self.got.append(decode(message, FeedMessage))
 
 
 async def settled():
@@ -67,7 +67,7 @@ async def settled():
 
 
 async def test_a_slow_reader_gets_a_fresh_snapshot_instead_of_a_queue():
-    now = Picture()
+    now = FeedState()
     audience = Audience(lambda: encode(now.snapshot()))
     slow, quick = SlowReader(), SlowReader()
     quick.may = asyncio.Semaphore(1000)
@@ -75,7 +75,7 @@ async def test_a_slow_reader_gets_a_fresh_snapshot_instead_of_a_queue():
     audience.join(quick.send)
     await settled()
     for cores in range(1, 101):
-        now = Picture(nodes={"desk": NodeRow("desk", cores=float(cores))})
+        now = FeedState(nodes={"desk": NodeRow("desk", cores=float(cores))})
         audience.tell(encode(FeedDelta(changes={"desk": {"cores": float(cores)}})))
         await settled()
     assert [type(message) for message in quick.got] == [FeedSnapshot] + [FeedDelta] * 100
@@ -87,13 +87,13 @@ async def test_a_slow_reader_gets_a_fresh_snapshot_instead_of_a_queue():
 
 
 async def test_who_has_left_is_told_nothing():
-    audience = Audience(lambda: encode(Picture().snapshot()))
+    audience = Audience(lambda: encode(FeedState().snapshot()))
     reader = SlowReader()
     joined = audience.join(reader.send)
     await settled()
     audience.leave(joined)
     reader.may.release()
-    audience.tell(encode(FeedDelta(gone=("desk",))))
+    audience.tell(encode(FeedDelta(removed=("desk",))))
     await settled()
     assert reader.got == []
     assert len(audience) == 0
@@ -104,23 +104,23 @@ def topic(name, **data):
 
 
 async def test_a_topic_goes_to_those_who_look_at_it_and_the_newest_wins():
-    audience = Audience(lambda: encode(Picture().snapshot()))
+    audience = Audience(lambda: encode(FeedState().snapshot()))
     looks, does_not = SlowReader(), SlowReader()
     reader, other = audience.join(looks.send), audience.join(does_not.send)
-    audience.look(reader, frozenset({"work", "failures"}))
-    assert audience.topics == {"work", "failures"}
+    audience.look(reader, frozenset({"jobs", "failures"}))
+    assert audience.topics == {"jobs", "failures"}
     for count in range(10):
-        audience.show("work", topic("work", count=count))
+        audience.show("jobs", topic("jobs", count=count))
     audience.show("failures", topic("failures"))
     audience.show("failures", topic("failures"))
     for _ in range(10):
         looks.may.release()
         does_not.may.release()
     await settled()
-    assert [(each.topic, each.data) for each in looks.got[1:]] == [("work", {"count": 9}), ("failures", {})]
+    assert [(each.topic, each.data) for each in looks.got[1:]] == [("jobs", {"count": 9}), ("failures", {})]
     assert len(does_not.got) == 1
-    audience.look(other, frozenset({"work"}))
+    audience.look(other, frozenset({"jobs"}))
     await settled()
     assert does_not.got[1].data == {"count": 9}, "what is known is told at once"
     audience.leave(reader)
-    assert audience.topics == {"work"}
+    assert audience.topics == {"jobs"}

@@ -10,22 +10,32 @@ from computemesh.kernel.display.reports import executions_of
 from computemesh.utils.formatting import COLUMNS, cells_of, end_in_words
 
 LOST: dict[str, Any] = {
-    "node": "laptop", "began": 0.0, "seconds": 12.0, "cpu": 11.5, "peak": 2 * 10**9, "end": "lost",
-    "why": "its worker died", "lost": 3.0, "to": "desk", "after": 0.1, "recovery": "went on from a checkpoint",
+    "node": "laptop", "start_time": 0.0, "seconds": 12.0, "cpu": 11.5, "peak_memory": 2 * 10**9, "outcome": "lost",
+    "reason": "its worker died", "time_lost": 3.0, "recovery_node": "desk", "recovery_delay": 0.1, "recovery": "went on from a checkpoint",
     "checkpoint": None,
 }  # fmt: skip
-WON = {**LOST, "node": "desk", "cpu": None, "peak": None, "end": "won", "why": "", "lost": 0.0, "to": "", "after": 0.0}
+WON = {
+    **LOST,
+    "node": "desk",
+    "cpu": None,
+    "peak_memory": None,
+    "outcome": "succeeded",
+    "reason": "",
+    "time_lost": 0.0,
+    "recovery_node": "",
+    "recovery_delay": 0.0,
+}
 
 
 @pytest.mark.parametrize(
     ("about", "words"),
     [
         ({}, "lost: its worker died; went on from a checkpoint at desk after 0.1 s"),
-        ({"to": "", "recovery": ""}, "lost: its worker died; not begun again"),
-        ({"to": "", "recovery": "the task failed"}, "lost: its worker died; the task failed"),
-        ({"end": "erred", "why": "ValueError('x')"}, "raised ValueError('x')"),
-        ({"end": "beaten", "why": ""}, "another was first"),
-        ({"end": "something new", "why": ""}, "something new"),
+        ({"recovery_node": "", "recovery": ""}, "lost: its worker died; not begun again"),
+        ({"recovery_node": "", "recovery": "the task failed"}, "lost: its worker died; the task failed"),
+        ({"outcome": "erred", "reason": "ValueError('x')"}, "raised ValueError('x')"),
+        ({"outcome": "superseded", "reason": ""}, "another was first"),
+        ({"outcome": "something new", "reason": ""}, "something new"),
     ],
 )
 def test_how_an_execution_ended_in_words(about, words):
@@ -34,15 +44,15 @@ def test_how_an_execution_ended_in_words(about, words):
 
 def test_what_nobody_measured_is_a_dash():
     row = dict(zip(COLUMNS, cells_of(WON), strict=True))
-    assert (row["CPU"], row["peak memory"], row["lost"], row["ran"]) == ("-", "-", "-", "12.0 s")
+    assert (row["CPU"], row["peak memory"], row["time_lost"], row["ran"]) == ("-", "-", "-", "12.0 s")
 
 
 def test_the_notebook_shows_a_table_with_the_time_lost():
-    answer = {"key": "fit-1", "sentence": "fit-1 ran on <desk>", "lost": 3.0, "executions": [LOST, WON], "newer": 1}
+    answer = {"key": "fit-1", "message": "fit-1 ran on <desk>", "time_lost": 3.0, "attempts": [LOST, WON], "newer": 1}
     found = executions_of(answer)
     assert [each.node for each in found] == ["laptop", "desk"]
     assert repr(found).splitlines()[0] == "fit-1 ran on <desk>"
     assert repr(found).endswith("3.0 s lost in all")
     assert "&lt;desk&gt;" in found._repr_html_()
     assert found._repr_html_().count("<tr>") == 3
-    assert repr(executions_of({**answer, "lost": 0.0, "executions": []})) == "fit-1 ran on <desk>"
+    assert repr(executions_of({**answer, "time_lost": 0.0, "attempts": []})) == "fit-1 ran on <desk>"

@@ -126,19 +126,19 @@ def rows() -> list:
 def test_money_follows_the_price_list():
     prices = Prices("EUR", 0.10, 1.0, {"A100": 3.0})
     found = summary(rows(), "node", prices)
-    assert [line["node"] for line in found["lines"]] == ["n1", "n2"]
-    one = found["lines"][0]
+    assert [line["node"] for line in found["rows"]] == ["n1", "n2"]
+    one = found["rows"][0]
     assert (one["hours"], one["core_hours_used"], one["gpu_hours_used"]) == (2, 4, 1)
     assert one["saved"] == pytest.approx(4 * 0.10 + 3.0)
-    assert found["total"]["used"] == pytest.approx(14400 / 32400)
+    assert found["total"]["utilization"] == pytest.approx(14400 / 32400)
 
 
 def test_a_node_in_two_pools_counts_in_both_and_once_in_the_total():
     found = summary(rows(), "pool", Prices())
-    assert [line["pool"] for line in found["lines"]] == ["-", "gpu", "night"]
+    assert [line["pool"] for line in found["rows"]] == ["-", "gpu", "night"]
     assert found["total"]["hours"] == 3
-    assert [line["site"] for line in summary(rows(), "site", Prices())["lines"]] == ["-", "london"]
-    assert len(summary(rows(), "day", Prices())["lines"]) == 1
+    assert [line["site"] for line in summary(rows(), "site", Prices())["rows"]] == ["-", "london"]
+    assert len(summary(rows(), "day", Prices())["rows"]) == 1
 
 
 @pytest.mark.parametrize("wrong", [{"core-hour": -1}, {"gpu-hour": "much"}, {"gpus": {"A100": True}}])

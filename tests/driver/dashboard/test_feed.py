@@ -15,12 +15,12 @@ from computemesh.placement.filters import Limits
 from computemesh.protocol.control import decode, encode
 from computemesh.protocol.dashboard import (
     FeedDelta,
+    FeedMessage,
     FeedSnapshot,
+    FeedState,
     FeedTopic,
-    FromDriver,
-    Picture,
-    headline_of,
-    picture_after,
+    apply_feed_message,
+    summarize_nodes,
 )
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
@@ -77,14 +77,14 @@ RUNNING = st.builds(
 
 @given(st.lists(st.tuples(NODES, RUNNING), min_size=1, max_size=4))
 def test_what_is_told_leads_from_any_mesh_to_any_other(meshes):
-    painter, seen = Painter(LIMITS), Picture()
+    painter, seen = Painter(LIMITS), FeedState()
     for nodes, running in meshes:
-        sent = decode(encode(painter.look(nodes, running)), FromDriver)
+        sent = decode(encode(painter.look(nodes, running)), FeedMessage)
         now = painter.picture()
         assert bool(sent) == (seen != now)
-        seen = picture_after(seen, sent)
+        seen = apply_feed_message(seen, sent)
         assert seen == now
-        assert now.headline == headline_of(now.nodes.values(), running.waiting)
+        assert now.totals == summarize_nodes(now.nodes.values(), running.waiting)
         assert {each.name: running.at(each.name) for each in nodes if each.health is not Health.DEAD} == {
             name: row.tasks for name, row in now.nodes.items() if row.health is not Health.DEAD
         }
@@ -136,7 +136,7 @@ class Mesh:
 
     async def topic(self, name):
         self.made.append(name)
-        if name == "work":
+        if name == "jobs":
             return {"round": len(self.made)}
         raise Refused(f"No node is named {name}", 404)
 
@@ -154,7 +154,7 @@ class Screen:
         self.reader = feed.join(self.send)
 
     async def send(self, message):
-        self.heard.put_nowait(decode(message, FromDriver))
+        self.heard.put_nowait(decode(message, FeedMessage))
 
     async def next(self):
         return await asyncio.wait_for(self.heard.get(), DEFAULT_TIMEOUT)
@@ -170,13 +170,13 @@ async def test_a_watcher_is_told_all_at_once_and_then_what_changes(quick):
     feed = Feed(mesh.look, LIMITS, mesh.ask, mesh.topic)
     screen = Screen(feed)
     assert isinstance(await screen.next(), FeedSnapshot)
-    counted = await screen.next_matching(lambda message: message.headline and message.headline.running == 2)
+    counted = await screen.next_matching(lambda message: message.totals and message.totals.running == 2)
     assert isinstance(counted, FeedDelta)
-    assert counted.headline.waiting == 1
+    assert counted.totals.waiting == 1
     mesh.nodes = [node(), node("rack")]
     assert (await screen.next_matching(lambda message: message.nodes)).nodes[0].name == "rack"
     mesh.nodes = [node("rack")]
-    assert (await screen.next_matching(lambda message: message.gone)).gone == ("desk",)
+    assert (await screen.next_matching(lambda message: message.removed)).removed == ("desk",)
     feed.leave(screen.reader)
 
 
@@ -186,7 +186,7 @@ async def test_nothing_is_looked_at_while_nobody_watches(quick):
     await asyncio.sleep(0.1)
     assert (mesh.looks, mesh.asked) == (0, 0)
     one, other = Screen(feed), Screen(feed)
-    await one.next_matching(lambda message: message.headline and message.headline.running == 2)
+    await one.next_matching(lambda message: message.totals and message.totals.running == 2)
     feed.leave(one.reader)
     assert feed.watched
     feed.leave(other.reader)
@@ -203,9 +203,9 @@ async def test_a_scheduler_that_is_away_leaves_counts_unknown_rather_than_old(qu
     mesh = Mesh()
     feed = Feed(mesh.look, LIMITS, mesh.ask, mesh.topic)
     screen = Screen(feed)
-    await screen.next_matching(lambda message: message.headline and message.headline.running == 2)
+    await screen.next_matching(lambda message: message.totals and message.totals.running == 2)
     mesh.answer = None
-    lost = await screen.next_matching(lambda message: message.headline and message.headline.running is None)
+    lost = await screen.next_matching(lambda message: message.totals and message.totals.running is None)
     assert lost.changes["desk"] == {"tasks": None}
     feed.stop()
 
@@ -216,9 +216,9 @@ async def test_only_what_is_looked_at_is_made_and_what_cannot_be_says_why(quick)
     screen = Screen(feed)
     await screen.next_matching(lambda message: isinstance(message, FeedDelta))
     assert mesh.made == []
-    feed.look(screen.reader, ["work", "node:gone"])
+    feed.look(screen.reader, ["jobs", "node:gone"])
     found = [await screen.next_matching(lambda message: isinstance(message, FeedTopic)) for _ in range(3)]
-    assert {each.topic for each in found} == {"work", "node:gone"}
+    assert {each.topic for each in found} == {"jobs", "node:gone"}
     assert next(each for each in found if each.topic == "node:gone").error == "No node is named node:gone"
     feed.look(screen.reader, [])
     await asyncio.sleep(0.05)

@@ -109,7 +109,7 @@ async def test_whatever_becomes_of_a_node_is_said_and_its_gate_is_open_again(ans
     ended = asyncio.Event()
     mesh.follow(lambda record: ended.set() if record.kind == "upgrade-ended" else None)
     began = Upgrades(mesh).begin([], 1)
-    assert began["going"] == ["desk"]
+    assert began["upgrading"] == ["desk"]
     await ended.wait()
     assert says in " ".join(event.text for event in mesh.events)
     assert mesh.events[-1].data == {"failed": failed}
@@ -122,7 +122,7 @@ async def test_one_upgrade_at_a_time_and_only_of_nodes_that_are_there():
     with pytest.raises(Refused, match="No node is named 'dsek'"):
         upgrades.begin(["dsek"], 1)
     mesh.desk.connected = False
-    assert upgrades.begin([], 1)["away"] == ["desk"]
+    assert upgrades.begin([], 1)["offline"] == ["desk"]
     mesh.desk.connected = True
     upgrades.begin([], 1)
     with pytest.raises(Refused, match="under way"):

@@ -70,7 +70,7 @@ def test_a_pools_row_counts_what_lends_now():
     nodes = [node("a"), node("b", Harvest.OWNER), node("c", health=Health.DEAD)]
     rows = {row["pool"]: row for row in pool_rows(RULES, nodes)}
     assert rows["office"] == {
-        "pool": "office", "rule": "", "nodes": 3, "lending": 1, "cores": 4, "ram": 10**9, "gpus": 0
+        "pool": "office", "rule": "", "nodes": 3, "available": 1, "cores": 4, "ram": 10**9, "gpus": 0
     }  # fmt: skip
     assert rows["gpu"]["nodes"] == 0
     assert rows["gpu"]["rule"] == "vram >= 8GB"

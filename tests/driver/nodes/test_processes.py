@@ -36,7 +36,7 @@ class Agents:
 
 
 def task(key, node="desk", own=True):
-    return {"key": key, "node": node, "own_process": own}
+    return {"key": key, "node": node, "isolated": own}
 
 
 def test_an_agent_is_asked_again_only_while_somebody_looks():
@@ -59,7 +59,7 @@ def test_a_running_task_has_what_all_of_its_processes_use():
         return SEEN
 
     rows = with_use([task("sum-1"), task("sum-2"), task("plain", "rack", own=False)], on)
-    assert [(row["cpu"], row["memory"], row["part"]) for row in rows] == [
+    assert [(row["cpu"], row["memory"], row["duty_cycle"]) for row in rows] == [
         (110.5, 8, 0.5),
         (None, None, 1),
         (None, None, 1),

@@ -152,25 +152,25 @@ def test_connecting_anew_leaves_dasks_configuration_as_it_was(cluster):
 
 def test_why_waits_for_a_task_that_was_submitted_just_now(mesh, monkeypatch):
     """Submissions go in batches, questions at once: the scheduler may be asked before it knows the task."""
-    answers = [{"state": "unknown"}, {"state": "unknown"}, {"state": "no-worker", "sentence": "it waits"}]
+    answers = [{"state": "unknown"}, {"state": "unknown"}, {"state": "no-worker", "message": "it waits"}]
     monkeypatch.setattr(type(mesh), "ask", lambda self, question, **arguments: answers.pop(0))
 
     class Submitted:
         key, status = "a-task", "pending"
 
-    assert mesh.why(Submitted).sentence == "it waits"
+    assert mesh.why(Submitted).message == "it waits"
     row = {
         "node": "desk",
-        "began": 0.0,
+        "start_time": 0.0,
         "seconds": 1.0,
         "cpu": None,
-        "peak": None,
-        "end": "won",
-        "why": "",
-        "lost": 0.0,
+        "peak_memory": None,
+        "outcome": "succeeded",
+        "reason": "",
+        "time_lost": 0.0,
     }
-    row |= {"to": "", "after": 0.0, "recovery": "", "checkpoint": None}
-    answers[:] = [{"state": "unknown"}, {"key": "a-task", "sentence": "it ran", "lost": 0.0, "executions": [row]}]
+    row |= {"recovery_node": "", "recovery_delay": 0.0, "recovery": "", "checkpoint": None}
+    answers[:] = [{"state": "unknown"}, {"key": "a-task", "message": "it ran", "time_lost": 0.0, "attempts": [row]}]
     assert [each.node for each in executions(Submitted)] == ["desk"]
     answers[:] = [{"state": "unknown"}]
-    assert "Nothing is known" in mesh.why("no-such-key").sentence
+    assert "Nothing is known" in mesh.why("no-such-key").message

@@ -284,7 +284,7 @@ def cannot_be_saved() -> None:
 @pytest.mark.filterwarnings("ignore:.*cannot be saved:RuntimeWarning")
 async def test_why_a_task_has_no_checkpoints_is_said_where_its_progress_is(three: Mesh):
     future = three.client.submit(cannot_be_saved, pure=False)
-    await async_wait_for(lambda: "`stream` cannot be saved" in three.why(future)["sentence"])
+    await async_wait_for(lambda: "`stream` cannot be saved" in three.why(future)["message"])
     LATCHES["latch"].set()
     await future
 
@@ -332,7 +332,7 @@ async def test_what_cannot_move_goes_on_elsewhere_once_it_has_saved_where_it_is(
         assert await future != first
         assert (await drain)["running"] == 0
         assert next(item for name, item in BEGAN if name != first) > 0, "it did not begin anew"
-        ended = found.plugin.records.task(future.key)["executions"][0]
+        ended = found.plugin.records.task(future.key)["attempts"][0]
         assert (ended["node"], ended["end"], ended["why"]) == (first, "lost", f"{first} is being drained")
         gates[1].set()
 

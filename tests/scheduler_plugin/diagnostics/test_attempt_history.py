@@ -19,7 +19,7 @@ from tests.scheduler_plugin.recovery.test_attempts import RUNS, named
 
 
 def ends(m: Mesh, key: Any) -> list[tuple[str, str]]:
-    return [(row["node"], row["end"]) for row in m.plugin.records.task(key)["executions"]]
+    return [(row["node"], row["outcome"]) for row in m.plugin.records.task(key)["attempts"]]
 
 
 async def test_a_task_is_on_record_while_it_waits_runs_is_done_and_long_after():
@@ -27,31 +27,38 @@ async def test_a_task_is_on_record_while_it_waits_runs_is_done_and_long_after():
     async with mesh(("desk", 1), nodes=(node("desk"),)) as m:
         future = m.client.submit(held, 1, key="work-1")
         await async_wait_for(lambda: m.workers["desk"].state.executing_count == 1)
-        [row] = m.plugin.records.task("work-1")["executions"]
-        assert (row["node"], row["end"]) in {("desk", "given"), ("desk", "running")}
-        await async_wait_for(lambda: m.plugin.records.task("work-1")["executions"][0]["end"] == "running")
+        [row] = m.plugin.records.task("work-1")["attempts"]
+        assert (row["node"], row["outcome"]) in {("desk", "assigned"), ("desk", "running")}
+        await async_wait_for(lambda: m.plugin.records.task("work-1")["attempts"][0]["outcome"] == "running")
         with dask.annotate(mesh={"gpu": 1}):
             waiting = m.client.submit(held, 2, key="work-2")
         await async_wait_for(lambda: m.state(waiting) == "no-worker")
-        assert m.plugin.records.task("work-2")["executions"] == []
+        assert m.plugin.records.task("work-2")["attempts"] == []
         began = time.time()
         gate.set()
         assert await future == 1
         found = m.plugin.records.task("work-1")
-        [row] = found["executions"]
-        assert (row["end"], found["state"], found["lost"]) == ("won", "memory", 0)
-        assert row["began"] < began <= row["began"] + row["seconds"] + 0.001 <= time.time() + 0.002, "up to rounding"
+        [row] = found["attempts"]
+        assert (row["outcome"], found["state"], found["time_lost"]) == ("succeeded", "memory", 0)
+        assert row["start_time"] < began <= row["start_time"] + row["seconds"] + 0.001 <= time.time() + 0.002, (
+            "up to rounding"
+        )
         future.release()
         await async_wait_for(lambda: "work-1" not in m.scheduler.tasks)
-        assert m.plugin.records.task("work-1")["executions"] == [row]
+        assert m.plugin.records.task("work-1")["attempts"] == [row]
 
 
 async def test_a_task_too_short_for_a_record_of_its_own_is_known_by_where_it_was_placed():
     async with mesh("desk", nodes=(node("desk"),)) as m:
         future = m.client.submit(int, 1, key="short-1")
         await future
-        [row] = m.plugin.records.task("short-1")["executions"]
-        assert (row["node"], row["end"], row["seconds"], row["why"]) == ("desk", "won", None, "within 20 ms")
+        [row] = m.plugin.records.task("short-1")["attempts"]
+        assert (row["node"], row["outcome"], row["seconds"], row["reason"]) == (
+            "desk",
+            "succeeded",
+            None,
+            "within 20 ms",
+        )
         assert not m.plugin.executions.keys(), "plain short tasks cost nothing"
 
 
@@ -78,20 +85,27 @@ async def test_an_error_that_retries_forgive_is_a_failure_with_the_time_that_it_
         future = m.client.submit(unsteady, "x", key="unsteady-1", retries=2)
         assert await future == "x"
         found = m.plugin.records.task("unsteady-1")
-        lost, won = found["executions"]
-        assert (lost["end"], lost["to"], lost["recovery"], won["end"]) == ("lost", "desk", "began again", "won")
-        assert "ConnectionError" in lost["why"]
+        lost, won = found["attempts"]
+        assert (lost["outcome"], lost["recovery_node"], lost["recovery"], won["outcome"]) == (
+            "lost",
+            "desk",
+            "began again",
+            "succeeded",
+        )
+        assert "ConnectionError" in lost["reason"]
         began, ended, again, _ = MOMENTS
-        assert found["lost"] == lost["lost"]
-        assert ended - began <= lost["lost"] + 0.001 <= again - submitted + 0.002, "what it had run, and no waiting"
+        assert found["time_lost"] == lost["time_lost"]
+        assert ended - began <= lost["time_lost"] + 0.001 <= again - submitted + 0.002, (
+            "what it had run, and no waiting"
+        )
         assert found["retries_left"] == 1
         [loss] = m.plugin.losses.newest(10)
-        assert (loss["key"], loss["node"], loss["to"]) == ("unsteady-1", "desk", "desk")
+        assert (loss["key"], loss["node"], loss["recovery_node"]) == ("unsteady-1", "desk", "desk")
         m.plugin.losses.look()
         events = {event["kind"]: event for _, event in m.scheduler.get_events("mesh")}
         assert events["tasks-lost"]["seconds"] == loss["seconds"]
         [told_of] = events["tasks-went-on"]["losses"]
-        assert (told_of["node"], told_of["to"], told_of["seconds"]) == ("desk", "desk", loss["seconds"])
+        assert (told_of["node"], told_of["recovery_node"], told_of["seconds"]) == ("desk", "desk", loss["seconds"])
 
 
 def secretive(*_: Any) -> None:
@@ -107,7 +121,7 @@ async def test_what_a_task_raised_is_for_its_user_alone_also_when_its_future_is_
         m.plugin.losses.look()
         again, ended = m.plugin.losses.newest(10)
         assert (again["cause"], again["recovery"]) == ("it raised FileNotFoundError", "began again")
-        assert (ended["cause"], ended["recovery"], ended["to"]) == (
+        assert (ended["cause"], ended["recovery"], ended["recovery_node"]) == (
             "it raised FileNotFoundError",
             "the task failed",
             "",
@@ -119,10 +133,10 @@ async def test_what_a_task_raised_is_for_its_user_alone_also_when_its_future_is_
                 await async_wait_for(lambda: "bad-1" not in m.scheduler.tasks)
             for who, reads in (("", True), ("ada", True), ("eve", False)):
                 found = await m.plugin.pages.task("bad-1", who)
-                assert [row["end"] for row in found["executions"]] == ["lost", "erred"]
-                assert all(("/home/ada" in row["why"]) is reads for row in found["executions"])
-                assert all("FileNotFoundError" in row["why"] for row in found["executions"])
-                assert ("in secretive" in found["traceback"], found["yours"]) == (reads, reads)
+                assert [row["outcome"] for row in found["attempts"]] == ["lost", "erred"]
+                assert all(("/home/ada" in row["reason"]) is reads for row in found["attempts"])
+                assert all("FileNotFoundError" in row["reason"] for row in found["attempts"])
+                assert ("in secretive" in found["traceback"], found["is_owner"]) == (reads, reads)
                 assert ("/home/ada" in str(found)) is reads
         assert "/home/ada" not in str(m.scheduler.get_events("mesh"))
 
@@ -155,9 +169,14 @@ async def test_the_race_of_replicas_is_on_record_and_a_dead_one_has_lost_no_time
         gates[winner].set()
         assert await future == winner
         found = m.plugin.records.task("race-1")
-        assert set(ends(m, "race-1")) == {(first.name, "lost"), (winner, "won"), (loser, "beaten")}
-        lost = next(row for row in found["executions"] if row["end"] == "lost")
-        assert (lost["to"], lost["lost"], lost["recovery"], found["lost"]) == (winner, 0, "ran there too", 0)
+        assert set(ends(m, "race-1")) == {(first.name, "lost"), (winner, "succeeded"), (loser, "superseded")}
+        lost = next(row for row in found["attempts"] if row["outcome"] == "lost")
+        assert (lost["recovery_node"], lost["time_lost"], lost["recovery"], found["time_lost"]) == (
+            winner,
+            0,
+            "ran there too",
+            0,
+        )
         for gate in gates.values():
             gate.set()
 
@@ -166,11 +185,11 @@ async def test_what_was_called_off_is_on_record():
     gate = latch("latch")
     async with mesh("desk", nodes=(node("desk"),)) as m:
         future = m.client.submit(held, 1, key="work-1")
-        await async_wait_for(lambda: m.plugin.records.task("work-1")["executions"][-1:] != [])
-        await async_wait_for(lambda: m.plugin.records.task("work-1")["executions"][0]["end"] == "running")
+        await async_wait_for(lambda: m.plugin.records.task("work-1")["attempts"][-1:] != [])
+        await async_wait_for(lambda: m.plugin.records.task("work-1")["attempts"][0]["outcome"] == "running")
         await future.cancel()
         await async_wait_for(lambda: "work-1" not in m.scheduler.tasks)
-        assert ends(m, "work-1") == [("desk", "called off")]
+        assert ends(m, "work-1") == [("desk", "cancelled")]
         gate.set()
 
 
@@ -178,8 +197,8 @@ async def test_time_lost_is_what_has_to_be_run_again_less_what_a_checkpoint_kept
     gate = latch("latch")
     async with mesh(("laptop", 1), ("desk", 1), nodes=(node("laptop"), node("desk"))) as m:
         future = m.client.submit(held, 1, key="work-1", workers=["laptop"], allow_other_workers=True)
-        await async_wait_for(lambda: m.plugin.records.task("work-1")["executions"][-1:] != [])
-        await async_wait_for(lambda: m.plugin.records.task("work-1")["executions"][0]["end"] == "running")
+        await async_wait_for(lambda: m.plugin.records.task("work-1")["attempts"][-1:] != [])
+        await async_wait_for(lambda: m.plugin.records.task("work-1")["attempts"][0]["outcome"] == "running")
         address = m.workers["laptop"].address
         await m.scheduler.remove_worker(address, stimulus_id="test")
         [loss] = m.plugin.losses.of("work-1")
@@ -189,8 +208,11 @@ async def test_time_lost_is_what_has_to_be_run_again_less_what_a_checkpoint_kept
         gate.set()
         await future
         found = m.plugin.records.task("work-1")
-        assert [(row["end"], row["checkpoint"]) for row in found["executions"]] == [("lost", None), ("won", saved)]
-        assert (found["lost"], found["executions"][0]["recovery"]) == (0.001, "went on from a checkpoint")
+        assert [(row["outcome"], row["checkpoint"]) for row in found["attempts"]] == [
+            ("lost", None),
+            ("succeeded", saved),
+        ]
+        assert (found["time_lost"], found["attempts"][0]["recovery"]) == (0.001, "went on from a checkpoint")
 
 
 async def test_a_unique_beginning_names_a_task_and_others_get_one_clear_answer():

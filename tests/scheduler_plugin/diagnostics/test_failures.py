@@ -56,7 +56,12 @@ async def test_a_lost_task_is_on_record_with_its_next_machine_and_the_cause_that
         await async_wait_for(lambda: len(m.plugin.roster.place_of("laptop").worker.processing) == 2)
         await m.scheduler.remove_worker(m.workers["laptop"].address, stimulus_id="test")
         (loss,) = m.plugin.losses.newest(10)
-        assert (loss["key"], loss["node"], loss["to"], loss["cause"]) == ("work-0", "laptop", "desk", "its worker died")
+        assert (loss["key"], loss["node"], loss["recovery_node"], loss["cause"]) == (
+            "work-0",
+            "laptop",
+            "desk",
+            "its worker died",
+        )
         assert 0 < loss["seconds"] < time.monotonic() - start + 1
         events = [event for _, event in m.scheduler.get_events("mesh") if event["kind"] == "tasks-lost"]
         assert [event["tasks"] for event in events] == [["work-0"]]
@@ -64,6 +69,6 @@ async def test_a_lost_task_is_on_record_with_its_next_machine_and_the_cause_that
         await async_wait_for(lambda: m.plugin.losses.newest(1)[0]["cause"] == "its machine is gone")
         gate.set()
         assert await m.client.gather(futures) == [0, 1]
-        assert "s lost on laptop (its machine is gone)" in m.why(futures[0])["sentence"]
-        assert "lost" not in m.why(futures[1])["sentence"]
+        assert "s lost on laptop (its machine is gone)" in m.why(futures[0])["message"]
+        assert "lost" not in m.why(futures[1])["message"]
         assert not m.plugin.losses.open

@@ -22,9 +22,9 @@ from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
 
 def test_every_task_is_in_one_of_five_counts():
     states = {"waiting": 1, "queued": 2, "no-worker": 3, "processing": 4, "memory": 5, "released": 6, "erred": 7}
-    assert counts(states) == {"waiting": 6, "running": 4, "done": 11, "failed": 7, "dropped": 0}
+    assert counts(states) == {"waiting": 6, "running": 4, "done": 11, "failed": 7, "cancelled": 0}
     found = counts({**states, "forgotten": 10}, failed=2, dropped=3)
-    assert found == {"waiting": 6, "running": 4, "done": 16, "failed": 9, "dropped": 3}
+    assert found == {"waiting": 6, "running": 4, "done": 16, "failed": 9, "cancelled": 3}
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ async def test_cells_of_two_people_that_run_the_same_function_are_jobs_of_their_
         assert "password" not in str(await m.plugin.stages.work())
         stages = {stage["name"]: stage for stage in found["password = 'x'"]["stages"]}
         assert [sum(job["tasks"].values()) for job in found.values()].count(9) == 1
-        assert (stages["sum"]["after"], sum(stages["held"]["tasks"].values())) == (["held"], 3)
+        assert (stages["sum"]["dependencies"], sum(stages["held"]["tasks"].values())) == (["held"], 3)
 
         hers_now = found["hers"]
         page = m.plugin.pages.stage(f"{hers_now['id']} held")
@@ -114,10 +114,10 @@ async def test_cells_of_two_people_that_run_the_same_function_are_jobs_of_their_
             future.release()
         await async_wait_for(lambda: not {"fails-1", "fails-2", "held-b0"} & set(m.scheduler.tasks))
         job = (await jobs_of(m))["next cell"]
-        assert job["tasks"] == {"waiting": 0, "running": 0, "done": 0, "failed": 2, "dropped": 0}
+        assert job["tasks"] == {"waiting": 0, "running": 0, "done": 0, "failed": 2, "cancelled": 0}
         page = m.plugin.pages.stage(f"{job['id']} fails")
         assert {(task["key"], task["state"]) for task in page["tasks"]} == {(f"fails-{n}", "failed") for n in (1, 2)}
-        assert (await m.plugin.pages.task("fails-1", "ada"))["yours"]
+        assert (await m.plugin.pages.task("fails-1", "ada"))["is_owner"]
         with pytest.raises(ComputeMeshError, match="Nothing is known of this stage"):
             m.plugin.pages.stage("77 fails")
 
@@ -137,11 +137,11 @@ async def test_what_was_called_off_is_not_done_and_a_kept_job_is_its_users_when_
             del kept
         await async_wait_for(lambda: client.id not in m.scheduler.clients)
         (job,) = (await m.plugin.stages.work())["jobs"]
-        assert job["tasks"] == {"waiting": 0, "running": 1, "done": 0, "failed": 0, "dropped": 5}
-        assert (job["until"], m.plugin.jobs.titles("ada")) == (5e9, {job["id"]: "fit: held"})
+        assert job["tasks"] == {"waiting": 0, "running": 1, "done": 0, "failed": 0, "cancelled": 5}
+        assert (job["expires"], m.plugin.jobs.titles("ada")) == (5e9, {job["id"]: "fit: held"})
         (row,) = m.plugin.work.running()["tasks"]
         page = await m.plugin.pages.task("held-kept", "ada")
-        assert (row["user"], page["yours"], page["running"]["node"]) == ("ada", True, "desk")
+        assert (row["user"], page["is_owner"], page["running"]["node"]) == ("ada", True, "desk")
         with pytest.raises(ComputeMeshError, match="runs in a thread"):
             m.plugin.work.stop("held-kept", "ada", "kill")
         with pytest.raises(ComputeMeshError, match="is not eve's"):
@@ -160,11 +160,11 @@ async def test_of_many_stages_those_that_run_are_shown_and_inner_tasks_are_their
         await async_wait_for(lambda: m.plugin.work.running()["tasks"])
         (job,) = (await m.plugin.stages.work())["jobs"]
         names = [stage["name"] for stage in job["stages"]]
-        assert (len(names), job["more"]) == (200, 12)
+        assert (len(names), job["omitted"]) == (200, 12)
         assert names.index("inner") < names.index("outer")
         page = await m.plugin.pages.task("inner-1", "ada")
-        assert (page["yours"], page["running"]["user"]) == (True, "ada"), "so its buttons are shown"
-        assert (await m.plugin.pages.task("inner-1", "eve"))["yours"] is False
+        assert (page["is_owner"], page["running"]["user"]) == (True, "ada"), "so its buttons are shown"
+        assert (await m.plugin.pages.task("inner-1", "eve"))["is_owner"] is False
         await future.cancel()
 
 

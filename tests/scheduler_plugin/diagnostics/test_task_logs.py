@@ -145,7 +145,7 @@ async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_th
         await m.client.compute(lazy)
         await async_wait_for(lambda: "print-1" not in m.scheduler.tasks)
         page = await m.plugin.pages.task("print-1", "ada")
-        assert (page["log"], page["yours"]) == ("short\n", True), "its result is gone, what it printed is there"
+        assert (page["log"], page["is_owner"]) == ("short\n", True), "its result is gone, what it printed is there"
 
         # The same key means another person's task now.
         eve = m.client.submit(print, "eve's", key="print-1")

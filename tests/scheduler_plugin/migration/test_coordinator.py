@@ -319,11 +319,11 @@ async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
         assert "a goes back to its owner" in text
         assert (data["from"], data["to"]) == ("a", "b")
         assert 0.25 <= data["seconds"] < time.monotonic() - start + 1
-        rows = m.plugin.records.task(future.key)["executions"]
-        assert [(row["node"], row["end"], row["why"]) for row in rows[:1]] == [("a", "moved", "b")]
+        rows = m.plugin.records.task(future.key)["attempts"]
+        assert [(row["node"], row["outcome"], row["reason"]) for row in rows[:1]] == [("a", "migrated", "b")]
         assert rows[1]["node"] == "b"
         assert m.why(future)["chosen"]["node"] == "b"
-        assert rows[1]["end"] in ("given", "running")
+        assert rows[1]["outcome"] in ("assigned", "running")
         gate.set()
         assert await future == "b"
         assert m.plugin.moving.of == m.plugin.moving.going == {}
@@ -339,7 +339,7 @@ async def test_a_plain_task_on_a_node_that_wants_all_to_leave_does_and_holds_no_
         every.install(m.workers["a"])
         every.movable = True
         future, carriers = await begun(m, plain=True)
-        await async_wait_for(lambda: (row := m.plugin.work.one(future.key)) and row["own_process"])
+        await async_wait_for(lambda: (row := m.plugin.work.one(future.key)) and row["isolated"])
         m.plugin.set_nodes((carrying("b"), carrying("a", harvest=Harvest.SUSPENDED)))
         await async_wait_for(carriers.wanted)
         carriers.say("b", "arrived", frozen=0.25)
@@ -469,7 +469,7 @@ async def test_until_its_memory_has_followed_a_task_can_go_on_where_it_was(end: 
                 await asked
             there.set()
             assert await future == "b"
-            assert (await asked)["moved"] is True
+            assert (await asked)["migrated"] is True
             assert carriers.settled("")["a"] is False
             assert [data["followed"] for kind, _, data in carriers.events if kind == "task-moved"] == [True]
         there.set()
@@ -483,7 +483,7 @@ async def test_what_arrives_too_late_ends_there():
         await async_wait_for(carriers.wanted)
         gate.set()
         assert await future == "a", "it ended on its way"
-        assert (await asked)["moved"] is False
+        assert (await asked)["migrated"] is False
         carriers.told = [message for message in carriers.told if isinstance(message, MoveWanted)]
         carriers.say("b", "arrived")
         carriers.say("a", "sent")

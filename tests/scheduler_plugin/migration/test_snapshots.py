@@ -113,7 +113,7 @@ async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
         await async_wait_for(lambda: [text for kind, text, _ in carriers.events if kind == "checkpoint"])
         (text,) = (text for kind, text, _ in carriers.events if kind == "checkpoint")
         assert "goes on from an image of its process on b" in text
-        rows = m.plugin.records.task(future.key)["executions"]
+        rows = m.plugin.records.task(future.key)["attempts"]
         assert rows[0]["recovery"] == "went on from an image of its process"
         assert rows[1]["checkpoint"] is not None
         assert carriers.settled(wanted.ticket) == {}, "heard twice, it ends nothing"

@@ -131,7 +131,7 @@ async def test_nonsense_fails_its_own_task_at_once_and_no_other():
         with pytest.raises(InvalidRequirementError):
             await after
         assert await good == 6
-        assert "ram='many'" in m.why(bad)["sentence"]
+        assert "ram='many'" in m.why(bad)["message"]
 
 
 async def test_nonsense_in_a_task_that_waits_for_another_fails_at_once():
@@ -170,7 +170,7 @@ async def test_vram_is_counted_on_one_gpu_not_on_their_sum():
         with dask.annotate(mesh={"vram": "20GB"}):
             never = m.client.submit(held, 9, name="go")
         await async_wait_for(lambda: m.state(never) == "no-worker")
-        assert "20 GB" in m.why(never)["sentence"]
+        assert "20 GB" in m.why(never)["message"]
         go.set()
         assert await m.client.gather(futures) == [0, 1, 2]
 
@@ -240,7 +240,7 @@ async def test_an_impossible_task_says_what_is_missing_and_starts_when_a_node_jo
             futures = m.client.map(plain, range(3))
         await async_wait_for(lambda: m.state(futures[0]) == "no-worker")
         words = "needs 2 GPUs with 24 GB; the best node has 1 with 16 GB"
-        assert words in m.why(futures[0])["sentence"]
+        assert words in m.why(futures[0])["message"]
         assert [kind for kind, text in events if words in text] == ["unschedulable"]
         assert m.plugin.answers.tasks()["unschedulable"][0]["tasks"] == 3
         assert any(words in event[1]["text"] for event in m.scheduler.get_events("mesh"))
@@ -265,7 +265,7 @@ async def test_what_nobody_knows_is_not_met_and_says_so():
         with dask.annotate(mesh={"ram": "1GB"}):
             future = m.client.submit(plain, 4)
         await async_wait_for(lambda: m.state(future) == "no-worker")
-        assert "nothing is known of any node" in m.why(future)["sentence"]
+        assert "nothing is known of any node" in m.why(future)["message"]
         assert await m.client.submit(plain, 5) == 10
 
 
@@ -274,7 +274,7 @@ async def test_a_fitting_node_behind_a_gate_is_waited_for_not_given_up():
         with dask.annotate(mesh={"gpu": 1}):
             future = m.client.submit(plain, 4)
         await async_wait_for(lambda: m.state(future) == "no-worker")
-        assert "unschedulable" not in m.why(future)["sentence"]
+        assert "unschedulable" not in m.why(future)["message"]
         assert m.why(future)["excluded"][0]["reasons"] == ["is in use by its owner"]
         m.plugin.set_nodes([GPU])
         assert await future == 8

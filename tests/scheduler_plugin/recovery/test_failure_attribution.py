@@ -45,7 +45,7 @@ async def test_a_task_that_is_given_up_names_its_nodes_and_how_their_workers_end
         await m.join("spare")
         last = await dies(m, "rack")
         await async_wait_for(lambda: m.state(future) == "no-worker")
-        assert "waits until it is known" in m.why(future)["sentence"]
+        assert "waits until it is known" in m.why(future)["message"]
         assert await m.client.submit(int, 7) == 7, "nothing else waits for it"
         m.plugin.blame.hear("desk", last, "was killed by nobody")
         m.plugin.blame.hear("rack", last, "ended with exit code 3")

@@ -60,8 +60,8 @@ async def test_results_agree_by_the_users_function_though_their_contents_differ(
         assert close(await future, 1.0)
         assert RUNS == {"a": 1, "b": 1}
         assert heard == []
-        ends = sorted(row["end"] for row in m.plugin.records.task(future.key)["executions"])
-        assert ends == ["agreed", "won"]
+        ends = sorted(row["outcome"] for row in m.plugin.records.task(future.key)["attempts"])
+        assert ends == ["matched", "succeeded"]
 
 
 async def test_disagreement_goes_to_a_third_node_and_names_the_odd_one():
@@ -73,8 +73,8 @@ async def test_disagreement_goes_to_a_third_node_and_names_the_odd_one():
         assert close(await future, 1.0)
         assert RUNS == {"a": 1, "b": 1, "c": 1}
         assert heard == [("quorum-odd", "b")]
-        ends = {row["node"]: row["end"] for row in m.plugin.records.task(future.key)["executions"]}
-        assert ends["b"] == "odd"
+        ends = {row["node"]: row["outcome"] for row in m.plugin.records.task(future.key)["attempts"]}
+        assert ends["b"] == "mismatch"
 
 
 async def test_a_function_that_raises_ends_the_task_with_one_clear_error():

@@ -152,7 +152,7 @@ async def test_the_child_serves_answers_and_ends_with_its_link(tmp_path):
             assert 'dask_scheduler_tasks{state="memory"} 1.0' in told.splitlines(), "as on Dask's own page"
             driver.say(NodesChanged(states={"desk": NodeState(cordoned=True)}))
             [desk] = (await driver.ask(5, "nodes")).data["nodes"]
-            assert desk["gates"] == ["is cordoned"]
+            assert desk["unschedulable_reasons"] == ["is cordoned"]
             driver.say(NodesChanged(states={"desk": NodeState()}))
             assert "knows no question" in (await driver.ask(3, "weather")).error
             assert (await driver.ask(4, "drain", "desk")).data["left"] == 1

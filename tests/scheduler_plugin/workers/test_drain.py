@@ -81,19 +81,19 @@ async def test_why_names_the_chosen_node_its_parts_and_what_was_wrong_with_the_o
         why = await m.client.scheduler.mesh_why(key=future.key)
         assert why["state"] == "memory"
         assert why["chosen"]["node"] == "fast"
-        assert why["chosen"]["parts"]["cpu"] == 1.0
+        assert why["chosen"]["scores"]["cpu"] == 1.0
         assert [entry["node"] for entry in why["eligible"]] == ["fast", "slow"]
         assert why["eligible"][0]["penalty"] < why["eligible"][1]["penalty"]
         reasons = {entry["node"]: list(entry["reasons"]) for entry in why["excluded"]}
         assert reasons == {"laptop": ["is in use by its owner"], "away": ["has no worker"]}
-        assert "ran on fast" in why["sentence"]
+        assert "ran on fast" in why["message"]
 
 
 async def test_why_of_a_key_nobody_knows():
     async with mesh("a", nodes=(node("a"),)) as m:
         why = await m.client.scheduler.mesh_why(key="nothing-1")
         assert why["state"] == "unknown"
-        assert "never submitted" in why["sentence"]
+        assert "never submitted" in why["message"]
 
 
 async def test_why_reads_a_tuple_key_as_a_person_types_it():

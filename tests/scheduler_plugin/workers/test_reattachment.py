@@ -57,7 +57,7 @@ async def test_a_run_that_went_on_counts_though_its_task_has_begun_elsewhere():
         assert await task == 5
         assert m.ran([task]) == {"laptop": 1}
         (loss,) = m.plugin.losses.newest(5)
-        assert (loss["to"], loss["seconds"]) == ("laptop", 0.0)
+        assert (loss["recovery_node"], loss["seconds"]) == ("laptop", 0.0)
         second.set()
         m.workers["laptop"].validate_state()
 
