@@ -134,7 +134,7 @@ class AttemptHistory:
                 # Its process began on another machine: that was another execution.
                 began, seconds = came, max(0.0, seconds - (came - began))
             about = AttemptRecord(
-                key, self._stage_of(ts), place.name, began, seconds, AttemptOutcome.WON, user=self._user_of(ts)
+                key, self._stage_of(ts), place.name, began, seconds, AttemptOutcome.SUCCEEDED, user=self._user_of(ts)
             )
             self.keep(self._ended, run, about)
 
@@ -185,7 +185,7 @@ class AttemptHistory:
             return
         ws = place.worker
         if ts in ws.executing or placed[3] >= ws.last_seen:
-            self.ended(ts, place.address, ts.run_id, AttemptOutcome.CALLED_OFF)
+            self.ended(ts, place.address, ts.run_id, AttemptOutcome.CANCELLED)
 
     def of(self, key: Key) -> Iterator[tuple[int, AttemptRecord]]:
         """Yield what has ended of `key`, with Dask's numbers."""

@@ -444,10 +444,10 @@ class JobProgressReporter:
         for run, each in self._executions.newest(LOOKED_AT):
             spent = found[each.stage]
             spent.nodes.add(each.node)
-            if each.end is AttemptOutcome.WON:
+            if each.end is AttemptOutcome.SUCCEEDED:
                 spent.seconds.append(each.seconds)
             spent.again += each.end is AttemptOutcome.LOST
-            spent.beside += each.end in (AttemptOutcome.BEATEN, AttemptOutcome.AGREED, AttemptOutcome.ODD)
+            spent.beside += each.end in (AttemptOutcome.SUPERSEDED, AttemptOutcome.MATCHED, AttemptOutcome.MISMATCH)
             if (used := self._executions.used.get(run)) is not None:
                 spent.cpu += used.cpu
                 spent.measured += used.seconds

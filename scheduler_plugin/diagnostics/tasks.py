@@ -143,7 +143,7 @@ class TaskRecords:
                 why = each.why if own or each.end is not AttemptOutcome.ERRED else kind_of(each.why)
                 rows.append(self._row(run, each.node, each.began, each.seconds, each.end, why))
         rows += self._going_on(ts)
-        if not any(row["outcome"] == AttemptOutcome.WON for row in rows) and about["state"] in (
+        if not any(row["outcome"] == AttemptOutcome.SUCCEEDED for row in rows) and about["state"] in (
             "memory",
             "released",
             "forgotten",
@@ -164,7 +164,7 @@ class TaskRecords:
         self, run: int, node: str, began: float, seconds: float | None, end: AttemptOutcome, why: str = ""
     ) -> dict[str, Any]:
         used = self._executions.used.get(run)
-        if used is not None and end not in (AttemptOutcome.WON, AttemptOutcome.ERRED):
+        if used is not None and end not in (AttemptOutcome.SUCCEEDED, AttemptOutcome.ERRED):
             # The worker has measured what was only estimated here.
             began, seconds = began + (seconds or used.seconds) - used.seconds, used.seconds
         return {
@@ -200,16 +200,16 @@ class TaskRecords:
             ws = workers.get(address)
             if ws is not None:
                 began, seconds = self._executions.since(ts, run, ws)
-                end = AttemptOutcome.GIVEN if seconds is None else AttemptOutcome.RUNNING
+                end = AttemptOutcome.ASSIGNED if seconds is None else AttemptOutcome.RUNNING
                 rows.append(self._row(run, str(ws.name), began, seconds, end))
         return rows
 
     def _brief(self, key: Key, run: int, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Return the one execution that was too short for a record of its own: where and when it was placed."""
         placed = self._placements.get(key)
-        if placed is None or any(row["outcome"] in (AttemptOutcome.CALLED_OFF, AttemptOutcome.ERRED) for row in rows):
+        if placed is None or any(row["outcome"] in (AttemptOutcome.CANCELLED, AttemptOutcome.ERRED) for row in rows):
             return []
-        return [self._row(run, placed[0], placed[3], None, AttemptOutcome.WON, f"within {1000 * SHORTEST:g} ms")]
+        return [self._row(run, placed[0], placed[3], None, AttemptOutcome.SUCCEEDED, f"within {1000 * SHORTEST:g} ms")]
 
 
 # Answers whoever opens a stage or a task on a screen: its tasks, or why it runs there, what it printed and raised.
@@ -221,7 +221,7 @@ LOOKED_AT = 5_000
 """Newest placements that are looked through for tasks of a stage."""
 STATES = {"memory": "done", "released": "done", "erred": "failed", "processing": "assigned"}
 """What screens call a task's state; all others wait."""
-ENDS = {AttemptOutcome.WON: "done", AttemptOutcome.ERRED: "failed"}
+ENDS = {AttemptOutcome.SUCCEEDED: "done", AttemptOutcome.ERRED: "failed"}
 Row = tuple[Key, str, str, float | None]
 """A task of a stage: key, state, node, seconds."""
 

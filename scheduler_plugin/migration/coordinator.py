@@ -401,7 +401,7 @@ class MigrationCoordinator:
             case MigrationAction.TAKE_BACK:
                 self._shadows.take_back(ts, move.to)
             case MigrationAction.LET_GO:
-                self._shadows.let_go(ts, move.behind, AttemptOutcome.MOVED, move.target)
+                self._shadows.let_go(ts, move.behind, AttemptOutcome.MIGRATED, move.target)
                 self._placed(ts.key)
                 self._left()
             case MigrationAction.SOURCE_GOES_ON | MigrationAction.SOURCE_ENDS:

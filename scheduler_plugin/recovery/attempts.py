@@ -209,7 +209,7 @@ class DuplicateAttempts:
     def settle(self, key: Key) -> None:
         """`key` is not being processed any more: call off what else runs of it."""
         ts = self._scheduler.tasks.get(key)
-        end = AttemptOutcome.BEATEN if ts is not None and ts.state == "memory" else AttemptOutcome.CALLED_OFF
+        end = AttemptOutcome.SUPERSEDED if ts is not None and ts.state == "memory" else AttemptOutcome.CANCELLED
         for address, run in self.of.pop(key, {}).items():
             if ts is not None:
                 self.executions.ended(ts, address, run, end)
@@ -261,7 +261,7 @@ class DuplicateAttempts:
         """Count one execution no more: it has ended, and its result stays where it is."""
         run = self.of.get(key, {}).pop(address, None)
         if run is not None:
-            self.executions.ended(self._scheduler.tasks[key], address, run, AttemptOutcome.AGREED)
+            self.executions.ended(self._scheduler.tasks[key], address, run, AttemptOutcome.MATCHED)
             self._occupy(address, -1)
 
     def _occupy(self, address: str, slots: int) -> None:

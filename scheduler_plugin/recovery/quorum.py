@@ -287,7 +287,7 @@ class QuorumValidator:
 
     def _say_odd(self, ts: TaskState, worker: str, run: int) -> None:
         place = self._roster.places.get(worker)
-        self._shadows.executions.ended(ts, worker, run, AttemptOutcome.ODD)
+        self._shadows.executions.ended(ts, worker, run, AttemptOutcome.MISMATCH)
         text = f"{self._name(worker)} came to another result than the others for {ts.key}"
         self._report("quorum-odd", text, place.name if place is not None else "", {"key": str(ts.key)})
 
