@@ -75,7 +75,7 @@ async def main(folder: Path, count: int) -> None:
             journal.append(term, time.time(), message.kind, message.text, message.node, message.data)
         elif isinstance(message, WorkerSeen):
             text = f"The worker of {message.node} is there"
-            journal.append(term, time.time(), "worker", text, message.node, {"speed": message.speed})
+            journal.append(term, time.time(), "worker-joined", text, message.node, {"speed": message.speed})
     telling.cancel()
 
 

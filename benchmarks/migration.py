@@ -128,8 +128,8 @@ def moves(driver: DriverClient, key: str) -> tuple[float, str]:
             return 0.0  # what it has just left there is heard to have ended within a second
 
     asked = float(wait_for(moved))
-    last = [event for event in driver.get("/v1/events?count=100") if event["kind"] == "task-moved"][-1]
-    return asked, FOLLOWED if last["data"]["followed"] else ALONG
+    last = [event for event in driver.get("/v1/events?count=100") if event["kind"] == "migration-completed"][-1]
+    return asked, FOLLOWED if last["data"]["post_copy"] else ALONG
 
 
 def running(client: Any, log: Path, work: Callable[..., Any], *arguments: Any) -> Any:

@@ -30,8 +30,8 @@ from computemesh.driver.nodes.sites import rules_of as site_rules
 from computemesh.driver.nodes.wake_on_lan import WakeOnLan
 from computemesh.driver.scheduler.migration_relay import Moves
 from computemesh.driver.scheduler.supervisor import ChildSettings, SchedulerChild
+from computemesh.driver.state.event_kinds import resolve_scheduler_kind
 from computemesh.driver.state.model import Books, Record
-from computemesh.driver.state.reported_events import may_record
 from computemesh.driver.state.sqlite import Journal
 from computemesh.exceptions import Refused
 from computemesh.models.node import Health, Node
@@ -336,7 +336,7 @@ class Driver:
         if live.connected and incarnation < live.incarnation:
             raise Refused(f"A newer agent of {name} is connected: stop one of the two", 409)
         if self.books.nodes[name].facts != facts:
-            self.record("node-facts", f"{name} said what it is", name, facts=plain(facts))
+            self.record("node-info-updated", f"{name} said what it is", name, info=plain(facts))
         self.agents.came(name, line)
         self.ledger.connected(name)
         self.registry.connected(name, incarnation, self._clock(), line.address)
@@ -374,7 +374,9 @@ class Driver:
         """Its owner took a node out of the mesh: it is not to be woken any more."""
         facts = self.books.nodes[name].facts
         if facts is not None and facts.waking is not None:
-            self.record("node-facts", f"{name} is not to be woken", name, facts=plain(replace(facts, waking=None)))
+            self.record(
+                "node-info-updated", f"{name} is not to be woken", name, info=plain(replace(facts, waking=None))
+            )
 
     def _on_health(self, change: HealthChange) -> None:
         self._changed = True
@@ -394,7 +396,10 @@ class Driver:
         if live.on_loan:
             live.on_loan = False
             self.record(
-                "loan-ended", f"The loan of {name} ended {'by plan' if kept else 'without notice'}", name, kept=kept
+                "node-availability-ended",
+                f"The loan of {name} ended {'by plan' if kept else 'without notice'}",
+                name,
+                graceful=kept,
             )
 
     # ------------------------------------------------------------ what the scheduler child says
@@ -444,7 +449,7 @@ class Driver:
         self.record("scheduler-died", f"The scheduler ended with {how}; it is started again")
 
     def _on_scheduler_event(self, event: SchedulerEvent) -> None:
-        if not may_record(event):
+        if not resolve_scheduler_kind(event.kind, event.data):
             logger.warning("Dropped an event that the scheduler may not report: %.80r", event.kind)
             return
         self.record(event.kind, event.text, event.node, **event.data)
@@ -482,5 +487,5 @@ class Driver:
             self._changed = True
             if is_news:
                 text = f"{name} gets no tasks: its worker at {address} does not answer ({fault})"
-                self.record("node-refused", text, name)
+                self.record("worker-unreachable", text, name)
         return live.registered == address

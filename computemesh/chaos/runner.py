@@ -114,7 +114,7 @@ class Run:
                 self._tell("scheduler", "", left, broken=True)
             failures = mesh.api.get("/v1/failures?count=10000")
             self.report.lost = round(sum(loss["seconds"] for loss in failures), 1)
-            self.report.moved = len(mesh.events("task-moved"))
+            self.report.moved = len(mesh.events("migration-completed"))
         return self.report
 
     def look_back(self) -> None:

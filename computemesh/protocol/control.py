@@ -304,7 +304,7 @@ class Upgrade(Message, frozen=True, kw_only=True, tag="upgrade"):
 class ChangeVersion(Message, frozen=True, kw_only=True, tag="change-version"):
     """The node is empty: the agent is to go on as the version that it made ready.
 
-    Whichever runs in the end reports ``upgrade-done`` or ``upgrade-failed``.
+    Whichever runs in the end reports ``upgrade-applied`` or ``upgrade-failed``.
     """
 
 

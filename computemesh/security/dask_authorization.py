@@ -118,7 +118,7 @@ class Guard:
                 self._check_stream(comm, peer, message)
                 return message
             if not may_open(self.side, peer.role, op) or not _own_name(op, message, peer):
-                self.report("refused-operation", peer.name, f"a {peer.role} certificate may not {op!r}")
+                self.report("operation-rejected", peer.name, f"a {peer.role} certificate may not {op!r}")
                 comm.abort()
                 raise CommClosedError(f"a {peer.role} certificate may not {op!r} here")
             opened = True
@@ -134,7 +134,7 @@ class Guard:
         for message in messages if isinstance(messages, list | tuple) else ():
             op = message.get("op") if isinstance(message, dict) else None
             if op is not None and not may_stream(self.side, peer.role, op):
-                self.report("refused-operation", peer.name, f"a {peer.role} certificate may not stream {op!r}")
+                self.report("operation-rejected", peer.name, f"a {peer.role} certificate may not stream {op!r}")
                 comm.abort()
                 raise CommClosedError(f"a {peer.role} certificate may not stream {op!r} here")
 

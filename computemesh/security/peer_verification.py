@@ -82,7 +82,7 @@ class PeerVerifier:
         self._allowlist.apply(update)
         for comm, peer in list(self._connections.items()):
             if not self._allowlist.may_stay(peer) and not comm.closed():
-                self.refuse(comm, "refused-certificate", peer.name, "its certificate was revoked; connection cut")
+                self.refuse(comm, "certificate-rejected", peer.name, "its certificate was revoked; connection cut")
 
     async def verify(self, comm: Comm, peer: Peer | None) -> Peer:
         """Return `peer` if it may use the new connection `comm`.
@@ -93,15 +93,17 @@ class PeerVerifier:
             The peer is refused. The connection is closed.
         """
         if peer is None:
-            raise self.refuse(comm, "refused-connection", comm.peer_address, "no certificate of a known role")
+            raise self.refuse(comm, "connection-rejected", comm.peer_address, "no certificate of a known role")
         if self._fetch is not None and (update := await self._fetch()) is not None:
             self.update(update)
         deadline = time.monotonic() + UPDATE_TIMEOUT
         while self._allowlist is not None and not self._allowlist.may_connect(peer):
             if peer.serial in self._allowlist.revoked:
-                raise self.refuse(comm, "refused-certificate", peer.name, "its certificate was revoked")
+                raise self.refuse(comm, "certificate-rejected", peer.name, "its certificate was revoked")
             if self._fetch is not None or time.monotonic() > deadline:
-                raise self.refuse(comm, "refused-certificate", peer.name, "its certificate is not on the driver's list")
+                raise self.refuse(
+                    comm, "certificate-rejected", peer.name, "its certificate is not on the driver's list"
+                )
             await asyncio.sleep(POLL_INTERVAL)
         self._connections[comm] = peer
         return peer
@@ -147,7 +149,7 @@ class _VerifiedComm(tcp.TLS):
             with refuse_pickles():
                 return await super().read()  # type: ignore[no-untyped-call]
         except PickleRefusedError:
-            error = self._verifier.refuse(self, "refused-pickle", peer.name, "sent a pickle; connection cut")
+            error = self._verifier.refuse(self, "pickle-rejected", peer.name, "sent a pickle; connection cut")
             # Dask expects CommClosedError in a handshake, but does not forward that type from a handler to its caller.
             raise (error if self._peer is None else ConnectionAbortedError(str(error))) from None
 

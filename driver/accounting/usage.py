@@ -16,6 +16,7 @@ from dataclasses import dataclass, fields, replace
 from operator import add, attrgetter
 from pathlib import Path
 
+from computemesh.driver.state.database import IncompatibleSchemaError, open_database
 from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import NodeFacts, Sample
 
@@ -23,8 +24,9 @@ HOUR = 3600
 LATE = 900.0
 """Seconds by which a sample's own wall clock may lie behind the driver's and still name its hour."""
 
+SCHEMA_VERSION = 1
 _SCHEMA = """
-CREATE TABLE IF NOT EXISTS usage (
+CREATE TABLE usage (
     hour INTEGER NOT NULL,
     node TEXT NOT NULL,
     site TEXT NOT NULL,
@@ -37,7 +39,7 @@ CREATE TABLE IF NOT EXISTS usage (
     gpus_used REAL NOT NULL,
     PRIMARY KEY (hour, node, site, pools, gpu)
 ) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS heads (
+CREATE TABLE heads (
     node TEXT PRIMARY KEY,
     incarnation INTEGER NOT NULL,
     number INTEGER NOT NULL
@@ -108,12 +110,12 @@ class Ledger:
 
     def __init__(self, file: Path) -> None:
         try:
-            file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            file.touch(mode=0o600)
-            self._file, self._base = file, sqlite3.connect(file)
-            self._base.execute("PRAGMA journal_mode=WAL")
-            self._base.execute("PRAGMA synchronous=FULL")
-            self._base.executescript(_SCHEMA)
+            self._file, self._base = file, open_database(file, _SCHEMA, SCHEMA_VERSION)
+        except IncompatibleSchemaError as error:
+            raise IncompatibleSchemaError(
+                f"The usage store {file} was written by another version of ComputeMesh ({error}). Run that version, "
+                f"or move {file}* to another directory to start with an empty usage history."
+            ) from None
         except (sqlite3.Error, OSError) as error:
             raise ConfigurationError(
                 f"The ledger {file} cannot be used ({error}): restore it from a backup, or move it away to begin anew"

@@ -13,6 +13,13 @@ from computemesh.security.certificates import Role
 
 SLOWED = 0.25
 """Part of the time for which a slowed task runs, where nobody says another."""
+TASK_EVENTS = {
+    "stop": "task-stopped",
+    "kill": "task-killed",
+    "pause": "task-paused",
+    "slow": "task-throttled",
+    "resume": "task-resumed",
+}
 DONE = {"stop": "stopped", "kill": "killed", "pause": "paused", "throttle": "throttled", "resume": "let go on"}
 
 
@@ -35,7 +42,7 @@ class TaskOrder(Handler):
         text = f"{self.peer.name} {DONE[what]} {said['key']} on {said['node']}"
         if what == "resume":
             text = f"{self.peer.name} let {said['key']} go on at {said['node']}"
-        self.driver.record(f"task-{what}", text, said["node"], key=said["key"])
+        self.driver.record(TASK_EVENTS[what], text, said["node"], key=said["key"])
         self.answer(said)
 
     async def _pace(self, key: str, part: float, user: str) -> dict[str, Any]:
@@ -58,7 +65,7 @@ class OwnersWord(Handler):
         if not owner or owner != self.peer.name:
             raise Refused(f"Only the owner of {name} may {what} its lending: `mesh cordon {name}` is for others", 403)
         await self.driver.processes.owner_says(name, what == "pause")
-        self.driver.record(f"owner-{what}", f"{owner} {what}d the lending of {name}, from elsewhere", name)
+        self.driver.record(f"node-{what}-requested", f"{owner} {what}d the lending of {name}, from elsewhere", name)
         self.answer({"node": name, "action": what})
 
 

@@ -233,7 +233,7 @@ class Migrate(Handler):
         said = await migrate(self.driver.child, key, node, user)
         if said["migrated"]:
             text = f"{self.peer.name} had {said['key']} moved from {said['from']} to {said['to']}"
-            self.driver.record("task-migrate", text, said["to"], key=said["key"])
+            self.driver.record("migration-requested", text, said["to"], key=said["key"])
         self.answer(said)
 
 

@@ -12,8 +12,8 @@ from computemesh.dashboard.broadcast import ScreenSocket
 from computemesh.driver.api.rest import PEOPLE, host_asked, peer_behind
 from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.feed import Feed
+from computemesh.driver.state.event_kinds import resolve_node_kind
 from computemesh.driver.state.model import Record
-from computemesh.driver.state.reported_events import may_record
 from computemesh.exceptions import ComputeMeshError, Refused
 from computemesh.protocol.control import (
     WORKER_DIED,
@@ -86,7 +86,7 @@ class PeerSocket(websocket.WebSocketHandler):
         self._unfollow = self._driver.follow(self._on_record)
 
     def _on_record(self, record: Record) -> None:
-        if record.kind != "certificates-denied":
+        if record.kind != "certificates-revoked":
             return
         try:
             self._driver.rights.not_revoked(self._peer)
@@ -139,10 +139,10 @@ class AgentSocket(PeerSocket):
                 self._driver.agent_beat(peer.name, message)
                 kept = self._driver.ledger.kept(peer.name)
                 self.tell(BeatReply(sequence=message.sequence, gates=self._driver.gates(peer.name), kept=kept))
-            case Report() if not may_record(message):
+            case Report() if not (kind := resolve_node_kind(message.kind, message.data) or ""):
                 logger.warning("Dropped an event that %s may not report: %.80r", peer.name, message.kind)
             case Report():
-                self._driver.record(message.kind, f"{peer.name}: {message.text}", peer.name, **message.data)
+                self._driver.record(kind, f"{peer.name}: {message.text}", peer.name, **message.data)
                 if message.kind == WORKER_DIED:
                     self._driver.child.tell_end(peer.name, message.data)
             case ProcessesSeen() | Obeyed():
@@ -173,7 +173,7 @@ class AgentSocket(PeerSocket):
     def _on_record(self, record: Record) -> None:
         if (update := self._driver.books.allowlist_update(record)) is not None:
             self.tell(update)
-        elif record.kind == "policy-rules":
+        elif record.kind == "admin-policy-updated":
             self.tell(Rules(rules=self._driver.rules_for_agents()))
         elif record.kind == "scheduler-started":
             self.tell(self._where_we_are())

@@ -176,7 +176,7 @@ class Rights:
                 application, self._books, self._versions, self._wall(), address, self._settings.clock_skew
             )
         except Refused as refusal:
-            self._record("enrolment-refused", f"Enrolment from {address} refused: {refusal}", address=address)
+            self._record("enrollment-rejected", f"Enrolment from {address} refused: {refusal}", address=address)
             raise
         role, name = admission.role, admission.name
         granted = self._sign(application.request, role, name, address)
@@ -289,7 +289,7 @@ class Rights:
             raise Refused(f"Nobody named {name!r} holds a certificate that counts: see `mesh nodes`", 404)
         for identifier in tokens:
             self.revoke_token(identifier)
-        self._record("certificates-denied", f"{name} was revoked by {by}", serials=[str(serial) for serial in serials])
+        self._record("certificates-revoked", f"{name} was revoked by {by}", serials=[str(serial) for serial in serials])
         self.renew_own()
         return serials
 

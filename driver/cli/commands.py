@@ -527,7 +527,7 @@ def upgrade(names: tuple[str, ...], at_once: int, home: Path | None) -> None:
     for event in client.follow("/v1/events?count=100&follow=1"):
         if event["sequence"] > began["since"] and event["kind"].startswith("upgrade-"):
             click.echo(event_line(event))
-            if event["kind"] == "upgrade-ended":
+            if event["kind"] == "upgrade-finished":
                 if event["data"]["failed"]:
                     raise Refused("Not all nodes were upgraded: the lines above say why", 409)
                 return

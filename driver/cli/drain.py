@@ -37,7 +37,7 @@ async def drain(driver: Driver, name: str, timeout: float, by: str = "") -> dict
         raise
     left = answer.get("left", 0)
     kept = f"but for {left} results that no other node could take" if left else "and holds no result alone"
-    driver.record("node-drained", f"{name} runs nothing {kept}", name, left=left)
+    driver.record("node-drained", f"{name} runs nothing {kept}", name, remaining_results=left)
     return answer
 
 

@@ -147,7 +147,7 @@ def _terms_in_words(terms: Mapping[str, Any]) -> str:
 
 def event_line(event: Mapping[str, Any]) -> str:
     """Return one event as one line."""
-    line = f"{moment_in_words(event['time'])}  {event['kind']:<20}  {event['text']}"
+    line = f"{moment_in_words(event['time'])}  {event['kind']:<23}  {event['text']}"
     # Nodes and the scheduler supply the text. Control characters could forge lines or control the terminal.
     return "".join(character if character.isprintable() else repr(character)[1:-1] for character in line)
 

@@ -239,7 +239,7 @@ class Invitation(Handler):
     def post(self) -> None:
         """Return an address that signs a browser in as them, once."""
         secret = self._signed_in.invite(self.peer)
-        self.driver.record("browser-invited", f"{self.peer.name} asked for an address that signs a browser in")
+        self.driver.record("login-link-created", f"{self.peer.name} asked for an address that signs a browser in")
         self.answer({"address": f"{self._url()}#{secret}"})
 
     def _url(self) -> str:
@@ -311,7 +311,7 @@ def browser_routes(driver: Driver, feed: Feed, page: PublicPage | None = None) -
 
     def keep(digest: str, made: Pass) -> None:
         text = f"{made.peer.name} signed in with a browser"
-        driver.record("browser-signed-in", text, digest=digest, session=plain(made))
+        driver.record("session-created", text, digest=digest, session=plain(made))
 
     signed_in = SignedIn(lambda peer: still_trusted(driver, peer), HOW, passes=lambda: driver.books.browsers, keep=keep)
     known = {"driver": driver, "signed_in": signed_in}

@@ -23,7 +23,7 @@ from computemesh.protocol.control import ChangeVersion, Message, Upgrade
 
 logger = logging.getLogger("computemesh.driver")
 
-ANSWERS = frozenset({"upgrade-ready", "upgrade-done", "upgrade-declined", "upgrade-failed", "node-dead"})
+ANSWERS = frozenset({"upgrade-ready", "upgrade-applied", "upgrade-declined", "upgrade-failed", "node-dead"})
 """Kinds of events that end the waiting for an agent's word."""
 GATE = "is being upgraded"
 """Why a node gets no tasks meanwhile."""
@@ -79,7 +79,7 @@ class Upgrades:
         since = 0
         if going:
             text = f"{_nodes(going)} to version {__version__}, {at_once} at once"
-            since = self._driver.record("upgrade-began", text).sequence
+            since = self._driver.record("upgrade-started", text).sequence
             self._rolling = asyncio.create_task(self._roll(going, at_once), name="upgrade")
         return {"version": __version__, "upgrading": going, "up_to_date": have, "offline": away, "since": since}
 
@@ -94,7 +94,9 @@ class Upgrades:
         failed = Outcome.FAILED in outcomes.values()
         why = f"; {_nodes(left)} did not begin, since the new version failed on another" if left else ""
         count = sum(outcome is Outcome.DONE for outcome in outcomes.values())
-        self._driver.record("upgrade-ended", f"{count} of {_nodes(names)} changed to {__version__}{why}", failed=failed)
+        self._driver.record(
+            "upgrade-finished", f"{count} of {_nodes(names)} changed to {__version__}{why}", failed=failed
+        )
 
     async def _upgrade(self, name: str) -> Outcome:
         try:

@@ -42,7 +42,7 @@ def label(driver: Driver, node: str, site: Any, pools: Any, by: str) -> dict[str
         raise Refused(str(error), 400) from None
     pools = sorted(set(pools))
     words = f"site {site or 'as its owner or the rules say'}, pools {', '.join(pools) or 'none of its own'}"
-    driver.record("node-labelled", f"{by} labelled {about['facts']['name']}: {words}", node, site=site, pools=pools)
+    driver.record("node-labeled", f"{by} labelled {about['facts']['name']}: {words}", node, site=site, pools=pools)
     return {"node": node, "site": site, "pools": pools}
 
 

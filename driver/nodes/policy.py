@@ -34,10 +34,10 @@ class OwnerRules:
         except ConfigurationError as error:
             if str(error) != self._error:
                 self._error = str(error)
-                self._record("policy-refused", f"{error}; the last good rules count")
+                self._record("policy-rejected", f"{error}; the last good rules count")
             return
         first, self._text, self._error = self._text is None, text, ""
         # Dates of TOML travel as text.
         self.rules = plain(rules) if any(rules.values()) else {}
         if not first or self.rules:
-            self._record("policy-rules", "The administrator's rules for owners' policies count")
+            self._record("admin-policy-updated", "The administrator's rules for owners' policies count")

@@ -166,7 +166,9 @@ class WakeOnLan:
         if not senders:
             networks = ", ".join(card.network for card in node.facts.waking.cards)
             raise Refused(f"{name} cannot be woken: neither the driver nor a node that is awake is on {networks}", 409)
-        self._record("node-woken", f"{name} was sent a packet that wakes it, by {' and '.join(senders)}: {why}", name)
+        self._record(
+            "node-wake-requested", f"{name} was sent a packet that wakes it, by {' and '.join(senders)}: {why}", name
+        )
         return " and ".join(senders)
 
     def _send(self, card: Card, nodes: list[Node]) -> list[str]:

@@ -159,8 +159,8 @@ class SchedulerChild:
 
     def tell_end(self, node: str, about: Mapping[str, Any]) -> None:
         """Tell the child how the worker of `node` ended, as its agent reports it."""
-        if about.get("worker") and about.get("how"):
-            self._send(WorkerEnded(node=node, address=str(about["worker"]), how=str(about["how"])))
+        if about.get("worker") and about.get("reason"):
+            self._send(WorkerEnded(node=node, address=str(about["worker"]), how=str(about["reason"])))
 
     def send_moved(self, said: MoveHeard) -> None:
         """Tell the child what is heard of a task that moves."""

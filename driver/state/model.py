@@ -11,10 +11,13 @@ from typing import Any
 
 from computemesh.driver.auth.sessions import Pass
 from computemesh.driver.auth.tokens import Token
+from computemesh.driver.state.database import IncompatibleSchemaError
+from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES
 from computemesh.models.node import LOANS_HALF_LIFE, NodeFacts, Reliability
 from computemesh.protocol.control import AllowlistUpdate, plain, typed
 from computemesh.security.certificates import Role
 
+SCHEMA_VERSION = 1
 BROWSERS = 20
 """In which one person can be signed in: the next one ends the oldest."""
 
@@ -89,14 +92,10 @@ class Books:
 
     def apply(self, record: Record) -> None:
         """Take one record in; a kind that changes nothing is merely an event."""
-        change = getattr(self, _handler_name(record.kind), None)
-        if change is not None:
-            change(record)
-
-    @classmethod
-    def is_changed_by(cls, kind: str) -> bool:
-        """Return whether records of this kind change the state."""
-        return hasattr(cls, _handler_name(kind))
+        if record.kind not in KNOWN_KINDS:
+            raise IncompatibleSchemaError(f"record {record.sequence} has the unknown kind {record.kind!r}")
+        if record.kind in STATE_CHANGES:
+            getattr(self, _handler_name(record.kind))(record)
 
     def holder_of(self, name: str, now: float) -> Role | None:
         """Return the role of whoever holds a certificate of this name that still counts."""
@@ -128,16 +127,17 @@ class Books:
 
     def allowlist_update(self, record: Record) -> AllowlistUpdate | None:
         """Return the change of the allowlist that an applied record caused, if any."""
-        if record.kind not in ("certificate-issued", "certificates-denied"):
+        if record.kind not in ("certificate-issued", "certificates-revoked"):
             return None
         # The scheduler's certificate is renewed every few days. A complete list then drops the expired entries.
-        if record.kind == "certificates-denied" or record.data["role"] == Role.SCHEDULER:
+        if record.kind == "certificates-revoked" or record.data["role"] == Role.SCHEDULER:
             return self.allowlist()
         return AllowlistUpdate(valid={record.data["digest"]: record.data["name"]}, incremental=True)
 
     def snapshot(self) -> dict[str, Any]:
         """Return all of it as plain data."""
         return {
+            "version": SCHEMA_VERSION,
             "nodes": [plain(node) for node in self.nodes.values()],
             "tokens": [plain(token) for token in self.tokens.values()],
             "certificates": [[str(serial), plain(issued)] for serial, issued in self.certificates.items()],
@@ -147,6 +147,8 @@ class Books:
 
     def restore(self, snapshot: dict[str, Any]) -> None:
         """Become what `snapshot` says."""
+        if (version := snapshot.get("version", 0)) != SCHEMA_VERSION:
+            raise IncompatibleSchemaError(f"its snapshot has schema version {version}, expected {SCHEMA_VERSION}")
         self.nodes = {node["name"]: typed(node, Enrolled) for node in snapshot["nodes"]}
         self.tokens = {token["identifier"]: typed(token, Token) for token in snapshot["tokens"]}
         self.certificates = {int(serial): typed(issued, Issued) for serial, issued in snapshot["certificates"]}
@@ -181,11 +183,11 @@ class Books:
         self.certificates = {serial: old for serial, old in self.certificates.items() if old.expires > record.time}
         self.certificates[int(record.data["serial"])] = issued
 
-    def _on_certificates_denied(self, record: Record) -> None:
+    def _on_certificates_revoked(self, record: Record) -> None:
         self.denied &= set(self.certificates)
         self.denied |= {int(serial) for serial in record.data["serials"]}
 
-    def _on_browser_signed_in(self, record: Record) -> None:
+    def _on_session_created(self, record: Record) -> None:
         new = typed(record.data["session"], Pass)
         self.browsers = {key: old for key, old in self.browsers.items() if old.until > record.time}
         own = [key for key, old in self.browsers.items() if old.peer.name == new.peer.name]
@@ -208,10 +210,10 @@ class Books:
     def _on_node_removed(self, record: Record) -> None:
         self.nodes.pop(record.node, None)
 
-    def _on_node_facts(self, record: Record) -> None:
-        self._change(record.node, facts=typed(record.data["facts"], NodeFacts))
+    def _on_node_info_updated(self, record: Record) -> None:
+        self._change(record.node, facts=typed(record.data["info"], NodeFacts))
 
-    def _on_node_labelled(self, record: Record) -> None:
+    def _on_node_labeled(self, record: Record) -> None:
         self._change(record.node, site=record.data["site"], pools=tuple(record.data["pools"]))
 
     def _on_node_cordoned(self, record: Record) -> None:
@@ -226,10 +228,10 @@ class Books:
     def _on_node_uncordoned(self, record: Record) -> None:
         self._change(record.node, cordoned=False, draining=False)
 
-    def _on_loan_ended(self, record: Record) -> None:
-        self._count(record, kept=bool(record.data["kept"]))
+    def _on_node_availability_ended(self, record: Record) -> None:
+        self._count(record, kept=bool(record.data["graceful"]))
 
-    def _on_quorum_odd(self, record: Record) -> None:
+    def _on_quorum_mismatch(self, record: Record) -> None:
         # A wrong result is worth as little as one that never came.
         self._count(record, kept=False)
 

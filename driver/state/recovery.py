@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh.driver.auth.service import RESERVED
+from computemesh.driver.state.database import IncompatibleSchemaError
 from computemesh.driver.state.model import Books
 from computemesh.driver.state.sqlite import Journal, unusable
 from computemesh.exceptions import ConfigurationError
@@ -86,6 +87,8 @@ def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
     try:
         with closing(Journal(home / JOURNAL)) as journal:
             books = journal.replay(Books())
+    except IncompatibleSchemaError:
+        raise  # the journal is intact, and another version can still use it
     except ConfigurationError:
         return RecoveryPlan(unreadable=True)
     if unknown := set(revoke) - {issued.name for issued in books.certificates.values()} - set(books.nodes):
@@ -135,9 +138,9 @@ def _record_plan(journal: Journal, plan: RecoveryPlan) -> None:
     def record(kind: str, text: str, node: str = "", **data: object) -> None:
         journal.append(term, time.time(), kind, f"{text} by `mesh recover`", node, data)
 
-    record("certificates-denied", "Certificates were revoked", serials=[str(each) for each in plan.revoked_serials])
+    record("certificates-revoked", "Certificates were revoked", serials=[str(each) for each in plan.revoked_serials])
     for identifier in plan.revoked_tokens:
         record("token-revoked", f"Token {identifier} was revoked", identifier=identifier)
     for name in plan.removed_nodes:
         record("node-removed", f"{name} was removed", name)
-    record("journal-recovered", "The journal was accepted", kept=plan.kept)
+    record("journal-recovered", "The journal was accepted", retained=plan.kept)

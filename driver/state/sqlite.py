@@ -14,7 +14,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from computemesh.driver.state.model import Books, Record
+from computemesh.driver.state.database import IncompatibleSchemaError, open_database
+from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES
+from computemesh.driver.state.model import SCHEMA_VERSION, Books, Record
 from computemesh.exceptions import ConfigurationError, DriverError
 from computemesh.security.credentials import write_private
 
@@ -22,22 +24,24 @@ KEPT = 100_000
 """Most records that are kept behind the newest snapshot."""
 
 _SCHEMA = """
-CREATE TABLE IF NOT EXISTS records (
+CREATE TABLE records (
     sequence INTEGER PRIMARY KEY AUTOINCREMENT,
     term INTEGER NOT NULL,
     time REAL NOT NULL,
     kind TEXT NOT NULL,
     text TEXT NOT NULL,
     node TEXT NOT NULL,
-    data TEXT NOT NULL
+    data TEXT NOT NULL,
+    checksum INTEGER NOT NULL
 );
-CREATE INDEX IF NOT EXISTS records_node ON records (node, sequence);
-CREATE TABLE IF NOT EXISTS snapshot (
+CREATE INDEX records_node ON records (node, sequence);
+CREATE TABLE snapshot (
     only INTEGER PRIMARY KEY CHECK (only = 1),
     sequence INTEGER NOT NULL,
-    books TEXT NOT NULL
+    books TEXT NOT NULL,
+    checksum INTEGER NOT NULL
 );
-CREATE TABLE IF NOT EXISTS about (name TEXT PRIMARY KEY, value TEXT NOT NULL);
+CREATE TABLE about (name TEXT PRIMARY KEY, value TEXT NOT NULL);
 """
 
 
@@ -46,6 +50,13 @@ def unusable(file: Path, reason: object) -> ConfigurationError:
     return ConfigurationError(
         f"The journal {file} cannot be used ({reason}). Starting with it could undo revocations. "
         "Restore your newest backup if you have one, then run `mesh recover`"
+    )
+
+
+def _incompatible_error(path: Path, reason: object) -> IncompatibleSchemaError:
+    return IncompatibleSchemaError(
+        f"The journal {path} was written by another version of ComputeMesh ({reason}). Run that version, or move "
+        f"{path}* to another directory and run `mesh recover`. All nodes and users then need a new token."
     )
 
 
@@ -66,17 +77,9 @@ class Journal:
         self._kept = kept
         self._since_snapshot = 0
         try:
-            file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            file.touch(mode=0o600)
-            self._base = sqlite3.connect(file)
-            self._base.execute("PRAGMA journal_mode=WAL")
-            # FULL: a record that was acknowledged survives a power cut.
-            self._base.execute("PRAGMA synchronous=FULL")
-            self._base.executescript(_SCHEMA)
-            for table in ("records", "snapshot"):
-                # Rows of older versions keep NULL.
-                if "checksum" not in {column[1] for column in self._base.execute(f"PRAGMA table_info({table})")}:
-                    self._base.execute(f"ALTER TABLE {table} ADD COLUMN checksum INTEGER")
+            self._base = open_database(file, _SCHEMA, SCHEMA_VERSION)
+        except IncompatibleSchemaError as error:
+            raise _incompatible_error(self._file, error) from None
         except (sqlite3.Error, OSError, UnicodeError) as error:
             raise unusable(file, error) from None
 
@@ -96,6 +99,8 @@ class Journal:
                 books.restore(state)
             for record in self.read(since):
                 books.apply(record)
+        except IncompatibleSchemaError as error:
+            raise _incompatible_error(self._file, error) from None
         except (sqlite3.Error, ValueError, LookupError, TypeError, RecursionError, DriverError) as error:
             raise unusable(self._file, f"it is damaged: {str(error)[:100]!r}") from None
         return books
@@ -109,14 +114,14 @@ class Journal:
         since = 0
         if snapshot := self._base.execute("SELECT sequence, books, checksum FROM snapshot").fetchone():
             since, books, checksum = snapshot
-            if checksum not in (None, _checksum(since, books)):
+            if checksum != _checksum(since, books):
                 raise ValueError("the snapshot has a wrong checksum")
         query = "SELECT sequence, checksum, time, kind, node, data FROM records WHERE sequence > ?"
         rows = self._base.execute(query, (since,)).fetchall()
         if len(rows) != self.last_sequence() - since:
             raise ValueError("records are missing")
         for sequence, checksum, *values in rows:
-            if checksum not in (None, _checksum(*values)):
+            if checksum != _checksum(*values):
                 raise ValueError(f"record {sequence} has a wrong checksum")
 
     def check_head(self, head: Path) -> None:
@@ -173,6 +178,9 @@ class Journal:
 
     def append(self, term: int, time: float, kind: str, text: str, node: str, data: dict[str, Any]) -> Record:
         """Write one record; it is on disk when this returns."""
+        if kind not in KNOWN_KINDS:
+            # The record would prevent the next start.
+            raise ValueError(f"Unknown record kind {kind!r}. Add it to event_kinds.py.")
         encoded = json.dumps(data)
         with self._base:
             cursor = self._base.execute(
@@ -180,7 +188,7 @@ class Journal:
                 (term, time, kind, text, node, encoded, _checksum(float(time), kind, node, encoded)),
             )
         # After the commit: a crash in between leaves the journal ahead of the head file, which is valid.
-        if self._head is not None and Books.is_changed_by(kind):
+        if self._head is not None and kind in STATE_CHANGES:
             self._write_head(self._head)
         self._since_snapshot += 1
         assert cursor.lastrowid is not None  # noqa: S101 - an INSERT has one

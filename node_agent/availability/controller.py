@@ -138,7 +138,7 @@ class Lending:
             if str(error) != self.error:
                 self.error = str(error)
                 logger.warning("%s; the last good policy counts", error)
-                self._report("policy-refused", f"The owner's policy cannot be used: {error}")
+                self._report("policy-rejected", f"The owner's policy cannot be used: {error}")
                 if self._text is None:
                     self._owner = _last_good(self._good)
                     self._settle()

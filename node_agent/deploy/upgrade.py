@@ -142,7 +142,7 @@ def change_to(successor: Path, home: Path, *, service: bool) -> NoReturn:
         )
     else:
         installation.keep_only(successor, own)
-        news = protocol.Report(kind="upgrade-done", text=f"it runs {version} now, it was {__version__}")
+        news = protocol.Report(kind="upgrade-applied", text=f"it runs {version} now, it was {__version__}")
     # Nothing may keep an agent from running again, a full disk neither.
     with contextlib.suppress(OSError):
         write_private(home / "node" / "news.json", protocol.encode(news))

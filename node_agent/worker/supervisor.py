@@ -430,7 +430,7 @@ class Supervisor:
             logger.warning("the worker %s; another one starts in %.1f s", how_it_ended(code), delay)
             if code not in (SCHEDULER_LOST, CANNOT_START, DISK_FULL):
                 how = how_it_ended(code)
-                about = {"worker": self._last, "how": how}
+                about = {"worker": self._last, "reason": how}
                 self._report(protocol.Report(kind=protocol.WORKER_DIED, text=f"the worker {how}", data=about))
             await asyncio.sleep(delay)
 

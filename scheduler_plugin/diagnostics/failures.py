@@ -204,7 +204,7 @@ class FailureLog:
         for node, losses in _by_node(went_on).items():
             places = ", ".join(sorted({loss.recovery_node for loss in losses}))
             text = f"{_tasks(losses)} of {node} went on at {places} within {max(loss.recovery_delay for loss in losses):.1f} s"
-            self._report("tasks-went-on", text, node, _named(losses))
+            self._report("tasks-rescheduled", text, node, _named(losses))
 
     def amend(self, node: str, cause: str, keys: Iterable[Key]) -> None:
         """The reason for which `node` lost these tasks has shown."""
@@ -274,6 +274,6 @@ def _named(losses: list[FailedAttempt]) -> dict[str, Any]:
     """Return what an event tells of losses beside its text."""
     return {
         "tasks": [loss.key for loss in losses[:NAMED]],
-        "losses": [asdict(loss) for loss in losses[:NAMED]],
+        "attempts": [asdict(loss) for loss in losses[:NAMED]],
         "seconds": round(sum(loss.seconds for loss in losses), 3),
     }

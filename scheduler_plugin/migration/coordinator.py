@@ -427,9 +427,9 @@ class MigrationCoordinator:
         still = round(move.stood + move.runs - move.arrived, 3)
         how = f"stood still for {still:.1f} s" + (", its memory followed" if move.followed else "")
         text = f"{move.ts.key} moved from {move.source} to {move.target} and {how}: {move.why}"
-        about = {"key": str(move.ts.key), "from": move.source, "to": move.target, "seconds": still, "why": move.why}
-        about["followed"] = move.followed
-        self._report("task-moved", text, move.target, about)
+        about = {"key": str(move.ts.key), "from": move.source, "to": move.target, "seconds": still, "reason": move.why}
+        about["post_copy"] = move.followed
+        self._report("migration-completed", text, move.target, about)
 
     def _say_failed(self, move: ActiveMigration) -> None:
         capsule = self.of.get(move.ts.key, move.capsule)
@@ -439,8 +439,8 @@ class MigrationCoordinator:
         if not move.refused:  # else the next node may take it at once
             capsule.again = until
         text = f"{move.ts.key} did not move from {move.source} to {move.target}: {move.failure}"
-        about = {"key": str(move.ts.key), "from": move.source, "to": move.target, "why": move.why}
-        self._report("move-failed", text, move.source, {**about, "failure": move.failure})
+        about = {"key": str(move.ts.key), "from": move.source, "to": move.target, "reason": move.why}
+        self._report("migration-failed", text, move.source, {**about, "error": move.failure})
 
     def _say_held(self, move: ActiveMigration, why: str) -> None:
         """Tell those who want the task what keeps it where it is; once, however often it is tried."""

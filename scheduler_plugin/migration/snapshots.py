@@ -323,7 +323,7 @@ class SnapshotCoordinator:
         book.taking, book.due = "", book.since + (book.every or FIRST)
         if not book.why_not:
             text = f"{book.key} cannot be saved at the moment, and goes on without a new image: {why}"
-            self._report("not-saved", text, book.node, {"key": str(book.key), "why": why})
+            self._report("snapshot-failed", text, book.node, {"key": str(book.key), "reason": why})
             tell_users(self._scheduler, book.ts, text)
         book.why_not = why
 
@@ -366,7 +366,7 @@ class SnapshotCoordinator:
             why = said.text
         if self.of.get(key) is book:
             text = f"{key} does not go on from an image of it: {why or 'nobody who has one is there'}"
-            self._report("image-unused", text, place.name, {"key": str(key), "why": why})
+            self._report("snapshot-restore-failed", text, place.name, {"key": str(key), "reason": why})
         return {}
 
     def _is_there(self, node: str) -> bool:
@@ -412,4 +412,4 @@ class SnapshotCoordinator:
         book.begun, book.due = now - image.ran, now + (book.every or FIRST)
         self._arrange(book)
         text = f"{book.key} goes on from an image of its process on {node}; {lost:.1f} s of its work are lost"
-        self._report("checkpoint", text, node, {"key": str(book.key), "lost": round(lost, 3)})
+        self._report("checkpoint-restored", text, node, {"key": str(book.key), "lost_seconds": round(lost, 3)})

@@ -119,7 +119,7 @@ class ConstrainedQueue:
             need.told = True
             text = f"A task {unschedulable_sentence(need.spec.requirement, self._roster.nodes.values())}"
             logger.warning("%s; it waits until such a node joins", text)
-            self._report("unschedulable", text, "", {"requirement": need.spec.shown()})
+            self._report("tasks-unschedulable", text, "", {"requirement": need.spec.shown()})
 
     # ------------------------------------------------------------ a task takes a step
 

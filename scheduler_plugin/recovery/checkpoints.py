@@ -217,7 +217,7 @@ class CheckpointTracker:
         lost = self.resumed(book.key, worker, saved, max(0.0, book.lost - since) if book.lost else 0.0)
         node = str(self._scheduler.workers[worker].name)
         text = f"{book.key} goes on from its last checkpoint on {node}; {lost:.1f} s of its work are lost"
-        self._report("checkpoint", text, node, {"key": str(book.key), "lost": round(lost, 3)})
+        self._report("checkpoint-restored", text, node, {"key": str(book.key), "lost_seconds": round(lost, 3)})
 
     # ------------------------------------------------------------ what follows
 

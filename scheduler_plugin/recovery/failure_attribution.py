@@ -164,5 +164,5 @@ class FailureAttribution:
         # A note travels with Dask's own exception to clients that have no computemesh.
         error.add_note(f"How they ended: {text}.")
         logger.error("%s is given up, %d workers died while they had it: %s", ts.key, limit, text)
-        self._report("task-given-up", f"{ts.key} is given up: {text}", deaths[-1].node, {"task": str(ts.key)})
+        self._report("task-abandoned", f"{ts.key} is given up: {text}", deaths[-1].node, {"key": str(ts.key)})
         self._constrained.fail(ts, error)

@@ -289,7 +289,7 @@ class QuorumValidator:
         place = self._roster.places.get(worker)
         self._shadows.executions.ended(ts, worker, run, AttemptOutcome.MISMATCH)
         text = f"{self._name(worker)} came to another result than the others for {ts.key}"
-        self._report("quorum-odd", text, place.name if place is not None else "", {"key": str(ts.key)})
+        self._report("quorum-mismatch", text, place.name if place is not None else "", {"key": str(ts.key)})
 
     def _give_up(self, ts: TaskState, quorum: int) -> None:
         names = ", ".join(sorted(self._name(worker) for worker in self._votes[ts.key]))

@@ -194,7 +194,7 @@ async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) ->
 
     await async_wait_for(turned_away, "the worker to reject the certificate")
     reports = await async_wait_for(lambda: mesh.driver.of(protocol.Report))
-    assert [report.kind for report in reports] == ["refused-certificate"] * len(reports), reports
+    assert [report.kind for report in reports] == ["certificate-rejected"] * len(reports), reports
 
 
 async def test_certificate_is_renewed_at_half_its_life(mesh: Mesh) -> None:

@@ -105,7 +105,7 @@ async def test_handshake_runs_no_code(shared_cluster, role):
     shared_cluster.api.post("/v1/revoke", {"name": identity.name})
     assert not any(await accepted(identity, addresses, extra=ToPickle(exploit)))
     assert not exploit.path.exists()
-    await async_wait_for(lambda: shared_cluster.events("refused-pickle"))
+    await async_wait_for(lambda: shared_cluster.events("pickle-rejected"))
 
 
 def test_revocation_ends_event_stream(shared_cluster):
@@ -116,7 +116,7 @@ def test_revocation_ends_event_stream(shared_cluster):
         assert response.status == 200
         shared_cluster.api.post("/v1/revoke", {"name": "watcher"})
         for line in response:
-            assert b"certificates-denied" not in line
+            assert b"certificates-revoked" not in line
 
 
 def test_worker_reply_not_unpickled(shared_cluster):

@@ -279,7 +279,7 @@ def test_a_nodes_certificate_cannot_be_used_as_a_client(up: MeshHarness, tmp_pat
     with pytest.raises((OSError, TimeoutError)):
         Client(scheduler, security=MeshSecurity(node), timeout=5)
     wait_for(
-        lambda: any("register-client" in event["text"] for event in up.events("refused-operation")),
+        lambda: any("register-client" in event["text"] for event in up.events("operation-rejected")),
         "the refusal in the journal",
     )
 

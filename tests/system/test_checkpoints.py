@@ -168,7 +168,7 @@ def test_when_its_whole_node_dies_and_the_record_says_what_was_lost(cluster: Mes
     cluster.kill(runner)
     goes_on(future, folder)
     told = wait_for(
-        lambda: [event for event in cluster.events("checkpoint") if future.key in event["text"]], "the record"
+        lambda: [event for event in cluster.events("checkpoint-restored") if future.key in event["text"]], "the record"
     )
     assert "goes on from its last checkpoint" in told[0]["text"]
     assert client.run_on_scheduler(newest_of, future.key) == ("", [], 0)

@@ -24,7 +24,7 @@ def send_from_scheduler(cluster, events):
 
     with cluster.dask_client() as client:
         client.run_on_scheduler(send)
-    wait_for(lambda: cluster.events("checkpoint"), "the last event")
+    wait_for(lambda: cluster.events("pickle-rejected"), "the last event")
 
 
 def send_from_node(cluster, events):
@@ -39,7 +39,7 @@ def send_from_node(cluster, events):
         await connection.write_message(encode(Hello(version=VERSION, incarnation=1, facts=facts)))
         for kind, data in events:
             await connection.write_message(encode(Report(kind=kind, text="forged", data=data)))
-        await async_wait_for(lambda: cluster.events("checkpoint"), "the last event")
+        await async_wait_for(lambda: cluster.events("pickle-rejected"), "the last event")
         connection.close()
         while await connection.read_message():
             pass
@@ -51,7 +51,7 @@ def send_from_node(cluster, events):
 def test_forged_token_is_dropped(cluster, send):
     token, secret = new_token(Role.ADMIN, time.time() + 60, 1, "ghost", (), ())
     events = [(kind, {"token": plain(token)}) for kind in ("token-created", "token_created", "certificate-issued")]
-    send(cluster, [*events, ("tasks-lost", {"kind": "x"}), ("checkpoint", {})])
-    assert [event["kind"] for event in cluster.events() if "forged" in event["text"]] == ["checkpoint"]
+    send(cluster, [*events, ("connection-rejected", {"kind": "x"}), ("pickle-rejected", {})])
+    assert [event["kind"] for event in cluster.events() if "forged" in event["text"]] == ["pickle-rejected"]
     with pytest.raises(DriverError, match="token"):
         enrol(cluster.address, cluster.api.status().mesh, secret, cluster.folder / "ghost")

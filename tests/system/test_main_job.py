@@ -188,7 +188,7 @@ def test_a_task_that_no_node_can_run_waits_and_starts_when_a_fitting_node_joins(
 
         with dask.annotate(mesh={"pool": "night", "ram": "100MB"}):
             future = client.submit(lambda: "ran")
-        wait_for(lambda: cluster.events("unschedulable"), "the report")
+        wait_for(lambda: cluster.events("tasks-unschedulable"), "the report")
         why = cluster.api.why(future.key)
         assert "night" in json.dumps(why)
         cluster.start_node("owl", "--pool", "night")

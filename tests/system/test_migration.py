@@ -97,8 +97,8 @@ def told(lan: MeshHarness, kind: str) -> list[dict[str, Any]]:
 
 def moves(lan: MeshHarness, key: str) -> list[dict[str, Any]]:
     """Return a task's moves so far."""
-    assert key not in [each["key"] for each in told(lan, "move-failed")]
-    return [each for each in told(lan, "task-moved") if each["key"] == key]
+    assert key not in [each["key"] for each in told(lan, "migration-failed")]
+    return [each for each in told(lan, "migration-completed") if each["key"] == key]
 
 
 def begins(lan: MeshHarness, name: str, options: str) -> tuple[Path, Path, subprocess.Popen[bytes]]:
@@ -135,7 +135,7 @@ def test_a_cell_whose_machine_falls_silent_goes_on_from_its_image(lan: MeshHarne
         images = [lan.folder / name / "node" / "images" for name in NODES]
         wait_for(lambda: sum(bool(list(each.glob("m-*/*/*/index"))) for each in images) == 2, "an image and its copy")
         lan.hosts[first].unplug()
-        wait_for(lambda: told(lan, "checkpoint"), "that it goes on from its image")
+        wait_for(lambda: told(lan, "checkpoint-restored"), "that it goes on from its image")
         known = len(said.read_text())
         wait_for(lambda: len(said.read_text()) > known + 100, "its words from elsewhere")
         gate.touch()

@@ -131,7 +131,7 @@ def test_an_agent_killed_without_notice_takes_its_worker_along_and_is_dead_in_te
     wait_for(lambda: not worker.is_running() or worker.status() == psutil.STATUS_ZOMBIE, "the worker's end")
     wait_for(lambda: cluster.node("desk")["health"] == "dead", "its death")
     kinds = [event["kind"] for event in cluster.events() if event["node"] == "desk"]
-    assert kinds.index("node-suspected") < kinds.index("node-dead") < kinds.index("loan-ended")
+    assert kinds.index("node-suspected") < kinds.index("node-dead") < kinds.index("node-availability-ended")
     cluster.start_nodes("desk")
 
 

@@ -132,7 +132,7 @@ def test_a_running_cell_outlives_an_ordinary_users_machine(cluster: Ordinary) ->
         wait_for(lambda: all(list(each.glob("m-*/*/*/index")) for each in images), "an image and its copy")
         first = executions(cluster, key)[0]["node"]
         kill_all(cluster, first)
-        wait_for(lambda: cluster.events("checkpoint"), "that it goes on from its image")
+        wait_for(lambda: cluster.events("checkpoint-restored"), "that it goes on from its image")
         known = len(said.read_text())
         wait_for(lambda: len(said.read_text()) > known + 100, "its words from elsewhere")
     lost, won = executions(cluster, key)

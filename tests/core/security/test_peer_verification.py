@@ -111,7 +111,7 @@ async def test_revoked_refused_before_read(pair):
     pair.verifier.update(AllowlistUpdate(revoked=(pair.serial,)))
     await pair.open(extra=ToPickle(pair.exploit))
     assert pair.own is None
-    assert pair.refusals == [("refused-certificate", "desk", "its certificate was revoked")]
+    assert pair.refusals == [("certificate-rejected", "desk", "its certificate was revoked")]
 
 
 async def test_unlisted_refused(pair, monkeypatch):

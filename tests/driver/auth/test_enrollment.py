@@ -120,7 +120,7 @@ def test_a_taken_name_is_refused_until_it_is_revoked():
     books.apply(Record(2, NOW, "certificate-issued", "", data=data))
     with pytest.raises(Refused, match="already in the mesh"):
         judge(application(), books, OURS, NOW, "10.0.0.1", 300)
-    books.apply(Record(3, NOW, "certificates-denied", "", data={"serials": ["7"]}))
+    books.apply(Record(3, NOW, "certificates-revoked", "", data={"serials": ["7"]}))
     assert judge(application(), books, OURS, NOW, "10.0.0.1", 300).name == "laptop-7"
 
 

@@ -68,7 +68,7 @@ def test_the_books_know_who_is_signed_in_after_a_restart_and_forget_what_is_over
     books = Books()
 
     def keep(digest: str, made: Pass) -> None:
-        books.apply(Record(0, clock(), "browser-signed-in", "", data={"digest": digest, "session": plain(made)}))
+        books.apply(Record(0, clock(), "session-created", "", data={"digest": digest, "session": plain(made)}))
 
     before = SignedIn(lambda peer: peer, "", clock=clock, passes=lambda: books.browsers, keep=keep)
     bob = before.admit(Peer(Role.USER, "bob", 8), SESSION_SECONDS)

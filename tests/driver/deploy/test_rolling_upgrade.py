@@ -94,7 +94,7 @@ class Mesh:
 @pytest.mark.parametrize(
     ("answers", "empties", "failed", "says"),
     [
-        (["upgrade-ready", "upgrade-done"], True, False, "1 of 1 node changed"),
+        (["upgrade-ready", "upgrade-applied"], True, False, "1 of 1 node changed"),
         (["upgrade-declined"], True, False, "0 of 1 node changed"),
         (["upgrade-failed"], True, True, "0 of 1 node changed"),
         (["node-dead"], True, False, "desk went away, and keeps its version"),
@@ -107,7 +107,7 @@ class Mesh:
 async def test_whatever_becomes_of_a_node_is_said_and_its_gate_is_open_again(answers, empties, failed, says):
     mesh = Mesh(answers, empties)
     ended = asyncio.Event()
-    mesh.follow(lambda record: ended.set() if record.kind == "upgrade-ended" else None)
+    mesh.follow(lambda record: ended.set() if record.kind == "upgrade-finished" else None)
     began = Upgrades(mesh).begin([], 1)
     assert began["upgrading"] == ["desk"]
     await ended.wait()

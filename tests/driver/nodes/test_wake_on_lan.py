@@ -92,7 +92,7 @@ def test_nodes_that_are_awake_on_the_same_network_can_send_the_packet():
         lambda *record: said.append(record[0]),
     )
     assert waking.wake("desk", "ada said so") == "near"
-    assert said == [("near", CARD), "node-woken"]
+    assert said == [("near", CARD), "node-wake-requested"]
     with pytest.raises(Refused, match="mesh policy set wake yes"):
         waking.wake("asleep", "")
     with pytest.raises(Refused, match="is awake"):

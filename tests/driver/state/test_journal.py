@@ -17,8 +17,8 @@ steps = st.one_of(
     st.tuples(st.just("node-enrolled"), names, st.fixed_dictionaries({"address": st.just("10.0.0.1")})),
     st.tuples(st.just("node-removed"), names, st.just({})),
     st.tuples(st.sampled_from(["node-cordoned", "node-uncordoned", "node-draining"]), names, st.just({})),
-    st.tuples(st.just("node-facts"), names, st.just({"facts": facts})),
-    st.tuples(st.just("loan-ended"), names, st.fixed_dictionaries({"kept": st.booleans()})),
+    st.tuples(st.just("node-info-updated"), names, st.just({"info": facts})),
+    st.tuples(st.just("node-availability-ended"), names, st.fixed_dictionaries({"graceful": st.booleans()})),
     st.tuples(
         st.just("certificate-issued"),
         names,
@@ -27,7 +27,7 @@ steps = st.one_of(
         ),
     ),
     st.tuples(
-        st.just("certificates-denied"), names, st.fixed_dictionaries({"serials": st.lists(serials, max_size=2)})
+        st.just("certificates-revoked"), names, st.fixed_dictionaries({"serials": st.lists(serials, max_size=2)})
     ),
     st.tuples(
         st.just("token-created"),
@@ -40,7 +40,7 @@ steps = st.one_of(
     st.tuples(st.just("token-used"), st.just(""), st.fixed_dictionaries({"identifier": names})),
     st.tuples(st.just("token-revoked"), st.just(""), st.fixed_dictionaries({"identifier": names})),
     st.tuples(
-        st.just("browser-signed-in"),
+        st.just("session-created"),
         st.just(""),
         st.fixed_dictionaries(
             {"digest": names, "session": st.fixed_dictionaries({
@@ -48,7 +48,7 @@ steps = st.one_of(
                 "until": st.floats(0, 2000)})}
         ),
     ),
-    st.tuples(st.just("something-else"), names, st.just({"free": "form"})),
+    st.tuples(st.just("node-event"), names, st.just({"free": "form"})),
 )  # fmt: skip
 
 
@@ -109,8 +109,8 @@ def test_a_file_that_is_no_journal_is_named(tmp_path):
 def test_old_loans_fade():
     books = Books()
     books.apply(Record(1, 0.0, "node-enrolled", "", "a", {"address": ""}))
-    books.apply(Record(2, 1.0, "loan-ended", "", "a", {"kept": False}))
-    books.apply(Record(3, 1.0 + 30 * 86400, "loan-ended", "", "a", {"kept": True}))
+    books.apply(Record(2, 1.0, "node-availability-ended", "", "a", {"graceful": False}))
+    books.apply(Record(3, 1.0 + 30 * 86400, "node-availability-ended", "", "a", {"graceful": True}))
     loans = books.nodes["a"].reliability
     assert (loans.kept, loans.broken) == (1.0, 0.5)
 
@@ -118,5 +118,5 @@ def test_old_loans_fade():
 def test_a_machine_that_a_quorum_found_odd_is_less_reliable():
     books = Books()
     books.apply(Record(1, 0.0, "node-enrolled", "", "a"))
-    books.apply(Record(2, 1.0, "quorum-odd", "a came to another result than the others", "a", {"key": "x"}))
+    books.apply(Record(2, 1.0, "quorum-mismatch", "a came to another result than the others", "a", {"key": "x"}))
     assert (books.nodes["a"].reliability.kept, books.nodes["a"].reliability.broken) == (0.0, 1.0)

@@ -9,10 +9,13 @@ from contextlib import closing
 import pytest
 from click.testing import CliRunner
 
+from computemesh.driver.accounting.usage import Ledger
 from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.cli.commands import recover
+from computemesh.driver.state.database import IncompatibleSchemaError
 from computemesh.driver.state.model import Books
 from computemesh.driver.state.recovery import HEAD, JOURNAL, apply_recovery, open_journal, plan_recovery
+from computemesh.driver.state.sqlite import _checksum
 from computemesh.exceptions import ConfigurationError
 
 PAGE = 4096
@@ -29,7 +32,7 @@ def home(tmp_path):
             journal.append(1, 0, "certificate-issued", "", "", data)
     shutil.copytree(home / "driver", tmp_path / "backup")
     with closing(open_journal(home)) as journal:
-        journal.append(1, 0, "certificates-denied", "", "", {"serials": ["0"]})
+        journal.append(1, 0, "certificates-revoked", "", "", {"serials": ["0"]})
         shutil.copytree(home / "driver", tmp_path / "live")
     return home
 
@@ -70,12 +73,12 @@ def compact(home):
 
 
 LOST = {
-    "kind": lambda home: alter(home, b"-denied", b"-denimd"),
+    "kind": lambda home: alter(home, b"-revoked", b"-revokmd"),
     "serial": lambda home: alter(home, b'["0"]', b'["8"]'),
     "schema": lambda home: alter(home, b"value TEXT", b"valte TEXT"),
     "snapshot": lambda home: alter(compact(home), b'["0"]', b'["8"]'),
     "no-snapshot": lambda home: execute(compact(home), "DELETE FROM snapshot"),
-    "no-record": lambda home: execute(home, "DELETE FROM records WHERE kind = 'certificates-denied'"),
+    "no-record": lambda home: execute(home, "DELETE FROM records WHERE kind = 'certificates-revoked'"),
     "term": lambda home: execute(home, "INSERT INTO about VALUES ('term', 'x')"),
     "halved": lambda home: halve(home / JOURNAL),
     "removed": lambda home: (home / JOURNAL).unlink(),
@@ -137,3 +140,51 @@ def test_recovery_needs_consent(home):
 def test_misspelled_name_refused(home):
     with pytest.raises(ConfigurationError, match="does not contain eva"):
         plan_recovery(home, ["eva"])
+
+
+def append_unknown_kind(home):
+    values = (0.0, "future-kind", "", "{}")
+    with closing(sqlite3.connect(home / JOURNAL)) as database, database:
+        database.execute("INSERT INTO records VALUES (NULL, 1, ?, ?, '', ?, ?, ?)", (*values, _checksum(*values)))
+
+
+def save_newer_snapshot(home):
+    with closing(open_journal(home)) as journal:
+        journal.save_snapshot(journal.last_sequence(), {"version": 99})
+
+
+INCOMPATIBLE = {
+    "schema version 0": lambda home: execute(home, "PRAGMA user_version=0"),
+    "schema version 99": lambda home: execute(home, "PRAGMA user_version=99"),
+    "snapshot has schema version 99": save_newer_snapshot,
+    "unknown kind 'future-kind'": append_unknown_kind,
+}
+
+
+@pytest.mark.parametrize("reason", INCOMPATIBLE)
+def test_incompatible_journal_refused(home, reason):
+    INCOMPATIBLE[reason](home)
+    contents = (home / JOURNAL).read_bytes()
+    assert reason in str(CliRunner().invoke(recover, ["--home", str(home), "--yes"]).exception)
+    with pytest.raises(IncompatibleSchemaError, match=f"{reason}.*Run that version"):
+        open_journal(home)
+    assert (home / JOURNAL).read_bytes() == contents
+
+    # Follow the advice in the error message.
+    for file in list(home.glob(f"{JOURNAL}*")):
+        file.rename(home.parent / file.name)
+    apply_recovery(home, plan_recovery(home))
+    assert holders(home) == set()
+
+
+def test_unknown_kind_not_written(home):
+    with closing(open_journal(home)) as journal, pytest.raises(ValueError, match="Unknown record kind"):
+        journal.append(1, 0, "future-kind", "", "", {})
+    assert holders(home) == {"bob", "admin"}
+
+
+def test_old_usage_store_refused(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "usage.sqlite")) as database:
+        database.execute("CREATE TABLE usage (hour)")
+    with pytest.raises(IncompatibleSchemaError, match=r"schema version 0.*Run that version"):
+        Ledger(tmp_path / "usage.sqlite")

@@ -300,7 +300,7 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     file = agent.home / "policy.toml"
     add(file, '\nbatery = "50 %"\n')
     wrong = await async_wait_for(
-        lambda: [report for report in mesh.driver.of(protocol.Report) if report.kind == "policy-refused"], "a report"
+        lambda: [report for report in mesh.driver.of(protocol.Report) if report.kind == "policy-rejected"], "a report"
     )
     assert "line 7: there is no field 'batery'" in wrong[0].text
     assert "the last good one counts" in await said(agent.home, "status")

@@ -104,7 +104,7 @@ async def test_an_error_that_retries_forgive_is_a_failure_with_the_time_that_it_
         m.plugin.losses.look()
         events = {event["kind"]: event for _, event in m.scheduler.get_events("mesh")}
         assert events["tasks-lost"]["seconds"] == loss["seconds"]
-        [told_of] = events["tasks-went-on"]["losses"]
+        [told_of] = events["tasks-rescheduled"]["attempts"]
         assert (told_of["node"], told_of["recovery_node"], told_of["seconds"]) == ("desk", "desk", loss["seconds"])
 
 

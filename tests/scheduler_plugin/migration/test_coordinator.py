@@ -314,8 +314,8 @@ async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
         carriers.say("b", "arrived", frozen=0.25)
         await async_wait_for(lambda: carriers.settled(wanted.ticket))
         assert carriers.settled(wanted.ticket) == {"a": False}
-        ((kind, text, data),) = [event for event in carriers.events if event[0].startswith(("task-m", "move"))]
-        assert kind == "task-moved"
+        ((kind, text, data),) = [event for event in carriers.events if event[0].startswith("migration-")]
+        assert kind == "migration-completed"
         assert "a goes back to its owner" in text
         assert (data["from"], data["to"]) == ("a", "b")
         assert 0.25 <= data["seconds"] < time.monotonic() - start + 1
@@ -471,7 +471,7 @@ async def test_until_its_memory_has_followed_a_task_can_go_on_where_it_was(end: 
             assert await future == "b"
             assert (await asked)["migrated"] is True
             assert carriers.settled("")["a"] is False
-            assert [data["followed"] for kind, _, data in carriers.events if kind == "task-moved"] == [True]
+            assert [data["post_copy"] for kind, _, data in carriers.events if kind == "migration-completed"] == [True]
         there.set()
 
 

@@ -110,8 +110,8 @@ async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
         said = MoveHeard(ticket=wanted.ticket, node="b", what="arrived", data={"image": names[1]})
         m.plugin.moving.hear(said)
         m.plugin.moving.hear(said)
-        await async_wait_for(lambda: [text for kind, text, _ in carriers.events if kind == "checkpoint"])
-        (text,) = (text for kind, text, _ in carriers.events if kind == "checkpoint")
+        await async_wait_for(lambda: [text for kind, text, _ in carriers.events if kind == "checkpoint-restored"])
+        (text,) = (text for kind, text, _ in carriers.events if kind == "checkpoint-restored")
         assert "goes on from an image of its process on b" in text
         rows = m.plugin.records.task(future.key)["attempts"]
         assert rows[0]["recovery"] == "went on from an image of its process"
@@ -135,7 +135,9 @@ async def test_where_no_image_can_be_used_it_begins_anew_and_says_why():
         m.plugin.moving.hear(MoveHeard(ticket=other, node="a", what="failed", text="a is not connected"))
         gate.set()
         assert await future == "b: anew"
-        assert [text for kind, text, _ in carriers.events if kind == "image-unused" and "not connected" in text]
+        assert [
+            text for kind, text, _ in carriers.events if kind == "snapshot-restore-failed" and "not connected" in text
+        ]
 
 
 async def test_what_cannot_be_saved_is_said_once_and_what_raised_does_not_go_on_from_it():
@@ -148,7 +150,7 @@ async def test_what_cannot_be_saved_is_said_once_and_what_raised_does_not_go_on_
             images.look()
             ticket = last(carriers, SaveWanted).ticket
             m.plugin.moving.hear(MoveHeard(ticket=ticket, node="a", what="failed", text="it uses a GPU"))
-        assert len([text for kind, text, _ in carriers.events if kind == "not-saved" and "GPU" in text]) == 1
+        assert len([text for kind, text, _ in carriers.events if kind == "snapshot-failed" and "GPU" in text]) == 1
         await taken(m, carriers, future.key)
         m.plugin.losses.stopped(future.key)
         assert images.kept == set()

@@ -241,7 +241,7 @@ async def test_an_impossible_task_says_what_is_missing_and_starts_when_a_node_jo
         await async_wait_for(lambda: m.state(futures[0]) == "no-worker")
         words = "needs 2 GPUs with 24 GB; the best node has 1 with 16 GB"
         assert words in m.why(futures[0])["message"]
-        assert [kind for kind, text in events if words in text] == ["unschedulable"]
+        assert [kind for kind, text in events if words in text] == ["tasks-unschedulable"]
         assert m.plugin.answers.tasks()["unschedulable"][0]["tasks"] == 3
         assert any(words in event[1]["text"] for event in m.scheduler.get_events("mesh"))
         m.plugin.set_nodes([node("lab", gpus=(16,)), node("big", gpus=(24, 24))])

@@ -236,7 +236,7 @@ async def test_a_machine_that_disagrees_is_named_and_its_result_dropped():
         futures = [await submitted(m, told, number, "b", quorum=2) for number in range(6)]
         assert await m.client.gather(futures) == list(range(6))
         assert RUNS["b"] >= 1
-        assert set(heard) == {("quorum-odd", "b")}
+        assert set(heard) == {("quorum-mismatch", "b")}
 
 
 async def test_machines_that_never_agree_end_in_an_error_that_names_them():

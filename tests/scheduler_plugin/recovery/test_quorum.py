@@ -72,7 +72,7 @@ async def test_disagreement_goes_to_a_third_node_and_names_the_odd_one():
         await m.join("c")
         assert close(await future, 1.0)
         assert RUNS == {"a": 1, "b": 1, "c": 1}
-        assert heard == [("quorum-odd", "b")]
+        assert heard == [("quorum-mismatch", "b")]
         ends = {row["node"]: row["outcome"] for row in m.plugin.records.task(future.key)["attempts"]}
         assert ends["b"] == "mismatch"
 
@@ -105,7 +105,7 @@ async def test_a_node_that_dies_during_the_comparison_is_replaced():
         gate.set()
         assert close(await future, 1.0)
         assert RUNS["c"] == 1
-        assert heard[0][0] != "quorum-odd"
+        assert heard[0][0] != "quorum-mismatch"
 
 
 def test_a_function_that_cannot_compare_one_result_finds_it_different_and_is_not_to_blame():

@@ -1,0 +1,49 @@
+"""Events from nodes and the scheduler are untrusted input."""
+
+import json
+from contextlib import closing
+
+import pytest
+
+from computemesh.driver.cli.tables import event_line
+from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES, resolve_node_kind, resolve_scheduler_kind
+from computemesh.driver.state.model import Books
+from computemesh.driver.state.sqlite import Journal
+
+all_sources = pytest.mark.parametrize("resolve", [resolve_node_kind, resolve_scheduler_kind])
+
+
+@all_sources
+@pytest.mark.parametrize(("depth", "expected"), [(3, "pickle-rejected"), (200, None)])
+def test_nesting_is_limited(resolve, depth, expected):
+    data = json.loads('{"a":[' * depth + "]}" * depth)
+    assert resolve("pickle-rejected", data) == expected
+
+
+@all_sources
+def test_reported_events_can_be_replayed(resolve, tmp_path):
+    data = {"token": 1, "serials": None, "size": 10**400, "\0": float("inf")}
+    with closing(Journal(tmp_path / "journal.sqlite")) as journal:
+        journal.append(1, 0, "node-enrolled", "", "a", {})
+        for reported in (*KNOWN_KINDS, "future-kind", "token_created", ""):
+            if kind := resolve(reported, data):
+                for node in ("a", "a\0b", "007"):
+                    journal.append(1, 0, kind, "\0", node, data)
+        assert list(journal.replay(Books()).nodes) == ["a"]
+
+
+def test_node_cannot_report_driver_records():
+    assert not any(resolve_node_kind(kind, {}) for kind in (*STATE_CHANGES, "scheduler-started", "upgrade-finished"))
+
+
+def test_event_from_newer_agent_is_recorded():
+    assert resolve_node_kind("future-kind", {}) == "node-event"
+
+
+def test_state_changes_match_handlers():
+    handlers = {name.removeprefix("_on_").replace("_", "-") for name in vars(Books) if name.startswith("_on_")}
+    assert handlers == STATE_CHANGES
+
+
+def test_control_characters_escaped():
+    assert event_line({"time": 0, "kind": "node-event", "text": "é\x1b[2J\nforged"}).endswith(r"é\x1b[2J\nforged")
