@@ -15,13 +15,12 @@ from pathlib import Path
 from computemesh.driver.scheduler.supervisor import LARGE, MEASURES_SECONDS
 from computemesh.driver.state.sqlite import Journal
 from computemesh.models.node import Network, Node, NodeFacts, Sample
+from computemesh.protocol.channel import AsyncChannel
 from computemesh.protocol.control import (
     FromChild,
     Nodes,
     SchedulerEvent,
     WorkerSeen,
-    decode,
-    encode,
     nodes_changed,
     with_measures_later,
 )
@@ -45,10 +44,10 @@ def node(number: int, beat: int) -> Node:
     )  # fmt: skip
 
 
-async def tell(writer: asyncio.StreamWriter, count: int) -> None:
+async def tell(channel: AsyncChannel, count: int) -> None:
     """Tell the nodes, then what changes."""
     now = [node(number, 0) for number in range(count)]
-    writer.write(encode(Nodes(nodes=tuple(now))) + b"\n")
+    channel.notify(Nodes(nodes=tuple(now)))
     told, turn = {each.name: each for each in now}, 0
     while True:
         await asyncio.sleep(0.5)
@@ -56,7 +55,7 @@ async def tell(writer: asyncio.StreamWriter, count: int) -> None:
         now = [node(number, turn) if number % BEATS == turn % BEATS else each for number, each in enumerate(now)]
         found = with_measures_later(told, now) if count > LARGE and turn % (MEASURES_SECONDS / 0.5) else now
         if change := nodes_changed(told, found):
-            writer.write(encode(change) + b"\n")
+            channel.notify(change)
             told = {each.name: each for each in found}
 
 
@@ -67,15 +66,17 @@ async def main(folder: Path, count: int) -> None:
     print("ready", flush=True)
     connection = socket.socket(socket.AF_UNIX)
     await async_wait_for(lambda: connection.connect_ex(str(folder / "link")) == 0, "the scheduler's socket")
-    reader, writer = await asyncio.open_unix_connection(sock=connection, limit=2**26)
-    telling = asyncio.create_task(tell(writer, count))
-    while line := await reader.readline():
-        message = decode(line, FromChild)
+    channel = AsyncChannel(*await asyncio.open_unix_connection(sock=connection), FromChild, "scheduler")
+    telling = asyncio.create_task(tell(channel, count))
+
+    def record(message: FromChild) -> None:
         if isinstance(message, SchedulerEvent):
             journal.append(term, time.time(), message.kind, message.text, message.node, message.data)
         elif isinstance(message, WorkerSeen):
             text = f"The worker of {message.node} is there"
             journal.append(term, time.time(), "worker-joined", text, message.node, {"speed": message.speed})
+
+    await channel.serve(record)
     telling.cancel()
 
 

@@ -420,7 +420,6 @@ class Ask(Message, frozen=True, kw_only=True, tag="ask"):
     jobs of `user`), ``nodes`` or ``metrics``.
     """
 
-    number: int
     what: str
     argument: str = ""
     seconds: float = 0.0
@@ -428,18 +427,9 @@ class Ask(Message, frozen=True, kw_only=True, tag="ask"):
     user: str = ""
 
 
-class Answer(Message, frozen=True, kw_only=True, tag="answer"):
-    """Child → driver: the answer to `Ask` of the same number, or why there is none."""
-
-    number: int
-    data: dict[str, Any] = {}
-    error: str = ""
-
-
 class DelegateAnswer(Message, frozen=True, kw_only=True, tag="delegated"):
     """Driver → child: the certificate, or why there is none."""
 
-    number: int
     certificate: str = ""
     serial: str = ""
     error: str = ""
@@ -474,7 +464,6 @@ class SchedulerEvent(Message, frozen=True, kw_only=True, tag="event"):
 class DelegateRequest(Message, frozen=True, kw_only=True, tag="delegate"):
     """Child → driver: a task of `user` on `node` asks for a certificate of that user's."""
 
-    number: int
     user: str
     node: str
     key: str
@@ -523,9 +512,9 @@ class MoveHeard(Message, frozen=True, kw_only=True, tag="move-heard"):
     data: dict[str, Any] = {}
 
 
-ToChild = Nodes | NodesChanged | WorkerEnded | AllowlistUpdate | Ask | DelegateAnswer | MoveHeard
+ToChild = Nodes | NodesChanged | WorkerEnded | AllowlistUpdate | Ask | MoveHeard
 AboutMoves = MoveWanted | MoveSettledFor | SaveWanted | ImagesWanted
-FromChild = Answer | Started | Logged | SchedulerEvent | WorkerSeen | DelegateRequest | AboutMoves
+FromChild = Started | Logged | SchedulerEvent | WorkerSeen | DelegateRequest | AboutMoves
 
 # ---------------------------------------------------------------- agent ↔ worker
 

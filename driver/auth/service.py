@@ -209,17 +209,17 @@ class Rights:
     def delegate(self, asked: DelegateRequest) -> DelegateAnswer:
         """Sign a certificate of a user for a task of theirs; the scheduler vouches for whose task it is."""
         if self._books.holder_of(asked.user, self._wall()) not in (Role.USER, Role.ADMIN):
-            return DelegateAnswer(number=asked.number, error=f"{asked.user} is not in this mesh any more")
+            return DelegateAnswer(error=f"{asked.user} is not in this mesh any more")
         if self._books.holder_of(asked.node, self._wall()) is not Role.NODE:
-            return DelegateAnswer(number=asked.number, error=f"The node {asked.node} is not in this mesh any more")
+            return DelegateAnswer(error=f"The node {asked.node} is not in this mesh any more")
         lifetime = datetime.timedelta(seconds=config.seconds("driver.delegation-lifetime"))
         try:
             granted = self._sign(asked.request, Role.USER, asked.user, "", lifetime)
         except Refused as refusal:
-            return DelegateAnswer(number=asked.number, error=str(refusal))
+            return DelegateAnswer(error=str(refusal))
         text = f"Certificate of {asked.user} for the task {asked.key} on {asked.node}"
         self._issued(granted, Role.USER, asked.user, text, delegated_to=asked.node)
-        return DelegateAnswer(number=asked.number, certificate=granted.certificate.decode(), serial=str(granted.serial))
+        return DelegateAnswer(certificate=granted.certificate.decode(), serial=str(granted.serial))
 
     def _sign(
         self, request: str, role: Role, name: str, address: str, lifetime: datetime.timedelta | None = None

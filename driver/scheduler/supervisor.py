@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -18,12 +17,12 @@ from typing import Any
 
 from computemesh import __version__
 from computemesh.driver.scheduler.process import SchedulerProcess
-from computemesh.exceptions import ComputeMeshError, Refused
+from computemesh.exceptions import Refused
 from computemesh.models.node import Node
+from computemesh.protocol.channel import AsyncChannel, ChannelClosedError, PeerError
 from computemesh.protocol.control import (
     AboutMoves,
     AllowlistUpdate,
-    Answer,
     Ask,
     DelegateAnswer,
     DelegateRequest,
@@ -40,16 +39,12 @@ from computemesh.protocol.control import (
     Started,
     WorkerEnded,
     WorkerSeen,
-    decode,
-    encode,
     nodes_changed,
     with_measures_later,
 )
 from computemesh.sandbox.scheduler import SchedulerSandbox
 
 logger = logging.getLogger("computemesh.driver")
-LINE_LIMIT = 64 * 2**20
-"""Longest message in bytes."""
 ANSWER_SECONDS = 10.0
 """For how long a scheduler that has outlived its driver may be too busy to answer the next one."""
 STOP_SECONDS = 5.0
@@ -101,9 +96,7 @@ class SchedulerChild:
         self._on_delegate = on_delegate
         self.on_move: Callable[[AboutMoves], None] = lambda message: None
         """Called with what it says of tasks that move."""
-        self._numbers = itertools.count(1)
-        self._waiting: dict[int, asyncio.Future[Answer]] = {}
-        self._writer: asyncio.StreamWriter | None = None
+        self._channel: AsyncChannel | None = None
         self._told: dict[str, Node] | None = None
         """What this child knows of the nodes; None before the first word."""
         self._measures_due = 0.0
@@ -150,7 +143,7 @@ class SchedulerChild:
             self._send(Nodes(nodes=tuple(now.values())))
         elif change := nodes_changed(self._told, now.values()):
             self._send(change)
-        if self._writer is not None:
+        if self._channel is not None:
             self._told = now
 
     def send_allowlist(self, update: AllowlistUpdate) -> None:
@@ -176,25 +169,21 @@ class SchedulerChild:
         Raises:
             Refused: the scheduler is being restarted, is too busy to answer, or has no answer.
         """
-        if self._writer is None:
+        if self._channel is None:
             raise Refused("The scheduler is being started: try again in a few seconds", 503)
-        number = next(self._numbers)
-        waiter = self._waiting[number] = asyncio.get_running_loop().create_future()
+        request = Ask(what=what, argument=argument, seconds=seconds, **about)
         try:
-            self._send(Ask(number=number, what=what, argument=argument, seconds=seconds, **about))
-            answer = await asyncio.wait_for(waiter, timeout)
+            return await self._channel.request(request, dict[str, Any], timeout)
         except TimeoutError:
             raise Refused(f"The scheduler did not answer within {timeout:g} s: it is busy; try again", 504) from None
-        finally:
-            self._waiting.pop(number, None)
-        if answer.error:
-            raise Refused(answer.error, 404)
-        data: dict[str, Any] = answer.data
-        return data
+        except ChannelClosedError:
+            raise Refused("The scheduler was restarted while it was asked: try again", 503) from None
+        except PeerError as error:
+            raise Refused(str(error), 404) from None
 
     def _send(self, message: Message) -> None:
-        if self._writer is not None and not self._writer.is_closing():
-            self._writer.write(encode(message) + b"\n")
+        if self._channel is not None:
+            self._channel.notify(message)
 
     # ------------------------------------------------------------ keeping it alive
 
@@ -265,7 +254,7 @@ class SchedulerChild:
     async def _stay_connected(self) -> None:
         while True:
             with contextlib.suppress(OSError):
-                await self._converse(*await asyncio.open_unix_connection(self._settings.socket, limit=LINE_LIMIT))
+                await self._converse(*await asyncio.open_unix_connection(self._settings.socket))
             await asyncio.sleep(0.1)
 
     async def _log(self, process: SchedulerProcess) -> None:
@@ -280,31 +269,22 @@ class SchedulerChild:
 
     def _lost(self) -> None:
         self.started.clear()
-        self._writer = None
-        for waiter in self._waiting.values():
-            if not waiter.done():
-                waiter.set_exception(Refused("The scheduler was restarted while it was asked: try again", 503))
+        self._channel = None
 
     async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        channel = AsyncChannel(reader, writer, FromChild, "scheduler")
+
+        def handle(message: Message) -> object:
+            # The connection succeeds before the scheduler accepts it. Its first message shows that it has.
+            if self._channel is not channel:
+                self._channel, self._told = channel, None
+            return self._hear(message)
+
         try:
-            while line := await reader.readline():
-                # The connection succeeds before the scheduler accepts it. Its first message shows that it has.
-                if self._writer is not writer:
-                    self._writer, self._told = writer, None
-                try:
-                    self._hear(decode(line, FromChild))
-                except ComputeMeshError as error:
-                    # One message that cannot be read is no reason to end the scheduler and all that runs there.
-                    logger.warning("The scheduler said what cannot be read: %s", error)
-                except Exception:
-                    # User code can send anything here, and must not end the supervision.
-                    logger.exception("A message from the scheduler could not be handled")
-        except (ConnectionError, asyncio.IncompleteReadError, ValueError):
-            logger.warning("The link to the scheduler was cut")
+            await channel.serve(handle)
         finally:
-            if self._writer is writer:
-                self._writer = None
-            writer.close()
+            if self._channel is channel:
+                self._channel = None
 
     def _fits(self, started: Started) -> bool:
         """Return whether a scheduler is as this driver would start it."""
@@ -312,12 +292,8 @@ class SchedulerChild:
         # A new scheduler runs the installed version, which can be newer than this process.
         return started.address.endswith(f":{port}") and (started.version == __version__ or not started.outlived)
 
-    def _hear(self, message: Message) -> None:
+    def _hear(self, message: Message) -> object:
         match message:
-            case Answer():
-                waiter = self._waiting.get(message.number)
-                if waiter is not None and not waiter.done():
-                    waiter.set_result(message)
             case Started() if not self._fits(message):
                 logger.warning("Stopping the scheduler: it reports another version or port")
                 if self._process is not None:
@@ -338,7 +314,8 @@ class SchedulerChild:
             case MoveWanted() | MoveSettledFor() | SaveWanted() | ImagesWanted():
                 self.on_move(message)
             case DelegateRequest():
-                self._send(self._on_delegate(message))
+                return self._on_delegate(message)
+        return None
 
 
 async def _line(stream: asyncio.StreamReader) -> bytes:

@@ -14,17 +14,15 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO
-
-import msgspec
+from typing import TYPE_CHECKING, Any, cast
 
 from computemesh.node_agent.platforms.descriptors import close_network_on_fork, detach_control_pipes
 from computemesh.node_agent.platforms.processes import die_with_parent, step_back
 from computemesh.node_agent.worker.credentials import Credentials, HeldIdentity
 from computemesh.node_agent.worker.preemption import go_on, hand_back, sent
 from computemesh.protocol import control as protocol
+from computemesh.protocol.channel import Channel, PipeTransport
 from computemesh.sandbox.confinement import Confinement, confine
 
 if TYPE_CHECKING:
@@ -49,8 +47,7 @@ FINISH_SECONDS = 5.0
 """How long running tasks may take to end after `Retire`."""
 
 
-@dataclass(frozen=True, slots=True)
-class WorkerSettings:
+class WorkerSettings(protocol.Message, frozen=True, tag="settings"):
     """What a worker is told at its start."""
 
     parent: int
@@ -79,8 +76,8 @@ class WorkerSettings:
 
 def main() -> None:
     """Serve until told to retire, or until the agent or the scheduler is gone."""
-    orders, told = detach_control_pipes()
-    settings = msgspec.json.decode(orders.readline(), type=WorkerSettings)
+    channel = Channel(PipeTransport(*detach_control_pipes()), WorkerSettings | protocol.ToWorker, "agent")
+    settings = cast(WorkerSettings, next(channel).message)
     if settings.lower_priority:
         step_back(settings.dedicated)
     if settings.confinement is not None:
@@ -88,7 +85,7 @@ def main() -> None:
         os.chdir(os.environ["HOME"])
     die_with_parent(settings.parent)
     logging.basicConfig(format="%(asctime)s %(name)s %(levelname)s %(message)s", level=logging.INFO)
-    asyncio.run(_serve_and_end(_Serving(settings, orders, told)))
+    asyncio.run(_serve_and_end(_Serving(settings, channel)))
 
 
 async def _serve_and_end(serving: _Serving) -> None:
@@ -99,11 +96,9 @@ async def _serve_and_end(serving: _Serving) -> None:
 
 
 class _Serving:
-    def __init__(self, settings: WorkerSettings, orders: BinaryIO, told: BinaryIO) -> None:
+    def __init__(self, settings: WorkerSettings, channel: Channel) -> None:
         self._settings = settings
-        self._orders = orders
-        self._told = told
-        self._telling = threading.Lock()
+        self._channel = channel
         self._retire = asyncio.Event()
         self._ends_with = RETIRED
         self._held: HeldIdentity | None = None
@@ -145,7 +140,7 @@ class _Serving:
         security = MeshSecurity(self._held.identity if self._held else load_identity(Path(settings.identity)), verifier)
         guard = Guard("worker", self._refused)
         if settings.movable:
-            self._movables = Movables(Path(settings.movable), self._tell)
+            self._movables = Movables(Path(settings.movable), self._channel.notify)
         self._capsules = capsules = CapsulePlugin(confinement=settings.confinement, movables=self._movables)
         lasting = (capsules, Printing())
         kept = KeptRuns(capsules.end)
@@ -162,10 +157,10 @@ class _Serving:
                     logger.info("what ran here is of no use any more: %s", error)
                     return SCHEDULER_LOST
                 logger.exception("the worker cannot start")
-                self._tell(protocol.WorkerFailed(text=f"{type(error).__name__}: {error}"))
+                self._channel.notify(protocol.WorkerFailed(text=f"{type(error).__name__}: {error}"))
                 return CANNOT_START
             kept.registered(worker)
-            self._tell(protocol.WorkerReady(address=worker.address))
+            self._channel.notify(protocol.WorkerReady(address=worker.address))
             if not await self._serves(worker, lost):
                 return await self._leave(worker)
             logger.warning("the connection to the scheduler at %s has ended", settings.scheduler)
@@ -234,20 +229,15 @@ class _Serving:
         self._ends_with = DISK_FULL
         self._retire.set()
 
-    def _tell(self, message: protocol.Message) -> None:
-        with self._telling, contextlib.suppress(OSError):
-            self._told.write(protocol.encode(message) + b"\n")
-            self._told.flush()
-
     def _refused(self, kind: str, peer: str, text: str) -> None:
         logger.warning("%s: %s: %s", kind, peer, text)
-        self._tell(protocol.Report(kind=kind, text=f"{peer}: {text}", data={"peer": peer}))
+        self._channel.notify(protocol.Report(kind=kind, text=f"{peer}: {text}", data={"peer": peer}))
 
     def _listen_to_agent(self, verifier: PeerVerifier) -> None:
         loop = asyncio.get_running_loop()
 
-        def obey(line: bytes) -> None:
-            match protocol.decode(line, protocol.ToWorker):
+        def obey(message: protocol.Message) -> None:
+            match message:
                 case protocol.AllowlistUpdate() as update:
                     verifier.update(update)
                 case protocol.Hold():
@@ -262,18 +252,18 @@ class _Serving:
                 case protocol.CapsuleStarted() | protocol.CapsuleEnded() as said if self._movables is not None:
                     self._movables.hear(said)
                 case protocol.TellPlaces() if self._capsules is not None:
-                    self._tell(protocol.Places(places=self._capsules.places()))
+                    self._channel.notify(protocol.Places(places=self._capsules.places()))
                 case protocol.KeepMovable(every=every) if self._capsules is not None:
                     self._capsules.every_task.movable = every
                 case protocol.Retire():
                     self._retire.set()
 
-        thread = threading.Thread(target=_read_orders, args=(self._orders, loop, obey), name="agent", daemon=True)
+        thread = threading.Thread(target=_read_orders, args=(self._channel, loop, obey), name="agent", daemon=True)
         thread.start()
 
     async def _say_held(self, worker: Any, count: int) -> None:
         await sent(worker)
-        self._tell(protocol.Held(handed_back=count))
+        self._channel.notify(protocol.Held(handed_back=count))
 
     async def _say_when_busy(self, worker: Any) -> None:
         said = -1
@@ -281,7 +271,7 @@ class _Serving:
             tasks = len(worker.state.executing) + len(worker.state.long_running)
             if tasks != said:
                 said = tasks
-                self._tell(protocol.WorkerBusy(tasks=tasks))
+                self._channel.notify(protocol.WorkerBusy(tasks=tasks))
             await asyncio.sleep(1)
 
 
@@ -300,10 +290,10 @@ def notice_closing(worker: Any) -> asyncio.Event:
     return lost
 
 
-def _read_orders(orders: BinaryIO, loop: asyncio.AbstractEventLoop, obey: Callable[[bytes], None]) -> None:
+def _read_orders(channel: Channel, loop: asyncio.AbstractEventLoop, obey: Callable[[protocol.Message], None]) -> None:
     """Read what the agent says; the end of it is the agent's end, and ours."""
-    for line in orders:
-        loop.call_soon_threadsafe(obey, line)
+    for incoming in channel:
+        loop.call_soon_threadsafe(obey, incoming.message)
     os._exit(1)
 
 

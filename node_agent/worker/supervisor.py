@@ -15,9 +15,6 @@ from pathlib import Path
 from random import Random
 from typing import cast
 
-import msgspec
-
-from computemesh.exceptions import DriverError
 from computemesh.node_agent.connection.backoff import BackOff
 from computemesh.node_agent.connection.reconnect import addresses
 from computemesh.node_agent.logs import OutputLog
@@ -52,6 +49,7 @@ from computemesh.node_agent.worker.__main__ import (
 from computemesh.node_agent.worker.credentials import credentials_of
 from computemesh.node_agent.worker.dask_compat import is_full
 from computemesh.protocol import control as protocol
+from computemesh.protocol.channel import AsyncChannel
 from computemesh.sandbox.layers import Layer, Sandbox
 from computemesh.security.allowlist import Allowlist
 from computemesh.security.credentials import load_identity
@@ -154,6 +152,8 @@ def how_it_ended(code: int) -> str:
     return words.get(code, f"ended with exit code {code}")
 
 
+MAX_MESSAGE_SIZE = 2**20
+"""Limit in bytes for a message from the worker, which runs user code."""
 HOLD_SECONDS = 0.1
 """How long the worker may take to hand back what it has not begun before it is frozen with it."""
 FIRST_DELAY = 0.5
@@ -206,6 +206,7 @@ class Supervisor:
         self._traffic = traffic
         self._backoff = BackOff(FIRST_DELAY, LONGEST_DELAY, random)
         self._process: asyncio.subprocess.Process | None = None
+        self._channel: AsyncChannel | None = None
         self._group: Group | None = None
         self.own: frozenset[int] = frozenset()
         """The worker's own process, and what stands between it and us: no task's."""
@@ -519,7 +520,12 @@ class Supervisor:
         finally:
             self.starting = False
         told, printed = cast(asyncio.StreamReader, process.stdout), cast(asyncio.StreamReader, process.stderr)
-        listening = [asyncio.create_task(self._hear(told)), asyncio.create_task(self._keep_output(printed))]
+        stdin = cast(asyncio.StreamWriter, process.stdin)
+        self._channel = AsyncChannel(told, stdin, protocol.FromWorker, "worker", MAX_MESSAGE_SIZE)
+        listening = [
+            asyncio.create_task(self._channel.serve(self._hear)),
+            asyncio.create_task(self._keep_output(printed)),
+        ]
         try:
             if self._group is not None:
                 # Before it is told anything: it waits for that, so all of it will be in the group.
@@ -527,7 +533,7 @@ class Supervisor:
             self._pace(process.pid)
             # Read only now: what is renewed from here on reaches it behind this.
             settings = self._plan.settings(scheduler, self._host, seen_by_worker(self._house, house))
-            self._write(msgspec.json.encode(settings))
+            self._say(settings)
             self._say(self._allowlist.snapshot())
             if self._keep_movable:
                 self._say(protocol.KeepMovable(every=True))
@@ -555,36 +561,26 @@ class Supervisor:
         return 128 - code if self._plan.sandbox.layer is Layer.BUBBLEWRAP and code > 128 else code
 
     def _say(self, order: protocol.Message) -> None:
-        self._write(protocol.encode(order))
+        if self._channel is not None:
+            self._channel.notify(order)
 
-    def _write(self, line: bytes) -> None:
-        stdin = self._process.stdin if self._process is not None else None
-        if stdin is not None and not stdin.is_closing():
-            stdin.write(line + b"\n")
-
-    async def _hear(self, lines: asyncio.StreamReader) -> None:
-        async for line in lines:
-            try:
-                message = protocol.decode(line, protocol.FromWorker)
-            except DriverError as error:
-                logger.warning("the worker said something unknown: %s", error)
-                continue
-            if isinstance(message, protocol.WorkerReady):
-                self.address = message.address
-                self.own = own_processes(self.pid, self._plan.sandbox.layer) if self.pid else frozenset()
-                logger.info("the worker is ready at %s", message.address)
-            elif isinstance(message, protocol.WorkerBusy):
-                self.tasks = message.tasks
-            elif isinstance(message, protocol.Held):
-                self._held_back.set()
-            elif isinstance(message, protocol.AskedOfAgent):
-                self.carrier.hear(message)
-            elif isinstance(message, protocol.Places):
-                self.hear_places(message)
-            elif isinstance(message, protocol.WorkerFailed):
-                logger.warning("the worker cannot start: %s", message.text)
-            else:
-                self._report(message)
+    def _hear(self, message: protocol.FromWorker) -> None:
+        if isinstance(message, protocol.WorkerReady):
+            self.address = message.address
+            self.own = own_processes(self.pid, self._plan.sandbox.layer) if self.pid else frozenset()
+            logger.info("the worker is ready at %s", message.address)
+        elif isinstance(message, protocol.WorkerBusy):
+            self.tasks = message.tasks
+        elif isinstance(message, protocol.Held):
+            self._held_back.set()
+        elif isinstance(message, protocol.AskedOfAgent):
+            self.carrier.hear(message)
+        elif isinstance(message, protocol.Places):
+            self.hear_places(message)
+        elif isinstance(message, protocol.WorkerFailed):
+            logger.warning("the worker cannot start: %s", message.text)
+        else:
+            self._report(message)
 
     async def _keep_output(self, stream: asyncio.StreamReader) -> None:
         while data := await stream.read(65536):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import logging
 import socket
 import time
@@ -18,9 +17,9 @@ from typing import Any
 
 from computemesh.config import seconds
 from computemesh.exceptions import ComputeMeshError
+from computemesh.protocol.channel import AsyncChannel
 from computemesh.protocol.control import (
     AllowlistUpdate,
-    Answer,
     Ask,
     DelegateAnswer,
     DelegateRequest,
@@ -34,18 +33,13 @@ from computemesh.protocol.control import (
     ToChild,
     WorkerEnded,
     WorkerSeen,
-    decode,
-    encode,
     nodes_after,
-    plain,
 )
 from computemesh.scheduler_plugin.plugin import MeshPlugin
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
-LINE_LIMIT = 64 * 2**20
-"""Longest message in bytes."""
 EVENTS = 1_000
 """Reports that wait to be written; the oldest are dropped above, and their number is reported."""
 DELEGATION_SECONDS = 10.0
@@ -80,15 +74,12 @@ class Link:
 
     def __init__(self, plugin: MeshPlugin, update_allowlist: Callable[[AllowlistUpdate], None]) -> None:
         self._plugin, self._update_allowlist = plugin, update_allowlist
-        self._reader: asyncio.StreamReader
-        self._writer: asyncio.StreamWriter
+        self._channel: AsyncChannel
+        self._connected = asyncio.Event()
         self._outgoing: deque[Message] = deque()
         self._wake = asyncio.Event()
         self._dropped = 0
         self._told: dict[str, float] = {}
-        self._asked: set[asyncio.Task[None]] = set()
-        self._delegations: dict[int, asyncio.Future[DelegateAnswer]] = {}
-        self._numbers = itertools.count(1)
         self._listener: socket.socket
         self._address, self._since = "", 0.0
         self.plots: Callable[[], Awaitable[dict[str, Any]]] = _no_plots
@@ -110,7 +101,7 @@ class Link:
                 connection, _ = await asyncio.get_running_loop().sock_accept(self._listener)
         except TimeoutError:
             raise TimeoutError(f"no driver connected within {timeout:g} s") from None
-        self._reader, self._writer = await asyncio.open_unix_connection(sock=connection, limit=LINE_LIMIT)
+        self._channel = AsyncChannel(*await asyncio.open_unix_connection(sock=connection), ToChild, "driver")
 
     def started(self, address: str) -> None:
         """Say where the scheduler listens; from now on tasks can move."""
@@ -128,15 +119,13 @@ class Link:
         Raises:
             ComputeMeshError: it refuses, or does not answer.
         """
-        number = next(self._numbers)
-        waiter = self._delegations[number] = asyncio.get_running_loop().create_future()
-        self._send(DelegateRequest(number=number, user=user, node=node, key=key, request=request))
+        message = DelegateRequest(user=user, node=node, key=key, request=request)
         try:
-            answer = await asyncio.wait_for(waiter, DELEGATION_SECONDS)
+            async with asyncio.timeout(DELEGATION_SECONDS):
+                await self._connected.wait()
+                answer = await self._channel.request(message, DelegateAnswer)
         except TimeoutError:
             raise ComputeMeshError(f"The driver did not answer within {DELEGATION_SECONDS:g} s: try again") from None
-        finally:
-            del self._delegations[number]
         if answer.error:
             raise ComputeMeshError(answer.error)
         return {"certificate": answer.certificate, "serial": answer.serial}
@@ -166,24 +155,17 @@ class Link:
     async def _converse(self) -> None:
         writing = asyncio.create_task(self._write())
         speeds = asyncio.create_task(self._tell_speeds())
+        self._connected.set()
         try:
-            while line := await self._reader.readline():
-                self._hear(line)
-        except (ConnectionError, ValueError) as error:
-            logger.warning("The link to the driver was cut: %s", error)
+            await self._channel.serve(self._hear)
         finally:
-            for task in (writing, speeds, *self._asked):
-                task.cancel()
-            self._writer.close()
+            self._connected.clear()
+            writing.cancel()
+            speeds.cancel()
 
     # ------------------------------------------------------------ hearing
 
-    def _hear(self, line: bytes) -> None:
-        try:
-            message = decode(line, ToChild)
-        except ComputeMeshError as error:
-            logger.warning("%s", error)
-            return
+    def _hear(self, message: Message) -> object:
         match message:
             case Nodes():
                 self._plugin.set_nodes(message.nodes)
@@ -193,29 +175,19 @@ class Link:
                 self._plugin.blame.hear(message.node, message.address, message.how)
             case AllowlistUpdate():
                 self._update_allowlist(message)
-            case DelegateAnswer():
-                waiter = self._delegations.get(message.number)
-                if waiter is not None and not waiter.done():
-                    waiter.set_result(message)
             case MoveHeard():
                 self._plugin.moving.hear(message)
             case Ask():
-                task = asyncio.create_task(self._answer(message))
-                self._asked.add(task)
-                task.add_done_callback(self._asked.discard)
+                return self._answer(message)
+        return None
 
-    async def _answer(self, ask: Ask) -> None:
+    async def _answer(self, ask: Ask) -> dict[str, Any]:
         try:
-            data, error = plain(await self._found(ask)), ""
-        except ComputeMeshError as refusal:
-            data, error = {}, str(refusal)
-        except Exception as failure:
-            logger.exception("The question %r could not be answered", ask.what)
-            data, error = (
-                {},
-                f"The scheduler could not answer {ask.what!r}: {failure!r}",
-            )
-        self._send(Answer(number=ask.number, data=data, error=error))
+            return await self._found(ask)
+        finally:
+            # The driver must see the events that a request caused before it sees the response.
+            while self._outgoing:
+                self._channel.notify(self._outgoing.popleft())
 
     async def _found(self, ask: Ask) -> dict[str, Any]:
         match ask.what:
@@ -282,8 +254,8 @@ class Link:
                 await self._wake.wait()
                 self._wake.clear()
                 while self._outgoing:
-                    self._writer.write(encode(self._outgoing.popleft()) + b"\n")
-                    await self._writer.drain()
+                    self._channel.notify(self._outgoing.popleft())
+                    await self._channel.drain()
                 if self._dropped:
                     text = f"{self._dropped} events were dropped since the driver did not read them"
                     self._dropped = 0

@@ -43,7 +43,7 @@ def test_request_after_expiry_refused(rights, clock):
 
 def test_revoked_node_loses_delegated_certificates(rights):
     def delegate(node):
-        return rights.delegate(DelegateRequest(number=1, user="bob", node=node, key="task", request=request))
+        return rights.delegate(DelegateRequest(user="bob", node=node, key="task", request=request))
 
     bob, _ = sign_in(rights, "bob")
     request = new_request(new_key(), "task").decode()

@@ -12,9 +12,9 @@ import pytest
 from distributed import Client, Worker
 from tornado.netutil import bind_unix_socket
 
+from computemesh.protocol.channel import AsyncChannel, PeerError
 from computemesh.protocol.control import (
     AllowlistUpdate,
-    Answer,
     Ask,
     FromChild,
     Logged,
@@ -23,8 +23,6 @@ from computemesh.protocol.control import (
     NodeState,
     Started,
     WorkerSeen,
-    decode,
-    encode,
 )
 from computemesh.security.certificates import (
     Role,
@@ -79,14 +77,16 @@ class Driver:
     async def converse(self, reader, writer):
         self.writer = writer
         self.connected.set()
-        with contextlib.suppress(ConnectionError):
-            while line := await reader.readline():
-                self.heard.append(decode(line, FromChild))
-                self.news.set()
+        self.channel = AsyncChannel(reader, writer, FromChild, "scheduler")
+        await self.channel.serve(self.record)
+
+    def record(self, message):
+        self.heard.append(message)
+        self.news.set()
 
     def say(self, *messages):
         for message in messages:
-            self.writer.write(encode(message) + b"\n")
+            self.channel.notify(message)
 
     async def hear(self, kind, condition=lambda message: True):
         async with asyncio.timeout(30):
@@ -97,9 +97,8 @@ class Driver:
                 self.news.clear()
                 await self.news.wait()
 
-    async def ask(self, number, what, argument=""):
-        self.say(Ask(number=number, what=what, argument=argument))
-        return await self.hear(Answer, lambda answer: answer.number == number)
+    async def ask(self, what, argument=""):
+        return await self.channel.request(Ask(what=what, argument=argument), dict, DEFAULT_TIMEOUT)
 
 
 async def start_child(tmp_path, who, stderr):
@@ -145,17 +144,18 @@ async def test_the_child_serves_answers_and_ends_with_its_link(tmp_path):
             assert (await driver.hear(WorkerSeen)).node == "desk"
             future = client.submit(sum, [1, 2])
             assert await future == 3
-            why = await driver.ask(1, "why", future.key)
-            assert why.data["chosen"]["node"] == "desk"
-            assert (await driver.ask(2, "tasks")).data["states"] == {"memory": 1}
-            told = (await driver.ask(6, "metrics")).data["text"]
+            why = await driver.ask("why", future.key)
+            assert why["chosen"]["node"] == "desk"
+            assert (await driver.ask("tasks"))["states"] == {"memory": 1}
+            told = (await driver.ask("metrics"))["text"]
             assert 'dask_scheduler_tasks{state="memory"} 1.0' in told.splitlines(), "as on Dask's own page"
             driver.say(NodesChanged(states={"desk": NodeState(cordoned=True)}))
-            [desk] = (await driver.ask(5, "nodes")).data["nodes"]
+            [desk] = (await driver.ask("nodes"))["nodes"]
             assert desk["unschedulable_reasons"] == ["is cordoned"]
             driver.say(NodesChanged(states={"desk": NodeState()}))
-            assert "knows no question" in (await driver.ask(3, "weather")).error
-            assert (await driver.ask(4, "drain", "desk")).data["left"] == 1
+            with pytest.raises(PeerError, match="knows no question"):
+                await driver.ask("weather")
+            assert (await driver.ask("drain", "desk"))["left"] == 1
         assert (await driver.hear(WorkerSeen, lambda seen: seen.gone)).node == "desk"
         driver.die()
         async with asyncio.timeout(20):
@@ -173,7 +173,7 @@ async def test_nobody_without_a_certificate_gets_in(tmp_path):
         writer.close()
         with pytest.raises(OSError):
             await Client(address.replace("tls", "tcp"), asynchronous=True, timeout="2s")
-        assert (await driver.ask(1, "tasks")).data["states"] == {}
+        assert (await driver.ask("tasks"))["states"] == {}
         assert process.returncode is None
 
 
@@ -197,7 +197,7 @@ async def test_the_next_driver_goes_on_with_the_scheduler_of_one_that_died(tmp_p
         again = await driver.hear(Started)
         assert (again.address, again.since, again.outlived) == (address, first.since, True)
         assert (await driver.hear(WorkerSeen)).node == "desk", "whom it has is said again"
-        assert (await driver.ask(1, "tasks")).data["states"] == {}
+        assert (await driver.ask("tasks"))["states"] == {}
         assert "waits 0.5 s for the next one" in (await driver.hear(Logged)).text
         await desk.close()
         assert await driver.hear(Logged, lambda line: "distributed.scheduler: Remove worker" in line.text)
