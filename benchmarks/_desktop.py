@@ -22,8 +22,8 @@ def desktop_node(policy: str, **environment: str) -> Iterator[tuple[Path, int]]:
     """Give the driver's home and the agent's process, once the worker runs; `environment` is the agent's."""
     with MeshHarness(environment=PRODUCTION_PRIORITY) as cluster:
         cluster.node_options = ("--not-dedicated",)
-        cluster.home_of("laptop").mkdir()
-        (cluster.home_of("laptop") / "policy.toml").write_text(policy, "utf-8")
+        cluster.get_home("laptop").mkdir()
+        (cluster.get_home("laptop") / "policy.toml").write_text(policy, "utf-8")
         cluster.start_driver()
         agent = cluster.start_node("laptop", **environment)
         cluster.wait_for_nodes("laptop", timeout=180)

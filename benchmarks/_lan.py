@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from benchmarks._desktop import PRODUCTION_PRIORITY
 from computemesh.testing import DRIVER, MeshHarness
-from computemesh.testing.network import Host, wired
+from computemesh.testing.network import Host, virtual_network
 
 Answer = TypeVar("Answer")
 ROOT = Path(__file__).parents[1]
@@ -64,7 +64,7 @@ class Cluster(MeshHarness, ABC):
                 client.wait_for_workers(len(self.nodes), timeout=60)
                 return act(client)
 
-        return self.hosts[DRIVER].does(there)
+        return self.hosts[DRIVER].call(there)
 
 
 class Mesh(Cluster):
@@ -96,7 +96,7 @@ class Mesh(Cluster):
     def _ask(self, name: str, what: str) -> None:
         from computemesh.node_agent.control_server import ask_agent
 
-        ask_agent(self.home_of(name) / "node", what)
+        ask_agent(self.get_home(name) / "node", what)
 
 
 class Stock(Cluster):
@@ -121,7 +121,7 @@ class Stock(Cluster):
         """Start a worker."""
         self.start(
             name, "distributed.cli.dask_worker", self.address, "--name", name, "--nthreads", str(self.threads),
-            "--no-nanny", "--no-dashboard", "--memory-limit", "1GB", "--local-directory", str(self.folder),
+            "--no-nanny", "--no-dashboard", "--memory-limit", "1GB", "--local-directory", str(self.directory),
         )  # fmt: skip
 
     def take_back(self, name: str) -> None:
@@ -144,7 +144,7 @@ def cluster(kind: type[Cluster], nodes: Sequence[str], threads: int) -> Iterator
     """
     if sys.platform != "linux" or os.geteuid() != 0:
         raise SystemExit("This benchmark makes machines with cables out of network namespaces: run it as root on Linux")
-    with wired() as wiring, kind(wiring.lan(DRIVER, *nodes), threads) as pool:
+    with virtual_network() as wiring, kind(wiring.add_lan(DRIVER, *nodes), threads) as pool:
         pool.up()
         for name in nodes:
             pool.join(name)

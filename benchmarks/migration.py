@@ -193,12 +193,12 @@ def seconds_per_byte(pool: Cluster) -> float:
             pass
 
     one, two = (pool.hosts[name] for name in NODES)
-    server = two.does(lambda: socket.create_server((two.address, 0)))
+    server = two.call(lambda: socket.create_server((two.address, 0)))
     thread = threading.Thread(target=receive, args=(server,))
     thread.start()
     address = server.getsockname()
     began, piece = time.monotonic(), bytes(MB)
-    with one.does(lambda: socket.create_connection(address)) as sender:
+    with one.call(lambda: socket.create_connection(address)) as sender:
         for _ in range(size // MB):
             sender.sendall(piece)
     thread.join()

@@ -90,7 +90,7 @@ class LocalMesh:
         self._pid = os.getpid()
         self._harness = MeshHarness(writable=writable, environment=SETTINGS)
         self._harness.node_options = ("--dedicated", "--threads", str(threads_per_node), "--memory", f"{memory}B")
-        self.home, self.admin_home = self._harness.home_of("local"), self._harness.home
+        self.home, self.admin_home = self._harness.get_home("local"), self._harness.home
         atexit.register(self.close)
         try:
             self._harness.start_driver()
@@ -112,7 +112,7 @@ class LocalMesh:
         """A new link that signs one browser in to the dashboard, once and within ten minutes. Empty after `close`."""
         if self.status != Status.running:
             return ""  # Dask reads this property to display a closed client.
-        return DriverClient(self._user, search=False).sign_in_url()
+        return DriverClient(self._user, rediscover=False).sign_in_url()
 
     def get_client(self) -> Client:
         """Make this mesh the default for Dask, ``mesh.submit`` and ``%%mesh``.
@@ -247,7 +247,7 @@ def _parse_memory(value: str | int) -> int:
 
 
 def _resolve_directories(values: Iterable[str | os.PathLike[str]]) -> list[Path]:
-    paths = [Path(each).expanduser().resolve() for each in ([values] if isinstance(values, str | Path) else values)]
+    paths = [Path(path).expanduser().resolve() for path in ([values] if isinstance(values, str | Path) else values)]
     for path in paths:
         if not path.is_dir():
             raise ConfigurationError(f"The shared directory {path} does not exist. Create it first.")

@@ -36,7 +36,7 @@ from computemesh.driver.scheduler.process import STATE_FILE, SchedulerProcess
 from computemesh.driver.scheduler.supervisor import ChildSettings
 from computemesh.driver.state.recovery import open_journal
 from computemesh.exceptions import ConfigurationError, DriverError
-from computemesh.net.enrollment import own_tailscale_address, own_tailscale_name, tailscale_status
+from computemesh.net.enrollment import local_tailscale_address, local_tailscale_name, tailscale_status
 from computemesh.sandbox.scheduler import choose_sandbox
 from computemesh.sandbox.selection import configured_layer
 from computemesh.security.certificates import Role
@@ -100,7 +100,9 @@ def in_tailscale(place: Place) -> Place:
     """
     status = tailscale_status()
     return replace(
-        place, host=own_tailscale_address(status), name=own_tailscale_name(status) or own_tailscale_address(status)
+        place,
+        host=local_tailscale_address(status),
+        name=local_tailscale_name(status) or local_tailscale_address(status),
     )
 
 

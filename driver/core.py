@@ -35,7 +35,7 @@ from computemesh.driver.state.model import Books, Record
 from computemesh.driver.state.sqlite import Journal
 from computemesh.exceptions import Refused
 from computemesh.models.node import Health, Node
-from computemesh.net.api_client import Status, Versions, own_versions
+from computemesh.net.api_client import DriverStatus, Versions, local_versions
 from computemesh.placement import scoring as scores
 from computemesh.placement.filters import Limits, closed_gates
 from computemesh.protocol.control import Beat, Hello, SchedulerEvent, Started, WorkerSeen, plain
@@ -94,7 +94,7 @@ class Driver:
         self._ledger_kept, self._events_kept = config.seconds("savings.kept"), config.seconds("driver.events-kept")
         self.prices = prices_of(config.value("savings"))
         self.owner_rules = OwnerRules(settings.owner_rules, self.record)
-        self._versions = own_versions()
+        self._versions = local_versions()
         self._listeners: set[Callable[[Record], None]] = set()
         self.agents = Agents()
         self.processes = Processes(self.agents.tell)
@@ -404,11 +404,11 @@ class Driver:
 
     # ------------------------------------------------------------ what the scheduler child says
 
-    def status(self, host: str) -> Status:
+    def status(self, host: str) -> DriverStatus:
         """Return where the scheduler is, as seen by somebody who reached the driver as `host`."""
         port = self.child.address.rpartition(":")[2]
         address = f"tls://{f'[{host}]' if ':' in host else host}:{port}" if self.child.started.is_set() else ""
-        return Status(
+        return DriverStatus(
             self.settings.rights.authority.pin,
             address,
             self._versions,

@@ -23,11 +23,11 @@ def commands() -> None:
 def lab(home: Path | None, arguments: tuple[str, ...]) -> None:
     """Open JupyterLab on this mesh: new notebooks with the kernel "Python (ComputeMesh)" run their cells on it."""
     from computemesh.exceptions import ConfigurationError
-    from computemesh.security.credentials import HOME_VARIABLE, find_identity, home_folder
+    from computemesh.security.credentials import HOME_VARIABLE, find_identity, home_directory
 
     if find_spec("jupyterlab") is None:
         raise ConfigurationError("JupyterLab is not installed here: pip install jupyterlab")
-    folder = home_folder(home)
+    folder = home_directory(home)
     identity = find_identity(folder)
     click.echo(f"JupyterLab on the mesh at {identity.driver}, as {identity.name}")
     sys.stdout.flush()

@@ -15,11 +15,11 @@ from jupyter_server.base.handlers import APIHandler, JupyterHandler
 from jupyter_server.base.websocket import WebSocketMixin
 from tornado import web
 
-from computemesh.dashboard.bokeh_proxy import PlotServer, PlotSocket, pass_on, plots_of
+from computemesh.dashboard.bokeh_proxy import PlotServer, PlotSocket, driver_plot_server, proxy_request
 from computemesh.exceptions import ComputeMeshError, Refused
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, TASK_ACTIONS, allowed_actions
-from computemesh.security.credentials import find_identity, home_folder
+from computemesh.security.credentials import find_identity, home_directory
 from computemesh.utils.concurrency import in_a_thread
 
 RESOURCE = "computemesh"
@@ -72,7 +72,7 @@ class ActHandler(APIHandler):
     async def get(self) -> None:
         """Say who this is to the mesh, and so what may be ordered."""
         try:
-            who = find_identity(home_folder(None))
+            who = find_identity(home_directory(None))
         except ComputeMeshError as error:
             self.finish({"name": "", "actions": [], "error": str(error)})
             return
@@ -86,7 +86,7 @@ class ActHandler(APIHandler):
             asked = self.get_json_body() or {}
             path, body = order(asked)
             self._track_activity = "action" in asked
-            client = DriverClient(find_identity(home_folder(None)), timeout=PATIENCE_SECONDS)
+            client = DriverClient(find_identity(home_directory(None)), timeout=PATIENCE_SECONDS)
             self.finish(await in_a_thread(lambda: client.post(path, body)))
         except ComputeMeshError as error:
             say_why_not(self, error)
@@ -125,7 +125,7 @@ class GlanceHandler(APIHandler):
     async def get(self) -> None:
         """Return how many nodes are lent, and how many of this user's tasks run; ``error`` when nobody can say."""
         try:
-            client = DriverClient(find_identity(home_folder(None)), search=False)
+            client = DriverClient(find_identity(home_directory(None)), rediscover=False)
             self.finish(await in_a_thread(lambda: client.get("/v1/summary")))
         except ComputeMeshError as error:
             self.finish({"error": str(error)})
@@ -135,7 +135,7 @@ class GlanceHandler(APIHandler):
 
 
 def _plots() -> PlotServer:
-    return plots_of(find_identity(home_folder(None)))
+    return driver_plot_server(find_identity(home_directory(None)))
 
 
 class PlotHandler(JupyterHandler):
@@ -149,7 +149,7 @@ class PlotHandler(JupyterHandler):
     async def get(self, path: str) -> None:
         """Answer what the driver answers, or ``error`` in words."""
         try:
-            await pass_on(self, _plots(), path)
+            await proxy_request(self, _plots(), path)
         except ComputeMeshError as error:
             say_why_not(self, error)
 

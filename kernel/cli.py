@@ -102,10 +102,10 @@ def batch(
     import os
 
     from computemesh.kernel.notebook.batch import MOST_AT_ONCE, Wishes, parameters_of, run_batch
-    from computemesh.security.credentials import HOME_VARIABLE, home_folder
+    from computemesh.security.credentials import HOME_VARIABLE, home_directory
 
     if home is not None:
-        os.environ[HOME_VARIABLE] = str(home_folder(home))
+        os.environ[HOME_VARIABLE] = str(home_directory(home))
     wishes = Wishes(
         parameters=parameters_of(given, file),
         kernel=kernel,

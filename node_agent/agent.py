@@ -19,7 +19,7 @@ from random import Random
 from computemesh import __version__
 from computemesh.exceptions import DriverError
 from computemesh.models.node import Harvest, Network, NodeFacts, Sample, Waking
-from computemesh.net.api_client import host_and_port
+from computemesh.net.api_client import parse_address
 from computemesh.net.wake_on_lan import send
 from computemesh.node_agent.availability.controller import BY_MESH, Lending, Surface, clock
 from computemesh.node_agent.connection.client import Link, Outbox, hello_of, measure_throughput, smoothed
@@ -119,7 +119,7 @@ class Agent:
         self._output = OutputLog(plan.home / "logs" / "worker.log")
         worker = WorkerPlan(
             name=plan.identity.name,
-            identity=str(plan.identity.folder),
+            identity=str(plan.identity.directory),
             share=plan.share,
             memory=plan.memory,
             sandbox=plan.sandbox,
@@ -131,7 +131,7 @@ class Agent:
         )  # fmt: skip
         self._explorer = Explorer(self._supervisor, lambda message: self._link.say(message), self._owner_says)
         lent = self._lent()
-        hello = hello_of(lent.facts, next_incarnation(plan.identity.folder / "incarnation"))
+        hello = hello_of(lent.facts, next_incarnation(plan.identity.directory / "incarnation"))
         self._link = Link(plan.identity, hello, self._next_beat, self._obey, self._note_round_trip, self._outbox.kept)
         self._reaching = Reaching(plan.identity, self._link, self._outbox.say_again, random)
 
@@ -422,7 +422,7 @@ class Agent:
 
 def own_address(scheduler: str) -> str:
     """Return this machine's address as the scheduler at ``tls://host:port`` sees it; nothing is sent for it."""
-    host, port = host_and_port(scheduler.removeprefix("tls://"))
+    host, port = parse_address(scheduler.removeprefix("tls://"))
     family, kind, number, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind, number) as probe:
         probe.connect(address)

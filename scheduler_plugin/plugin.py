@@ -422,7 +422,7 @@ class MeshPlugin(SchedulerPlugin):
         """Called by Dask with every event: the only hook that sees a worker's status change."""
         if topic == usage.TOPIC:
             self.executions.hear(msg)
-        elif topic == printed.TOPIC:
+        elif topic == printed.TASK_LOG_TOPIC:
             self.pages.printed.hear(msg)
         elif self._scheduler is not None:
             self.gating.on_log_event(topic, msg)

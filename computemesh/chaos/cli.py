@@ -17,7 +17,7 @@ from computemesh.utils.cli_options import with_json
 if TYPE_CHECKING:
     from computemesh.chaos.workloads import Workload
 
-Word = TypeVar("Word")
+T = TypeVar("Word")
 
 
 @click.group()
@@ -32,10 +32,12 @@ def commands() -> None:
 @click.option("--only", default="", metavar="FAULTS", help=f"Such as kill,cable; of {', '.join(Fault)}.")
 @click.option("--workload", default="", metavar="NAMES", help="Of map-reduce, join, tree, loops.  [default: all]")
 @click.option(
-    "--spared", type=click.IntRange(0), default=1, show_default=True, help="Nodes that are whole at any time."
+    "--min-healthy", type=click.IntRange(0), default=1, show_default=True, help="Nodes that are whole at any time."
 )
 @with_json
-def chaos(nodes: int, minutes: float, seed: int | None, only: str, workload: str, spared: int, as_json: bool) -> None:
+def chaos(
+    nodes: int, minutes: float, seed: int | None, only: str, workload: str, min_healthy: int, as_json: bool
+) -> None:
     """Try out what this version survives: a private mesh on this machine, real faults, work with known answers.
 
     Nothing that runs here already is touched. As root each node is a machine with a cable and a disk of its own;
@@ -44,26 +46,28 @@ def chaos(nodes: int, minutes: float, seed: int | None, only: str, workload: str
     """
     from random import randrange
 
-    from computemesh.chaos.session import Plan, trial
+    from computemesh.chaos.session import ChaosConfig, run_chaos
     from computemesh.chaos.workloads import WORKLOADS
     from computemesh.exceptions import ConfigurationError
     from computemesh.testing import network
 
-    if spared >= nodes:
-        raise ConfigurationError(f"--spared {spared} of {nodes} nodes leaves none to strike: give more --nodes")
-    plan = Plan(
+    if min_healthy >= nodes:
+        raise ConfigurationError(f"--spared {min_healthy} of {nodes} nodes leaves none to strike: give more --nodes")
+    config = ChaosConfig(
         nodes=nodes,
         minutes=minutes,
         seed=randrange(10_000) if seed is None else seed,
-        faults=_possible(_chosen(only, {fault.value: fault for fault in Fault}, "--only"), only, network.lacking()),
-        workloads=_runnable(_chosen(workload, WORKLOADS, "--workload"), workload),
-        spared=spared,
-        apart=not network.lacking(),
+        faults=_supported_faults(
+            _parse_choices(only, {fault.value: fault for fault in Fault}, "--only"), only, network.unavailable_reason()
+        ),
+        workloads=_installed_workloads(_parse_choices(workload, WORKLOADS, "--workload"), workload),
+        min_healthy=min_healthy,
+        use_namespaces=not network.unavailable_reason(),
     )
-    sys.exit(0 if trial(plan, as_json) else 1)
+    sys.exit(0 if run_chaos(config, as_json) else 1)
 
 
-def _chosen(words: str, known: dict[str, Word], option: str) -> tuple[Word, ...]:
+def _parse_choices(text: str, choices: dict[str, T], option: str) -> tuple[T, ...]:
     """Return what `words`, parted by commas, name; all for none.
 
     Raises:
@@ -71,33 +75,33 @@ def _chosen(words: str, known: dict[str, Word], option: str) -> tuple[Word, ...]
     """
     from computemesh.exceptions import ConfigurationError
 
-    names = [word.strip() for word in words.split(",") if word.strip()]
+    names = [name.strip() for name in text.split(",") if name.strip()]
     for name in names:
-        if name not in known:
-            raise ConfigurationError(f"{option} {name!r} is unknown: give some of {', '.join(known)}")
-    return tuple(known[name] for name in names) or tuple(known.values())
+        if name not in choices:
+            raise ConfigurationError(f"{option} {name!r} is unknown: give some of {', '.join(choices)}")
+    return tuple(choices[name] for name in names) or tuple(choices.values())
 
 
-def _possible(faults: Iterable[Fault], asked: str, lacking: str) -> tuple[Fault, ...]:
+def _supported_faults(faults: Iterable[Fault], option_value: str, reason: str) -> tuple[Fault, ...]:
     """Return the faults that can happen here; `lacking` says why nodes cannot be machines of their own.
 
     Raises:
         ConfigurationError: none can.
     """
-    from computemesh.chaos.faults import NETWORKED
+    from computemesh.chaos.faults import PRIVILEGED_FAULTS
     from computemesh.exceptions import ConfigurationError
 
-    chosen = tuple(faults)
-    left_out = [fault for fault in chosen if fault in NETWORKED] if lacking else []
-    if not left_out:
-        return chosen
-    if len(left_out) == len(chosen):
-        raise ConfigurationError(f"--only {asked} cannot happen here: {lacking}")
-    click.secho(f"Left out: {', '.join(left_out)}, since {lacking}.", fg="yellow", err=True)
-    return tuple(fault for fault in chosen if fault not in left_out)
+    selected = tuple(faults)
+    skipped = [fault for fault in selected if fault in PRIVILEGED_FAULTS] if reason else []
+    if not skipped:
+        return selected
+    if len(skipped) == len(selected):
+        raise ConfigurationError(f"--only {option_value} cannot happen here: {reason}")
+    click.secho(f"Left out: {', '.join(skipped)}, since {reason}.", fg="yellow", err=True)
+    return tuple(fault for fault in selected if fault not in skipped)
 
 
-def _runnable(workloads: Iterable[Workload], asked: str) -> tuple[Workload, ...]:
+def _installed_workloads(workloads: Iterable[Workload], option_value: str) -> tuple[Workload, ...]:
     """Return the workloads whose modules are installed.
 
     Raises:
@@ -105,13 +109,11 @@ def _runnable(workloads: Iterable[Workload], asked: str) -> tuple[Workload, ...]
     """
     from computemesh.exceptions import ConfigurationError
 
-    chosen = tuple(workloads)
-    for each in chosen:
-        if each.lacking:
-            text = (
-                f"The workload {each.name} needs {each.lacking}: run `pip install '.[demo]'` in the ComputeMesh clone"
-            )
-            if asked:
+    selected = tuple(workloads)
+    for workload in selected:
+        if workload.missing_modules:
+            text = f"The workload {workload.name} needs {workload.missing_modules}: run `pip install '.[demo]'` in the ComputeMesh clone"
+            if option_value:
                 raise ConfigurationError(text)
             click.secho(f"{text}. Left out.", fg="yellow", err=True)
-    return tuple(each for each in chosen if not each.lacking)
+    return tuple(workload for workload in selected if not workload.missing_modules)

@@ -14,12 +14,12 @@ from pathlib import Path
 import psutil
 
 from computemesh.testing import DRIVER, MeshHarness, is_alive
-from computemesh.testing.clock import Clock
-from computemesh.testing.network import Wiring
+from computemesh.testing.clock import OffsetClock
+from computemesh.testing.network import VirtualNetwork
 
-MEMORY = 1_000_000_000
+NODE_MEMORY = 1_000_000_000
 """Memory limit of each node, in bytes."""
-DISK = "160m"
+NODE_DISK = "160m"
 """Size of each node's tmpfs."""
 SETTINGS = {
     "DASK_DISTRIBUTED__SCHEDULER__VALIDATE": "True",
@@ -32,18 +32,20 @@ SETTINGS = {
 class ChaosMesh(MeshHarness):
     """A driver and `count` nodes in `folder`, on the network `wiring` if one is given."""
 
-    node_options = ("--dedicated", "--threads", "2", "--memory", f"{MEMORY / 1e9:g}GB")
+    node_options = ("--dedicated", "--threads", "2", "--memory", f"{NODE_MEMORY / 1e9:g}GB")
 
-    def __init__(self, folder: Path, count: int, wiring: Wiring | None) -> None:
+    def __init__(self, directory: Path, count: int, network: VirtualNetwork | None) -> None:
         self.nodes = [f"n{number}" for number in range(1, count + 1)]
-        super().__init__(folder, hosts=wiring.lan(DRIVER, *self.nodes) if wiring else None, environment=SETTINGS)
+        super().__init__(
+            directory, hosts=network.add_lan(DRIVER, *self.nodes) if network else None, environment=SETTINGS
+        )
         self.driver_lock = threading.Lock()
         """Held from killing the driver until its replacement runs."""
-        self.clocks = {name: Clock(folder / "clocks" / name) for name in self.nodes}
-        if wiring is not None:
+        self.clocks = {name: OffsetClock(directory / "clocks" / name) for name in self.nodes}
+        if network is not None:
             for name in self.nodes:
-                self.home_of(name).mkdir()
-                _run("mount", "-t", "tmpfs", "-o", f"size={DISK},mode=755", "mesh-chaos", str(self.home_of(name)))
+                self.get_home(name).mkdir()
+                _run("mount", "-t", "tmpfs", "-o", f"size={NODE_DISK},mode=755", "mesh-chaos", str(self.get_home(name)))
                 self._cleanup.callback(self._unmount, name)
 
     def start_node(self, name: str, /, *options: str, **environment: str) -> subprocess.Popen[bytes]:
@@ -54,15 +56,19 @@ class ChaosMesh(MeshHarness):
         """Return all processes of a host. Its network namespace also reveals processes that left the tree."""
         if name not in self.hosts:
             return super().tree(name)
-        namespace = self.hosts[name].network
-        return [each for each in psutil.process_iter() if _network_namespace(each.pid) == namespace and is_alive(each)]
+        namespace = self.hosts[name].namespace_inode
+        return [
+            process
+            for process in psutil.process_iter()
+            if _network_namespace(process.pid) == namespace and is_alive(process)
+        ]
 
     def _unmount(self, name: str) -> None:
         self.kill(name)
-        logs = self.home_of(name) / "logs"
+        logs = self.get_home(name) / "logs"
         if logs.is_dir():
-            shutil.copytree(logs, self.folder / "logs" / name, dirs_exist_ok=True)
-        _run("umount", "-l", str(self.home_of(name)))
+            shutil.copytree(logs, self.directory / "logs" / name, dirs_exist_ok=True)
+        _run("umount", "-l", str(self.get_home(name)))
 
 
 def _network_namespace(pid: int) -> int:

@@ -18,7 +18,7 @@ class Fault(StrEnum):
 
     KILL = "kill"
     SLEEP = "sleep"
-    CABLE = "cable"
+    DISCONNECT = "cable"
     PARTITION = "partition"
     DELAY = "delay"
     LOSS = "loss"
@@ -31,53 +31,53 @@ class Fault(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class FaultSpec:
     """How a fault may turn out."""
 
-    ways: tuple[str, ...]
+    variants: tuple[str, ...]
     """One of them is chosen; `faults` knows what each means."""
-    shortest: float
+    min_duration: float
     """Seconds that it lasts, at least and at most."""
-    longest: float
+    max_duration: float
 
 
-KINDS = {
-    Fault.KILL: Kind(("worker", "agent", "machine"), 0.5, 4),
+FAULT_SPECS = {
+    Fault.KILL: FaultSpec(("worker", "agent", "machine"), 0.5, 4),
     # Beats are missed from 2 s on; a node is suspected after 6 s, dead after 10.
-    Fault.SLEEP: Kind(("all",), 2, 15),
-    Fault.CABLE: Kind(("pulled",), 2, 15),
-    Fault.PARTITION: Kind(("scheduler", "driver", "peer"), 4, 15),
-    Fault.DELAY: Kind(("20 ms", "100 ms", "300 ms"), 5, 15),
-    Fault.LOSS: Kind(("2 %", "10 %", "25 %"), 5, 15),
-    Fault.STALL: Kind(("1 s", "3 s", "5 s"), 5, 15),
-    Fault.DISK: Kind(("full",), 5, 12),
-    Fault.MEMORY: Kind(("hog",), 5, 12),
-    Fault.CLOCK: Kind(("-1 h", "+1 h", "+30 days"), 5, 15),
-    Fault.OWNER: Kind(("pause",), 2, 10),
-    Fault.DRIVER: Kind(("kill",), 0.5, 8),
+    Fault.SLEEP: FaultSpec(("all",), 2, 15),
+    Fault.DISCONNECT: FaultSpec(("pulled",), 2, 15),
+    Fault.PARTITION: FaultSpec(("scheduler", "driver", "peer"), 4, 15),
+    Fault.DELAY: FaultSpec(("20 ms", "100 ms", "300 ms"), 5, 15),
+    Fault.LOSS: FaultSpec(("2 %", "10 %", "25 %"), 5, 15),
+    Fault.STALL: FaultSpec(("1 s", "3 s", "5 s"), 5, 15),
+    Fault.DISK: FaultSpec(("full",), 5, 12),
+    Fault.MEMORY: FaultSpec(("hog",), 5, 12),
+    Fault.CLOCK: FaultSpec(("-1 h", "+1 h", "+30 days"), 5, 15),
+    Fault.OWNER: FaultSpec(("pause",), 2, 10),
+    Fault.DRIVER: FaultSpec(("kill",), 0.5, 8),
 }
-FIRST = 2.0
+INITIAL_DELAY = 2.0
 """Seconds until the first strike: there is work by then."""
-PAUSES = 1.0, 4.0
+INTERVAL_RANGE = 1.0, 4.0
 """Seconds between one strike and the next, at least and at most."""
-RECOVERY = 8.0
+RECOVERY_TIME = 8.0
 """Seconds after a fault's end in which its node is not struck again, and not counted as whole."""
 
 
 @dataclass(frozen=True, slots=True)
-class Strike:
+class Injection:
     """One fault: when it begins and how long it lasts in seconds, and which node it strikes, from 0."""
 
-    at: float
+    start: float
     fault: Fault
-    way: str
+    variant: str
     node: int
-    lasts: float
+    duration: float
 
 
-def schedule(
-    seed: int, nodes: int, seconds: float, faults: Iterable[Fault] = tuple(Fault), spared: int = 1
-) -> tuple[Strike, ...]:
+def build_schedule(
+    seed: int, nodes: int, seconds: float, faults: Iterable[Fault] = tuple(Fault), min_healthy: int = 1
+) -> tuple[Injection, ...]:
     """Return the strikes of a run, in their order; all are over when `seconds` are.
 
     Args:
@@ -90,24 +90,29 @@ def schedule(
     Raises:
         ValueError: no node could ever be struck, or there is no fault to strike with.
     """
-    chosen = sorted(set(faults))
-    if not chosen or not 0 <= spared < nodes:
-        raise ValueError(f"{len(chosen)} faults for {nodes} nodes of which {spared} are spared")
-    return tuple(takewhile(lambda strike: strike.at + strike.lasts <= seconds, _strikes(seed, nodes, chosen, spared)))
+    selected = sorted(set(faults))
+    if not selected or not 0 <= min_healthy < nodes:
+        raise ValueError(f"{len(selected)} faults for {nodes} nodes of which {min_healthy} are spared")
+    return tuple(
+        takewhile(
+            lambda injection: injection.start + injection.duration <= seconds,
+            _generate_injections(seed, nodes, selected, min_healthy),
+        )
+    )
 
 
-def _strikes(seed: int, nodes: int, faults: list[Fault], spared: int) -> Iterator[Strike]:
+def _generate_injections(seed: int, nodes: int, faults: list[Fault], min_healthy: int) -> Iterator[Injection]:
     random = Random(seed)
-    whole_from = [0.0] * nodes
-    now, bag = FIRST, list[Fault]()
+    healthy_at = [0.0] * nodes
+    now, remaining = INITIAL_DELAY, list[Fault]()
     while True:
-        bag = bag or random.sample(faults, len(faults))
-        fault = bag.pop()
-        kind = KINDS[fault]
+        remaining = remaining or random.sample(faults, len(faults))
+        fault = remaining.pop()
+        spec = FAULT_SPECS[fault]
         # When the last but `spared` is whole again, one more may be struck.
-        now = max(now, sorted(whole_from)[spared])
-        node = random.choice([number for number, moment in enumerate(whole_from) if moment <= now])
-        lasts = round(random.uniform(kind.shortest, kind.longest), 1)
-        yield Strike(round(now, 1), fault, random.choice(kind.ways), node, lasts)
-        whole_from[node] = now + lasts + RECOVERY
-        now += random.uniform(*PAUSES)
+        now = max(now, sorted(healthy_at)[min_healthy])
+        node = random.choice([number for number, time in enumerate(healthy_at) if time <= now])
+        duration = round(random.uniform(spec.min_duration, spec.max_duration), 1)
+        yield Injection(round(now, 1), fault, random.choice(spec.variants), node, duration)
+        healthy_at[node] = now + duration + RECOVERY_TIME
+        now += random.uniform(*INTERVAL_RANGE)

@@ -13,17 +13,17 @@ from types import FrameType
 
 import psutil
 
-from computemesh.chaos.cluster import MEMORY, ChaosMesh
-from computemesh.chaos.report import Screen
-from computemesh.chaos.runner import Run
-from computemesh.chaos.schedule import Fault, schedule
+from computemesh.chaos.cluster import NODE_MEMORY, ChaosMesh
+from computemesh.chaos.report import ChaosPrinter
+from computemesh.chaos.runner import ChaosRunner
+from computemesh.chaos.schedule import Fault, build_schedule
 from computemesh.chaos.workloads import WORKLOADS, Workload
 from computemesh.exceptions import ComputeMeshError, ConfigurationError
 from computemesh.testing import ProcessExitedError, network
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ChaosConfig:
     """What was asked for."""
 
     nodes: int
@@ -31,71 +31,75 @@ class Plan:
     seed: int
     faults: tuple[Fault, ...]
     workloads: tuple[Workload, ...]
-    spared: int
-    apart: bool
+    min_healthy: int
+    use_namespaces: bool
     """Each node is a machine of its own."""
 
     @property
     def command(self) -> str:
         """The line that does the same again."""
-        words = [f"mesh chaos --nodes {self.nodes} --minutes {self.minutes:g} --seed {self.seed}"]
+        parts = [f"mesh chaos --nodes {self.nodes} --minutes {self.minutes:g} --seed {self.seed}"]
         if set(self.faults) != set(Fault):
-            words.append(f"--only {','.join(self.faults)}")
+            parts.append(f"--only {','.join(self.faults)}")
         if len(self.workloads) != len(WORKLOADS):
-            words.append(f"--workload {','.join(workload.name for workload in self.workloads)}")
-        if self.spared != 1:
-            words.append(f"--spared {self.spared}")
-        return " ".join(words)
+            parts.append(f"--workload {','.join(workload.name for workload in self.workloads)}")
+        if self.min_healthy != 1:
+            parts.append(f"--spared {self.min_healthy}")
+        return " ".join(parts)
 
 
-def trial(plan: Plan, as_json: bool) -> bool:
+def run_chaos(config: ChaosConfig, as_json: bool) -> bool:
     """Do what `plan` says, and say so; return whether every promise was kept.
 
     Raises:
         ComputeMeshError: the mesh did not come up; the folder with its logs is kept and named.
     """
-    if psutil.virtual_memory().available < plan.nodes * MEMORY:
-        raise ConfigurationError(f"{plan.nodes} nodes need {plan.nodes * MEMORY / 1e9:g} GB of free memory: give less")
-    seconds = 60 * plan.minutes
-    strikes = schedule(plan.seed, plan.nodes, seconds, plan.faults, plan.spared)
-    screen = Screen(as_json)
-    screen.say(f"{len(strikes)} faults on {plan.nodes} nodes within {plan.minutes:g} min, seed {plan.seed}")
-    if plan.apart:
-        network.own_mounts()
-    folder = Path(tempfile.mkdtemp(prefix="mesh-chaos-"))
-    folder.chmod(0o755)  # the nodes' tasks, which are other users, have a folder in it
-    kept = True
+    if psutil.virtual_memory().available < config.nodes * NODE_MEMORY:
+        raise ConfigurationError(
+            f"{config.nodes} nodes need {config.nodes * NODE_MEMORY / 1e9:g} GB of free memory: give less"
+        )
+    seconds = 60 * config.minutes
+    injections = build_schedule(config.seed, config.nodes, seconds, config.faults, config.min_healthy)
+    printer = ChaosPrinter(as_json)
+    printer.print_message(
+        f"{len(injections)} faults on {config.nodes} nodes within {config.minutes:g} min, seed {config.seed}"
+    )
+    if config.use_namespaces:
+        network.unshare_mounts()
+    directory = Path(tempfile.mkdtemp(prefix="mesh-chaos-"))
+    directory.chmod(0o755)  # the nodes' tasks, which are other users, have a folder in it
+    keep_logs = True
     try:
-        with _ends_in_order(), network.wired() if plan.apart else nullcontext() as wiring:
-            mesh = ChaosMesh(folder, plan.nodes, wiring)
+        with _interrupt_on_sigterm(), network.virtual_network() if config.use_namespaces else nullcontext() as lan:
+            mesh = ChaosMesh(directory, config.nodes, lan)
             try:
-                run = Run(mesh, strikes, plan.workloads, screen.event)
-                run.go(seconds, plan.spared)
-                run.look_back()
+                runner = ChaosRunner(mesh, injections, config.workloads, printer.print_event)
+                runner.run(seconds, config.min_healthy)
+                runner.shut_down_and_check()
             finally:
                 mesh.close()
-        kept = bool(run.report.broken)
+        keep_logs = bool(runner.report.violations)
     except KeyboardInterrupt:
-        kept = False
+        keep_logs = False
         raise
     except (ComputeMeshError, ProcessExitedError) as error:
-        raise ComputeMeshError(f"{error}. Logs: {folder}") from None
+        raise ComputeMeshError(f"{error}. Logs: {directory}") from None
     finally:
-        if not kept:
-            shutil.rmtree(folder, ignore_errors=True)
-    screen.report(run.report, plan.command, str(folder) if kept else "")
-    return not run.report.broken
+        if not keep_logs:
+            shutil.rmtree(directory, ignore_errors=True)
+    printer.print_report(runner.report, config.command, str(directory) if keep_logs else "")
+    return not runner.report.violations
 
 
 @contextmanager
-def _ends_in_order() -> Iterator[None]:
+def _interrupt_on_sigterm() -> Iterator[None]:
     """Have SIGTERM do what Ctrl-C does: take all of it away."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         raise KeyboardInterrupt
 
-    before = signal.signal(signal.SIGTERM, interrupt)
+    previous = signal.signal(signal.SIGTERM, interrupt)
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous)

@@ -17,19 +17,19 @@ from tornado import httpclient, netutil, web, websocket
 from tornado.simple_httpclient import SimpleAsyncHTTPClient
 
 from computemesh.exceptions import ComputeMeshError, DriverUnreachable, Refused
-from computemesh.net.api_client import url_of
+from computemesh.net.api_client import driver_url
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
 
-PAGES = r"plots/((?:individual-[a-z-]+|static/(?:[\w-]+[./])*\w+)?)"
+PLOT_PAGE_ROUTE = r"plots/((?:individual-[a-z-]+|static/(?:[\w-]+[./])*\w+)?)"
 """Paths of plots and their files; the empty one tells the plots' names."""
-SOCKETS = r"plots/(individual-[a-z-]+/ws)"
-HEADERS = ("content-type", "cache-control", "content-security-policy")
+PLOT_SOCKET_ROUTE = r"plots/(individual-[a-z-]+/ws)"
+FORWARDED_HEADERS = ("content-type", "cache-control", "content-security-policy")
 """Those of the driver's that a browser gets."""
-LARGEST_MESSAGE = 64 * 2**20
+MAX_MESSAGE_SIZE = 64 * 2**20
 
 
-class _Behind(netutil.Resolver):
+class _UnixResolver(netutil.Resolver):
     """Finds one Unix socket behind every name."""
 
     def initialize(self, path: str) -> None:
@@ -58,14 +58,14 @@ class PlotServer:
         """
         client = SimpleAsyncHTTPClient(force_instance=True, resolver=self._resolver())
         try:
-            found = await client.fetch(self._request(self.url, path), raise_error=False)
+            response = await client.fetch(self._request(self.url, path), raise_error=False)
         except (OSError, httpclient.HTTPError) as error:
             raise self._unreachable(error) from None
         finally:
             client.close()
-        if found.code != 200:
-            raise Refused(_said(found), found.code)
-        return found
+        if response.code != 200:
+            raise Refused(_error_message(response), response.code)
+        return response
 
     async def connect(self, path: str, subprotocols: list[str]) -> websocket.WebSocketClientConnection:
         """Open a WebSocket.
@@ -76,7 +76,7 @@ class PlotServer:
         request = self._request(self.url.replace("http", "ws", 1), path)
         try:
             return await websocket.websocket_connect(
-                request, subprotocols=subprotocols, resolver=self._resolver(), max_message_size=LARGEST_MESSAGE
+                request, subprotocols=subprotocols, resolver=self._resolver(), max_message_size=MAX_MESSAGE_SIZE
             )
         except (OSError, httpclient.HTTPError, websocket.WebSocketError) as error:
             raise self._unreachable(error) from None
@@ -86,44 +86,44 @@ class PlotServer:
         return httpclient.HTTPRequest(f"{url}/{path}", ssl_options=self.tls, connect_timeout=10, request_timeout=90)
 
     def _resolver(self) -> netutil.Resolver | None:
-        return _Behind(self.socket) if self.socket else None
+        return _UnixResolver(self.socket) if self.socket else None
 
     def _unreachable(self, error: Exception) -> DriverUnreachable:
         return DriverUnreachable(f"Dask's plots cannot be reached ({error}): is the driver up?")
 
 
-def _said(answer: httpclient.HTTPResponse) -> str:
+def _error_message(response: httpclient.HTTPResponse) -> str:
     import json
 
     with contextlib.suppress(ValueError, KeyError, TypeError):
-        return str(json.loads(answer.body)["error"])
-    return f"Dask's plots answer with status {answer.code}"
+        return str(json.loads(response.body)["error"])
+    return f"Dask's plots answer with status {response.code}"
 
 
-def plots_of(identity: Identity) -> PlotServer:
+def driver_plot_server(identity: Identity) -> PlotServer:
     """Return where the driver passes plots on, to be asked as `identity`."""
-    return PlotServer(f"{url_of(identity.driver)}/v1/plots", identity.client_context((Role.DRIVER,)))
+    return PlotServer(f"{driver_url(identity.driver)}/v1/plots", identity.client_context((Role.DRIVER,)))
 
 
-async def pass_on(handler: web.RequestHandler, server: PlotServer, path: str) -> None:
+async def proxy_request(handler: web.RequestHandler, server: PlotServer, path: str) -> None:
     """Answer a request with what `server` answers.
 
     Raises:
         DriverError: there is no good answer.
     """
-    found = await server.fetch(path)
-    for name in HEADERS:
-        if name in found.headers:
-            handler.set_header(name, found.headers[name])
-    handler.write(found.body)
+    response = await server.fetch(path)
+    for name in FORWARDED_HEADERS:
+        if name in response.headers:
+            handler.set_header(name, response.headers[name])
+    handler.write(response.body)
 
 
 class PlotSocket(websocket.WebSocketHandler):
     """A page in a browser at one end, its plot at the other. Who may open it is for the subclass to say."""
 
-    _offered: list[str]
-    _plot: websocket.WebSocketClientConnection | None = None
-    _listening: asyncio.Task[None] | None = None
+    _subprotocols: list[str]
+    _upstream: websocket.WebSocketClientConnection | None = None
+    _forward_task: asyncio.Task[None] | None = None
 
     async def plots(self) -> PlotServer:
         """Return who is asked for the plot."""
@@ -131,33 +131,33 @@ class PlotSocket(websocket.WebSocketHandler):
 
     def select_subprotocol(self, subprotocols: list[str]) -> str | None:
         """Take the first and keep all: Bokeh's pages send a token as the second; called by tornado."""
-        self._offered = subprotocols
+        self._subprotocols = subprotocols
         return subprotocols[0] if subprotocols else None
 
     async def open(self, *args: str, **kwargs: str) -> None:
         """Open the other end; called by tornado, which hears the browser only afterwards."""
         super().open(*args, **kwargs)
         try:
-            self._plot = await (await self.plots()).connect(args[0], getattr(self, "_offered", []))
+            self._upstream = await (await self.plots()).connect(args[0], getattr(self, "_subprotocols", []))
         except ComputeMeshError as error:
             self.close(1011, str(error).encode()[:120].decode(errors="ignore"))
             return
-        self._listening = asyncio.create_task(self._listen(self._plot))
+        self._forward_task = asyncio.create_task(self._forward(self._upstream))
 
-    async def _listen(self, plot: websocket.WebSocketClientConnection) -> None:
+    async def _forward(self, upstream: websocket.WebSocketClientConnection) -> None:
         with contextlib.suppress(websocket.WebSocketClosedError):
-            while (said := await plot.read_message()) is not None:
-                await self.write_message(said, binary=isinstance(said, bytes))
+            while (message := await upstream.read_message()) is not None:
+                await self.write_message(message, binary=isinstance(message, bytes))
         self.close()
 
     def on_message(self, message: str | bytes) -> None:
         """Pass on what the page says; called by tornado."""
-        if self._plot is not None:
+        if self._upstream is not None:
             with contextlib.suppress(websocket.WebSocketClosedError):
-                self._plot.write_message(message, binary=isinstance(message, bytes))
+                self._upstream.write_message(message, binary=isinstance(message, bytes))
 
     def on_close(self) -> None:
         """Close the other end; called by tornado."""
         super().on_close()
-        if self._plot is not None:
-            self._plot.close()
+        if self._upstream is not None:
+            self._upstream.close()

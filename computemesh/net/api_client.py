@@ -24,19 +24,19 @@ from computemesh import __version__
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, Refused
 from computemesh.net import discovery as whereabouts
 from computemesh.security.certificates import (
-    MeshContext,
+    MeshSSLContext,
     Role,
     certificate_pem,
+    create_csr,
     fingerprint,
+    generate_key,
     key_pem,
-    new_key,
-    new_request,
 )
 from computemesh.security.credentials import Identity, save_identity
 from computemesh.utils.concurrency import held
 
 DEFAULT_PORT = 8790
-TIMEOUT = 10.0
+REQUEST_TIMEOUT = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class Versions:
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class DriverStatus:
     """What the driver says of itself."""
 
     mesh: str
@@ -70,7 +70,7 @@ class Status:
     """Digests of the scheduler's valid certificates."""
 
 
-def own_versions() -> Versions:
+def local_versions() -> Versions:
     """Return the versions of this process's environment."""
     from computemesh.protocol.control import VERSION
 
@@ -78,7 +78,7 @@ def own_versions() -> Versions:
     return Versions(__version__, version("distributed"), python, VERSION)
 
 
-def host_and_port(address: str) -> tuple[str, int]:
+def parse_address(address: str) -> tuple[str, int]:
     """Read ``host``, ``host:port`` or ``[v6]:port``; the default port is the driver's.
 
     Raises:
@@ -97,98 +97,98 @@ def host_and_port(address: str) -> tuple[str, int]:
     return host, int(port or DEFAULT_PORT)
 
 
-def url_of(driver: str) -> str:
-    """Return the URL of the driver at an address as `host_and_port` reads it."""
-    host, port = host_and_port(driver)
+def driver_url(driver: str) -> str:
+    """Return the URL of the driver at an address as `parse_address` reads it."""
+    host, port = parse_address(driver)
     return f"https://{f'[{host}]' if ':' in host else host}:{port}"
 
 
 # ---------------------------------------------------------------- one exchange
 
 
-def explain(error: OSError, host: str, port: int) -> DriverError:
+def translate_connection_error(error: OSError, host: str, port: int) -> DriverError:
     """Return what a failed connection to `host`:`port` means, and what to do about it."""
-    where = f"{host}:{port}"
+    address = f"{host}:{port}"
     if isinstance(error, ssl.SSLCertVerificationError):
         reason = error.verify_message if getattr(error, "verify_message", "") else str(error)
         if "not yet valid" in reason:
             return AuthenticationError(
-                f"The driver's certificate at {where} is not valid yet: this machine's clock says "
+                f"The driver's certificate at {address} is not valid yet: this machine's clock says "
                 f"{time.strftime('%Y-%m-%d %H:%M:%S')}; set it and try again"
             )
         if "expired" in reason:
             return AuthenticationError(
-                f"A certificate in the exchange with {where} has expired ({reason}): check this machine's clock, "
+                f"A certificate in the exchange with {address} has expired ({reason}): check this machine's clock, "
                 f"{time.strftime('%Y-%m-%d %H:%M:%S')}, else join or log in again"
             )
-        return AuthenticationError(f"What answers at {where} is not the driver of this mesh: {reason}")
+        return AuthenticationError(f"What answers at {address} is not the driver of this mesh: {reason}")
     if isinstance(error, ssl.SSLError):
         if "ALERT" in str(error.reason or error).upper():
             return AuthenticationError(
-                f"The driver at {where} turned this machine's certificate away ({error.reason}): it is expired, "
+                f"The driver at {address} turned this machine's certificate away ({error.reason}): it is expired, "
                 "revoked or of another mesh; join or log in again with a new token"
             )
-        return DriverUnreachable(f"What answers at {where} speaks no TLS ({error.reason}): is it the driver's port?")
+        return DriverUnreachable(f"What answers at {address} speaks no TLS ({error.reason}): is it the driver's port?")
     if isinstance(error, ConnectionRefusedError):
-        return DriverUnreachable(f"Nobody listens at {where}: is the driver up (`mesh up`) and the port right?")
+        return DriverUnreachable(f"Nobody listens at {address}: is the driver up (`mesh up`) and the port right?")
     if isinstance(error, socket.gaierror):
         return DriverUnreachable(f"The name {host!r} cannot be resolved ({error.strerror}): give an address or fix DNS")
     if isinstance(error, TimeoutError):
         return DriverUnreachable(
-            f"No answer from {where} within {TIMEOUT:g} s: is it up, and does a firewall block it?"
+            f"No answer from {address} within {REQUEST_TIMEOUT:g} s: is it up, and does a firewall block it?"
         )
-    return DriverUnreachable(f"The driver at {where} cannot be reached: {error}")
+    return DriverUnreachable(f"The driver at {address} cannot be reached: {error}")
 
 
-def _connected(host: str, port: int, context: ssl.SSLContext, timeout: float) -> http.client.HTTPSConnection:
+def _open_connection(host: str, port: int, context: ssl.SSLContext, timeout: float) -> http.client.HTTPSConnection:
     connection = http.client.HTTPSConnection(host, port, context=context, timeout=timeout)
     try:
         connection.connect()
     except OSError as error:
         connection.close()
-        raise explain(error, host, port) from None
+        raise translate_connection_error(error, host, port) from None
     return connection
 
 
-def _exchange(connection: http.client.HTTPSConnection, method: str, path: str, body: Any = None) -> Any:
+def _request(connection: http.client.HTTPSConnection, method: str, path: str, body: Any = None) -> Any:
     """Ask once on a connection that was just made, and close it."""
     host, port = connection.host, connection.port
     try:
         data = None if body is None else json.dumps(body).encode()
-        connection.request(method, _quoted(path), data, {"content-type": "application/json"})
+        connection.request(method, _quote_path(path), data, {"content-type": "application/json"})
         response = connection.getresponse()
         text = response.read()
     except (OSError, http.client.HTTPException) as error:
         if isinstance(error, http.client.HTTPException):
             raise DriverUnreachable(f"What answers at {host}:{port} is no driver: {error!r}") from None
-        raise explain(error, host, port) from None
+        raise translate_connection_error(error, host, port) from None
     finally:
         connection.close()
-    return _answer(response.status, text, f"{host}:{port}")
+    return _parse_response(response.status, text, f"{host}:{port}")
 
 
-def _quoted(path: str) -> str:
+def _quote_path(path: str) -> str:
     """Return a path and query as they may travel: people type names with blanks and letters of their own."""
     return quote(path, safe="/?&=:,%~+")
 
 
-def _answer(status: int, text: bytes, where: str) -> Any:
+def _parse_response(status: int, text: bytes, address: str) -> Any:
     try:
-        found = json.loads(text) if text else None
+        payload = json.loads(text) if text else None
     except ValueError:
-        raise DriverUnreachable(f"What answers at {where} is no driver: its answer is not JSON") from None
+        raise DriverUnreachable(f"What answers at {address} is no driver: its answer is not JSON") from None
     if status >= 400:
-        said = found.get("error") if isinstance(found, dict) else None
+        detail = payload.get("error") if isinstance(payload, dict) else None
         kind = AuthenticationError if status == 401 else None
-        message = said or f"The driver at {where} answered with status {status}"
+        message = detail or f"The driver at {address} answered with status {status}"
         raise kind(message) if kind else Refused(message, status)
-    return found
+    return payload
 
 
 # ---------------------------------------------------------------- enrolment
 
 
-def pinned_authority(host: str, port: int, pin: str) -> bytes:
+def fetch_pinned_ca(host: str, port: int, pin: str) -> bytes:
     """Fetch the CA certificate that the driver shows and return it in PEM if it is the one that `pin` names.
 
     Nothing secret is sent before this check has passed.
@@ -208,14 +208,14 @@ def pinned_authority(host: str, port: int, pin: str) -> bytes:
     context.verify_mode = ssl.CERT_NONE
     try:
         with (
-            socket.create_connection((host, port), timeout=TIMEOUT) as plain,
-            context.wrap_socket(plain) as secured,
+            socket.create_connection((host, port), timeout=REQUEST_TIMEOUT) as tcp_socket,
+            context.wrap_socket(tcp_socket) as tls_socket,
         ):
-            chain = _shown_chain(secured)
+            chain = _peer_chain(tls_socket)
     except OSError as error:
-        raise explain(error, host, port) from None
-    for shown in chain:
-        certificate = x509.load_der_x509_certificate(shown)
+        raise translate_connection_error(error, host, port) from None
+    for entry in chain:
+        certificate = x509.load_der_x509_certificate(entry)
         if hmac.compare_digest(fingerprint(certificate), pin.lower()):
             return certificate_pem(certificate)
     raise AuthenticationError(
@@ -224,16 +224,16 @@ def pinned_authority(host: str, port: int, pin: str) -> bytes:
     )
 
 
-def _shown_chain(secured: ssl.SSLSocket) -> list[bytes]:
+def _peer_chain(tls_socket: ssl.SSLSocket) -> list[bytes]:
     """Return the certificates that the other end sent, in DER."""
-    if hasattr(secured, "get_unverified_chain"):
-        return [bytes(shown) for shown in secured.get_unverified_chain()]
+    if hasattr(tls_socket, "get_unverified_chain"):
+        return [bytes(entry) for entry in tls_socket.get_unverified_chain()]
     # Python 3.11 and 3.12 have the method on the inner object only.
-    inner: Any = secured._sslobj  # type: ignore[attr-defined]
-    return [ssl.PEM_cert_to_DER_cert(shown.public_bytes()) for shown in inner.get_unverified_chain()]
+    inner: Any = tls_socket._sslobj  # type: ignore[attr-defined]
+    return [ssl.PEM_cert_to_DER_cert(entry.public_bytes()) for entry in inner.get_unverified_chain()]
 
 
-def enrol(address: str, pin: str, token: str, folder: Path, name: str = "", roles: Iterable[Role] = ()) -> Identity:
+def enroll(address: str, pin: str, token: str, directory: Path, name: str = "", roles: Iterable[Role] = ()) -> Identity:
     """Trade a one-time token for a certificate and store the identity in `folder`.
 
     The token decides the role; `name` is a node's wish, a user's name comes with the token. With `roles`, a token for
@@ -242,21 +242,21 @@ def enrol(address: str, pin: str, token: str, folder: Path, name: str = "", role
     Raises:
         DriverError: unreachable, not the pinned mesh, or refused with the driver's reason.
     """
-    host, port = host_and_port(address)
-    authority = pinned_authority(host, port, pin)
-    key = new_key()
-    context = MeshContext.for_enrolment(authority)
+    host, port = parse_address(address)
+    ca_pem = fetch_pinned_ca(host, port, pin)
+    key = generate_key()
+    context = MeshSSLContext.for_enrollment(ca_pem)
     body = {
         "token": token,
         "name": name,
         "roles": list(roles),
-        "request": new_request(key, name or "computemesh").decode(),
+        "request": create_csr(key, name or "computemesh").decode(),
         "time": time.time(),
-        "versions": asdict(own_versions()),
+        "versions": asdict(local_versions()),
     }
-    answer = _exchange(_connected(host, port, context, TIMEOUT), "POST", "/v1/enroll", body)
-    identity = Identity(folder, Role(answer["role"]), answer["name"], f"{host}:{port}")
-    save_identity(identity, authority, answer["certificate"].encode(), key_pem(key))
+    response = _request(_open_connection(host, port, context, REQUEST_TIMEOUT), "POST", "/v1/enroll", body)
+    identity = Identity(directory, Role(response["role"]), response["name"], f"{host}:{port}")
+    save_identity(identity, ca_pem, response["certificate"].encode(), key_pem(key))
     return identity
 
 
@@ -268,16 +268,16 @@ def renew(identity: Identity) -> Identity:
     Raises:
         DriverError: unreachable or refused.
     """
-    before = identity.certificate.read_bytes()
-    with held(identity.folder / "renewal.lock", wait=True):
-        if identity.certificate.read_bytes() != before:
+    old_certificate = identity.certificate.read_bytes()
+    with held(identity.directory / "renewal.lock", wait=True):
+        if identity.certificate.read_bytes() != old_certificate:
             return identity
-        key = new_key()
-        body = {"request": new_request(key, identity.name).decode()}
+        key = generate_key()
+        body = {"request": create_csr(key, identity.name).decode()}
         client = DriverClient(identity)
-        answer = client.post("/v1/renew", body)
+        response = client.post("/v1/renew", body)
         identity = client.identity
-        save_identity(identity, identity.authority.read_bytes(), answer["certificate"].encode(), key_pem(key))
+        save_identity(identity, identity.authority.read_bytes(), response["certificate"].encode(), key_pem(key))
     return identity
 
 
@@ -290,78 +290,80 @@ class DriverClient:
     A driver that cannot be reached where it was is looked for once (`search`), and `identity` then says where it is.
     """
 
-    def __init__(self, identity: Identity, timeout: float = TIMEOUT, search: bool = True) -> None:
-        self.identity = whereabouts.newest(identity) if search else identity
-        self._timeout, self._search = timeout, search
+    def __init__(self, identity: Identity, timeout: float = REQUEST_TIMEOUT, rediscover: bool = True) -> None:
+        self.identity = whereabouts.newest(identity) if rediscover else identity
+        self._timeout, self._rediscover = timeout, rediscover
 
     def _connect(self, timeout: float | None) -> http.client.HTTPSConnection:
         try:
-            return self._connect_there(timeout)
+            return self._connect_directly(timeout)
         except (DriverUnreachable, AuthenticationError):
-            found = whereabouts.find_moved(self.identity) if self._search else None
-            if found is None:
+            result = whereabouts.rediscover_driver(self.identity) if self._rediscover else None
+            if result is None:
                 raise
-            self.identity = found
-            return self._connect_there(timeout)
+            self.identity = result
+            return self._connect_directly(timeout)
 
-    def _connect_there(self, timeout: float | None) -> http.client.HTTPSConnection:
+    def _connect_directly(self, timeout: float | None) -> http.client.HTTPSConnection:
         # The context is made afresh each time, so that a renewed certificate is used; it costs less than a millisecond.
         context = self.identity.client_context((Role.DRIVER,))
-        return _connected(*host_and_port(self.identity.driver), context, self._timeout if timeout is None else timeout)
+        return _open_connection(
+            *parse_address(self.identity.driver), context, self._timeout if timeout is None else timeout
+        )
 
     def get(self, path: str) -> Any:
         """Return the JSON answer to a GET."""
-        return _exchange(self._connect(None), "GET", path)
+        return _request(self._connect(None), "GET", path)
 
     def post(self, path: str, body: Mapping[str, Any] | None = None, timeout: float | None = None) -> Any:
         """Return the JSON answer to a POST of a JSON body."""
-        return _exchange(self._connect(timeout), "POST", path, body or {})
+        return _request(self._connect(timeout), "POST", path, body or {})
 
     def delete(self, path: str) -> Any:
         """Return the JSON answer to a DELETE."""
-        return _exchange(self._connect(None), "DELETE", path)
+        return _request(self._connect(None), "DELETE", path)
 
-    def status(self) -> Status:
+    def status(self) -> DriverStatus:
         """Return where the scheduler is and which versions the mesh runs."""
         from computemesh.protocol.control import typed
 
-        return typed(self.get("/v1/status"), Status)
+        return typed(self.get("/v1/status"), DriverStatus)
 
     def nodes(self) -> tuple[dict[str, Any], ...]:
         """Return all nodes as plain data: the fields of `Node` plus ``score`` and ``gates`` (words)."""
         return tuple(self.get("/v1/nodes"))
 
-    def why(self, key: str) -> dict[str, Any]:
+    def explain_placement(self, key: str) -> dict[str, Any]:
         """Return the scheduler's explanation of where the task `key` runs, or why nowhere."""
-        found: dict[str, Any] = self.post("/v1/why", {"key": key})
-        return found
+        result: dict[str, Any] = self.post("/v1/why", {"key": key})
+        return result
 
     def sign_in_url(self) -> str:
         """Return a new dashboard URL that signs one browser in, once and within ten minutes."""
         return str(self.post("/v1/browser")["address"])
 
-    def follow(self, path: str) -> Iterator[dict[str, Any]]:
+    def stream(self, path: str) -> Iterator[dict[str, Any]]:
         """Yield JSON documents, one a line, for as long as the driver sends them."""
         connection = self._connect(None)
         if connection.sock is not None:
             connection.sock.settimeout(None)
         host, port = connection.host, connection.port
         try:
-            connection.request("GET", _quoted(path))
+            connection.request("GET", _quote_path(path))
             response = connection.getresponse()
             if response.status >= 400:
-                _answer(response.status, response.read(), f"{host}:{port}")
+                _parse_response(response.status, response.read(), f"{host}:{port}")
             while line := response.readline():
                 if line.strip():
                     yield json.loads(line)
             raise DriverUnreachable(f"The driver at {host}:{port} has stopped, or ended this connection")
         except OSError as error:
-            raise explain(error, host, port) from None
+            raise translate_connection_error(error, host, port) from None
         finally:
             connection.close()
 
 
-def moved(identity: Identity, address: str) -> Identity:
+def with_driver_address(identity: Identity, address: str) -> Identity:
     """Return `identity` pointing at another address of the same driver."""
-    host, port = host_and_port(address)
+    host, port = parse_address(address)
     return replace(identity, driver=f"{host}:{port}")

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from computemesh.exceptions import ConfigurationError, DriverError, DriverUnreachable
 from computemesh.security.certificates import fingerprint
-from computemesh.security.credentials import Identity, save_about
+from computemesh.security.credentials import Identity, save_identity_metadata
 
 logger = logging.getLogger("computemesh")
 
@@ -35,29 +35,29 @@ _missed: dict[Path, float] = {}
 
 def newest(identity: Identity) -> Identity:
     """Return `identity` pointing at where this process has found its driver since it was read."""
-    address = _moved.get((identity.folder, identity.driver))
+    address = _moved.get((identity.directory, identity.driver))
     return identity if address is None else _pointing(identity, address)
 
 
-def find_moved(identity: Identity) -> Identity | None:
+def rediscover_driver(identity: Identity) -> Identity | None:
     """Return `identity`, in memory and on the disk, pointing at where its driver is now; None when it is not found.
 
     Blocks for up to a few seconds. A driver on this very machine does not move, and a task's borrowed identity is not
     its to change.
     """
     now = time.monotonic()
-    if identity.delegated or _is_here(identity.driver) or now < _missed.get(identity.folder, now):
+    if identity.delegated or _is_here(identity.driver) or now < _missed.get(identity.directory, now):
         return None
     found = first_of_this_mesh(identity, nearby(identity), proves_itself)
     if found is None:
-        _missed[identity.folder] = time.monotonic() + AGAIN_SECONDS
+        _missed[identity.directory] = time.monotonic() + AGAIN_SECONDS
         return None
     logger.warning("The driver has moved from %s to %s", identity.driver, found)
-    _moved[identity.folder, identity.driver] = found
-    _moved.pop((identity.folder, found), None)
+    _moved[identity.directory, identity.driver] = found
+    _moved.pop((identity.directory, found), None)
     pointing = _pointing(identity, found)
     with suppress(OSError):
-        save_about(pointing)
+        save_identity_metadata(pointing)
     return pointing
 
 
@@ -77,25 +77,25 @@ def nearby(identity: Identity) -> Iterator[str]:
     """Yield where the driver may be: who says so now, and then where it was."""
     from cryptography import x509
 
-    from computemesh.net.api_client import host_and_port
-    from computemesh.net.enrollment import announced_drivers, marked_peers, tailscale_status
+    from computemesh.net.api_client import parse_address
+    from computemesh.net.enrollment import marked_peers, mdns_drivers, tailscale_status
 
     with suppress(DriverUnreachable):
         pin = fingerprint(x509.load_pem_x509_certificate(identity.authority.read_bytes()))
-        yield from announced_drivers(pin, LISTEN_SECONDS)
+        yield from mdns_drivers(pin, LISTEN_SECONDS)
     if shutil.which("tailscale"):
         with suppress(ConfigurationError):
             # Not whoever has that port open: when a driver is down, all its nodes look for it at once.
-            yield from marked_peers(tailscale_status(), host_and_port(identity.driver)[1])
-    yield from identity.earlier
+            yield from marked_peers(tailscale_status(), parse_address(identity.driver)[1])
+    yield from identity.previous_addresses
 
 
 def proves_itself(identity: Identity, address: str) -> bool:
     """Return whether a driver of this mesh answers at `address`."""
-    from computemesh.net.api_client import DriverClient, moved
+    from computemesh.net.api_client import DriverClient, with_driver_address
 
     try:
-        DriverClient(moved(identity, address), ANSWER_SECONDS, search=False).status()
+        DriverClient(with_driver_address(identity, address), ANSWER_SECONDS, rediscover=False).status()
     except DriverError as error:
         logger.info("what answers at %s is not this mesh's driver: %s", address, error)
         return False
@@ -103,14 +103,14 @@ def proves_itself(identity: Identity, address: str) -> bool:
 
 
 def _pointing(identity: Identity, address: str) -> Identity:
-    earlier = [known for known in (identity.driver, *identity.earlier) if known != address]
-    return replace(identity, driver=address, earlier=tuple(earlier[:KEPT_ADDRESSES]))
+    earlier = [known for known in (identity.driver, *identity.previous_addresses) if known != address]
+    return replace(identity, driver=address, previous_addresses=tuple(earlier[:KEPT_ADDRESSES]))
 
 
 def _is_here(address: str) -> bool:
-    from computemesh.net.api_client import host_and_port
+    from computemesh.net.api_client import parse_address
 
-    host, _ = host_and_port(address)
+    host, _ = parse_address(address)
     with suppress(ValueError):
         return ipaddress.ip_address(host).is_loopback
     return host == "localhost"
@@ -121,14 +121,14 @@ def _is_here(address: str) -> bool:
 # alone, which the joining machine compares before it sends its token; and what is alive is learned from beats.
 
 
-SERVICE = "_computemesh._tcp.local."
+SERVICE_TYPE = "_computemesh._tcp.local."
 FORMAT = "1"
 PREFIX = 8
 """Digits of the pin that are announced: enough to tell meshes apart."""
 
 
 @dataclass(frozen=True, slots=True)
-class Announced:
+class Announcement:
     """One driver, as it announces itself."""
 
     addresses: tuple[str, ...]
@@ -136,7 +136,7 @@ class Announced:
     properties: Mapping[str, str]
 
 
-def properties_of(pin: str) -> dict[str, str]:
+def announcement_properties(pin: str) -> dict[str, str]:
     """Return what is announced of a driver whose CA has this pin, ``sha256:…``."""
     return {"v": FORMAT, "mesh": short(pin), "role": "driver"}
 
@@ -146,7 +146,7 @@ def short(pin: str) -> str:
     return pin.removeprefix("sha256:")[:PREFIX]
 
 
-def addresses_of(found: Iterable[Announced], pin: str) -> list[str]:
+def matching_addresses(found: Iterable[Announcement], pin: str) -> list[str]:
     """Return the addresses ``host:port`` of the drivers that say that they are of the mesh of `pin`, in order."""
     addresses: list[str] = []
     for driver in found:

@@ -15,21 +15,21 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from computemesh.exceptions import AuthenticationError, ConfigurationError, DriverUnreachable
-from computemesh.net.api_client import DEFAULT_PORT, host_and_port
-from computemesh.net.discovery import SERVICE, Announced, addresses_of
+from computemesh.net.api_client import DEFAULT_PORT, parse_address
+from computemesh.net.discovery import SERVICE_TYPE, Announcement, matching_addresses
 
-Answer = TypeVar("Answer")
-LISTEN_SECONDS = 5.0
+T = TypeVar("Answer")
+MDNS_TIMEOUT = 5.0
 """How long announcements are listened for; one that is there is heard within a tenth of a second."""
-SETTLE_SECONDS = 0.3
+MDNS_GRACE_PERIOD = 0.3
 """How long further ones are waited for after the first that fits."""
-TAG, HOST_NAMES = "tag:mesh-driver", ("mesh-driver", "computemesh-driver")
+DRIVER_TAG, DRIVER_HOSTNAMES = "tag:mesh-driver", ("mesh-driver", "computemesh-driver")
 """How Tailscale's administrator marks the driver: by this tag, else by one of these host names."""
-PROBE_SECONDS, PROBES = 2.0, 64
+PROBE_TIMEOUT, MAX_CONCURRENT_PROBES = 2.0, 64
 """How long a peer may take to accept a connection, and how many are tried at once."""
 
 
-def announced_drivers(pin: str, seconds: float = LISTEN_SECONDS, interfaces: Sequence[str] | None = None) -> list[str]:
+def mdns_drivers(pin: str, timeout: float = MDNS_TIMEOUT, interfaces: Sequence[str] | None = None) -> list[str]:
     """Return the addresses of drivers of the mesh of `pin` that announce themselves here.
 
     Raises:
@@ -37,18 +37,20 @@ def announced_drivers(pin: str, seconds: float = LISTEN_SECONDS, interfaces: Seq
     """
     from zeroconf import InterfaceChoice, ServiceBrowser, ServiceListener, Zeroconf
 
-    found: list[Announced] = []
-    fits = threading.Event()
+    announcements: list[Announcement] = []
+    matched = threading.Event()
 
     class Listener(ServiceListener):
         def add_service(self, zc: Zeroconf, type_: str, name: str) -> None:
             info = zc.get_service_info(type_, name, 2000)
             if info is None or info.port is None:
                 return
-            said = {key.decode(): (value or b"").decode(errors="replace") for key, value in info.properties.items()}
-            found.append(Announced(tuple(info.parsed_addresses()), info.port, said))
-            if addresses_of(found, pin):
-                fits.set()
+            properties = {
+                key.decode(): (value or b"").decode(errors="replace") for key, value in info.properties.items()
+            }
+            announcements.append(Announcement(tuple(info.parsed_addresses()), info.port, properties))
+            if matching_addresses(announcements, pin):
+                matched.set()
 
         def update_service(self, zc: Zeroconf, type_: str, name: str) -> None:
             self.add_service(zc, type_, name)
@@ -61,12 +63,12 @@ def announced_drivers(pin: str, seconds: float = LISTEN_SECONDS, interfaces: Seq
     except OSError as error:
         raise DriverUnreachable(f"This machine cannot listen for announcements: {error}") from None
     try:
-        ServiceBrowser(zeroconf, SERVICE, Listener())
-        if fits.wait(seconds):
-            threading.Event().wait(SETTLE_SECONDS)
+        ServiceBrowser(zeroconf, SERVICE_TYPE, Listener())
+        if matched.wait(timeout):
+            threading.Event().wait(MDNS_GRACE_PERIOD)
     finally:
         zeroconf.close()
-    return addresses_of(found, pin)
+    return matching_addresses(announcements, pin)
 
 
 def tailscale_status() -> dict[str, Any]:
@@ -77,8 +79,8 @@ def tailscale_status() -> dict[str, Any]:
     """
     try:
         command = [shutil.which("tailscale") or "tailscale", "status", "--json"]
-        ran = subprocess.run(command, capture_output=True, encoding="utf-8", check=False, timeout=10)
-        status: dict[str, Any] = json.loads(ran.stdout)
+        process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False, timeout=10)
+        status: dict[str, Any] = json.loads(process.stdout)
     except FileNotFoundError:
         raise ConfigurationError("Tailscale is not installed here: install it, then `tailscale up`") from None
     except (OSError, ValueError, subprocess.SubprocessError) as error:
@@ -95,22 +97,24 @@ def tailscale_drivers(status: Mapping[str, Any], port: int = DEFAULT_PORT) -> It
     """
     marked = marked_peers(status, port)
     yield from marked
-    yield from listening(address for peer in _peers(status) for address in _first(peer, port) if address not in marked)
+    yield from _filter_listening(
+        address for peer in _online_peers(status) for address in _first_address(peer, port) if address not in marked
+    )
 
 
 def marked_peers(status: Mapping[str, Any], port: int = DEFAULT_PORT) -> list[str]:
     """Return the addresses of peers that are marked as the driver, those with the tag first."""
     tagged: list[str] = []
     named: list[str] = []
-    for peer in _peers(status):
-        if TAG in (peer.get("Tags") or ()):
-            tagged += _first(peer, port)
-        elif str(peer.get("HostName", "")).lower().startswith(HOST_NAMES):
-            named += _first(peer, port)
+    for peer in _online_peers(status):
+        if DRIVER_TAG in (peer.get("Tags") or ()):
+            tagged += _first_address(peer, port)
+        elif str(peer.get("HostName", "")).lower().startswith(DRIVER_HOSTNAMES):
+            named += _first_address(peer, port)
     return tagged + named
 
 
-def _peers(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+def _online_peers(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Return the peers that can be asked.
 
     The fields are ipnstate.Status and PeerStatus of Tailscale; ``Peer``, ``Tags`` and ``TailscaleIPs`` may be absent or
@@ -120,26 +124,30 @@ def _peers(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     return [peer for peer in peers if peer.get("Online") and not peer.get("Expired") and not peer.get("ShareeNode")]
 
 
-def _first(peer: Mapping[str, Any], port: int) -> list[str]:
-    return [_with_port(address, port) for address in peer.get("TailscaleIPs") or ()][:1]
+def _first_address(peer: Mapping[str, Any], port: int) -> list[str]:
+    return [format_address(address, port) for address in peer.get("TailscaleIPs") or ()][:1]
 
 
-def listening(addresses: Iterable[str], seconds: float = PROBE_SECONDS) -> list[str]:
+def _filter_listening(addresses: Iterable[str], timeout: float = PROBE_TIMEOUT) -> list[str]:
     """Return those addresses at which somebody takes a connection; nothing is sent, and all are tried at once."""
 
-    def answers(address: str) -> bool:
+    def is_listening(address: str) -> bool:
         try:
-            with socket.create_connection(host_and_port(address), timeout=seconds):
+            with socket.create_connection(parse_address(address), timeout=timeout):
                 return True
         except OSError:
             return False
 
-    tried = list(addresses)
-    with ThreadPoolExecutor(PROBES, thread_name_prefix="probe") as pool:
-        return [address for address, there in zip(tried, pool.map(answers, tried), strict=True) if there]
+    candidates = list(addresses)
+    with ThreadPoolExecutor(MAX_CONCURRENT_PROBES, thread_name_prefix="probe") as pool:
+        return [
+            address
+            for address, listening in zip(candidates, pool.map(is_listening, candidates), strict=True)
+            if listening
+        ]
 
 
-def own_tailscale_address(status: Mapping[str, Any]) -> str:
+def local_tailscale_address(status: Mapping[str, Any]) -> str:
     """Return this machine's own address in Tailscale's network.
 
     Raises:
@@ -151,7 +159,7 @@ def own_tailscale_address(status: Mapping[str, Any]) -> str:
     return str(addresses[0])
 
 
-def own_tailscale_name(status: Mapping[str, Any]) -> str:
+def local_tailscale_name(status: Mapping[str, Any]) -> str:
     """Return the name under which Tailscale's peers find this machine (MagicDNS); empty where they use none."""
     if not (status.get("CurrentTailnet") or {}).get("MagicDNSEnabled"):
         return ""
@@ -169,23 +177,23 @@ def tailscale_tags(status: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
     }
 
 
-def _with_port(host: str, port: int) -> str:
+def format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def first_that_answers(addresses: Iterable[str], ask: Callable[[str], Answer], what: str) -> Answer:
+def try_candidates(addresses: Iterable[str], request: Callable[[str], T], source: str) -> T:
     """Return what the first candidate answers that can be asked and is of this mesh; others are passed over.
 
     Raises:
         DriverUnreachable, AuthenticationError: none was; what was wrong with the last.
         Refused: the driver said no.
     """
-    last: Exception | None = None
+    last_error: Exception | None = None
     for address in addresses:
         try:
-            return ask(address)
+            return request(address)
         except (DriverUnreachable, AuthenticationError) as error:
-            last = error
-    if last is not None:
-        raise last
-    raise DriverUnreachable(f"No driver of this mesh {what}: give its address, as `mesh join HOST[:PORT] …`")
+            last_error = error
+    if last_error is not None:
+        raise last_error
+    raise DriverUnreachable(f"No driver of this mesh {source}: give its address, as `mesh join HOST[:PORT] …`")

@@ -14,7 +14,7 @@ from computemesh.models.node import Card
 
 PORT = 9
 """Of the discard service; the card looks at no port."""
-COPIES = 3
+PACKET_COUNT = 3
 """Nobody answers a packet, and nobody sends a lost one again."""
 _MAC = re.compile(r"(?:[0-9a-f]{2}:){5}[0-9a-f]{2}")
 
@@ -30,19 +30,19 @@ def magic_packet(mac: str) -> bytes:
     return b"\xff" * 6 + 16 * bytes.fromhex(mac.replace(":", ""))
 
 
-def broadcast_of(card: Card) -> str:
+def broadcast_address(interface: Card) -> str:
     """Return the address that reaches every machine on a card's network."""
-    return str(ipaddress.IPv4Network(card.network).broadcast_address)
+    return str(ipaddress.IPv4Network(interface.network).broadcast_address)
 
 
-def send(card: Card) -> None:
+def send(interface: Card) -> None:
     """Send the packet for `card` to its network.
 
     Raises:
         OSError: this machine has no way there.
     """
-    packet = magic_packet(card.mac)
+    packet = magic_packet(interface.mac)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
         sender.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
-        for _ in range(COPIES):
-            sender.sendto(packet, (broadcast_of(card), PORT))
+        for _ in range(PACKET_COUNT):
+            sender.sendto(packet, (broadcast_address(interface), PORT))

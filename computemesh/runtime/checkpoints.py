@@ -18,11 +18,11 @@ EXTENSION = "mesh-checkpoints"
 """Under which name a Dask worker has what keeps checkpoints, and what it says of them in its heartbeat."""
 
 
-LAST_ORDER = -1
+FINAL_SEQUENCE_NUMBER = -1
 """The number of the order to keep nothing of a task any more; others count from 1."""
 
 
-class Keeper(Protocol):
+class CheckpointBackend(Protocol):
     """What the node does for the checkpoints of one execution of a task."""
 
     spent: float | None
@@ -46,23 +46,23 @@ class Keeper(Protocol):
         """Tell why the task has to do without checkpoints: beside its progress somebody may read it."""
 
 
-_process_keeper: Keeper | None = None
-_process = 0
+_process_backend: CheckpointBackend | None = None
+_backend_pid = 0
 """Which process it is the keeper of: one that the task has forked would speak in between."""
 
 
-def install(keeper: Keeper | None) -> None:
+def install(backend: CheckpointBackend | None) -> None:
     """Make `keeper` the one of this process; a capsule does so before each task."""
-    global _process_keeper, _process  # one process runs one task; that is what a capsule is
-    _process_keeper, _process = keeper, os.getpid()
+    global _process_backend, _backend_pid  # one process runs one task; that is what a capsule is
+    _process_backend, _backend_pid = backend, os.getpid()
 
 
-def current() -> Keeper | None:
+def current() -> CheckpointBackend | None:
     """Return the keeper of the task that calls; None where nothing is kept: outside tasks, or on a foreign worker."""
-    if _process_keeper is not None:
+    if _process_backend is not None:
         # Threads and processes that a task has started have an order of their own: they keep nothing.
-        alone = threading.current_thread() is threading.main_thread() and os.getpid() == _process
-        return _process_keeper if alone else None
+        is_main = threading.current_thread() is threading.main_thread() and os.getpid() == _backend_pid
+        return _process_backend if is_main else None
     if "distributed.worker" not in sys.modules:
         return None
     from distributed import get_worker
@@ -70,13 +70,13 @@ def current() -> Keeper | None:
     try:
         worker: Any = get_worker()
         extension = worker.extensions.get(EXTENSION)
-        found: Keeper | None = extension.of_thread() if extension is not None else None
+        backend: CheckpointBackend | None = extension.of_thread() if extension is not None else None
     except ValueError:
         return None
-    return found
+    return backend
 
 
-def how_far(done: float, total: float, note: str = "") -> str:
+def format_progress(done: float, total: float, note: str = "") -> str:
     """Return progress in words, such as ``65 of 100 (65 %)``; `total` is 0 where nobody knows."""
     text = f"{done:g} done" if total <= 0 else f"{done:g} of {total:g} ({min(100, 100 * done / total):.0f} %)"
     return f"{text}; {note}" if note else text

@@ -104,7 +104,7 @@ def _start_methods() -> dict[int, str]:
     """Return the start method of each `multiprocessing` child by process ID."""
     # active_children() would reap processes, which races with join() in the task's thread.
     handles = [child._popen for child in list(vars(multiprocessing.process)["_children"])]
-    return {each.pid: getattr(each, "method", "") for each in handles if each and each.returncode is None}
+    return {handle.pid: getattr(handle, "method", "") for handle in handles if handle and handle.returncode is None}
 
 
 def _reduce(_pickler: ForkingPickler, value: object) -> Any:

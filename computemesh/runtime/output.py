@@ -15,7 +15,7 @@ Emitter = Callable[[str, Mapping[str, Any]], None]
 _process_emitter: Emitter | None = None
 
 
-def topic_of(client: str) -> str:
+def output_topic(client: str) -> str:
     """Return the topic of the event stream on which the notebook with this Dask client hears of its tasks."""
     return f"mesh-output-{client}"
 
@@ -26,7 +26,7 @@ def install(emitter: Emitter | None) -> None:
     _process_emitter = emitter
 
 
-def current() -> Emitter:
+def current_emitter() -> Emitter:
     """Return the emitter of the task that calls; unlike `emit` it may then be used from any thread.
 
     Raises:
@@ -49,7 +49,7 @@ def emit(topic: str, message: Mapping[str, Any]) -> None:
     Raises:
         RuntimeError: called outside a task.
     """
-    current()(topic, message)
+    current_emitter()(topic, message)
 
 
 # What functions print as tasks: the end of it stays on their worker, which the scheduler asks when somebody looks.  A
@@ -57,26 +57,26 @@ def emit(topic: str, message: Mapping[str, Any]) -> None:
 # text travels only while its page is open. What a cell prints goes to its notebook (`output`) and is none of this.
 
 
-TOPIC = "mesh-printed"
+TASK_LOG_TOPIC = "mesh-printed"
 """Topic of Dask's events under which workers say it: a scheduler without the plugin merely logs them."""
-CHARACTERS = 20_000
+MAX_LOG_CHARACTERS = 20_000
 """Of what one execution has printed, the last, that are kept and shown."""
 
 
-def told(key: Hashable, run: int) -> dict[str, Any]:
+def make_log_event(key: Hashable, run: int) -> dict[str, Any]:
     """Return a worker's message of `TOPIC`: `run`, Dask's number of an execution of `key`, has begun to print."""
     return {"key": key, "run": run}
 
 
-def heard(message: Any) -> tuple[Any, int] | None:
+def parse_log_event(message: Any) -> tuple[Any, int] | None:
     """Read such a message; None: it is none. Any client of the scheduler can log events."""
     if not isinstance(message, Mapping):
         return None
     key, run = message.get("key"), message.get("run")
-    return (key, run) if _is_key(key) and isinstance(run, int) else None
+    return (key, run) if _is_hashable(key) and isinstance(run, int) else None
 
 
-def _is_key(key: Any) -> bool:
+def _is_hashable(key: Any) -> bool:
     try:
         hash(key)
     except TypeError:  # a tuple that holds a list

@@ -19,21 +19,21 @@ SIGNALS = tuple(
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class SavedProcessState:
     """Working folder, environment, file mask, signal handlers and threads of this process when it was made."""
 
-    folder: str = field(default_factory=lambda: str(Path.cwd()))
+    cwd: str = field(default_factory=lambda: str(Path.cwd()))
     environment: dict[str, str] = field(default_factory=lambda: dict(os.environ))
     raw_environment: dict[Any, Any] = field(default_factory=lambda: dict(_raw_environment()))
-    threads: int = field(default_factory=lambda: _strangers())
-    mask: int = field(default_factory=lambda: _file_mask())
+    threads: int = field(default_factory=lambda: _count_user_threads())
+    umask: int = field(default_factory=lambda: _get_umask())
     handlers: dict[int, Any] = field(default_factory=lambda: {number: signal.getsignal(number) for number in SIGNALS})
 
     def restore(self) -> None:
         """Undo what a task did to the folder, the environment, the file mask and the handlers of signals."""
         with contextlib.suppress(OSError):
-            os.chdir(self.folder)
-        os.umask(self.mask)
+            os.chdir(self.cwd)
+        os.umask(self.umask)
         if threading.current_thread() is threading.main_thread():
             signal.setitimer(signal.ITIMER_REAL, 0)
             for number, handler in self.handlers.items():
@@ -43,9 +43,9 @@ class Surroundings:
             os.environ.clear()
             os.environ.update(self.environment)
 
-    def clean(self) -> bool:
+    def is_clean(self) -> bool:
         """Return whether no thread and no child process has been left behind."""
-        if _strangers() > self.threads:
+        if _count_user_threads() > self.threads:
             return False
         if not hasattr(os, "waitid"):  # macOS before Python 3.13
             import psutil
@@ -60,20 +60,20 @@ class Surroundings:
 
 def _raw_environment() -> dict[Any, Any]:
     """Return the environment as Python keeps it: to compare it in words takes as long as a short task."""
-    kept: dict[Any, Any] = vars(os.environ)["_data"]
-    return kept
+    data: dict[Any, Any] = vars(os.environ)["_data"]
+    return data
 
 
-def _file_mask() -> int:
+def _get_umask() -> int:
     """Return the mask of new files' rights, which can only be read by changing it."""
     mask = os.umask(0o077)
     os.umask(mask)
     return mask
 
 
-OWN = "computemesh-"
+INTERNAL_THREAD_PREFIX = "computemesh-"
 """How our own threads are called that may outlive a task by a moment."""
 
 
-def _strangers() -> int:
-    return sum(not thread.name.startswith(OWN) for thread in threading.enumerate())
+def _count_user_threads() -> int:
+    return sum(not thread.name.startswith(INTERNAL_THREAD_PREFIX) for thread in threading.enumerate())

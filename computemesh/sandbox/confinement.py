@@ -10,12 +10,11 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.sandbox import landlock
-from computemesh.sandbox import seccomp as system_calls
+from computemesh.sandbox import landlock, seccomp
 
 _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 4, 38
 _CAPABILITY_VERSION = 0x20080522
-GRAPHICS = ("video", "render")
+GPU_GROUPS = ("video", "render")
 """Groups of the devices that GPUs are used through."""
 
 
@@ -30,73 +29,77 @@ class Confinement:
     """Whether the worker's files are held back by Landlock; a capsule's are wherever the kernel has it."""
     readable: tuple[str, ...] = ()
     writable: tuple[str, ...] = ()
-    usable: tuple[str, ...] = ()
+    devices: tuple[str, ...] = ()
     """Devices and /proc: may be read and written, nothing made or removed."""
     worker_only: tuple[str, ...] = ()
     """Writable for the worker, readable for its capsules."""
     tasks: str = ""
     """Folder in which each capsule has a folder of its own."""
-    travelling: str = ""
+    migratable_tasks: str = ""
     """Folder of those that travel, for the worker alone; empty: they are in `tasks`."""
     open_files: int = 4096
     processes: int = 2048
-    largest_file: int = 1 << 40
+    max_file_size: int = 1 << 40
     listable: tuple[str, ...] = ()
     """Directories whose entries can be listed but not read."""
     strict: bool = False
-    """Whether `system_calls.deny_host_access` applies too."""
+    """Whether `seccomp.deny_host_access` applies too."""
     namespaces: bool = False
     """Whether the process has its own mount, PID and IPC namespaces; used with `strict`."""
 
 
-def confine(given: Confinement) -> None:
+def confine(confinement: Confinement) -> None:
     """Give up, in this process, all that `given` does not leave. It must have one thread.
 
     Raises:
         OSError: the system refuses a part of it; then no task may run here.
     """
-    if given.user is not None:
-        _become(given.user)
-    limit(given)
-    no_new_privileges()
+    if confinement.user is not None:
+        _switch_user(confinement.user)
+    set_rlimits(confinement)
+    drop_privileges()
     abi = landlock.version()
     if abi:
-        writable = (*given.writable, *given.worker_only, given.tasks, given.travelling)
+        writable = (*confinement.writable, *confinement.worker_only, confinement.tasks, confinement.migratable_tasks)
         landlock.restrict(
-            given.readable if given.landlock else None, writable, given.usable, abi, listable=given.listable
+            confinement.readable if confinement.landlock else None,
+            writable,
+            confinement.devices,
+            abi,
+            listable=confinement.listable,
         )
-    elif given.landlock:
+    elif confinement.landlock:
         raise OSError("this kernel has no Landlock")
-    if given.seccomp:
-        system_calls.deny()
-        if given.strict:
-            system_calls.deny_host_access(given.namespaces)
+    if confinement.seccomp:
+        seccomp.deny()
+        if confinement.strict:
+            seccomp.deny_host_access(confinement.namespaces)
     # Nobody else may look into this process: it holds the node's key.
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
 
 
-def confine_capsule(given: Confinement) -> str:
+def confine_task_process(confinement: Confinement) -> str:
     """Give up in a capsule what is its worker's alone; return its own folder, which is made here.
 
     Raises:
         OSError: the system refuses a part of it; then no task may run here.
     """
-    own = Path(given.tasks, str(os.getpid()))
-    own.mkdir(mode=0o700, exist_ok=True)
+    directory = Path(confinement.tasks, str(os.getpid()))
+    directory.mkdir(mode=0o700, exist_ok=True)
     abi = landlock.version()
     if abi:
-        readable, writable = (*given.readable, *given.worker_only), (*given.writable, str(own))
-        landlock.restrict(readable, writable, given.usable, abi, listable=given.listable)
-    os.environ["TMPDIR"] = str(own)
+        readable, writable = (*confinement.readable, *confinement.worker_only), (*confinement.writable, str(directory))
+        landlock.restrict(readable, writable, confinement.devices, abi, listable=confinement.listable)
+    os.environ["TMPDIR"] = str(directory)
     tempfile.tempdir = None  # what the process it was forked from had found
-    return str(own)
+    return str(directory)
 
 
-def _become(user: int) -> None:
+def _switch_user(user: int) -> None:
     import grp
 
     groups = []
-    for name in GRAPHICS:
+    for name in GPU_GROUPS:
         with contextlib.suppress(KeyError):
             groups.append(grp.getgrnam(name).gr_gid)
     os.setgroups(groups)
@@ -104,33 +107,33 @@ def _become(user: int) -> None:
     os.setresuid(user, user, user)
 
 
-def limit(given: Confinement) -> None:
+def set_rlimits(confinement: Confinement) -> None:
     """Hold this process, and what it starts, to the limits in `given`."""
     import resource
 
-    for what, most in (
-        (resource.RLIMIT_NOFILE, given.open_files),
-        (resource.RLIMIT_NPROC, given.processes + _already_running()),
-        (resource.RLIMIT_FSIZE, given.largest_file),
+    for rlimit, maximum in (
+        (resource.RLIMIT_NOFILE, confinement.open_files),
+        (resource.RLIMIT_NPROC, confinement.processes + _count_user_threads()),
+        (resource.RLIMIT_FSIZE, confinement.max_file_size),
         (resource.RLIMIT_CORE, 0),
     ):
-        _, hard = resource.getrlimit(what)
-        allowed = most if hard == resource.RLIM_INFINITY else min(most, hard)
-        resource.setrlimit(what, (allowed, allowed))
+        _, hard = resource.getrlimit(rlimit)
+        allowed = maximum if hard == resource.RLIM_INFINITY else min(maximum, hard)
+        resource.setrlimit(rlimit, (allowed, allowed))
 
 
-def _already_running() -> int:
+def _count_user_threads() -> int:
     """Return how many threads this user has already: the limit counts all of a user's, not ours alone."""
-    count, own = 0, os.getuid()
+    count, uid = 0, os.getuid()
     for process in Path("/proc").iterdir():
         if process.name.isdigit():
             with contextlib.suppress(OSError):
-                if process.stat().st_uid == own:
+                if process.stat().st_uid == uid:
                     count += len(os.listdir(process / "task"))  # noqa: PTH208 - of a thousand processes
     return count
 
 
-def no_new_privileges() -> None:
+def drop_privileges() -> None:
     """Give up all capabilities, and every way to new rights.
 
     Raises:

@@ -28,7 +28,7 @@ SOCKET_FILES_SINCE = 9
 """The first version that restricts connections to Unix socket files."""
 
 READ = EXECUTE | READ_FILE | READ_DIR
-_OF_FILES = EXECUTE | WRITE_FILE | READ_FILE | _TRUNCATE | _RESOLVE_UNIX
+_FILE_RIGHTS = EXECUTE | WRITE_FILE | READ_FILE | _TRUNCATE | _RESOLVE_UNIX
 
 
 def version() -> int:
@@ -53,7 +53,7 @@ def all_rights(abi: int) -> int:
 def restrict(
     readable: Iterable[str] | None,
     writable: Iterable[str],
-    usable: Iterable[str],
+    devices: Iterable[str],
     abi: int,
     scoped: bool = True,
     listable: Iterable[str] = (),
@@ -80,7 +80,7 @@ def restrict(
                 (readable, READ),
                 (listable, READ_DIR),
                 (writable, handled),
-                (usable, (READ | WRITE_FILE | _TRUNCATE) & handled),
+                (devices, (READ | WRITE_FILE | _TRUNCATE) & handled),
             ):
                 for path in paths:
                     with suppress(FileNotFoundError, PermissionError):
@@ -91,14 +91,14 @@ def restrict(
 
 
 def _allow(rules: int, path: str, rights: int) -> None:
-    opened = os.open(path, os.O_PATH | os.O_CLOEXEC)
+    fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
     try:
         if not os.path.isdir(path):  # noqa: PTH112 - once for each path of each capsule
-            rights &= _OF_FILES
-        rule = struct.pack("=Qi", rights, opened)
+            rights &= _FILE_RIGHTS
+        rule = struct.pack("=Qi", rights, fd)
         _checked(ctypes.CDLL(None, use_errno=True).syscall(_ADD, rules, _PATH_BENEATH, rule, 0))
     finally:
-        os.close(opened)
+        os.close(fd)
 
 
 def _checked(result: int) -> int:

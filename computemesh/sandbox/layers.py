@@ -26,7 +26,7 @@ from urllib.parse import unquote, urlparse
 from computemesh.sandbox import scratch
 from computemesh.sandbox.confinement import Confinement
 from computemesh.sandbox.paths import contains_user_home
-from computemesh.sandbox.scratch import FOLDERS
+from computemesh.sandbox.scratch import SUBDIRECTORIES
 
 ETC = tuple(
     f"/etc/{name}"
@@ -81,19 +81,19 @@ SYSTEM = (
     "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/opt", "/sys", "/nix/store", *ETC,
     "/var/cache/fontconfig", "/run/systemd/resolve", "/run/opengl-driver",
 )  # fmt: skip
-DEVICES = ("/dev/nvidia*", "/dev/dri", "/dev/kfd")
-PLAIN_DEVICES = (
+GPU_DEVICE_PATTERNS = ("/dev/nvidia*", "/dev/dri", "/dev/kfd")
+STANDARD_DEVICES = (
     "/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty", "/dev/ptmx", "/dev/pts",
 )  # fmt: skip
-KEPT = {
+INHERITED_VARIABLES = {
     "PATH", "LANG", "LANGUAGE", "TZ", "LD_LIBRARY_PATH", "VIRTUAL_ENV", "SSL_CERT_FILE", "SSL_CERT_DIR", "CI",
     "PYTHONPATH", "PYTHONHASHSEED", "PYTHONDONTWRITEBYTECODE", "PYTHONWARNINGS", "PYTHONNOUSERSITE",
 }  # fmt: skip
-KEPT_PREFIXES = ("LC_", "DASK_", "CUDA", "NVIDIA_", "ROCR_", "HIP_", "OMP_", "OPENBLAS_", "MKL_", "NUMEXPR_")
+INHERITED_PREFIXES = ("LC_", "DASK_", "CUDA", "NVIDIA_", "ROCR_", "HIP_", "OMP_", "OPENBLAS_", "MKL_", "NUMEXPR_")
 """Of the owner's environment tasks see these; the rest may hold keys, tokens and the way to a desktop."""
-LONGEST = 50
+MAX_WORK_PATH_LENGTH = 50
 """Characters of a folder in which notebooks can have their sockets, whose paths are short."""
-USERS = range(61184, 65519)
+DYNAMIC_UIDS = range(61184, 65519)
 """Numbers that no package and no person gets (systemd's for dynamic users)."""
 
 
@@ -107,7 +107,7 @@ class Layer(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class SandboxLimits:
     """Caps on all guests together; `disk` and `memory` in bytes."""
 
     disk: int
@@ -123,7 +123,7 @@ class Sandbox:
     layer: Layer
     work: Path
     """Folder of worker and tasks on this machine."""
-    limits: Limits
+    limits: SandboxLimits
     user: int | None = None
     """Whom the worker becomes; None: it stays the agent's user."""
     root: bool = False
@@ -132,9 +132,9 @@ class Sandbox:
     """Beside the system's: Python's own folders, and what the configuration adds."""
     writable: tuple[str, ...] = ()
     bwrap: str = ""
-    filtered: bool = True
+    seccomp: bool = True
     """There is a library to filter system calls with."""
-    travelling: str = ""
+    migratable_tasks: str = ""
     """Folder of capsules that travel, where root's service has them and not `work`."""
     reason: str = field(default="", compare=False)
     system: tuple[str, ...] = SYSTEM
@@ -145,8 +145,8 @@ class Sandbox:
     """Whether the sandbox outlives the process that started it."""
 
     def __str__(self) -> str:
-        who = f" as user {self.user}" if self.user is not None else ""
-        return f"{self.layer}{who}{f' ({self.reason})' if self.reason else ''}"
+        user = f" as user {self.user}" if self.user is not None else ""
+        return f"{self.layer}{user}{f' ({self.reason})' if self.reason else ''}"
 
     @property
     def tasks(self) -> str:
@@ -156,22 +156,22 @@ class Sandbox:
     @property
     def confinement(self) -> Confinement:
         """What worker and capsules give up themselves."""
-        inside = self.layer is Layer.BUBBLEWRAP
-        shared = ("/tmp",) if inside else (str(self.work / "tmp"),)  # noqa: S108 - the guests' own
+        namespaces = self.layer is Layer.BUBBLEWRAP
+        shared = ("/tmp",) if namespaces else (str(self.work / "tmp"),)  # noqa: S108 - the guests' own
         return Confinement(
             user=self.user,
-            seccomp=self.filtered,
+            seccomp=self.seccomp,
             landlock=self.layer is Layer.LANDLOCK,
             readable=(*self.system, *self.readable),
             listable=self.listable,
             writable=(*shared, "/dev/shm", str(self.work / "home"), *self.writable),  # noqa: S108
-            usable=("/proc", *PLAIN_DEVICES, *devices()),
+            devices=("/proc", *STANDARD_DEVICES, *gpu_devices()),
             worker_only=(str(self.work / "worker"),),
             tasks=self.tasks,
-            travelling=self.travelling,
+            migratable_tasks=self.migratable_tasks,
             open_files=self.limits.open_files,
             processes=self.limits.processes,
-            largest_file=self.limits.disk,
+            max_file_size=self.limits.disk,
         )
 
     @property
@@ -179,25 +179,29 @@ class Sandbox:
         """The Dask worker's folder."""
         return str(self.work / "worker")
 
-    def command(self, words: Iterable[str]) -> list[str]:
+    def command(self, arguments: Iterable[str]) -> list[str]:
         """Return the command that runs `words` inside."""
         if self.layer is not Layer.BUBBLEWRAP:
-            return list(words)
-        return [*_bubblewrap(self), "--", *words]
+            return list(arguments)
+        return [*_bubblewrap(self), "--", *arguments]
 
-    def environment(self, surrounding: Mapping[str, str]) -> dict[str, str]:
+    def environment(self, parent: Mapping[str, str]) -> dict[str, str]:
         """Return what of the agent's environment guests get."""
         if self.layer is Layer.OFF:
-            return dict(surrounding)
-        kept = {name: value for name, value in surrounding.items() if name in KEPT or name.startswith(KEPT_PREFIXES)}
+            return dict(parent)
+        inherited = {
+            name: value
+            for name, value in parent.items()
+            if name in INHERITED_VARIABLES or name.startswith(INHERITED_PREFIXES)
+        }
         temporary = "/tmp" if self.layer is Layer.BUBBLEWRAP else str(self.work / "tmp")  # noqa: S108
         return {
-            **kept,
+            **inherited,
             "HOME": str(self.work / "home"),
             "TMPDIR": temporary,
             "USER": "guest",
             "LOGNAME": "guest",
-            "DASK_INTERNAL_INHERIT_CONFIG": _configuration(),
+            "DASK_INTERNAL_INHERIT_CONFIG": _serialize_config(),
         }
 
     def prepare(self) -> None:
@@ -208,18 +212,18 @@ class Sandbox:
         """
         if self.layer is Layer.OFF:
             return
-        self.sweep()
+        self.clean_up()
         self.work.mkdir(mode=0o700, parents=True, exist_ok=True)
-        about = self.work.lstat()
-        if not stat.S_ISDIR(about.st_mode) or about.st_uid != os.geteuid():
+        metadata = self.work.lstat()
+        if not stat.S_ISDIR(metadata.st_mode) or metadata.st_uid != os.geteuid():
             raise OSError(f"{self.work} belongs to somebody else: remove it")
         # Ours, so that guests cannot put anything else in the place of their folders; theirs to pass through.
         self.work.chmod(0o700 if self.user is None else 0o711)
-        for name in FOLDERS:
-            folder = self.work / name
-            folder.mkdir(mode=0o700)
+        for name in SUBDIRECTORIES:
+            directory = self.work / name
+            directory.mkdir(mode=0o700)
             if self.user is not None:
-                os.chown(folder, self.user, self.user)
+                os.chown(directory, self.user, self.user)
         if self.user is not None:
             # Guests make folders there, and only root moves those that it has made itself.
             os.chown(self.work / "tasks", os.geteuid(), self.user)
@@ -227,75 +231,75 @@ class Sandbox:
         # It is /tmp inside, and as elsewhere everybody's there; nobody outside gets this far.
         (self.work / "tmp").chmod(0o1777)
 
-    def sweep(self) -> None:
+    def clean_up(self) -> None:
         """Remove what guests have left on the disk."""
         scratch.remove(self.work)
 
 
-def _bubblewrap(house: Sandbox) -> list[str]:
-    command = [house.bwrap, "--unshare-pid", "--unshare-ipc", "--unshare-cgroup-try"]
-    if not house.detached:
+def _bubblewrap(sandbox: Sandbox) -> list[str]:
+    command = [sandbox.bwrap, "--unshare-pid", "--unshare-ipc", "--unshare-cgroup-try"]
+    if not sandbox.detached:
         command += ["--die-with-parent"]
-    elif house.filtered:
+    elif sandbox.seccomp:
         # The kernel then kills all descendants when the program exits. Without the filter the program could leave
         # its process group, so bubblewrap's init process is needed as the target for SIGKILL.
         command += ["--as-pid-1"]
-    if house.root:
+    if sandbox.root:
         # It needs to become another user, and keeps no other right of root's.
         command += ["--cap-drop", "ALL", "--cap-add", "CAP_SETUID", "--cap-add", "CAP_SETGID"]
     else:
         command += ["--unshare-user"]
-    made: set[str] = set()
-    for place in house.system:
-        command += _parents(place, made)
-        if os.path.islink(place):  # noqa: PTH114
-            command += ["--symlink", os.readlink(place), place]  # noqa: PTH115
+    created: set[str] = set()
+    for location in sandbox.system:
+        command += _create_parents(location, created)
+        if os.path.islink(location):  # noqa: PTH114
+            command += ["--symlink", os.readlink(location), location]  # noqa: PTH115
         else:
-            command += ["--ro-bind-try", place, place]
+            command += ["--ro-bind-try", location, location]
     command += ["--proc", "/proc", "--dev", "/dev"]
-    for device in devices():
+    for device in gpu_devices():
         command += ["--dev-bind-try", device, device]
-    shared = max(64 << 20, house.limits.memory // 2)
+    shared = max(64 << 20, sandbox.limits.memory // 2)
     command += ["--perms", "1777", "--size", str(shared), "--tmpfs", "/dev/shm"]  # noqa: S108
-    command += ["--bind", str(house.work / "tmp"), "/tmp"]  # noqa: S108
-    for place in house.readable:
-        command += _parents(place, made)
-        command += ["--ro-bind-try", place, place]
-    for place in (*house.writable, *([house.travelling] if house.travelling else [])):
-        command += _parents(place, made)
-        command += ["--bind-try", place, place]
-    command += _parents(str(house.work / "home"), made)
+    command += ["--bind", str(sandbox.work / "tmp"), "/tmp"]  # noqa: S108
+    for location in sandbox.readable:
+        command += _create_parents(location, created)
+        command += ["--ro-bind-try", location, location]
+    for location in (*sandbox.writable, *([sandbox.migratable_tasks] if sandbox.migratable_tasks else [])):
+        command += _create_parents(location, created)
+        command += ["--bind-try", location, location]
+    command += _create_parents(str(sandbox.work / "home"), created)
     for name in ("home", "worker"):
-        command += ["--bind", str(house.work / name), str(house.work / name)]
-    command += ["--bind", str(house.work / "tasks"), "/scratch", "--chdir", "/"]
+        command += ["--bind", str(sandbox.work / name), str(sandbox.work / name)]
+    command += ["--bind", str(sandbox.work / "tasks"), "/scratch", "--chdir", "/"]
     # No limit covers these two tmpfs mounts, and in a user namespace tasks own them.
     command += ["--remount-ro", "/dev", "--remount-ro", "/"]
     return command
 
 
-def _parents(place: str, made: set[str]) -> list[str]:
+def _create_parents(location: str, created: set[str]) -> list[str]:
     """Return what makes the folders above `place` such that the guests' user may pass through them."""
-    words: list[str] = []
-    for parent in reversed(Path(place).parents[:-1]):
-        if str(parent) not in made:
-            made.add(str(parent))
-            words += ["--perms", "0755", "--dir", str(parent)]
-    return words
+    arguments: list[str] = []
+    for parent in reversed(Path(location).parents[:-1]):
+        if str(parent) not in created:
+            created.add(str(parent))
+            arguments += ["--perms", "0755", "--dir", str(parent)]
+    return arguments
 
 
-def devices() -> tuple[str, ...]:
+def gpu_devices() -> tuple[str, ...]:
     """Return the devices of this machine's GPUs."""
-    return tuple(sorted(found for pattern in DEVICES for found in glob.glob(pattern)))  # noqa: PTH207
+    return tuple(sorted(path for pattern in GPU_DEVICE_PATTERNS for path in glob.glob(pattern)))  # noqa: PTH207
 
 
-def _configuration() -> str:
+def _serialize_config() -> str:
     """Return what the owner configured of Dask's worker and of us; the files themselves cannot be read inside."""
     import dask.config
 
-    said: dict[str, Any] = {
+    sections: dict[str, Any] = {
         name: dask.config.config[name] for name in ("distributed", "computemesh") if name in dask.config.config
     }
-    return str(dask.config.serialize(said))
+    return str(dask.config.serialize(sections))
 
 
 # ---------------------------------------------------------------- what Python needs
@@ -303,45 +307,45 @@ def _configuration() -> str:
 
 def python_paths() -> list[str]:
     """Return the paths of this Python, its installed packages and ``PYTHONPATH``."""
-    wanted = [sys.prefix, sys.base_prefix, os.path.realpath(sys.base_prefix), *site.getsitepackages()]
-    wanted += [str(hop.parent.parent) for hop in _hops(Path(sys.executable))]
+    paths = [sys.prefix, sys.base_prefix, os.path.realpath(sys.base_prefix), *site.getsitepackages()]
+    paths += [str(target.parent.parent) for target in _symlink_targets(Path(sys.executable))]
     if site.ENABLE_USER_SITE:
-        wanted.append(site.getusersitepackages())
-    wanted += [place for place in os.environ.get("PYTHONPATH", "").split(os.pathsep) if place]
-    wanted += editable()
-    return wanted
+        paths.append(site.getusersitepackages())
+    paths += [location for location in os.environ.get("PYTHONPATH", "").split(os.pathsep) if location]
+    paths += editable_directories()
+    return paths
 
 
-def python_places() -> tuple[str, ...]:
+def python_directories() -> tuple[str, ...]:
     """Return the directories that tasks import from. A directory that contains the owner's home is left out."""
-    paths = dict.fromkeys(Path(place).absolute() for place in python_paths())
+    paths = dict.fromkeys(Path(location).absolute() for location in python_paths())
     return tuple(str(path) for path in paths if path.is_dir() and not contains_user_home(path))
 
 
-def _hops(link: Path) -> list[Path]:
-    hops: list[Path] = []
-    while link.is_symlink() and len(hops) < 20:
+def _symlink_targets(link: Path) -> list[Path]:
+    targets: list[Path] = []
+    while link.is_symlink() and len(targets) < 20:
         link = link.parent / os.readlink(link)  # noqa: PTH115
-        hops.append(Path(os.path.normpath(link)))
-    return hops
+        targets.append(Path(os.path.normpath(link)))
+    return targets
 
 
-def editable() -> list[str]:
+def editable_directories() -> list[str]:
     """Return the source folders of packages that are installed from where they are written (PEP 610)."""
-    folders = []
-    for each in distributions():
-        text = each.read_text("direct_url.json")
+    directories = []
+    for distribution in distributions():
+        text = distribution.read_text("direct_url.json")
         if text:
-            about = json.loads(text)
-            if about.get("dir_info", {}).get("editable"):
-                folders.append(unquote(urlparse(about["url"]).path))
-    return folders
+            metadata = json.loads(text)
+            if metadata.get("dir_info", {}).get("editable"):
+                directories.append(unquote(urlparse(metadata["url"]).path))
+    return directories
 
 
 # ---------------------------------------------------------------- who and where
 
 
-def guest_user(home: Path) -> int:
+def sandbox_uid(home: Path) -> int:
     """Return whom the worker of a root's agent becomes: the user ``computemesh``, else a number nobody has."""
     import pwd
 
@@ -349,14 +353,14 @@ def guest_user(home: Path) -> int:
         return pwd.getpwnam("computemesh").pw_uid
     except KeyError:
         taken = {entry.pw_uid for entry in pwd.getpwall()}
-        free = [number for number in USERS if number not in taken]
+        free = [number for number in DYNAMIC_UIDS if number not in taken]
         return free[zlib.crc32(str(home).encode()) % len(free)]
 
 
-def work_folder(home: Path, user: int | None, layer: Layer) -> Path:
+def work_directory(home: Path, user: int | None, layer: Layer) -> Path:
     """Return where guests work: in the agent's home, or beside it where they could not reach that."""
-    inside = home / "work"
-    if layer is Layer.OFF or layer is Layer.BUBBLEWRAP or (user is None and len(str(inside)) <= LONGEST):
-        return inside
+    default = home / "work"
+    if layer is Layer.OFF or layer is Layer.BUBBLEWRAP or (user is None and len(str(default)) <= MAX_WORK_PATH_LENGTH):
+        return default
     token = base64.b32encode(zlib.crc32(str(home).encode()).to_bytes(4, "big")).decode().strip("=").lower()
     return Path("/var/tmp", f"computemesh-{os.geteuid()}-{token}")  # noqa: S108 - checked to be ours

@@ -46,7 +46,7 @@ def exclude(paths: Iterable[str | Path], private: Sequence[Path]) -> tuple[list[
     >>> exclude(["/opt"], [Path("/opt/mesh")])  # doctest: +SKIP
     ([PosixPath('/opt/conda')], [PosixPath('/opt')])
     """
-    kept, split, pending = [], [], list(dict.fromkeys(map(Path, paths)))
+    exposed, split, pending = [], [], list(dict.fromkeys(map(Path, paths)))
     while pending:
         path = pending.pop(0)
         real = Path(os.path.realpath(path))
@@ -56,9 +56,9 @@ def exclude(paths: Iterable[str | Path], private: Sequence[Path]) -> tuple[list[
         if any(prefix.startswith(f"{secret}/") for secret in private):
             continue
         if not any(str(secret).startswith(prefix) for secret in private):
-            kept.append(path)
+            exposed.append(path)
         elif path.is_dir() and os.access(path, os.R_OK):
             split.append(path)
             entries = [entry for entry in sorted(path.iterdir()) if not entry.name.startswith(".")]
             pending += [entry for entry in entries if real in Path(os.path.realpath(entry)).parents]
-    return kept, split
+    return exposed, split

@@ -17,13 +17,28 @@ from pathlib import Path
 from computemesh.exceptions import ConfigurationError
 from computemesh.sandbox import landlock
 from computemesh.sandbox.confinement import Confinement
-from computemesh.sandbox.layers import SYSTEM, Layer, Limits, Sandbox, editable, guest_user, python_paths
+from computemesh.sandbox.layers import (
+    SYSTEM,
+    Layer,
+    Sandbox,
+    SandboxLimits,
+    editable_directories,
+    python_paths,
+    sandbox_uid,
+)
 from computemesh.sandbox.paths import contains_user_home, exclude, private_paths
-from computemesh.sandbox.selection import AUTO, TRIAL_SECONDS, Means, candidates, folders, means
+from computemesh.sandbox.selection import (
+    AUTO,
+    PROBE_TIMEOUT,
+    SandboxSupport,
+    candidates,
+    configured_directories,
+    detect_support,
+)
 
 ISOLATING = (Layer.BUBBLEWRAP, Layer.LANDLOCK)
 """The layers that hide files."""
-_LIMITS = Limits(disk=1 << 40, memory=0, open_files=1 << 16, processes=2048)
+_LIMITS = SandboxLimits(disk=1 << 40, memory=0, open_files=1 << 16, processes=2048)
 _DEVICES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
 _CONFIG_SECTIONS = ("distributed", "computemesh", "admin", "array", "dataframe", "optimization", "tokenize")
 """Other sections of Dask's configuration belong to third-party packages and can hold credentials."""
@@ -57,16 +72,16 @@ class SchedulerSandbox(Sandbox):
             landlock=self.layer in ISOLATING and landlock.version() > 0,
             readable=(*worker.readable, "/proc"),
             writable=worker.writable if namespaces else (str(self.work / "home"),),
-            usable=_DEVICES,
+            devices=_DEVICES,
             strict=True,
             namespaces=namespaces,
         )
 
-    def environment(self, surrounding: Mapping[str, str]) -> dict[str, str]:
+    def environment(self, parent: Mapping[str, str]) -> dict[str, str]:
         """Return the variables of `surrounding` that the scheduler may see."""
         import dask.config
 
-        variables = super().environment(surrounding)
+        variables = super().environment(parent)
         if self.layer is Layer.OFF:
             return variables
         allowed = tuple(f"DASK_{section.upper()}_" for section in _CONFIG_SECTIONS)
@@ -76,7 +91,7 @@ class SchedulerSandbox(Sandbox):
         sections = {name: value for name, value in dask.config.config.items() if name in _CONFIG_SECTIONS}
         paths = [str(Path(path).absolute()) for path in variables.get("PYTHONPATH", "").split(os.pathsep) if path]
         # With `python -m` in a source tree, its modules are importable in the driver. The tree is readable anyway.
-        if sys.path[0] in editable():
+        if sys.path[0] in editable_directories():
             paths.append(sys.path[0])
         return {
             **variables,
@@ -151,12 +166,12 @@ def choose_sandbox(setting: str, home: Path, secrets: Iterable[Path] = ()) -> Sc
     explicit = f"computemesh.driver.sandbox is {setting}"
     if setting == Layer.OFF:
         return SchedulerSandbox(Layer.OFF, Path(), _LIMITS, reason=explicit)
-    machine = means()
+    machine = detect_support()
     layers, reasons = candidates(setting, machine)
     template = _template(machine, home, secrets)
     for layer, other_user in sorted(layers, key=lambda candidate: list(Layer).index(candidate[0])):
-        sandbox = replace(template, layer=layer, user=guest_user(home / "scheduler") if other_user else None)
-        failure = _trial(sandbox)
+        sandbox = replace(template, layer=layer, user=sandbox_uid(home / "scheduler") if other_user else None)
+        failure = _probe(sandbox)
         if not failure:
             return replace(sandbox, reason="; ".join(reasons) if setting == AUTO else explicit)
         reasons.append(f"{sandbox} does not work here: {failure}")
@@ -191,14 +206,14 @@ def available_sandboxes() -> tuple[Layer, ...]:
     return tuple(working)
 
 
-def _template(machine: Means, home: Path, secrets: Iterable[Path]) -> SchedulerSandbox:
+def _template(machine: SandboxSupport, home: Path, secrets: Iterable[Path]) -> SchedulerSandbox:
     if not machine.linux:
         return SchedulerSandbox(Layer.OFF, Path(), _LIMITS)
     private = [*private_paths(home), *(path.resolve() for path in secrets)]
     # sys.path adds the entries of .pth files. Its first entry can be the working directory.
     modules = (*python_paths(), *sys.path[1:])
     # Dask optimizes DataFrame queries in the scheduler, and reads the metadata of their files there.
-    data = (*folders("read"), *folders("write"))
+    data = (*configured_directories("read"), *configured_directories("write"))
     paths = [Path(os.path.abspath(path)) for path in (*modules, *data) if path]  # noqa: PTH100
     paths = [path for path in paths if os.access(path, os.R_OK) and not contains_user_home(path)]
     system, split_system = exclude(SYSTEM, private)
@@ -215,7 +230,7 @@ def _template(machine: Means, home: Path, secrets: Iterable[Path]) -> SchedulerS
         _LIMITS,
         root=machine.root,
         bwrap=machine.bwrap,
-        filtered=machine.seccomp,
+        seccomp=machine.seccomp,
         detached=True,
         system=tuple(map(str, system)),
         readable=tuple(map(str, readable)),
@@ -223,19 +238,19 @@ def _template(machine: Means, home: Path, secrets: Iterable[Path]) -> SchedulerS
     )
 
 
-def _trial(sandbox: SchedulerSandbox) -> str:
+def _probe(sandbox: SchedulerSandbox) -> str:
     """Return why `sandbox` does not work, or an empty string."""
-    if sandbox.layer is Layer.LANDLOCK and not sandbox.filtered:
+    if sandbox.layer is Layer.LANDLOCK and not sandbox.seccomp:
         return "it needs libseccomp to block Unix sockets and chmod"
     try:
         with tempfile.TemporaryDirectory(prefix="computemesh-") as work:
             sandbox = sandbox.with_work(Path(work))
             with sandbox.popen(["--check", *_MODULES]) as process:
                 try:
-                    _, errors = process.communicate(sandbox.launcher_input, TRIAL_SECONDS)
+                    _, errors = process.communicate(sandbox.launcher_input, PROBE_TIMEOUT)
                 except subprocess.TimeoutExpired:
                     os.killpg(process.pid, signal.SIGKILL)
-                    return f"the trial took more than {TRIAL_SECONDS:g} s"
+                    return f"the trial took more than {PROBE_TIMEOUT:g} s"
     except OSError as error:
         return str(error)
     if process.returncode == 0:

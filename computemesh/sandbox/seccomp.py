@@ -30,7 +30,7 @@ DENIED = (
 
 NEW_NAMESPACES = (0x00020000, 0x02000000, 0x04000000, 0x08000000, 0x10000000, 0x20000000, 0x40000000, 0x00000080)
 """The flags of clone(2) that make a namespace."""
-SOCKETS = tuple(
+DENIED_SOCKET_FAMILIES = tuple(
     getattr(socket, name, number)
     for name, number in (
         ("AF_PACKET", 17), ("AF_ALG", 38), ("AF_VSOCK", 40), ("AF_BLUETOOTH", 31), ("AF_KEY", 15), ("AF_XDP", 44),
@@ -38,11 +38,11 @@ SOCKETS = tuple(
     )
 )  # fmt: skip
 """Families of sockets that no task needs."""
-_INTO_TERMINALS = (0x5412, 0x541C)
+_TERMINAL_INJECTION_IOCTLS = (0x5412, 0x541C)
 """TIOCSTI and TIOCLINUX type into a terminal as its user would."""
 
-_MODES = {"chmod": 1, "fchmod": 1, "fchmodat": 2, "fchmodat2": 2, "creat": 1, "mknod": 1, "mknodat": 2}
-_MODES_IF_MADE = {"open": 2, "openat": 3}
+_MODE_ARGUMENT = {"chmod": 1, "fchmod": 1, "fchmodat": 2, "fchmodat2": 2, "creat": 1, "mknod": 1, "mknodat": 2}
+_CREATE_MODE_ARGUMENT = {"open": 2, "openat": 3}
 """Which argument is a file's mode; of the second kind it is one if the argument before it says that one is made."""
 
 _UNCHECKED_BY_LANDLOCK = (
@@ -70,19 +70,19 @@ class _Compare(ctypes.Structure):
 def library() -> ctypes.CDLL | None:
     """Return libseccomp; None where it is not installed."""
     try:
-        found = ctypes.CDLL("libseccomp.so.2")
+        lib = ctypes.CDLL("libseccomp.so.2")
     except OSError:
         return None
-    found.seccomp_init.restype = ctypes.c_void_p
-    found.seccomp_init.argtypes = [ctypes.c_uint32]
-    found.seccomp_rule_add_array.argtypes = [
+    lib.seccomp_init.restype = ctypes.c_void_p
+    lib.seccomp_init.argtypes = [ctypes.c_uint32]
+    lib.seccomp_rule_add_array.argtypes = [
         ctypes.c_void_p, ctypes.c_uint32, ctypes.c_int, ctypes.c_uint, ctypes.POINTER(_Compare),
     ]  # fmt: skip
-    found.seccomp_load.argtypes = [ctypes.c_void_p]
-    found.seccomp_release.argtypes = [ctypes.c_void_p]
-    found.seccomp_export_bpf.argtypes = [ctypes.c_void_p, ctypes.c_int]
-    found.seccomp_syscall_resolve_name.argtypes = [ctypes.c_char_p]
-    return found
+    lib.seccomp_load.argtypes = [ctypes.c_void_p]
+    lib.seccomp_release.argtypes = [ctypes.c_void_p]
+    lib.seccomp_export_bpf.argtypes = [ctypes.c_void_p, ctypes.c_int]
+    lib.seccomp_syscall_resolve_name.argtypes = [ctypes.c_char_p]
+    return lib
 
 
 def deny() -> None:
@@ -114,8 +114,8 @@ def deny_host_access(namespaces: bool) -> None:
     """
     with _empty_rules() as (seccomp, rules):
 
-        def block(call: str | int, *when: _Compare) -> None:
-            _add(seccomp, rules, call, errno.EPERM, *when)
+        def block(call: str | int, *conditions: _Compare) -> None:
+            _add_rule(seccomp, rules, call, errno.EPERM, *conditions)
 
         block("setsid")
         block("setpgid")
@@ -170,34 +170,36 @@ def _empty_rules() -> Iterator[tuple[ctypes.CDLL, int]]:
 def _rules() -> Iterator[tuple[ctypes.CDLL, int]]:
     with _empty_rules() as (seccomp, rules):
         for name in DENIED:
-            _add(seccomp, rules, name, errno.EPERM)
+            _add_rule(seccomp, rules, name, errno.EPERM)
         for flag in NEW_NAMESPACES:
             if flag != 0x80:  # of clone it is part of the signal's number; CLONE_NEWTIME is unshare's alone
-                _add(seccomp, rules, "clone", errno.EPERM, _Compare(0, _SCMP_CMP_MASKED_EQ, flag, flag))
-        for family in SOCKETS:
-            _add(seccomp, rules, "socket", errno.EPERM, _Compare(0, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, family))
-        for request in _INTO_TERMINALS:
-            _add(seccomp, rules, "ioctl", errno.EPERM, _Compare(1, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, request))
+                _add_rule(seccomp, rules, "clone", errno.EPERM, _Compare(0, _SCMP_CMP_MASKED_EQ, flag, flag))
+        for family in DENIED_SOCKET_FAMILIES:
+            _add_rule(seccomp, rules, "socket", errno.EPERM, _Compare(0, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, family))
+        for request in _TERMINAL_INJECTION_IOCTLS:
+            _add_rule(seccomp, rules, "ioctl", errno.EPERM, _Compare(1, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, request))
         # A file that runs as its owner would take whoever starts it outside into what the guests' user may do there.
-        for name, place in _MODES.items():
-            _add(seccomp, rules, name, errno.EPERM, _has(place, stat.S_ISUID))
-        for name, place in _MODES_IF_MADE.items():
-            for made in (os.O_CREAT, os.O_TMPFILE):
-                _add(seccomp, rules, name, errno.EPERM, _has(place - 1, made), _has(place, stat.S_ISUID))
+        for name, index in _MODE_ARGUMENT.items():
+            _add_rule(seccomp, rules, name, errno.EPERM, _has_bit(index, stat.S_ISUID))
+        for name, index in _CREATE_MODE_ARGUMENT.items():
+            for create_flag in (os.O_CREAT, os.O_TMPFILE):
+                _add_rule(
+                    seccomp, rules, name, errno.EPERM, _has_bit(index - 1, create_flag), _has_bit(index, stat.S_ISUID)
+                )
         # Their flags lie in memory, where no filter sees them; the C library then uses the calls before them.
         for name in ("clone3", "openat2"):
-            _add(seccomp, rules, name, errno.ENOSYS)
+            _add_rule(seccomp, rules, name, errno.ENOSYS)
         yield seccomp, rules
 
 
-def _has(argument: int, bit: int) -> _Compare:
+def _has_bit(argument: int, bit: int) -> _Compare:
     return _Compare(argument, _SCMP_CMP_MASKED_EQ, bit, bit)
 
 
-def _add(seccomp: ctypes.CDLL, rules: int, name: str | int, error: int, *when: _Compare) -> None:
+def _add_rule(seccomp: ctypes.CDLL, rules: int, name: str | int, error: int, *conditions: _Compare) -> None:
     number = name if isinstance(name, int) else seccomp.seccomp_syscall_resolve_name(name.encode())
     if number < 0:
         return  # this architecture has no such call
-    array = (_Compare * len(when))(*when)
-    if failed := seccomp.seccomp_rule_add_array(rules, 0x00050000 | error, number, len(when), array):
+    array = (_Compare * len(conditions))(*conditions)
+    if failed := seccomp.seccomp_rule_add_array(rules, 0x00050000 | error, number, len(conditions), array):
         raise OSError(-failed, f"libseccomp refused a rule for {name}")

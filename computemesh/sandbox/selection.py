@@ -9,18 +9,17 @@ from pathlib import Path
 
 from computemesh.config import value
 from computemesh.exceptions import ConfigurationError
-from computemesh.sandbox import landlock
-from computemesh.sandbox import seccomp as system_calls
+from computemesh.sandbox import landlock, seccomp
 from computemesh.sandbox.landlock import LINUX
 from computemesh.sandbox.layers import Layer
 
 AUTO = "auto"
-TRIAL_SECONDS = 60.0
+PROBE_TIMEOUT = 60.0
 """Of a trial; a busy machine needs seconds."""
 
 
 @dataclass(frozen=True, slots=True)
-class Means:
+class SandboxSupport:
     """What this machine has for it."""
 
     linux: bool
@@ -30,39 +29,39 @@ class Means:
     seccomp: bool
 
 
-def means() -> Means:
+def detect_support() -> SandboxSupport:
     """Look at this machine."""
     root = LINUX and os.geteuid() == 0
     bwrap = shutil.which("bwrap") or "" if LINUX else ""
-    return Means(LINUX, root, bwrap, landlock.version(), LINUX and system_calls.library() is not None)
+    return SandboxSupport(LINUX, root, bwrap, landlock.version(), LINUX and seccomp.library() is not None)
 
 
-def candidates(asked: str, have: Means) -> tuple[list[tuple[Layer, bool]], list[str]]:
+def candidates(setting: str, support: SandboxSupport) -> tuple[list[tuple[Layer, bool]], list[str]]:
     """Return what to try, the strongest first, each with whether to become another user; and why not more."""
-    why: list[str] = []
-    if not have.linux:
+    reasons: list[str] = []
+    if not support.linux:
         return [], ["only Linux has a sandbox for tasks yet"]
     layers = []
-    if not have.bwrap:
-        why.append("bubblewrap is not installed")
+    if not support.bwrap:
+        reasons.append("bubblewrap is not installed")
     else:
         layers.append(Layer.BUBBLEWRAP)
-    if not have.landlock:
-        why.append("this kernel has no Landlock")
+    if not support.landlock:
+        reasons.append("this kernel has no Landlock")
     else:
         layers.append(Layer.LANDLOCK)
-    if not have.seccomp:
-        why.append("libseccomp is not installed")
+    if not support.seccomp:
+        reasons.append("libseccomp is not installed")
     else:
         layers.append(Layer.SECCOMP)
-    if asked != AUTO:
-        layers = [layer for layer in layers if layer == asked]
-    if not have.root:
-        return [(layer, False) for layer in layers], why
+    if setting != AUTO:
+        layers = [layer for layer in layers if layer == setting]
+    if not support.root:
+        return [(layer, False) for layer in layers], reasons
     # Inside bubblewrap nothing of root's is needed; another user is always possible there.
     return [(layer, True) for layer in layers] + [
         (layer, False) for layer in layers if layer is not Layer.BUBBLEWRAP
-    ], why
+    ], reasons
 
 
 def configured_layer(key: str) -> str:
@@ -98,15 +97,15 @@ def boot_id() -> str:
         return ""
 
 
-def folders(which: str) -> tuple[str, ...]:
+def configured_directories(access: str) -> tuple[str, ...]:
     """Return the folders that the configuration lets tasks ``read`` or ``write`` as well.
 
     Raises:
         ConfigurationError: a value is no list of absolute paths.
     """
-    found: object = value(f"agent.guests.{which}")
-    if isinstance(found, str):
-        found = [found]
-    if not isinstance(found, list | tuple) or not all(isinstance(each, str) and each[:1] == "/" for each in found):
-        raise ConfigurationError(f"computemesh.agent.guests.{which} is {found!r}: set it to a list of absolute paths")
-    return tuple(found)
+    paths: object = value(f"agent.guests.{access}")
+    if isinstance(paths, str):
+        paths = [paths]
+    if not isinstance(paths, list | tuple) or not all(isinstance(path, str) and path[:1] == "/" for path in paths):
+        raise ConfigurationError(f"computemesh.agent.guests.{access} is {paths!r}: set it to a list of absolute paths")
+    return tuple(paths)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
     from cryptography.x509 import Certificate, CertificateSigningRequest, GeneralName, Name
 
-BACKDATED = datetime.timedelta(minutes=5)
+CLOCK_SKEW_MARGIN = datetime.timedelta(minutes=5)
 """How far a certificate's start lies in the past, so that small clock differences do no harm."""
 
 
@@ -59,7 +59,7 @@ def certificate_digest(pem: bytes) -> str:
     return x509.load_pem_x509_certificate(pem).fingerprint(hashes.SHA256()).hex()
 
 
-def peer_of(certificate: Mapping[str, Any] | None, der: bytes | None = None) -> Peer | None:
+def parse_peer(certificate: Mapping[str, Any] | None, der: bytes | None = None) -> Peer | None:
     """Return whom a certificate as `ssl.SSLSocket.getpeercert` gives it names; None for no mesh certificate.
 
     `der` is the same certificate in binary form. Without it, the peer has no digest and is on no allowlist.
@@ -75,15 +75,15 @@ def peer_of(certificate: Mapping[str, Any] | None, der: bytes | None = None) -> 
     return None
 
 
-def peer_behind(comm: Any) -> Peer | None:
+def get_comm_peer(comm: Any) -> Peer | None:
     """Return whom the certificate names at the other end of one of Dask's comms; None where there is none of ours."""
-    return peer_of((getattr(comm, "extra_info", None) or {}).get("peercert"))
+    return parse_peer((getattr(comm, "extra_info", None) or {}).get("peercert"))
 
 
 # ---------------------------------------------------------------- making
 
 
-def new_key() -> EllipticCurvePrivateKey:
+def generate_key() -> EllipticCurvePrivateKey:
     """Return a fresh P-256 key."""
     from cryptography.hazmat.primitives.asymmetric import ec
 
@@ -106,7 +106,7 @@ def certificate_pem(certificate: Certificate) -> bytes:
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
-def new_request(key: EllipticCurvePrivateKey, name: str) -> bytes:
+def create_csr(key: EllipticCurvePrivateKey, name: str) -> bytes:
     """Return a signing request in PEM."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
@@ -132,12 +132,12 @@ def _common_name(name: str) -> Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
 
 
-def new_authority(now: datetime.datetime) -> tuple[EllipticCurvePrivateKey, Certificate]:
+def create_ca(now: datetime.datetime) -> tuple[EllipticCurvePrivateKey, Certificate]:
     """Return key and self-signed certificate of a new mesh, valid for ten years."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
 
-    key = new_key()
+    key = generate_key()
     name = _common_name("ComputeMesh CA")
     usage = x509.KeyUsage(
         digital_signature=False, content_commitment=False, key_encipherment=False, data_encipherment=False,
@@ -149,7 +149,7 @@ def new_authority(now: datetime.datetime) -> tuple[EllipticCurvePrivateKey, Cert
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - BACKDATED)
+        .not_valid_before(now - CLOCK_SKEW_MARGIN)
         .not_valid_after(now + datetime.timedelta(days=3650))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
@@ -178,30 +178,30 @@ def sign(
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
     try:
-        asked: CertificateSigningRequest = x509.load_pem_x509_csr(request)
+        csr: CertificateSigningRequest = x509.load_pem_x509_csr(request)
     except ValueError:
         raise AuthenticationError(
             "The signing request is not one: ask again with `mesh join` or `mesh login`"
         ) from None
-    if not asked.is_signature_valid:
+    if not csr.is_signature_valid:
         raise AuthenticationError("The signing request is not signed by its own key")
-    key, authority_certificate = authority
-    alternatives: list[GeneralName] = [x509.UniformResourceIdentifier(f"mesh://{role}/{name}")]
+    key, ca_certificate = authority
+    alt_names: list[GeneralName] = [x509.UniformResourceIdentifier(f"mesh://{role}/{name}")]
     for address in addresses:
         try:
-            alternatives.append(x509.IPAddress(ipaddress.ip_address(address)))
+            alt_names.append(x509.IPAddress(ipaddress.ip_address(address)))
         except ValueError:
-            alternatives.append(x509.DNSName(address))
+            alt_names.append(x509.DNSName(address))
     usage = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     return (
         x509.CertificateBuilder()
         .subject_name(_common_name(name))
-        .issuer_name(authority_certificate.subject)
-        .public_key(asked.public_key())
+        .issuer_name(ca_certificate.subject)
+        .public_key(csr.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - BACKDATED)
+        .not_valid_before(now - CLOCK_SKEW_MARGIN)
         .not_valid_after(now + lifetime)
-        .add_extension(x509.SubjectAlternativeName(alternatives), critical=False)
+        .add_extension(x509.SubjectAlternativeName(alt_names), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usage), critical=False)
         .add_extension(
@@ -212,7 +212,7 @@ def sign(
     )
 
 
-def lifetime_of(pem: bytes) -> tuple[datetime.datetime, datetime.datetime]:
+def validity_period(pem: bytes) -> tuple[datetime.datetime, datetime.datetime]:
     """Return from when until when a certificate is valid."""
     from cryptography import x509
 
@@ -220,7 +220,7 @@ def lifetime_of(pem: bytes) -> tuple[datetime.datetime, datetime.datetime]:
     return certificate.not_valid_before_utc, certificate.not_valid_after_utc
 
 
-def names_in(pem: bytes) -> list[str]:
+def dns_names(pem: bytes) -> list[str]:
     """Return the DNS names of a certificate, the first of a chain."""
     from cryptography import x509
 
@@ -236,12 +236,12 @@ def names_in(pem: bytes) -> list[str]:
 
 def _check_role(connection: ssl.SSLSocket | ssl.SSLObject) -> None:
     context = connection.context
-    expected = context.expected if isinstance(context, MeshContext) else frozenset()
-    peer = peer_of(connection.getpeercert())
+    expected = context.expected_roles if isinstance(context, MeshSSLContext) else frozenset()
+    peer = parse_peer(connection.getpeercert())
     if expected and (peer is None or peer.role not in expected):
-        whom = f"a {peer.role} named {peer.name}" if peer else "nobody of this mesh"
+        actual = f"a {peer.role} named {peer.name}" if peer else "nobody of this mesh"
         raise ssl.SSLCertVerificationError(
-            f"expected a certificate of role {'/'.join(sorted(expected))}, got one of {whom}"
+            f"expected a certificate of role {'/'.join(sorted(expected))}, got one of {actual}"
         )
 
 
@@ -261,7 +261,7 @@ class _RoleCheckedObject(ssl.SSLObject):
         _check_role(self)
 
 
-class MeshContext(ssl.SSLContext):
+class MeshSSLContext(ssl.SSLContext):
     """A TLS context of one identity that picks up a renewed certificate by itself.
 
     Before each handshake it looks whether the certificate's file has changed, so that agents, workers, the scheduler
@@ -270,12 +270,12 @@ class MeshContext(ssl.SSLContext):
 
     sslsocket_class = _RoleCheckedSocket
     sslobject_class = _RoleCheckedObject
-    expected: frozenset[Role] = frozenset()
-    _own: tuple[Path, Path] | None = None
-    _loaded: int = 0
+    expected_roles: frozenset[Role] = frozenset()
+    _files: tuple[Path, Path] | None = None
+    _loaded_mtime: int = 0
 
     @classmethod
-    def made(
+    def from_files(
         cls,
         purpose: ssl._SSLMethod,
         authority: Path,
@@ -283,7 +283,7 @@ class MeshContext(ssl.SSLContext):
         key: Path,
         expected: Iterable[Role] = (),
         verify: ssl.VerifyMode = ssl.CERT_REQUIRED,
-    ) -> MeshContext:
+    ) -> MeshSSLContext:
         """Return a context that trusts `authority` alone; peers are checked by role, not by host name."""
         context = cls(purpose)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -294,50 +294,50 @@ class MeshContext(ssl.SSLContext):
             context.num_tickets = 0
         context.load_verify_locations(cafile=authority)
         context.load_cert_chain(certificate, key)
-        context.expected = frozenset(expected)
-        context._own = (certificate, key)
-        context._loaded = certificate.stat().st_mtime_ns
+        context.expected_roles = frozenset(expected)
+        context._files = (certificate, key)
+        context._loaded_mtime = certificate.stat().st_mtime_ns
         return context
 
     @classmethod
-    def for_enrolment(cls, authority: bytes) -> MeshContext:
+    def for_enrollment(cls, authority: bytes) -> MeshSSLContext:
         """Return a client context without a certificate that accepts only the driver of the CA `authority` (PEM)."""
         context = cls(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         context.load_verify_locations(cadata=authority.decode())
-        context.expected = frozenset({Role.DRIVER})
+        context.expected_roles = frozenset({Role.DRIVER})
         return context
 
     @classmethod
-    def public(cls, certificate: Path, key: Path) -> MeshContext:
+    def for_browsers(cls, certificate: Path, key: Path) -> MeshSSLContext:
         """Return a context to listen with for browsers, which are asked for no certificate."""
         context = cls(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.load_cert_chain(certificate, key)
-        context._own = (certificate, key)
-        context._loaded = certificate.stat().st_mtime_ns
+        context._files = (certificate, key)
+        context._loaded_mtime = certificate.stat().st_mtime_ns
         return context
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
         """Wrap as `ssl.SSLContext` does, with the newest certificate."""
-        self._refresh()
+        self._reload_certificate()
         return super().wrap_socket(*args, **kwargs)
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
         """Wrap as `ssl.SSLContext` does, with the newest certificate."""
-        self._refresh()
+        self._reload_certificate()
         return super().wrap_bio(*args, **kwargs)
 
-    def _refresh(self) -> None:
-        if self._own is None:
+    def _reload_certificate(self) -> None:
+        if self._files is None:
             return
-        certificate, key = self._own
+        certificate, key = self._files
         try:
-            changed = certificate.stat().st_mtime_ns
-            if changed != self._loaded:
+            mtime = certificate.stat().st_mtime_ns
+            if mtime != self._loaded_mtime:
                 self.load_cert_chain(certificate, key)
-                self._loaded = changed
+                self._loaded_mtime = mtime
         except OSError:
             # The files are being replaced (an SSL error is an OSError too): the certificate that is loaded still
             # counts for half of its life, and the next handshake looks again.

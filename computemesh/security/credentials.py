@@ -21,10 +21,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh.exceptions import AuthenticationError, NotConnectedError
-from computemesh.security.certificates import MeshContext, Role, lifetime_of
+from computemesh.security.certificates import MeshSSLContext, Role, validity_period
 
 HOME_VARIABLE = "COMPUTEMESH_HOME"
-NAME = re.compile(r"[a-z0-9](?:[a-z0-9.-]{0,61}[a-z0-9])?")
+NAME_PATTERN = re.compile(r"[a-z0-9](?:[a-z0-9.-]{0,61}[a-z0-9])?")
 """What nodes and people may be called: it goes into certificates, addresses and file names."""
 NAME_RULE = "use lower-case letters, digits, dots and hyphens, at most 63"
 
@@ -33,50 +33,52 @@ NAME_RULE = "use lower-case letters, digits, dots and hyphens, at most 63"
 class Identity:
     """One stored identity. `driver` is ``host:port`` of the driver's HTTPS."""
 
-    folder: Path
+    directory: Path
     role: Role
     name: str
     driver: str
     delegated: bool = False
     """It was lent to a task for an hour and cannot be renewed by whoever uses it."""
-    earlier: tuple[str, ...] = ()
+    previous_addresses: tuple[str, ...] = ()
     """Where the driver was before it moved; it may be there again, as seen from another network."""
 
     @property
     def authority(self) -> Path:
         """The mesh's CA certificate."""
-        return self.folder / "ca.crt"
+        return self.directory / "ca.crt"
 
     @property
     def certificate(self) -> Path:
         """The certificate that names role and name."""
-        return self.folder / "own.crt"
+        return self.directory / "own.crt"
 
     @property
     def key(self) -> Path:
         """The certificate's key, 0600."""
-        return self.folder / "own.key"
+        return self.directory / "own.key"
 
-    def client_context(self, expected: Iterable[Role]) -> MeshContext:
+    def client_context(self, expected: Iterable[Role]) -> MeshSSLContext:
         """Return a TLS context for connections to a server of one of these roles."""
-        return MeshContext.made(ssl.PROTOCOL_TLS_CLIENT, self.authority, self.certificate, self.key, expected)
+        return MeshSSLContext.from_files(ssl.PROTOCOL_TLS_CLIENT, self.authority, self.certificate, self.key, expected)
 
-    def server_context(self, expected: Iterable[Role] = (), optional: bool = False) -> MeshContext:
+    def server_context(self, expected: Iterable[Role] = (), optional: bool = False) -> MeshSSLContext:
         """Return a TLS context to listen with; `optional` admits peers without a certificate."""
         verify = ssl.CERT_OPTIONAL if optional else ssl.CERT_REQUIRED
-        return MeshContext.made(ssl.PROTOCOL_TLS_SERVER, self.authority, self.certificate, self.key, expected, verify)
+        return MeshSSLContext.from_files(
+            ssl.PROTOCOL_TLS_SERVER, self.authority, self.certificate, self.key, expected, verify
+        )
 
     def renewal_due(self, now: float) -> bool:
         """Return whether half of the certificate's life is over at `now` (seconds since the epoch)."""
-        start, end = (moment.timestamp() for moment in lifetime_of(self.certificate.read_bytes()))
+        start, end = (moment.timestamp() for moment in validity_period(self.certificate.read_bytes()))
         return now > start + (end - start) / 2
 
 
-def home_folder(given: str | os.PathLike[str] | None = None) -> Path:
+def home_directory(path: str | os.PathLike[str] | None = None) -> Path:
     """Return where ComputeMesh keeps its files: `given`, ``$COMPUTEMESH_HOME``, or the platform's config folder."""
-    chosen = given or os.environ.get(HOME_VARIABLE)
-    if chosen:
-        return Path(chosen).expanduser().absolute()
+    home = path or os.environ.get(HOME_VARIABLE)
+    if home:
+        return Path(home).expanduser().absolute()
     import platformdirs
 
     return platformdirs.user_config_path("computemesh", appauthor=False)
@@ -85,16 +87,16 @@ def home_folder(given: str | os.PathLike[str] | None = None) -> Path:
 def write_private(path: Path, content: bytes) -> None:
     """Write a file that only its owner can read, atomically and durably."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    draft = path.with_name(f".{path.name}.{os.getpid()}")
-    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
-        draft.replace(path)
+        temporary.replace(path)
     except BaseException:
-        draft.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise
 
 
@@ -103,42 +105,42 @@ def save_identity(identity: Identity, authority: bytes, certificate: bytes, key:
     write_private(identity.authority, authority)
     write_private(identity.key, key)
     write_private(identity.certificate, certificate)
-    save_about(identity)
+    save_identity_metadata(identity)
 
 
-def save_about(identity: Identity) -> None:
+def save_identity_metadata(identity: Identity) -> None:
     """Store what is said of an identity beside its certificates."""
-    about: dict[str, object] = {"role": identity.role, "name": identity.name, "driver": identity.driver}
+    metadata: dict[str, object] = {"role": identity.role, "name": identity.name, "driver": identity.driver}
     if identity.delegated:
-        about["delegated"] = "yes"
-    if identity.earlier:
-        about["earlier"] = identity.earlier
-    write_private(identity.folder / "identity.json", json.dumps(about).encode())
+        metadata["delegated"] = "yes"
+    if identity.previous_addresses:
+        metadata["earlier"] = identity.previous_addresses
+    write_private(identity.directory / "identity.json", json.dumps(metadata).encode())
 
 
-def load_identity(folder: Path) -> Identity:
+def load_identity(directory: Path) -> Identity:
     """Read a stored identity.
 
     Raises:
         NotConnectedError: there is none in `folder`.
         AuthenticationError: its files cannot be used.
     """
-    file = folder / "identity.json"
+    file = directory / "identity.json"
     try:
-        about = json.loads(file.read_text("utf-8"))
+        metadata = json.loads(file.read_text("utf-8"))
         return Identity(
-            folder,
-            Role(about["role"]),
-            str(about["name"]),
-            str(about["driver"]),
-            bool(about.get("delegated")),
-            tuple(str(address) for address in about.get("earlier", ())),
+            directory,
+            Role(metadata["role"]),
+            str(metadata["name"]),
+            str(metadata["driver"]),
+            bool(metadata.get("delegated")),
+            tuple(str(address) for address in metadata.get("earlier", ())),
         )
     except FileNotFoundError:
-        raise NotConnectedError(f"No mesh is known in {folder}") from None
+        raise NotConnectedError(f"No mesh is known in {directory}") from None
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise AuthenticationError(
-            f"{file} cannot be used ({error}): remove {folder} and join or log in again"
+            f"{file} cannot be used ({error}): remove {directory} and join or log in again"
         ) from None
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from computemesh.security.certificates import Peer, Role, peer_behind
+from computemesh.security.certificates import Peer, Role, get_comm_peer
 
 NODE_TO_SCHEDULER = frozenset(
     {
@@ -33,7 +33,7 @@ NODE_STREAM = frozenset(
 )  # fmt: skip
 """What a node's worker may say on its stream once it is registered: nothing of a client's."""
 
-OF_WORKERS = NODE_STREAM - {"close-stream", "keep-alive", "log-event"}
+WORKER_ONLY_STREAM = NODE_STREAM - {"close-stream", "keep-alive", "log-event"}
 """What only a worker may stream: a person's client could forge results with it."""
 
 DENIED_TO_USERS = frozenset(
@@ -73,11 +73,11 @@ def may_stream(side: str, role: Role, op: object) -> bool:
     """Return whether a peer of `role` may say `op` in the stream of messages that follows its registration."""
     if side == "worker":
         return True
-    return op in NODE_STREAM if role is Role.NODE else op not in OF_WORKERS
+    return op in NODE_STREAM if role is Role.NODE else op not in WORKER_ONLY_STREAM
 
 
 @dataclass
-class Guard:
+class RpcAuthorizer:
     """The guard of one Dask server.
 
     `report` is called with (kind, peer name, text) for what was turned away.
@@ -92,32 +92,32 @@ class Guard:
         """Put the guard before `server.handle_comm`; call it before the server starts to listen."""
         from distributed.utils import NoOpAwaitable
 
-        stock = server.handle_comm
+        original = server.handle_comm
 
-        def guarded(comm: Any) -> Any:
-            peer = peer_behind(comm)
+        def handle_comm(comm: Any) -> Any:
+            peer = get_comm_peer(comm)
             if peer is None:
                 comm.abort()
                 return NoOpAwaitable()
-            self._watch(comm, peer)
-            return stock(comm)
+            self._wrap_read(comm, peer)
+            return original(comm)
 
-        server.handle_comm = guarded
+        server.handle_comm = handle_comm
 
-    def _watch(self, comm: Any, peer: Peer) -> None:
+    def _wrap_read(self, comm: Any, peer: Peer) -> None:
         from distributed.comm.core import CommClosedError
 
-        stock_read = comm.read
+        original_read = comm.read
         opened = False
 
         async def read(*args: Any, **kwargs: Any) -> Any:
             nonlocal opened
-            message = await stock_read(*args, **kwargs)
+            message = await original_read(*args, **kwargs)
             op = message.get("op") if isinstance(message, dict) else None
             if op is None and opened:
                 self._check_stream(comm, peer, message)
                 return message
-            if not may_open(self.side, peer.role, op) or not _own_name(op, message, peer):
+            if not may_open(self.side, peer.role, op) or not _uses_own_name(op, message, peer):
                 self.report("operation-rejected", peer.name, f"a {peer.role} certificate may not {op!r}")
                 comm.abort()
                 raise CommClosedError(f"a {peer.role} certificate may not {op!r} here")
@@ -139,6 +139,6 @@ class Guard:
                 raise CommClosedError(f"a {peer.role} certificate may not stream {op!r} here")
 
 
-def _own_name(op: object, message: Any, peer: Peer) -> bool:
+def _uses_own_name(op: object, message: Any, peer: Peer) -> bool:
     """A node registers a worker under its own name only."""
     return op != "register-worker" or message.get("name") == peer.name

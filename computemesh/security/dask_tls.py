@@ -9,9 +9,9 @@ from typing import Any
 from distributed.security import Security
 
 from computemesh.exceptions import ComputeMeshError, ConfigurationError
-from computemesh.net.api_client import DriverClient, Status
+from computemesh.net.api_client import DriverClient, DriverStatus
 from computemesh.security.allowlist import Allowlist, AllowlistUpdate
-from computemesh.security.certificates import MeshContext, Role
+from computemesh.security.certificates import MeshSSLContext, Role
 from computemesh.security.credentials import Identity
 from computemesh.security.peer_verification import PeerVerifier
 
@@ -48,19 +48,19 @@ class MeshSecurity(Security):
         self.identity = identity
         self._client_only = verifier is None
         self.verifier = verifier or PeerVerifier(allowlist=None)
-        self._contexts: dict[tuple[str, bool], MeshContext] = {}
+        self._contexts: dict[tuple[str, bool], MeshSSLContext] = {}
 
     def _context(self, role: str, server: bool) -> ssl.SSLContext:
         if self._client_only and (server or role != "client"):
             raise ConfigurationError(
                 f"A {role} without a verifier would accept revoked nodes: start it with `mesh join` or `mesh up`"
             )
-        found = self._contexts.get((role, server))
-        if found is None:
+        context = self._contexts.get((role, server))
+        if context is None:
             expected = (Role.SCHEDULER,) if role == "client" else (Role.SCHEDULER, Role.NODE)
-            found = self.identity.server_context() if server else self.identity.client_context(expected)
-            self._contexts[role, server] = found
-        return found
+            context = self.identity.server_context() if server else self.identity.client_context(expected)
+            self._contexts[role, server] = context
+        return context
 
     def get_connection_args(self, role: str) -> dict[str, Any]:
         """Return what Dask needs to connect as `role` (``client``, ``worker`` or ``scheduler``)."""
@@ -80,7 +80,7 @@ class MeshSecurity(Security):
         }
 
 
-def client_security(identity: Identity, status: Status) -> MeshSecurity:
+def client_security(identity: Identity, status: DriverStatus) -> MeshSecurity:
     """Return the security of a client that checks the scheduler's certificate with the driver.
 
     Parameters
@@ -94,7 +94,7 @@ def client_security(identity: Identity, status: Status) -> MeshSecurity:
     -------
     MeshSecurity
     """
-    driver = DriverClient(identity, timeout=STATUS_TIMEOUT, search=False)
+    driver = DriverClient(identity, timeout=STATUS_TIMEOUT, rediscover=False)
 
     async def fetch() -> AllowlistUpdate | None:
         try:
@@ -107,5 +107,5 @@ def client_security(identity: Identity, status: Status) -> MeshSecurity:
     return MeshSecurity(identity, verifier)
 
 
-def _scheduler_allowlist(status: Status) -> AllowlistUpdate:
+def _scheduler_allowlist(status: DriverStatus) -> AllowlistUpdate:
     return AllowlistUpdate(valid=dict.fromkeys(status.scheduler_certificates, "scheduler"))

@@ -14,15 +14,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh.exceptions import NotConnectedError
-from computemesh.security.certificates import Role, key_pem, new_key, new_request
+from computemesh.security.certificates import Role, create_csr, generate_key, key_pem
 from computemesh.security.credentials import Identity, save_identity
 
-FOLDER = "user"
+IDENTITY_DIRECTORY = "user"
 """The identity's place in the task's home, where `mesh login` puts a person's."""
 
 
 @dataclass(frozen=True, slots=True)
-class Delegated:
+class DelegatedCredentials:
     """What came back for a request."""
 
     home: str
@@ -35,27 +35,27 @@ class Delegated:
     """PEM, both."""
 
 
-Asker = Callable[[bytes], Delegated]
+Signer = Callable[[bytes], DelegatedCredentials]
 """Called with a signing request in PEM.
 
 Raises:
     Refused: with the reason.
 """
 
-_asker: Asker | None = None
+_signer: Signer | None = None
 _identity: Identity | None = None
 _identity_pid = 0
 
 
-def install(asker: Asker | None) -> None:
+def install(signer: Signer | None) -> None:
     """Make `asker` the one of this process; a capsule does so once, at its start."""
-    global _asker, _identity  # one process runs one task; that is what a capsule is
-    _asker, _identity = asker, None
+    global _signer, _identity  # one process runs one task; that is what a capsule is
+    _signer, _identity = signer, None
 
 
 def in_task() -> bool:
     """Return whether this process runs a task that can ask for the right to use the mesh."""
-    return _asker is not None
+    return _signer is not None
 
 
 def delegated_identity() -> Identity:
@@ -67,21 +67,23 @@ def delegated_identity() -> Identity:
     """
     global _identity, _identity_pid
     if _identity is None or _identity_pid != os.getpid():
-        _identity, _identity_pid = ask_again(None), os.getpid()
+        _identity, _identity_pid = request_delegated_identity(None), os.getpid()
     return _identity
 
 
-def ask_again(known: Identity | None) -> Identity:
+def request_delegated_identity(previous: Identity | None) -> Identity:
     """Ask for a new certificate, of a new key, and put it in the place of the one before.
 
     Raises:
         NotConnectedError: this is no task's process.
         Refused: the scheduler or the driver says no.
     """
-    if _asker is None:
+    if _signer is None:
         raise NotConnectedError("Only a task that runs in a capsule can ask for the right to use the mesh")
-    key = new_key()
-    answer = _asker(new_request(key, known.name if known else "task"))
-    identity = Identity(Path(answer.home, FOLDER), Role.USER, answer.user, answer.driver, delegated=True)
-    save_identity(identity, answer.authority.encode(), answer.certificate.encode(), key_pem(key))
+    key = generate_key()
+    response = _signer(create_csr(key, previous.name if previous else "task"))
+    identity = Identity(
+        Path(response.home, IDENTITY_DIRECTORY), Role.USER, response.user, response.driver, delegated=True
+    )
+    save_identity(identity, response.authority.encode(), response.certificate.encode(), key_pem(key))
     return identity

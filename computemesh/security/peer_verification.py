@@ -19,7 +19,7 @@ from distributed.comm.core import Comm, CommClosedError, FatalCommClosedError
 from distributed.comm.registry import backends
 
 from computemesh.security.allowlist import Allowlist, AllowlistUpdate
-from computemesh.security.certificates import Peer, Role, peer_of
+from computemesh.security.certificates import Peer, Role, parse_peer
 from computemesh.security.unpickling import PickleRefusedError, install_unpickler, refuse_pickles
 
 logger = logging.getLogger("computemesh")
@@ -134,7 +134,7 @@ class _VerifiedComm(tcp.TLS):
     async def _read_handshake(self) -> object:
         if self.closed():
             raise CommClosedError(f"{self.peer_address} closed the connection before the handshake")
-        presented = peer_of(self.extra_info["peercert"], self.extra_info["peercert_der"])
+        presented = parse_peer(self.extra_info["peercert"], self.extra_info["peercert_der"])
         peer = await self._verifier.verify(self, presented)
         deserialize = self.deserialize
         handshake = await self._read_without_pickles(peer)

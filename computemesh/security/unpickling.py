@@ -15,28 +15,28 @@ class PickleRefusedError(Exception):
 
 
 _refusing: ContextVar[bool] = ContextVar("computemesh_refusing_pickles", default=False)
-instead_of_unreadable: ContextVar[Callable[[Exception], Any] | None] = ContextVar(
+unpickle_error_handler: ContextVar[Callable[[Exception], Any] | None] = ContextVar(
     "computemesh_instead_of_unreadable", default=None
 )
 """Returns what stands for a pickle that cannot be read here, given why; None: the connection that it came by ends."""
-HALF_IMPORTED = "partially initialized module"
+PARTIAL_IMPORT_MESSAGE = "partially initialized module"
 """So Python calls it in the errors that follow."""
-PAUSES = (0.01, 0.05, 0.25, 1.0)
+RETRY_DELAYS = (0.01, 0.05, 0.25, 1.0)
 """Seconds between attempts; a module that imports itself in a circle stays an error after them."""
 
 
-def once_imported(read: Callable[[], Any], sleep: Callable[[float], None] = time.sleep) -> Any:
+def retry_partial_import(read: Callable[[], Any], sleep: Callable[[float], None] = time.sleep) -> Any:
     """Return what `read` returns, and ask it again while another thread is importing what it needs.
 
     Of two threads that import parts of one package, and wait for each other, Python shows one of them half a module.
     """
-    for pause in PAUSES:
+    for delay in RETRY_DELAYS:
         try:
             return read()
         except (ImportError, AttributeError) as error:
-            if HALF_IMPORTED not in str(error):
+            if PARTIAL_IMPORT_MESSAGE not in str(error):
                 raise
-        sleep(pause)
+        sleep(delay)
     return read()
 
 
@@ -46,20 +46,20 @@ def install_unpickler() -> None:
 
     if getattr(core.pickle, "guarded", False):
         return
-    stock = core.pickle
+    original = core.pickle
 
     def loads(data: Any, *, buffers: Any = ()) -> Any:
         if _refusing.get():
             raise PickleRefusedError("this message may not contain a pickle")
         try:
-            return once_imported(lambda: stock.loads(data, buffers=buffers))
+            return retry_partial_import(lambda: original.loads(data, buffers=buffers))
         except Exception as error:  # whatever the user's objects raise on being read
-            instead = instead_of_unreadable.get()
-            if instead is None:
+            handler = unpickle_error_handler.get()
+            if handler is None:
                 raise
-            return instead(error)
+            return handler(error)
 
-    core.pickle = SimpleNamespace(loads=loads, dumps=stock.dumps, guarded=True)  # type: ignore[assignment]
+    core.pickle = SimpleNamespace(loads=loads, dumps=original.dumps, guarded=True)  # type: ignore[assignment]
 
 
 @contextmanager

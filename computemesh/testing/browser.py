@@ -31,20 +31,20 @@ class JupyterLab(ProcessGroup):
         See `ProcessGroup`.
     """
 
-    def __init__(self, home: Path, folder: Path | None = None) -> None:
-        super().__init__(folder)
+    def __init__(self, home: Path, directory: Path | None = None) -> None:
+        super().__init__(directory)
         self.home, self.port, self.token = home, self.reserve_port(), f"token-{secrets.token_hex()}"
         self.address = f"http://127.0.0.1:{self.port}{BASE_URL}"
-        self.environment |= {HOME_VARIABLE: str(home), "HOME": str(self.folder)}
+        self.environment |= {HOME_VARIABLE: str(home), "HOME": str(self.directory)}
         for kind in ("config", "data", "runtime"):
-            self.environment[f"JUPYTER_{kind.upper()}_DIR"] = str(self.folder / f"jupyter-{kind}")
-        (self.folder / "notebooks").mkdir(exist_ok=True)
+            self.environment[f"JUPYTER_{kind.upper()}_DIR"] = str(self.directory / f"jupyter-{kind}")
+        (self.directory / "notebooks").mkdir(exist_ok=True)
         self.enable_panel(True)
         themes = "lab/user-settings/@jupyterlab/apputils-extension/themes.jupyterlab-settings"
         self._configure(themes, {"adaptive-theme": True})
 
     def _configure(self, path: str, settings: object) -> None:
-        file = self.folder / "jupyter-config" / path
+        file = self.directory / "jupyter-config" / path
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(json.dumps(settings), "utf-8")
 
@@ -66,7 +66,7 @@ class JupyterLab(ProcessGroup):
         self.start(
             "lab", "jupyterlab", "--no-browser", "--allow-root", "--ip=127.0.0.1", f"--port={self.port}",
             "--expose-app-in-browser", "--ServerApp.port_retries=0", f"--ServerApp.base_url={BASE_URL}",
-            f"--ServerApp.root_dir={self.folder / 'notebooks'}", f"--IdentityProvider.token={token}",
+            f"--ServerApp.root_dir={self.directory / 'notebooks'}", f"--IdentityProvider.token={token}",
         )  # fmt: skip
         wait_for(self._responds, "JupyterLab to start")
 

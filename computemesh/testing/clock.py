@@ -15,7 +15,7 @@ from pathlib import Path
 
 VARIABLE = "DASK_COMPUTEMESH_CLOCK"
 """Names the file to a process; what begins with ``DASK_`` reaches tasks too."""
-START = f"""\
+SITECUSTOMIZE = f"""\
 import mmap, os, struct, time
 with open(os.environ["{VARIABLE}"], "rb") as file:
     offset = mmap.mmap(file.fileno(), 8, prot=mmap.PROT_READ)
@@ -26,7 +26,7 @@ time.time_ns = lambda: nanoseconds() + int(read(offset)[0] * 10**9)
 """Run by each Python that finds it as ``sitecustomize`` on its path."""
 
 
-class Clock:
+class OffsetClock:
     """The wall clock of what runs in its `environment`.
 
     Clocks in one folder bring the same to Python's path, so tasks see the same on all nodes and can move between them.
@@ -36,7 +36,7 @@ class Clock:
         file.parent.mkdir(parents=True, exist_ok=True)
         self.file = file
         self.set(0.0)
-        (file.parent / "sitecustomize.py").write_text(START, "utf-8")
+        (file.parent / "sitecustomize.py").write_text(SITECUSTOMIZE, "utf-8")
 
     @property
     def environment(self) -> dict[str, str]:
@@ -47,5 +47,5 @@ class Clock:
     def set(self, seconds: float) -> None:
         """Put it that far from the real one, at once."""
         # In place: a new file would not be the one that they look at.
-        with self.file.open("r+b" if self.file.exists() else "w+b", buffering=0) as opened:
-            opened.write(struct.pack("<d", seconds))
+        with self.file.open("r+b" if self.file.exists() else "w+b", buffering=0) as file:
+            file.write(struct.pack("<d", seconds))

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from computemesh.net.api_client import DEFAULT_PORT, DriverClient, enrol
+from computemesh.net.api_client import DEFAULT_PORT, DriverClient, enroll
 from computemesh.security.credentials import Identity, load_identity
 from computemesh.testing.processes import ProcessGroup, command_line
 from computemesh.testing.waiting import DEFAULT_TIMEOUT, wait_for
@@ -72,14 +72,14 @@ class MeshHarness(ProcessGroup):
 
     def __init__(
         self,
-        folder: Path | None = None,
+        directory: Path | None = None,
         *,
         hosts: Mapping[str, Host] | None = None,
         environment: Mapping[str, str] | None = None,
         writable: Iterable[Path] | None = None,
     ) -> None:
-        super().__init__(folder, hosts=hosts, environment={**SETTINGS, **(environment or {})})
-        self.shared = self.folder / "shared"
+        super().__init__(directory, hosts=hosts, environment={**SETTINGS, **(environment or {})})
+        self.shared = self.directory / "shared"
         if writable is None:
             self.shared.mkdir(exist_ok=True)
             self.shared.chmod(0o777)  # Tasks may run under another user ID.
@@ -92,14 +92,14 @@ class MeshHarness(ProcessGroup):
         self._api: _PollingClient | None = None
         self._cleanup.callback(self._close_api)
 
-    def home_of(self, name: str) -> Path:
+    def get_home(self, name: str) -> Path:
         """Return the home directory of a node, a user or the driver."""
-        return self.folder / name
+        return self.directory / name
 
     @property
     def home(self) -> Path:
         """The driver's home directory. It also holds the administrator's identity."""
-        return self.home_of(DRIVER)
+        return self.get_home(DRIVER)
 
     @property
     def address(self) -> str:
@@ -141,17 +141,17 @@ class MeshHarness(ProcessGroup):
 
     def login(self, name: str, home: Path | None = None) -> Identity:
         """Enroll an ordinary user in `home`, by default ``home_of(name)``, and return the user's identity."""
-        token, folder = self.token("user", name), (home or self.home_of(name)) / "user"
-        return self.call_on(DRIVER, lambda: enrol(self.address, token["ca"], token["token"], folder))
+        token, directory = self.token("user", name), (home or self.get_home(name)) / "user"
+        return self.call_on(DRIVER, lambda: enroll(self.address, token["ca"], token["token"], directory))
 
     def enroll_node(self, name: str) -> Identity:
         """Enroll a node before `start_node`, so that other accounts cannot read its token in the process list."""
-        token, folder = self.token(), self.home_of(name) / "node"
-        return self.call_on(name, lambda: enrol(self.address, token["ca"], token["token"], folder, name))
+        token, directory = self.token(), self.get_home(name) / "node"
+        return self.call_on(name, lambda: enroll(self.address, token["ca"], token["token"], directory, name))
 
     def start_node(self, name: str, /, *options: str, **environment: str) -> subprocess.Popen[bytes]:
         """Start or restart an agent with these options of ``mesh join``. Does not wait for its worker."""
-        home = self.home_of(name)
+        home = self.get_home(name)
         enrollment: tuple[str, ...] = ()
         if not (home / "node" / "identity.json").exists():
             token = self.token()
@@ -205,7 +205,7 @@ class MeshHarness(ProcessGroup):
         return self._find(name, "computemesh.node_agent.worker")
 
     def _find(self, name: str, module: str) -> psutil.Process:
-        return wait_for(lambda: [each for each in self.tree(name) if module in command_line(each)], module)[0]
+        return wait_for(lambda: [process for process in self.tree(name) if module in command_line(process)], module)[0]
 
     def shut_down(self) -> None:
         """Stop the agents before the driver, so that they can deregister."""

@@ -15,9 +15,9 @@ from ipaddress import ip_interface
 from pathlib import Path
 from typing import TypeVar
 
-from computemesh.testing.relay import Relay, Weather, new_tap
+from computemesh.testing.relay import FrameRelay, LinkConditions, create_tap
 
-Answer = TypeVar("Answer")
+T = TypeVar("Answer")
 CLONE_NEWNET, CLONE_NEWNS = 0x40000000, 0x00020000
 MS_REC, MS_PRIVATE = 0x4000, 0x40000
 PROGRAMS = ("ip", "nsenter")
@@ -29,7 +29,7 @@ def ip(*arguments: str, check: bool = True) -> None:
     subprocess.run(["ip", *arguments], check=check, capture_output=True, text=True, timeout=20)  # noqa: S607
 
 
-def lacking() -> str:
+def unavailable_reason() -> str:
     """Return what this machine lacks to make hosts; empty where it can."""
     if sys.platform != "linux":
         return f"network namespaces are Linux's, and this is {sys.platform}"
@@ -38,7 +38,7 @@ def lacking() -> str:
     return "" if os.geteuid() == 0 else "only root can make network namespaces"
 
 
-def own_mounts() -> None:
+def unshare_mounts() -> None:
     """Give this process mounts of its own: what it mounts from now on is seen below it only, and gone with it.
 
     Call it before there are threads, which would keep the machine's.
@@ -48,18 +48,18 @@ def own_mounts() -> None:
         raise OSError(ctypes.get_errno(), "this process cannot have mounts of its own")
 
 
-def in_network(name: str, act: Callable[[], Answer]) -> Answer:
+def call_in_namespace(name: str, function: Callable[[], T]) -> T:
     """Call `act` in this process with the network of the namespace `name`; threads that it starts have it too."""
 
-    def there() -> Answer:
+    def enter_and_call() -> T:
         with Path("/run/netns", name).open() as namespace:
             if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
                 raise OSError(ctypes.get_errno(), f"setns to {name}")
-        return act()
+        return function()
 
     # The kernel keeps a network for each thread, so this one's ends with it.
     with ThreadPoolExecutor(1) as thread:
-        return thread.submit(there).result()
+        return thread.submit(enter_and_call).result()
 
 
 @dataclass
@@ -78,21 +78,21 @@ class Host:
         return ["nsenter", f"--net=/run/netns/{self.name}", "--"]
 
     @property
-    def network(self) -> int:
+    def namespace_inode(self) -> int:
         """The kernel's number of its namespace, which ``/proc/PID/ns/net`` of all its processes shows."""
         return Path("/run/netns", self.name).stat().st_ino
 
-    def does(self, act: Callable[[], Answer]) -> Answer:
+    def call(self, function: Callable[[], T]) -> T:
         """Call `act` in this process, with this host's network; threads that it starts have it too."""
-        return in_network(self.name, act)
+        return call_in_namespace(self.name, function)
 
-    def sent(self) -> int:
+    def bytes_sent(self) -> int:
         """Return how many bytes have left it."""
         # The ninth figure of the kernel's table; psutil reads the process's, and a network is the thread's.
-        table = self.does(lambda: Path("/proc/thread-self/net/dev").read_text())
+        table = self.call(lambda: Path("/proc/thread-self/net/dev").read_text())
         return int(table.partition("e0:")[2].split()[8])
 
-    def readdress(self, address: str) -> None:
+    def set_address(self, address: str) -> None:
         """Give it another address, such as 10.55.0.9/24, as another Wi-Fi or an expired lease does."""
         ip("-n", self.name, "addr", "flush", "dev", "e0", "scope", "global")
         ip("-n", self.name, "addr", "add", address, "brd", "+", "dev", "e0")
@@ -100,7 +100,7 @@ class Host:
         ip("-n", self.name, "route", "replace", "default", "dev", "e0")
         self.address = address.partition("/")[0]
 
-    def also(self, address: str) -> None:
+    def add_address(self, address: str) -> None:
         """Give it a second address, and let it speak from that one, as docking a laptop does."""
         ip("-n", self.name, "addr", "add", address, "dev", "e0")
         host, _, _ = address.partition("/")
@@ -115,15 +115,15 @@ class Host:
         ip("-n", self.switch, "link", "set", self.port, "up")
 
     @contextmanager
-    def through(self, weather: Weather, seed: int = 0) -> Iterator[None]:
+    def degraded_link(self, conditions: LinkConditions, seed: int = 0) -> Iterator[None]:
         """Lead its cable through a relay with this weather for as long as the context is open."""
         # The port leaves the switch for a bridge of its own, and the relay carries frames between the two.
-        own, near, far = f"{self.port}b", f"{self.port}n", f"{self.port}f"
-        taps = in_network(self.switch, lambda: (new_tap(near), new_tap(far)))
-        relay = Relay(*taps, weather, seed)
+        host_bridge, near, far = f"{self.port}b", f"{self.port}n", f"{self.port}f"
+        taps = call_in_namespace(self.switch, lambda: (create_tap(near), create_tap(far)))
+        relay = FrameRelay(*taps, conditions, seed)
         try:
-            ip("-n", self.switch, "link", "add", own, "type", "bridge", "mcast_snooping", "0")
-            for link, bridge in ((own, ""), (near, own), (far, "br0"), (self.port, own)):
+            ip("-n", self.switch, "link", "add", host_bridge, "type", "bridge", "mcast_snooping", "0")
+            for link, bridge in ((host_bridge, ""), (near, host_bridge), (far, "br0"), (self.port, host_bridge)):
                 ip("-n", self.switch, "link", "set", link, *(("master", bridge) if bridge else ()), "up")
             relay.start()
             yield
@@ -131,17 +131,17 @@ class Host:
             ip("-n", self.switch, "link", "set", self.port, "master", "br0")
             # With its devices the switch forgets that this host was behind them.
             relay.close()
-            ip("-n", self.switch, "link", "del", own, check=False)
+            ip("-n", self.switch, "link", "del", host_bridge, check=False)
 
 
 @dataclass
-class Wiring:
+class VirtualNetwork:
     """All switches and hosts of one house."""
 
     hosts: list[Host] = field(default_factory=list)
     switches: list[str] = field(default_factory=list)
 
-    def switch(self) -> str:
+    def add_switch(self) -> str:
         """Return a new network that ends at its own switch."""
         name = f"mesh{os.getpid()}s{len(self.switches)}"
         ip("netns", "add", name)
@@ -150,7 +150,7 @@ class Wiring:
         ip("-n", name, "link", "set", "br0", "up")
         return name
 
-    def host(self, switch: str, address: str) -> Host:
+    def add_host(self, switch: str, address: str) -> Host:
         """Return a new host at `switch` with an address such as 10.55.0.1/24."""
         number = len(self.hosts)
         host = Host(f"mesh{os.getpid()}h{number}", switch, f"p{number}", "")
@@ -160,13 +160,13 @@ class Wiring:
         ip("-n", switch, "link", "set", host.port, "master", "br0", "up")
         ip("-n", host.name, "link", "set", "lo", "up")
         ip("-n", host.name, "link", "set", "e0", "up")
-        host.readdress(address)
+        host.set_address(address)
         return host
 
-    def lan(self, *names: str) -> dict[str, Host]:
+    def add_lan(self, *names: str) -> dict[str, Host]:
         """Return one new host per name, on a new switch, with addresses from 10.55.0.1 upwards."""
-        switch = self.switch()
-        return {name: self.host(switch, f"10.55.0.{number}/24") for number, name in enumerate(names, 1)}
+        switch = self.add_switch()
+        return {name: self.add_host(switch, f"10.55.0.{number}/24") for number, name in enumerate(names, 1)}
 
     def remove(self) -> None:
         """Take all of it away."""
@@ -175,10 +175,10 @@ class Wiring:
 
 
 @contextmanager
-def wired() -> Iterator[Wiring]:
+def virtual_network() -> Iterator[VirtualNetwork]:
     """Lay cables, and take them away at the end; `lacking` says whether that is possible here."""
-    wiring = Wiring()
+    network = VirtualNetwork()
     try:
-        yield wiring
+        yield network
     finally:
-        wiring.remove()
+        network.remove()

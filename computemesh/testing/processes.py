@@ -51,25 +51,31 @@ class ProcessGroup:
 
     def __init__(
         self,
-        folder: Path | None = None,
+        directory: Path | None = None,
         *,
         hosts: Mapping[str, Host] | None = None,
         environment: Mapping[str, str] | None = None,
     ) -> None:
         self._cleanup = ExitStack()
-        self.folder = folder or Path(tempfile.mkdtemp(prefix="mesh-"))
-        self.folder.mkdir(parents=True, exist_ok=True)
-        if folder is None:
+        self.directory = directory or Path(tempfile.mkdtemp(prefix="mesh-"))
+        self.directory.mkdir(parents=True, exist_ok=True)
+        if directory is None:
             # Tasks of an agent that runs as root have another user ID, and must reach their own subdirectories.
-            self.folder.chmod(0o711)
-            self._cleanup.callback(shutil.rmtree, self.folder, ignore_errors=True)
+            self.directory.chmod(0o711)
+            self._cleanup.callback(shutil.rmtree, self.directory, ignore_errors=True)
         self.hosts = dict(hosts or {})
         self.environment = dict(environment or {})
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self._seen: dict[str, set[psutil.Process]] = {}
         self._watchdog = self._cleanup.enter_context(
             subprocess.Popen(
-                [sys.executable, "-P", watchdog.__file__, str(os.getpid()), *([] if folder else [str(self.folder)])],
+                [
+                    sys.executable,
+                    "-P",
+                    watchdog.__file__,
+                    str(os.getpid()),
+                    *([] if directory else [str(self.directory)]),
+                ],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
@@ -89,11 +95,11 @@ class ProcessGroup:
 
     def call_on(self, name: str, function: Callable[[], T]) -> T:
         """Call `function` in this process, with the network of process `name`."""
-        return self.hosts[name].does(function) if name in self.hosts else function()
+        return self.hosts[name].call(function) if name in self.hosts else function()
 
     def start(self, name: str, module: str, /, *arguments: str, **environment: str) -> subprocess.Popen[bytes]:
         """Run ``python -m MODULE ARGUMENTS`` in the background, and append its output to the log of `name`."""
-        path = self.folder / f"{name}.log"
+        path = self.directory / f"{name}.log"
         path.touch(mode=0o600)  # The driver prints a join token, and other accounts can enter the directory.
         with path.open("ab") as log:
             process = self.processes[name] = subprocess.Popen(
@@ -110,7 +116,7 @@ class ProcessGroup:
 
     def log(self, name: str) -> str:
         """Return the output of all processes that have had this name."""
-        return (self.folder / f"{name}.log").read_text("utf-8", errors="replace")
+        return (self.directory / f"{name}.log").read_text("utf-8", errors="replace")
 
     def log_tail(self, name: str) -> str:
         """Return the last lines of a log, with a heading."""
@@ -133,7 +139,7 @@ class ProcessGroup:
                 root = psutil.Process(process.pid)
                 seen |= {root, *root.children(recursive=True)}
         alive = self._seen[name] = set(filter(is_alive, seen))
-        return sorted(alive, key=lambda each: (each.create_time(), each.pid))
+        return sorted(alive, key=lambda member: (member.create_time(), member.pid))
 
     def signal_tree(self, name: str, number: int) -> None:
         """Send a signal to process `name` and its descendants."""

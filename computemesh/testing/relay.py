@@ -18,14 +18,14 @@ from ipaddress import ip_address
 from random import Random
 
 TUNSETIFF, IFF_TAP, IFF_NO_PI = 0x400454CA, 0x0002, 0x1000
-LARGEST = 65536
-MOST = 2000
+MAX_FRAME_SIZE = 65536
+MAX_QUEUED_FRAMES = 2000
 """Frames that wait in one direction at most; more are lost, as in any switch."""
 IPV4, TCP = b"\x08\x00", 6
 
 
 @dataclass(frozen=True, slots=True)
-class Weather:
+class LinkConditions:
     """What happens to frames on their way, in both directions."""
 
     delay: float = 0.0
@@ -34,21 +34,21 @@ class Weather:
     """Share of the frames, 0 to 1."""
     stall: float = 0.0
     """So many seconds nothing passes, then all that has waited; then a second as ever; and so on."""
-    without_port: int = 0
+    blocked_port: int = 0
     """TCP connections to this port get nothing through."""
-    without_host: str = ""
+    blocked_host: str = ""
     """Nothing passes from and to this IPv4 address."""
 
 
-def arrival(weather: Weather, frame: bytes, age: float, random: Random) -> float | None:
+def delivery_delay(conditions: LinkConditions, frame: bytes, age: float, random: Random) -> float | None:
     """Return in how many seconds a frame arrives that comes when the weather is `age` seconds old; None: never."""
-    if concerns(frame, weather.without_port, weather.without_host) or random.random() < weather.loss:
+    if frame_matches(frame, conditions.blocked_port, conditions.blocked_host) or random.random() < conditions.loss:
         return None
-    within = age % (weather.stall + 1.0)
-    return weather.delay + max(0.0, weather.stall - within)
+    phase = age % (conditions.stall + 1.0)
+    return conditions.delay + max(0.0, conditions.stall - phase)
 
 
-def concerns(frame: bytes, port: int, host: str) -> bool:
+def frame_matches(frame: bytes, port: int, host: str) -> bool:
     """Return whether an Ethernet frame is of a TCP connection with `port` at one end, or from or to `host`."""
     if frame[12:14] != IPV4:
         return False
@@ -58,7 +58,7 @@ def concerns(frame: bytes, port: int, host: str) -> bool:
     return bool(port) and frame[23] == TCP and port in struct.unpack("!HH", frame[ports : ports + 4])
 
 
-def new_tap(name: str) -> int:
+def create_tap(name: str) -> int:
     """Make the TAP device `name` in the calling thread's network; it is there for as long as the descriptor is open."""
     import fcntl  # not on Windows, where the rest of this module can at least be read
 
@@ -71,56 +71,56 @@ def new_tap(name: str) -> int:
     return descriptor
 
 
-class Relay(threading.Thread):
+class FrameRelay(threading.Thread):
     """Carries frames between two TAP devices until it is closed; then the devices are gone too."""
 
-    def __init__(self, near: int, far: int, weather: Weather, seed: int) -> None:
+    def __init__(self, near: int, far: int, conditions: LinkConditions, seed: int) -> None:
         super().__init__(name="relay", daemon=True)
         self._other = {near: far, far: near}
-        self._weather, self._random = weather, Random(seed)
-        self._woken, self._wake = os.pipe()
-        self._waiting: list[tuple[float, int, int, bytes]] = []
+        self._conditions, self._random = conditions, Random(seed)
+        self._stop_reader, self._stop_writer = os.pipe()
+        self._queue: list[tuple[float, int, int, bytes]] = []
         """When each frame is due, a number that keeps their order, where to, and the frame."""
-        self._last = {near: 0.0, far: 0.0}
+        self._last_due = {near: 0.0, far: 0.0}
         self._count = 0
 
     def run(self) -> None:
         """Carry frames."""
-        began = time.monotonic()
+        start = time.monotonic()
         while True:
             now = time.monotonic()
             self._deliver(now)
-            due = self._waiting[0][0] - now if self._waiting else None
-            ready, _, _ = select.select([*self._other, self._woken], [], [], due)
-            if self._woken in ready:
+            due = self._queue[0][0] - now if self._queue else None
+            ready, _, _ = select.select([*self._other, self._stop_reader], [], [], due)
+            if self._stop_reader in ready:
                 return
             for device in ready:
-                self._take(device, began)
+                self._receive(device, start)
 
-    def _take(self, device: int, began: float) -> None:
+    def _receive(self, device: int, start: float) -> None:
         with suppress(BlockingIOError):
             while True:
-                frame, now = os.read(device, LARGEST), time.monotonic()
-                after = arrival(self._weather, frame, now - began, self._random)
-                if after is None or len(self._waiting) > 2 * MOST:
+                frame, now = os.read(device, MAX_FRAME_SIZE), time.monotonic()
+                delay = delivery_delay(self._conditions, frame, now - start, self._random)
+                if delay is None or len(self._queue) > 2 * MAX_QUEUED_FRAMES:
                     continue
                 other = self._other[device]
                 # None overtakes another.
-                self._last[other] = max(self._last[other], now + after)
+                self._last_due[other] = max(self._last_due[other], now + delay)
                 self._count += 1
-                heapq.heappush(self._waiting, (self._last[other], self._count, other, frame))
+                heapq.heappush(self._queue, (self._last_due[other], self._count, other, frame))
 
     def _deliver(self, now: float) -> None:
-        while self._waiting and self._waiting[0][0] <= now:
-            _, _, device, frame = heapq.heappop(self._waiting)
+        while self._queue and self._queue[0][0] <= now:
+            _, _, device, frame = heapq.heappop(self._queue)
             # A device whose queue is full, or that is not up yet, loses frames like any other.
             with suppress(OSError):
                 os.write(device, frame)
 
     def close(self) -> None:
         """End it, whether it was started or not."""
-        os.write(self._wake, b"x")
+        os.write(self._stop_writer, b"x")
         if self.ident is not None:
             self.join()
-        for descriptor in (*self._other, self._woken, self._wake):
+        for descriptor in (*self._other, self._stop_reader, self._stop_writer):
             os.close(descriptor)

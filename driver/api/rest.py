@@ -17,7 +17,7 @@ from computemesh.driver.scheduler.migration_relay import migrate
 from computemesh.driver.state.model import Record
 from computemesh.exceptions import AuthenticationError, Refused
 from computemesh.protocol.control import plain
-from computemesh.security.certificates import Peer, Role, peer_of
+from computemesh.security.certificates import Peer, Role, parse_peer
 
 logger = logging.getLogger("computemesh.driver")
 EVERYONE = frozenset({Role.NODE, Role.USER, Role.ADMIN, Role.DRIVER})
@@ -30,7 +30,7 @@ DRAIN_SECONDS = 3600.0
 
 def peer_behind(request: Any) -> Peer | None:
     """Return whom a request's client certificate names; None without one."""
-    return peer_of(request.get_ssl_certificate(), request.get_ssl_certificate(binary_form=True))
+    return parse_peer(request.get_ssl_certificate(), request.get_ssl_certificate(binary_form=True))
 
 
 def host_asked(request: Any) -> str:

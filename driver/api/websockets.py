@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from tornado import websocket
 
-from computemesh.dashboard.broadcast import ScreenSocket
+from computemesh.dashboard.broadcast import DashboardSocket
 from computemesh.driver.api.rest import PEOPLE, host_asked, peer_behind
 from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.feed import Feed
@@ -211,7 +211,7 @@ class AgentSocket(PeerSocket):
 PING_SECONDS = 10.0
 
 
-class FeedSocket(ScreenSocket, PeerSocket):
+class FeedSocket(DashboardSocket, PeerSocket):
     """Speaks to one watcher with a user's or an administrator's certificate."""
 
     allowed = PEOPLE
@@ -220,7 +220,7 @@ class FeedSocket(ScreenSocket, PeerSocket):
     def initialize(self, driver: Driver, feed: Feed) -> None:  # type: ignore[override]
         """Keep driver and feed; called by tornado."""
         PeerSocket.initialize(self, driver)
-        ScreenSocket.initialize(self, feed)
+        DashboardSocket.initialize(self, feed)
 
     @property
     def ping_interval(self) -> float:
@@ -232,6 +232,6 @@ class FeedSocket(ScreenSocket, PeerSocket):
         super().open(*args, **kwargs)
         self.out_when_revoked()
 
-    def misunderstood(self, error: ComputeMeshError) -> None:
+    def on_invalid_message(self, error: ComputeMeshError) -> None:
         """Part with a watcher that says something that it should not."""
         self.refuse(str(error))

@@ -16,11 +16,11 @@ from computemesh.security.certificates import (
     Role,
     certificate_digest,
     certificate_pem,
+    create_ca,
+    create_csr,
     fingerprint,
+    generate_key,
     key_pem,
-    new_authority,
-    new_key,
-    new_request,
     sign,
 )
 from computemesh.security.credentials import Identity, load_identity, save_identity, write_private
@@ -92,7 +92,7 @@ def open_authority(folder: Path, now: datetime.datetime) -> Authority:
     """
     key_file, certificate_file = folder / "authority.key", folder / "authority.crt"
     if not key_file.exists() and not certificate_file.exists():
-        key, certificate = new_authority(now)
+        key, certificate = create_ca(now)
         write_private(key_file, key_pem(key))
         write_private(certificate_file, certificate_pem(certificate))
         return Authority(key, certificate)
@@ -132,8 +132,8 @@ def own_identity(
         current = identity.driver == driver and identity.role is role and listed
         if current and not identity.renewal_due(now.timestamp()):
             return identity, None
-    key = new_key()
-    granted = authority.grant(new_request(key, name), role, name, hosts, now, LIFETIMES[role])
+    key = generate_key()
+    granted = authority.grant(create_csr(key, name), role, name, hosts, now, LIFETIMES[role])
     identity = Identity(folder, role, name, driver)
     # The driver shows its CA after its own certificate, so that a joiner can compare it with the pin.
     shown = granted.certificate + (authority.pem if role is Role.DRIVER else b"")

@@ -14,10 +14,10 @@ from computemesh.driver.auth.ca import Authority, Granted
 from computemesh.driver.auth.tokens import RateLimit, Token, fault_of, new_token, split
 from computemesh.driver.state.model import Books, Record
 from computemesh.exceptions import AuthenticationError, Refused
-from computemesh.net.api_client import Versions, own_versions
+from computemesh.net.api_client import Versions, local_versions
 from computemesh.protocol.control import DelegateAnswer, DelegateRequest, plain, typed
-from computemesh.security.certificates import Peer, Role, new_key, new_request
-from computemesh.security.credentials import NAME, NAME_RULE
+from computemesh.security.certificates import Peer, Role, create_csr, generate_key
+from computemesh.security.credentials import NAME_PATTERN, NAME_RULE
 from computemesh.versions import difference
 
 # Decides whether a machine or person may enrol, and under which name. Pure, but for the books it reads.
@@ -86,7 +86,7 @@ def judge(application: Application, books: Books, ours: Versions, now: float, ad
             409,
         )
     name = token.name or application.name.strip().lower()
-    if not NAME.fullmatch(name):
+    if not NAME_PATTERN.fullmatch(name):
         raise Refused(
             f"{name!r} is no usable name: {NAME_RULE} (--name NAME)",
             400,
@@ -143,7 +143,7 @@ class Rights:
         self._renew_own = renew_own
         self._wall, self._clock = wall, clock
         self._limit = RateLimit(settings.enrol_per_minute)
-        self._versions = own_versions()
+        self._versions = local_versions()
 
     def enrol(self, data: Any, address: str) -> dict[str, str]:
         """Trade a token for a certificate.
@@ -162,7 +162,7 @@ class Rights:
         Raises:
             Refused: with the reason.
         """
-        request = new_request(new_key(), "browser").decode()
+        request = create_csr(generate_key(), "browser").decode()
         asked = Application(token, request, self._wall(), self._versions, roles=(Role.USER, Role.ADMIN))
         admission, granted = self._admit(lambda: asked, address)
         return Peer(admission.role, admission.name, granted.serial, granted.digest), granted.expires - self._wall()
@@ -256,7 +256,7 @@ class Rights:
         self, role: Role, lifetime: float, uses: int, name: str, networks: Iterable[str], pools: Iterable[str]
     ) -> dict[str, Any]:
         """Make a token; the secret is in the answer and nowhere else."""
-        if name and not NAME.fullmatch(name):
+        if name and not NAME_PATTERN.fullmatch(name):
             raise Refused(f"{name!r} is no usable name: {NAME_RULE}", 400)
         if name in RESERVED:
             raise Refused(f"The name {name!r} is the driver's own: choose another", 409)

@@ -48,7 +48,7 @@ def ui(port: int | None, no_browser: bool, link: bool, home: Path | None) -> Non
     import asyncio
 
     from computemesh.driver.dashboard.local_proxy import serve_page
-    from computemesh.security.credentials import home_folder
+    from computemesh.security.credentials import home_directory
 
     def ready(identity: Identity, address: str) -> None:
         click.echo(f"The mesh at {identity.driver}, as {identity.name}, until Ctrl-C: {address}")
@@ -57,7 +57,7 @@ def ui(port: int | None, no_browser: bool, link: bool, home: Path | None) -> Non
             _open(address)
 
     with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(serve_page(home_folder(home), port, ready))
+        asyncio.run(serve_page(home_directory(home), port, ready))
 
 
 def _open(address: str) -> None:
@@ -81,7 +81,7 @@ MOVE_SECONDS = 920.0
 @with_home
 def why(key: str, as_json: bool, home: Path | None) -> None:
     """Explain where the task KEY runs, or why it waits: eligible nodes, score parts, and why others are excluded."""
-    answer = ask(home).why(key)
+    answer = ask(home).explain_placement(key)
     if as_json:
         click.echo(json.dumps(answer))
         return
@@ -191,9 +191,9 @@ def up(
     from computemesh import config
     from computemesh.driver.app import Place, in_tailscale, kept_place, run
     from computemesh.driver.dashboard.handlers import page_asked
-    from computemesh.security.credentials import home_folder
+    from computemesh.security.credentials import home_directory
 
-    folder = home_folder(home)
+    folder = home_directory(home)
     usual = kept_place(folder) or Place(
         folder,
         config.value("driver.host"),
@@ -225,9 +225,9 @@ def recover(names: tuple[str, ...], yes: bool, home: Path | None) -> None:
     """
     from computemesh.driver.app import only_driver
     from computemesh.driver.state.recovery import apply_recovery, plan_recovery
-    from computemesh.security.credentials import home_folder
+    from computemesh.security.credentials import home_directory
 
-    folder = home_folder(home)
+    folder = home_directory(home)
     with only_driver(folder):
         plan = plan_recovery(folder, names)
         click.echo(plan.describe())
@@ -288,11 +288,11 @@ def _lifetime(given: str | None) -> float:
 @with_home
 def login(address: str, token: str, ca: str, home: Path | None) -> None:
     """Log in to a mesh, to use it from notebooks and commands on this machine."""
-    from computemesh.net.api_client import enrol
+    from computemesh.net.api_client import enroll
     from computemesh.security.certificates import Role
-    from computemesh.security.credentials import home_folder
+    from computemesh.security.credentials import home_directory
 
-    identity = enrol(address, ca, token, home_folder(home) / "user", roles=(Role.USER, Role.ADMIN))
+    identity = enroll(address, ca, token, home_directory(home) / "user", roles=(Role.USER, Role.ADMIN))
     click.echo(f"Logged in as {identity.name} ({identity.role}) to {identity.driver}.")
     click.echo("In a notebook: %load_ext computemesh, then %%mesh in a cell.")
 
@@ -474,7 +474,7 @@ def events(follow: bool, count: int, node: str, as_json: bool, home: Path | None
 
     client = ask(home)
     query = f"/v1/events?count={count}&node={node}"
-    found = client.follow(query + "&follow=1") if follow else client.get(query)
+    found = client.stream(query + "&follow=1") if follow else client.get(query)
     try:
         for event in found:
             click.echo(json.dumps(event) if as_json else event_line(event))
@@ -524,7 +524,7 @@ def upgrade(names: tuple[str, ...], at_once: int, home: Path | None) -> None:
     if not began["upgrading"]:
         click.echo(f"No node is here that lacks version {began['version']}.")
         return
-    for event in client.follow("/v1/events?count=100&follow=1"):
+    for event in client.stream("/v1/events?count=100&follow=1"):
         if event["sequence"] > began["since"] and event["kind"].startswith("upgrade-"):
             click.echo(event_line(event))
             if event["kind"] == "upgrade-finished":

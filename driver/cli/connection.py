@@ -12,16 +12,16 @@ if TYPE_CHECKING:
 def ask(home: Path | None) -> DriverClient:
     """Return a connection with whatever certificate this machine has."""
     from computemesh.net.api_client import DriverClient
-    from computemesh.security.credentials import find_identity, home_folder
+    from computemesh.security.credentials import find_identity, home_directory
 
-    return DriverClient(find_identity(home_folder(home)))
+    return DriverClient(find_identity(home_directory(home)))
 
 
 def administer(home: Path | None) -> DriverClient:
     """Return a connection with the administrator's certificate, where this machine has one."""
     from computemesh.net.api_client import DriverClient
-    from computemesh.security.credentials import find_identity, home_folder, load_identity
+    from computemesh.security.credentials import find_identity, home_directory, load_identity
 
-    folder = home_folder(home)
+    folder = home_directory(home)
     admin = folder / "admin"
     return DriverClient(load_identity(admin) if (admin / "identity.json").exists() else find_identity(folder))

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import groupby, zip_longest
 from typing import Any
 
-from computemesh.dashboard.broadcast import Audience, Reader
+from computemesh.dashboard.broadcast import Broadcaster, Subscriber
 from computemesh.driver.accounting.savings import DAY_SECONDS, by_day_and, summary
 from computemesh.driver.core import Driver
 from computemesh.driver.nodes.history import History, Past
@@ -159,12 +159,12 @@ class Feed:
     ) -> None:
         self._nodes, self._ask, self._topic = nodes, ask, topic
         self._painter = Painter(limits)
-        self._audience = Audience(self._whole)
+        self._audience = Broadcaster(self._whole)
         self._running = Running()
         self._work: list[asyncio.Task[None]] = []
         self._looked = asyncio.Event()
 
-    def join(self, send: Callable[[bytes], Awaitable[None]]) -> Reader:
+    def subscribe(self, send: Callable[[bytes], Awaitable[None]]) -> Subscriber:
         """Begin to tell a watcher: all of it at once, then what changes."""
         if not self._work:
             self._running = Running()
@@ -174,16 +174,16 @@ class Feed:
                 asyncio.create_task(self._count()),
                 asyncio.create_task(self._show()),
             ]
-        return self._audience.join(send)
+        return self._audience.subscribe(send)
 
-    def look(self, reader: Reader, at: Iterable[str]) -> None:
+    def set_topics(self, reader: Subscriber, at: Iterable[str]) -> None:
         """Have a watcher look at these topics beside the nodes."""
-        self._audience.look(reader, at)
+        self._audience.set_topics(reader, at)
         self._looked.set()
 
-    def leave(self, reader: Reader) -> None:
+    def unsubscribe(self, reader: Subscriber) -> None:
         """Tell a watcher nothing more; after the last one all work stops."""
-        self._audience.leave(reader)
+        self._audience.unsubscribe(reader)
         if not self._audience:
             self.stop()
 
@@ -205,7 +205,7 @@ class Feed:
         while True:
             await asyncio.sleep(LOOK_SECONDS)
             if change := self._painter.look(self._nodes(), self._running):
-                self._audience.tell(encode(change))
+                self._audience.broadcast(encode(change))
 
     async def _count(self) -> None:
         while True:
@@ -225,7 +225,7 @@ class Feed:
                     said = FeedTopic(topic=topic, data=await self._topic(topic))
                 except ComputeMeshError as error:
                     said = FeedTopic(topic=topic, error=str(error))
-                self._audience.show(topic, encode(said))
+                self._audience.publish(topic, encode(said))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SHOW_SECONDS if self._audience.topics else None):
                     await self._looked.wait()

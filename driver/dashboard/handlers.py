@@ -15,7 +15,7 @@ from typing import Any
 
 from tornado import httpserver, web
 
-from computemesh.dashboard.bokeh_proxy import PAGES, SOCKETS, PlotServer, PlotSocket
+from computemesh.dashboard.bokeh_proxy import PLOT_PAGE_ROUTE, PLOT_SOCKET_ROUTE, PlotServer, PlotSocket
 from computemesh.driver.api.dashboard import SCREENS
 from computemesh.driver.api.rest import PEOPLE, Handler
 from computemesh.driver.api.websockets import PING_SECONDS, FeedSocket, PeerSocket
@@ -26,7 +26,7 @@ from computemesh.driver.dashboard.page import browser_peer, page_routes
 from computemesh.exceptions import AuthenticationError, ComputeMeshError, ConfigurationError, Refused
 from computemesh.models.node import Harvest, Health
 from computemesh.protocol.control import plain
-from computemesh.security.certificates import MeshContext, Peer, Role, names_in
+from computemesh.security.certificates import MeshSSLContext, Peer, Role, dns_names
 
 # What is shown around a notebook beside the feed: the mesh at a glance, and Dask's own plots.
 
@@ -137,7 +137,11 @@ class PlotPeer(PlotSocket, PeerSocket):
 def lab_routes(driver: Driver) -> list[tuple[str, type, dict[str, Driver]]]:
     """Return them."""
     known = {"driver": driver}
-    return [(r"/v1/summary", Glance, known), (rf"/v1/{PAGES}", PlotPage, known), (rf"/v1/{SOCKETS}", PlotPeer, known)]
+    return [
+        (r"/v1/summary", Glance, known),
+        (rf"/v1/{PLOT_PAGE_ROUTE}", PlotPage, known),
+        (rf"/v1/{PLOT_SOCKET_ROUTE}", PlotPeer, known),
+    ]
 
 
 # The page that shows the mesh under a certificate that browsers know, on a port of its own.  The mesh's own
@@ -155,14 +159,14 @@ class PublicPage:
     key: Path
     port: int = PORT
 
-    def context(self) -> MeshContext:
+    def context(self) -> MeshSSLContext:
         """Return what to listen with.
 
         Raises:
             ConfigurationError: the files cannot be used.
         """
         try:
-            return MeshContext.public(self.certificate, self.key)
+            return MeshSSLContext.for_browsers(self.certificate, self.key)
         except OSError as error:
             raise ConfigurationError(
                 f"The page's certificate {self.certificate} with the key {self.key} cannot be used ({error}): give "
@@ -171,7 +175,7 @@ class PublicPage:
 
     def address(self, host: str) -> str:
         """Return ``name:port`` with the first name in the certificate; `host` where it has none but patterns."""
-        names = [name for name in names_in(self.certificate.read_bytes()) if "*" not in name]
+        names = [name for name in dns_names(self.certificate.read_bytes()) if "*" not in name]
         return f"{(names or [host])[0]}:{self.port}"
 
 
@@ -320,7 +324,7 @@ def browser_routes(driver: Driver, feed: Feed, page: PublicPage | None = None) -
         (r"/ui/feed", BrowserFeed, {**known, "feed": feed}),
         *((path, handler, {"driver": driver}) for path, handler in SCREENS),
         *((f"/ui{path}", by_browser(handler), known) for path, handler in SCREENS),
-        (rf"/ui/{PAGES}", by_browser(PlotPage), known),
-        (rf"/ui/{SOCKETS}", BrowserPlot, known),
+        (rf"/ui/{PLOT_PAGE_ROUTE}", by_browser(PlotPage), known),
+        (rf"/ui/{PLOT_SOCKET_ROUTE}", BrowserPlot, known),
         *page_routes(signed_in, driver.rights.sign_in),
     ]

@@ -11,9 +11,16 @@ from pathlib import Path
 
 from tornado import httpserver, netutil, web
 
-from computemesh.dashboard.bokeh_proxy import PAGES, SOCKETS, PlotServer, PlotSocket, pass_on, plots_of
-from computemesh.dashboard.broadcast import ScreenSocket
-from computemesh.dashboard.feed_client import Upstream
+from computemesh.dashboard.bokeh_proxy import (
+    PLOT_PAGE_ROUTE,
+    PLOT_SOCKET_ROUTE,
+    PlotServer,
+    PlotSocket,
+    driver_plot_server,
+    proxy_request,
+)
+from computemesh.dashboard.broadcast import DashboardSocket
+from computemesh.dashboard.feed_client import FeedClient
 from computemesh.driver.api.base import JsonHandler
 from computemesh.driver.auth.sessions import SignedIn
 from computemesh.driver.dashboard.page import browser_peer, page_routes
@@ -34,10 +41,10 @@ LASTS = 30 * 86400.0
 HOW = "open the address that `mesh ui` printed, or start it again"
 
 
-class RelayedFeed(ScreenSocket, JsonHandler):
+class RelayedFeed(DashboardSocket, JsonHandler):
     """Tells a browser of the mesh."""
 
-    def initialize(self, upstream: Upstream, signed_in: SignedIn) -> None:  # type: ignore[override]
+    def initialize(self, upstream: FeedClient, signed_in: SignedIn) -> None:  # type: ignore[override]
         """Keep both; called by tornado."""
         super().initialize(upstream)
         self._signed_in = signed_in
@@ -72,7 +79,7 @@ class RelayedPlotPage(JsonHandler):
     async def get(self, path: str) -> None:
         """Answer what the driver answers."""
         browser_peer(self.request, self._signed_in)
-        await pass_on(self, plots_of(find_identity(self._home)), path)
+        await proxy_request(self, driver_plot_server(find_identity(self._home)), path)
 
 
 class RelayedPlot(PlotSocket, JsonHandler):
@@ -88,7 +95,7 @@ class RelayedPlot(PlotSocket, JsonHandler):
 
     async def plots(self) -> PlotServer:
         """Return the driver's."""
-        return plots_of(find_identity(self._home))
+        return driver_plot_server(find_identity(self._home))
 
 
 class Elsewhere(JsonHandler):
@@ -99,7 +106,7 @@ class Elsewhere(JsonHandler):
         raise Refused(f"Nothing is served here: {HOW}", 403)
 
 
-def application(home: Path, upstream: Upstream, signed_in: SignedIn) -> web.Application:
+def application(home: Path, upstream: FeedClient, signed_in: SignedIn) -> web.Application:
     """Return what answers browsers."""
     served = web.Application(default_handler_class=Elsewhere, log_function=lambda _: None)
     order = (
@@ -111,8 +118,8 @@ def application(home: Path, upstream: Upstream, signed_in: SignedIn) -> web.Appl
         [
             (r"/ui/feed", RelayedFeed, {"upstream": upstream, "signed_in": signed_in}),
             (order, RelayedOrder, {"home": home, "signed_in": signed_in}),
-            (rf"/ui/{PAGES}", RelayedPlotPage, {"home": home, "signed_in": signed_in}),
-            (rf"/ui/{SOCKETS}", RelayedPlot, {"home": home, "signed_in": signed_in}),
+            (rf"/ui/{PLOT_PAGE_ROUTE}", RelayedPlotPage, {"home": home, "signed_in": signed_in}),
+            (rf"/ui/{PLOT_SOCKET_ROUTE}", RelayedPlot, {"home": home, "signed_in": signed_in}),
             *page_routes(signed_in),
         ],
     )
@@ -136,7 +143,7 @@ async def serve_page(home: Path, port: int | None, ready: Callable[[Identity, st
             ) from None
         sockets = netutil.bind_sockets(0, HOST)
     signed_in = SignedIn(lambda peer: peer, HOW, LASTS)
-    upstream = Upstream(lambda: find_identity(home))
+    upstream = FeedClient(lambda: find_identity(home))
     server = httpserver.HTTPServer(application(home, upstream, signed_in))
     server.add_sockets(sockets)
     secret = signed_in.invite(Peer(identity.role, identity.name, 0))

@@ -27,7 +27,7 @@ from urllib.request import url2pathname
 from computemesh import __version__
 from computemesh.driver.auth.tokens import RateLimit
 from computemesh.exceptions import ComputeMeshError, ConfigurationError, Refused
-from computemesh.net.api_client import own_versions
+from computemesh.net.api_client import local_versions
 from computemesh.security.credentials import Identity
 
 NAME = "computemesh"
@@ -194,7 +194,7 @@ class Offer:
             "driver": host,
             "url": f"https://{host}/install",
             "ca": self._pin,
-            "version": own_versions().python,
+            "version": local_versions().python,
             "wheel": wheel.name,
             "digest": wheel.digest,
         }

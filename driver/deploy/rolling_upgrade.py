@@ -18,7 +18,7 @@ from computemesh.driver.core import Driver
 from computemesh.driver.state.model import Record
 from computemesh.exceptions import ComputeMeshError, Refused
 from computemesh.models.node import Harvest
-from computemesh.net.api_client import own_versions
+from computemesh.net.api_client import local_versions
 from computemesh.protocol.control import ChangeVersion, Message, Upgrade
 
 logger = logging.getLogger("computemesh.driver")
@@ -71,7 +71,7 @@ class Upgrades:
         names = sorted(named) or sorted(nodes)
         if unknown := [name for name in names if name not in nodes]:
             raise Refused(f"No node is named {unknown[0]!r}: `mesh nodes` shows them", 404)
-        ours = own_versions()
+        ours = local_versions()
         current = (ours.computemesh, ours.distributed)
         have = [name for name in names if (nodes[name].facts.computemesh, nodes[name].facts.distributed) == current]
         away = [name for name in names if name not in have and not self._driver.registry.live(name).connected]

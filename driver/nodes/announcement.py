@@ -9,7 +9,7 @@ import socket
 from collections.abc import AsyncIterator
 from typing import Any
 
-from computemesh.net.discovery import SERVICE, properties_of
+from computemesh.net.discovery import SERVICE_TYPE, announcement_properties
 
 logger = logging.getLogger("computemesh.driver")
 
@@ -44,7 +44,7 @@ async def _announce(host: str, port: int, pin: str, listening: str) -> Any:
         return None
     try:
         info = AsyncServiceInfo(
-            SERVICE, f"{name}.{SERVICE}", parsed_addresses=[host], port=port, properties=properties_of(pin),
+            SERVICE_TYPE, f"{name}.{SERVICE_TYPE}", parsed_addresses=[host], port=port, properties=announcement_properties(pin),
             server=f"{name}.local.",
         )  # fmt: skip
         await (await zeroconf.async_register_service(info, allow_name_change=True))

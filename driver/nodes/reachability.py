@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 
-from computemesh.net.api_client import host_and_port
+from computemesh.net.api_client import parse_address
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
 
@@ -18,7 +18,7 @@ AGAIN = 5.0
 
 async def answers(identity: Identity, address: str, timeout: float = PATIENCE) -> str:
     """Return why a worker at `address` (``tls://host:port``) does not answer; empty when it does."""
-    host, port = host_and_port(address.removeprefix("tls://"))
+    host, port = parse_address(address.removeprefix("tls://"))
     context = identity.client_context((Role.NODE,))
     try:
         async with asyncio.timeout(timeout):

@@ -18,7 +18,7 @@ from typing import Any
 from computemesh.exceptions import Refused
 from computemesh.models.node import Card, Health, Node
 from computemesh.models.requirements import Requirement, requirement_from
-from computemesh.net.api_client import host_and_port
+from computemesh.net.api_client import parse_address
 from computemesh.net.wake_on_lan import send
 from computemesh.placement.filters import against_terms, unmet
 from computemesh.protocol.control import Message, Wake
@@ -111,7 +111,7 @@ def neighbours(card: Card, nodes: Iterable[Node]) -> list[str]:
     found = []
     for node in nodes:
         if node.health is Health.ALIVE and node.worker:
-            host, _ = host_and_port(node.worker.removeprefix("tls://"))
+            host, _ = parse_address(node.worker.removeprefix("tls://"))
             if ":" not in host and ipaddress.ip_address(host) in network:
                 found.append(node.name)
     return found[:SENDERS]

@@ -20,7 +20,7 @@ from types import FrameType
 from typing import Any
 
 from computemesh.kernel.checkpoint.frame_state import CannotSave, CheckpointMismatchError, Variables, pickled, unpickled
-from computemesh.runtime.checkpoints import Buffer, Keeper
+from computemesh.runtime.checkpoints import Buffer, CheckpointBackend
 
 SHARE = 0.03
 """Most of a task's time that may go into saving."""
@@ -132,12 +132,12 @@ class Track:
 
     def __init__(
         self,
-        keeper: Keeper | None,
+        keeper: CheckpointBackend | None,
         run: int = 0,
         before: Track | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._keeper: Keeper = keeper or _Nobody()
+        self._keeper: CheckpointBackend = keeper or _Nobody()
         self._keeps, self._run, self._clock = keeper is not None, run, clock
         self._found: Record | None = before._found if before is not None else None
         self._looked: bool = keeper is None or (before is not None and before._looked)

@@ -39,8 +39,8 @@ from computemesh.kernel.display.reports import (
 from computemesh.kernel.display.stream import OutputRouter
 from computemesh.kernel.serialization.modules import as_own_pickle
 from computemesh.models.jobs import CELL
-from computemesh.security.credentials import Identity, find_identity, home_folder
-from computemesh.security.delegation import ask_again, delegated_identity, in_task
+from computemesh.security.credentials import Identity, find_identity, home_directory
+from computemesh.security.delegation import delegated_identity, in_task, request_delegated_identity
 
 # Which cell or notebook sends work: on the mesh's screens its first line, or its path, is what the job is called.
 
@@ -376,7 +376,7 @@ def _on_its_way(task: Any, answer: Any) -> bool:
 
 
 def _renewal_of(identity: Identity) -> Renewal:
-    return Renewal(identity, ask_again if identity.delegated and in_task() else None)
+    return Renewal(identity, request_delegated_identity if identity.delegated and in_task() else None)
 
 
 _lock = threading.RLock()
@@ -417,7 +417,7 @@ def connect(
         elif address is not None:
             found = Mesh(_open_address(address, wait), address=address)
         else:
-            identity = delegated_identity() if home is None and in_task() else find_identity(home_folder(home))
+            identity = delegated_identity() if home is None and in_task() else find_identity(home_directory(home))
             found = Mesh(_open(identity, wait), identity=identity)
         if _current is not None and _current._client is not found._client:
             _inherit_default(_current._client, found._client)
@@ -514,7 +514,7 @@ def _open_address(address: str, wait: float) -> Any:
 
 
 def _open(identity: Identity, wait: float) -> Any:
-    from computemesh.net.api_client import DriverClient, own_versions
+    from computemesh.net.api_client import DriverClient, local_versions
     from computemesh.security.dask_tls import client_security
 
     driver = DriverClient(identity, timeout=wait)
@@ -527,7 +527,7 @@ def _open(identity: Identity, wait: float) -> Any:
             )
         time.sleep(0.1)
         status = driver.status()
-    ours = own_versions()
+    ours = local_versions()
     for name in ("python", "distributed"):
         theirs = getattr(status.versions, name)
         if theirs != getattr(ours, name):

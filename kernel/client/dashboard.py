@@ -9,7 +9,7 @@ from typing import Any
 from dask.utils import format_bytes
 
 from computemesh.exceptions import DriverError
-from computemesh.net.api_client import DriverClient, url_of
+from computemesh.net.api_client import DriverClient, driver_url
 from computemesh.security.credentials import Identity
 
 
@@ -29,7 +29,7 @@ def dashboard_url(identity: Identity) -> str:
     try:
         return str(DriverClient(identity, timeout=2).get("/v1/browser")["address"])
     except (DriverError, OSError):  # OSError: a closed `LocalMesh` has removed the certificate.
-        return f"{url_of(identity.driver)}/ui/"
+        return f"{driver_url(identity.driver)}/ui/"
 
 
 def sign_in_url(identity: Identity) -> str:

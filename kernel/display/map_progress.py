@@ -14,7 +14,7 @@ from dask.utils import key_split
 from computemesh.kernel.display.progress import Progress, duration, progress_text
 from computemesh.kernel.display.renderers import TerminalScreen, screen_here
 from computemesh.kernel.remote.context import shown_name
-from computemesh.runtime.checkpoints import EXTENSION, how_far
+from computemesh.runtime.checkpoints import EXTENSION, format_progress
 
 TICK = 0.3
 """Seconds between two looks at the futures."""
@@ -93,7 +93,7 @@ def _progress(futures: Sequence[Any], done: set[int], seconds: float) -> Progres
                 running[index] = shown_name(about.get("name", worker))
                 told = about.get("metrics", {}).get(EXTENSION, {}).get("progress", {}).get(str(key))
                 if told:
-                    bars[index] = how_far(*told)
+                    bars[index] = format_progress(*told)
     failed = sum(futures[index].status != "finished" for index in done)
     return Progress(len(futures), len(done), failed, running, seconds, bars=bars, stage=key_split(futures[0].key))
 

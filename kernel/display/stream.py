@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from computemesh.kernel.display.deduplicate import Asides, SaidAgain
 from computemesh.kernel.display.progress import Progress
-from computemesh.runtime.output import topic_of as topic_of_client
+from computemesh.runtime.output import output_topic
 
 # All that the runs of a cell have printed, kept in the notebook's process, so that not showing it loses nothing.
 
@@ -353,4 +353,4 @@ class OutputRouter:
 
 def topic_of(client: Any) -> str:
     """Return the topic of a client's output."""
-    return topic_of_client(client.id)
+    return output_topic(client.id)

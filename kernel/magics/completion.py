@@ -65,9 +65,9 @@ def ask_mesh() -> Known:
     mesh = connection._current if connection is not None else None
     if mesh is None:
         from computemesh.kernel.display.reports import nodes_of_mesh
-        from computemesh.security.credentials import find_identity, home_folder
+        from computemesh.security.credentials import find_identity, home_directory
 
-        rows = nodes_of_mesh(find_identity(home_folder(None)))
+        rows = nodes_of_mesh(find_identity(home_directory(None)))
     elif mesh.local or mesh.closed:
         return Known()
     else:

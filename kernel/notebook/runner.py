@@ -30,9 +30,9 @@ from computemesh.kernel.client.renewal import Renewal
 from computemesh.kernel.notebook.job import REFUSED, NotebookJob, NotebookOutcome, mark_of, put_files
 from computemesh.kernel.remote.context import Interruptible, in_own_process, node_name
 from computemesh.runtime import multiprocessing_pickle
-from computemesh.runtime.output import current
+from computemesh.runtime.output import current_emitter
 from computemesh.security.credentials import HOME_VARIABLE
-from computemesh.security.delegation import ask_again, delegated_identity, in_task
+from computemesh.security.delegation import delegated_identity, in_task, request_delegated_identity
 
 logger = logging.getLogger("computemesh.kernel")
 
@@ -209,7 +209,7 @@ class _Reporter(NotebookClient):
 
         super().__init__(nbformat.reads(job.notebook, as_version=4), raise_on_iopub_timeout=True, **options)
         self._job = job
-        self._emit = current()
+        self._emit = current_emitter()
         self._environment = environment
         self._states = _States(folder, job.state_limit)
         self.sent = 0
@@ -415,8 +415,8 @@ def _environment(folder: Path) -> dict[str, str]:
     except Refused as refusal:
         logger.warning("The notebook cannot use the mesh itself: %s", refusal)
     else:
-        home = identity.folder.parent
-        Renewal(identity, ask_again).start()
+        home = identity.directory.parent
+        Renewal(identity, request_delegated_identity).start()
     return {**os.environ, HOME_VARIABLE: str(home)}
 
 

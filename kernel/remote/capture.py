@@ -26,7 +26,7 @@ from typing import Any, TextIO
 
 from computemesh.kernel.remote.context import in_own_process
 from computemesh.kernel.remote.mime import WIDGET, mime_of
-from computemesh.runtime.checkpoints import how_far
+from computemesh.runtime.checkpoints import format_progress
 from computemesh.utils.import_hooks import when_imported
 
 # Lets code that imports IPython's ``display`` on a node reach the notebook.  Without a shell IPython's ``display``
@@ -383,7 +383,7 @@ class Sink:
 
     def progress(self, done: float, total: float) -> None:
         """Tell how far the run is."""
-        self.send({"kind": "progress", "text": how_far(done, total)})
+        self.send({"kind": "progress", "text": format_progress(done, total)})
 
     def figures(self) -> None:
         """Display and close the matplotlib figures that the cell has left open."""

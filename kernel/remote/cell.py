@@ -26,8 +26,8 @@ from computemesh.kernel.remote.mime import WIDGET_NOTE, is_widget, mime_bundle
 from computemesh.kernel.remote.source import VALUE, CellSource, compiled
 from computemesh.kernel.remote.tracebacks import Failure, failure_from, first_line
 from computemesh.kernel.serialization.pickler import Packed, module_names, pack, unpack
-from computemesh.runtime.output import current
-from computemesh.runtime.process_state import Surroundings
+from computemesh.runtime.output import current_emitter
+from computemesh.runtime.process_state import SavedProcessState
 
 STRETCH_SECONDS = 0.6
 
@@ -127,7 +127,7 @@ def run_cell(
     """
     node = node_name()
     begin(index)
-    sink = Sink(current(), cell.topic, cell.run, index, node)
+    sink = Sink(current_emitter(), cell.topic, cell.run, index, node)
     if not quietly:
         sink.start()
     running = Interruptible(cell.run)
@@ -188,7 +188,7 @@ def run_stretch(
     began = time.monotonic()
     found: list[Outcome] = []
     with one_capture():
-        around = Surroundings() if in_own_process() else None
+        around = SavedProcessState() if in_own_process() else None
         for index, item in zip(indices, items, strict=True):
             try:
                 outcome = run_cell(cell, shared, item, index, shared_values, quietly=bool(found))
@@ -199,7 +199,7 @@ def run_stretch(
             found.append(outcome)
             if around is not None:
                 around.restore()
-            left_behind = around is not None and not around.clean()
+            left_behind = around is not None and not around.is_clean()
             if outcome.interrupted or left_behind or time.monotonic() - began > STRETCH_SECONDS:
                 break
     return found

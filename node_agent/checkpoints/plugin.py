@@ -20,7 +20,7 @@ from computemesh import config
 from computemesh.node_agent.checkpoints.store import PIECE, NoRoom, Store, Unusable, name_of, named_in
 from computemesh.node_agent.executors.process.channel import Frame, Kind
 from computemesh.protocol.control import CHECKPOINT, SAVED
-from computemesh.runtime.checkpoints import EXTENSION, LAST_ORDER, Buffer
+from computemesh.runtime.checkpoints import EXTENSION, FINAL_SEQUENCE_NUMBER, Buffer
 
 logger = logging.getLogger("computemesh.node_agent")
 
@@ -181,7 +181,7 @@ class Checkpoints:
             await self._tell("kept", key, task, copy)
 
     def _keep_only(self, task: str, keep: Sequence[str], order: int, known: str = "") -> None:
-        if order == LAST_ORDER:
+        if order == FINAL_SEQUENCE_NUMBER:
             self.store.remove(task)
         else:
             self.store.keep_only(task, keep, order, known)

@@ -22,18 +22,18 @@ with_agent_home = home_option(f"Home of the agent.  {USUAL_HOME}")
 def _ask(home: Path | None, what: str, **about: Any) -> dict[str, Any]:
     from computemesh.node_agent.control_server import FOR_EVERYBODY, ask_agent, ask_machines_agent
     from computemesh.node_agent.platforms.services import lent_by_system
-    from computemesh.security.credentials import home_folder
+    from computemesh.security.credentials import home_directory
 
-    if what in FOR_EVERYBODY and lent_by_system(home_folder(home)):
+    if what in FOR_EVERYBODY and lent_by_system(home_directory(home)):
         return ask_machines_agent(what, **about)
     return ask_agent(_home(home) / "node", what, **about)
 
 
 def _home(home: Path | None) -> Path:
     from computemesh.node_agent.platforms.services import own_home
-    from computemesh.security.credentials import home_folder
+    from computemesh.security.credentials import home_directory
 
-    return own_home(home_folder(home))
+    return own_home(home_directory(home))
 
 
 @click.command()
@@ -216,9 +216,9 @@ def _with_system(command: Callable[..., Any]) -> Callable[..., Any]:
 def install_service(system: bool, home: Path | None) -> None:
     """Install and start the service of a machine that has joined; `mesh join --background` does both."""
     from computemesh.node_agent.platforms.services import install, this_service
-    from computemesh.security.credentials import home_folder
+    from computemesh.security.credentials import home_directory
 
-    install(*this_service(home_folder(home), system=system))
+    install(*this_service(home_directory(home), system=system))
     click.echo("Installed and started. `mesh status` says what it does, `mesh service uninstall` removes it.")
 
 
@@ -228,9 +228,9 @@ def install_service(system: bool, home: Path | None) -> None:
 def uninstall_service(system: bool, home: Path | None) -> None:
     """Stop the service and remove every trace of it."""
     from computemesh.node_agent.platforms.services import this_service, uninstall
-    from computemesh.security.credentials import home_folder
+    from computemesh.security.credentials import home_directory
 
-    _, manager = this_service(home_folder(home), system=system)
+    _, manager = this_service(home_directory(home), system=system)
     click.echo("Removed." if uninstall(manager) else "There was no service.")
 
 
@@ -241,9 +241,9 @@ def service_status(system: bool, home: Path | None) -> None:
     """Say whether the service is installed and runs."""
     from computemesh.node_agent.platforms.services import status as said
     from computemesh.node_agent.platforms.services import this_service
-    from computemesh.security.credentials import home_folder
+    from computemesh.security.credentials import home_directory
 
-    _, manager = this_service(home_folder(home), system=system)
+    _, manager = this_service(home_directory(home), system=system)
     click.echo(said(manager))
 
 

@@ -26,8 +26,8 @@ from computemesh.exceptions import (
     Refused,
 )
 from computemesh.models.requirements import requirement_from
-from computemesh.net.api_client import enrol, host_and_port, moved
-from computemesh.net.enrollment import announced_drivers, first_that_answers, tailscale_drivers, tailscale_status
+from computemesh.net.api_client import enroll, parse_address, with_driver_address
+from computemesh.net.enrollment import mdns_drivers, tailscale_drivers, tailscale_status, try_candidates
 from computemesh.node_agent.agent import Agent, AgentPlan
 from computemesh.node_agent.control_server import ask_agent
 from computemesh.node_agent.deploy.install import is_root, own_installation, places
@@ -42,9 +42,16 @@ from computemesh.node_agent.platforms.services import every_service, install, un
 from computemesh.node_agent.resources.allocation import Share, memory_of, share_of
 from computemesh.node_agent.resources.sandbox import choose
 from computemesh.node_agent.status import StatusLine
-from computemesh.sandbox.layers import Layer, work_folder
+from computemesh.sandbox.layers import Layer, work_directory
 from computemesh.security.certificates import Role
-from computemesh.security.credentials import NAME, NAME_RULE, Identity, home_folder, load_identity, write_private
+from computemesh.security.credentials import (
+    NAME_PATTERN,
+    NAME_RULE,
+    Identity,
+    home_directory,
+    load_identity,
+    write_private,
+)
 from computemesh.utils.concurrency import LockHeldError, held
 
 logger = logging.getLogger("computemesh.node_agent")
@@ -104,7 +111,7 @@ def run_agent(asked: Asked, home: Path | None) -> None:
     Raises:
         ComputeMeshError: it cannot run, with the reason and what to do.
     """
-    folder = home_folder(home)
+    folder = home_directory(home)
     check_name(asked.name)
     with _alone(folder):
         successor = _run(asked, folder)
@@ -118,7 +125,7 @@ def join_in_background(asked: Asked, home: Path | None) -> str:
     Raises:
         ComputeMeshError: this machine runs no services (the token is not used up then), or it cannot join.
     """
-    folder = home_folder(home)
+    folder = home_directory(home)
     check_name(asked.name)
     service, manager = usual_service(folder)
     # One that runs already would hold the home, and go on as the version that it was.
@@ -240,13 +247,13 @@ def identity_for(asked: Asked, folder: Path) -> Identity:
             raise ConfigurationError("--token needs --ca sha256:… too: copy the join command that `mesh up` printed")
         name = asked.name or default_name(socket.gethostname())
         try:
-            return first_that_answers(
+            return try_candidates(
                 _candidates(asked),
-                lambda address: enrol(address, asked.ca, asked.token, folder, name, (Role.NODE,)),
+                lambda address: enroll(address, asked.ca, asked.token, folder, name, (Role.NODE,)),
                 "is among Tailscale's peers" if asked.tailscale else "announces itself on this network",
             )
         except Refused as error:
-            if stored is None or (asked.host and host_and_port(stored.driver) != host_and_port(asked.host)):
+            if stored is None or (asked.host and parse_address(stored.driver) != parse_address(asked.host)):
                 raise
             # The join command was used a second time, as people do: its token is spent, the machine is in the mesh.
             logger.warning("%s; this machine is enrolled as %s already and goes on as that", error, stored.name)
@@ -261,7 +268,7 @@ def identity_for(asked: Asked, folder: Path) -> Identity:
             f"--name {asked.name!r}: this machine is already enrolled as {stored.name!r}; to rename it, join anew "
             "with a new token"
         )
-    return moved(stored, asked.host) if asked.host else stored
+    return with_driver_address(stored, asked.host) if asked.host else stored
 
 
 def _candidates(asked: Asked) -> Iterable[str]:
@@ -271,7 +278,7 @@ def _candidates(asked: Asked) -> Iterable[str]:
     if asked.tailscale:
         return tailscale_drivers(tailscale_status())
     logger.info("looking for the driver on this network")
-    return announced_drivers(asked.ca)
+    return mdns_drivers(asked.ca)
 
 
 def check_name(name: str) -> None:
@@ -280,7 +287,7 @@ def check_name(name: str) -> None:
     Raises:
         ConfigurationError: it is no name.
     """
-    if name and not NAME.fullmatch(name):
+    if name and not NAME_PATTERN.fullmatch(name):
         raise ConfigurationError(f"--name {name!r} is not usable: {NAME_RULE}, such as laptop-7")
 
 
@@ -340,7 +347,7 @@ def remove_everything(home: Path) -> list[str]:
         uninstall(manager)
     with contextlib.suppress(AgentNotRunningError):
         leave(home, forget=True)
-    for folder in (home / "node", home / "work", work_folder(home, 0, Layer.LANDLOCK)):
+    for folder in (home / "node", home / "work", work_directory(home, 0, Layer.LANDLOCK)):
         shutil.rmtree(folder, ignore_errors=True)
     for pattern in OURS:
         for file in home.glob(pattern):

@@ -18,7 +18,7 @@ from tornado.websocket import WebSocketClientConnection, WebSocketClosedError, W
 
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, Refused
 from computemesh.models.node import NodeFacts, Sample
-from computemesh.net.api_client import host_and_port
+from computemesh.net.api_client import parse_address
 from computemesh.protocol import control as protocol
 from computemesh.protocol.control import Report
 from computemesh.security.certificates import Role
@@ -96,7 +96,7 @@ class Link:
             self._conversing = False
 
     async def _speak(self) -> None:
-        host, port = host_and_port(self._identity.driver)
+        host, port = parse_address(self._identity.driver)
         self._socket = await _open(self._identity, host, port)
         try:
             self._write(self._hello)
@@ -264,9 +264,9 @@ async def _open(identity: Identity, host: str, port: int) -> WebSocketClientConn
     except WebSocketError:
         raise DriverUnreachable(f"What answers at {host}:{port} is no driver") from None
     except (OSError, TimeoutError) as error:
-        from computemesh.net.api_client import explain
+        from computemesh.net.api_client import translate_connection_error
 
-        raise explain(error if isinstance(error, OSError) else TimeoutError(), host, port) from None
+        raise translate_connection_error(error if isinstance(error, OSError) else TimeoutError(), host, port) from None
 
 
 def _refusal(error: HTTPClientError, host: str, port: int) -> DriverError:
@@ -296,7 +296,7 @@ def measure_throughput(identity: Identity, size: int = PROBE_BYTES) -> float:
     Raises:
         DriverUnreachable: it could not be measured.
     """
-    host, port = host_and_port(identity.driver)
+    host, port = parse_address(identity.driver)
     connection = http.client.HTTPSConnection(
         host, port, context=identity.client_context((Role.DRIVER,)), timeout=6 * PATIENCE_SECONDS
     )

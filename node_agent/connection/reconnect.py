@@ -15,7 +15,7 @@ from random import Random
 
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, Refused
 from computemesh.net.api_client import renew
-from computemesh.net.discovery import find_moved
+from computemesh.net.discovery import rediscover_driver
 from computemesh.node_agent.connection.backoff import BackOff
 from computemesh.node_agent.connection.client import Link
 from computemesh.security.credentials import Identity
@@ -102,7 +102,7 @@ class Reaching:
 
     async def _find_driver(self) -> bool:
         """Look for the driver elsewhere; return whether it was found there."""
-        found = await asyncio.to_thread(find_moved, self.identity)
+        found = await asyncio.to_thread(rediscover_driver, self.identity)
         if found is not None:
             self.identity = found
             self._link.driver_is(found)

@@ -23,7 +23,7 @@ from typing import NoReturn
 from computemesh import __version__
 from computemesh.config import value
 from computemesh.exceptions import ComputeMeshError, ConfigurationError, DriverUnreachable
-from computemesh.net.api_client import host_and_port
+from computemesh.net.api_client import parse_address
 from computemesh.node_agent.deploy.install import own_installation, program_of
 from computemesh.node_agent.monitor.accounting import Accounting
 from computemesh.protocol import control as protocol
@@ -104,7 +104,7 @@ class Upgrading:
 
 def fetched(identity: Identity, path: str) -> bytes:
     """Return a file of the driver's."""
-    host, port = host_and_port(identity.driver)
+    host, port = parse_address(identity.driver)
     context = identity.client_context((Role.DRIVER,))
     connection = http.client.HTTPSConnection(host, port, context=context, timeout=FETCH_SECONDS)
     try:

@@ -26,9 +26,8 @@ from computemesh.node_agent.migration.criu.cuda import Graphics
 from computemesh.node_agent.monitor.accounting import own_share
 from computemesh.node_agent.platforms.linux import namespaces as kernel
 from computemesh.node_agent.platforms.processes import tree_of
-from computemesh.sandbox import scratch
-from computemesh.sandbox import seccomp as system_calls
-from computemesh.sandbox.scratch import size_below
+from computemesh.sandbox import scratch, seccomp
+from computemesh.sandbox.scratch import directory_size
 
 # Says whether a process that runs on one CPU can go on with another: libraries choose at their start what they use.
 # CRIU can compare two CPUs too, but leaves out instructions that every numerical library uses, such as FMA.
@@ -300,7 +299,7 @@ class Surveyor:
         if free_memory() < memory // 2 + SPARE_MEMORY:
             raise MigrationError(f"its machine has too little memory left to save {memory >> 20} MB")
         with kernel.files_as(self.house.user):
-            disk = size_below(str(folder))
+            disk = directory_size(str(folder))
         found = self._with(paths, memory, disk)
         return found if uses else replace(found, graphics="")
 
@@ -330,7 +329,7 @@ class Surveyor:
             seen={bind.target: bind.writable for bind in self.house.binds},
             packages=self.packages(),
             files={},
-            refused=hashlib.sha256(system_calls.program()).hexdigest()[:12] if self.house.filtered else "",
+            refused=hashlib.sha256(seccomp.program()).hexdigest()[:12] if self.house.filtered else "",
             graphics=str(graphics.look(self.program)),
         )
 

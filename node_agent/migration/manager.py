@@ -38,7 +38,7 @@ from computemesh.node_agent.migration.transfer.stream import Wire, address, list
 from computemesh.node_agent.platforms.processes import kill_tree, tree_of
 from computemesh.protocol import control as protocol
 from computemesh.security.allowlist import Allowlist
-from computemesh.security.certificates import MeshContext, Role
+from computemesh.security.certificates import MeshSSLContext, Role
 from computemesh.security.credentials import Identity
 
 logger = logging.getLogger("computemesh.node_agent")
@@ -60,7 +60,7 @@ class Carrier:
     def __init__(self, identity: Identity, around: Surroundings, random: Random) -> None:
         self._identity, self._around = identity, around
         self.stock = Stock(around, random)
-        self._saving = Saving(identity.folder / "images", self.stock, around, self._connected, self._tell)
+        self._saving = Saving(identity.directory / "images", self.stock, around, self._connected, self._tell)
         self._server: socket.socket | None = None
         self._opened = asyncio.Event()
         self._announced: dict[str, Future[protocol.Expect]] = {}
@@ -346,7 +346,7 @@ class Carrier:
             loop.call_later(FORGOTTEN_SECONDS, self._announced.pop, ticket, None)
         return self._announced[ticket]
 
-    def _accept(self, server: socket.socket, context: MeshContext) -> None:
+    def _accept(self, server: socket.socket, context: MeshSSLContext) -> None:
         with contextlib.suppress(OSError):
             plain, _ = server.accept()
             if self._talking >= MOST_CONVERSATIONS:
@@ -355,7 +355,7 @@ class Carrier:
                 plain.setblocking(True)
                 self.stock.begin(self._converse(plain, context))
 
-    async def _converse(self, plain: socket.socket, context: MeshContext) -> None:
+    async def _converse(self, plain: socket.socket, context: MeshSSLContext) -> None:
         self._talking += 1
         try:
             wire = await self.stock.in_thread(Wire.over, plain, context, True)

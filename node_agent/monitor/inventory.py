@@ -21,7 +21,7 @@ from pathlib import Path
 
 from computemesh.config import value
 from computemesh.models.node import Card, NodeFacts, Waking
-from computemesh.net.api_client import own_versions
+from computemesh.net.api_client import local_versions
 from computemesh.node_agent.monitor.gpu import Gpus
 from computemesh.node_agent.resources.allocation import Share
 from computemesh.policy.model import Policy
@@ -108,7 +108,7 @@ def node_facts(
     sandbox: str = "",
 ) -> NodeFacts:
     """Return the facts of this machine. `speed` is a whole core's; what is lent of it stands in the facts."""
-    versions = own_versions()
+    versions = local_versions()
     return NodeFacts(
         name=name,
         hostname=socket.gethostname(),

@@ -54,7 +54,7 @@ class Caps:
         while house.layer is not Layer.OFF:
             began = time.monotonic()
             used = await asyncio.to_thread(scratch.usage, house.work)
-            fullest = scratch.too_full(used, house.limits.disk)
+            fullest = scratch.largest_over_limit(used, house.limits.disk)
             if fullest is not None and self._worker() is not None:
                 self._end_the_fullest(fullest, sum(used.values()), house.limits.disk)
             # With very many files less often: to count them is not to cost more than a twentieth of a core.
@@ -65,7 +65,7 @@ class Caps:
         kind, _, number = folder.partition("/")
         task = self._movable(number) if kind == "tasks" else None
         if kind == "tasks" and number.isdigit():
-            task = scratch.process_inside(int(number), tree_of(worker))
+            task = scratch.find_host_pid(int(number), tree_of(worker))
         text = (
             f"tasks had {used / 1e9:.2f} of {limit / 1e9:.2f} GB on this machine's disk; "
             f"{'the one with most' if task is not None else 'the worker'} was ended"

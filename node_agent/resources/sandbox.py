@@ -18,19 +18,27 @@ from computemesh.exceptions import ConfigurationError
 from computemesh.node_agent.migration.helper import settings as enabled
 from computemesh.sandbox.confinement import Confinement
 from computemesh.sandbox.landlock import SOCKET_FILES_SINCE
-from computemesh.sandbox.layers import SYSTEM, Layer, Limits, Sandbox, guest_user, python_places, work_folder
+from computemesh.sandbox.layers import (
+    SYSTEM,
+    Layer,
+    Sandbox,
+    SandboxLimits,
+    python_directories,
+    sandbox_uid,
+    work_directory,
+)
 from computemesh.sandbox.paths import exclude, private_paths
 from computemesh.sandbox.selection import (
     AUTO,
-    TRIAL_SECONDS,
-    Means,
+    PROBE_TIMEOUT,
+    SandboxSupport,
     boot_id,
     candidates,
+    configured_directories,
     configured_layer,
-    folders,
-    means,
+    detect_support,
 )
-from computemesh.security.credentials import home_folder, write_private
+from computemesh.security.credentials import home_directory, write_private
 
 logger = logging.getLogger("computemesh.node_agent")
 
@@ -38,15 +46,15 @@ Try = Callable[[Sandbox], str]
 """Tries a sandbox; returns why it does not work, empty when it does."""
 
 
-def choose(home: Path, memory: int, attempt: Try | None = None, have: Means | None = None) -> Sandbox:
+def choose(home: Path, memory: int, attempt: Try | None = None, have: SandboxSupport | None = None) -> Sandbox:
     """Return the sandbox for this machine's guests, as ``computemesh.agent.sandbox`` asks.
 
     Raises:
         ConfigurationError: a certain one is asked for, and it does not work here; or tasks could write `home`.
     """
     asked = configured_layer("agent.sandbox")
-    have = have or means()
-    limits = Limits(
+    have = have or detect_support()
+    limits = SandboxLimits(
         disk=size("agent.guests.disk"),
         memory=memory,
         open_files=int(number("agent.guests.open-files")),
@@ -59,8 +67,8 @@ def choose(home: Path, memory: int, attempt: Try | None = None, have: Means | No
     layers, why = candidates(asked, have)
     cache = _Cache(home / "node" / "sandbox.json", asked, have)
     for layer, other in layers:
-        user = guest_user(home) if other else None
-        made = replace(_expose_paths(off, home, have), layer=layer, work=work_folder(home, user, layer), user=user)
+        user = sandbox_uid(home) if other else None
+        made = replace(_expose_paths(off, home, have), layer=layer, work=work_directory(home, user, layer), user=user)
         failed = cache.known(made)
         if failed is None:
             failed = (attempt or trial(home))(made)
@@ -79,28 +87,28 @@ def choose(home: Path, memory: int, attempt: Try | None = None, have: Means | No
     return replace(off, reason="; ".join(why))
 
 
-def _expose_paths(sandbox: Sandbox, home: Path, have: Means) -> Sandbox:
+def _expose_paths(sandbox: Sandbox, home: Path, have: SandboxSupport) -> Sandbox:
     """Add the system's, Python's and the configured paths to `sandbox`, without this account's mesh homes."""
-    private = [*private_paths(home), *private_paths(home_folder())]
-    for folder in folders("write"):
+    private = [*private_paths(home), *private_paths(home_directory())]
+    for folder in configured_directories("write"):
         if exclude([folder], private)[0] != [Path(folder)]:
             raise ConfigurationError(
                 f"computemesh.agent.guests.write lists {folder}, so tasks could change the mesh's keys or state. "
                 f"List only directories that do not overlap with a mesh home, such as {home}"
             )
     system, split_system = exclude(SYSTEM, private)
-    python = [place for place in python_places() if not any(map(Path(place).is_relative_to, system))]
-    readable, split = exclude((*python, *folders("read")), private)
+    python = [place for place in python_directories() if not any(map(Path(place).is_relative_to, system))]
+    readable, split = exclude((*python, *configured_directories("read")), private)
     return replace(
         sandbox,
         root=have.root,
         bwrap=have.bwrap,
-        filtered=have.seccomp,
-        travelling=enabled.seen(),
+        seccomp=have.seccomp,
+        migratable_tasks=enabled.seen(),
         system=tuple(map(str, system)),
         readable=tuple(map(str, readable)),
         listable=tuple(map(str, split_system + split)),
-        writable=folders("write"),
+        writable=configured_directories("write"),
     )
 
 
@@ -145,13 +153,13 @@ def trial(home: Path) -> Try:
                 input=msgspec.json.encode(asked),
                 capture_output=True,
                 env=made.environment(os.environ),
-                timeout=TRIAL_SECONDS,
+                timeout=PROBE_TIMEOUT,
                 check=False,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
             return str(error)
         finally:
-            made.sweep()
+            made.clean_up()
         lines = (ran.stderr or ran.stdout).decode(errors="replace").strip().splitlines()
         return "" if ran.returncode == 0 else (lines[-1] if lines else f"exit code {ran.returncode}")
 
@@ -199,7 +207,7 @@ def _opens(file: str) -> bool:
 class _Cache:
     """Remembers how trials went, until the machine starts anew or something it depends on changes."""
 
-    def __init__(self, file: Path, asked: str, have: Means) -> None:
+    def __init__(self, file: Path, asked: str, have: SandboxSupport) -> None:
         self._file = file
         self._about = f"{boot_id()} {sys.version} {sys.executable} {asked} {have} {_stamp(have.bwrap)}"
 

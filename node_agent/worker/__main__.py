@@ -118,7 +118,7 @@ class _Serving:
         from computemesh.runtime import multiprocessing_pickle
         from computemesh.security.allowlist import Allowlist
         from computemesh.security.credentials import HOME_VARIABLE, load_identity
-        from computemesh.security.dask_authorization import Guard
+        from computemesh.security.dask_authorization import RpcAuthorizer
         from computemesh.security.dask_tls import MeshSecurity
         from computemesh.security.peer_verification import PeerVerifier
         from computemesh.utils.time import keep_steady
@@ -138,7 +138,7 @@ class _Serving:
             self._held = HeldIdentity(Path(settings.local_directory, "identity"), settings.credentials)
         verifier = PeerVerifier(Allowlist(), self._refused)
         security = MeshSecurity(self._held.identity if self._held else load_identity(Path(settings.identity)), verifier)
-        guard = Guard("worker", self._refused)
+        guard = RpcAuthorizer("worker", self._refused)
         if settings.movable:
             self._movables = Movables(Path(settings.movable), self._channel.notify)
         self._capsules = capsules = CapsulePlugin(confinement=settings.confinement, movables=self._movables)

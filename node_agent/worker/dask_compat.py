@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from computemesh.security.unpickling import instead_of_unreadable
+from computemesh.security.unpickling import unpickle_error_handler
 
 
 class Unreadable:
@@ -42,7 +42,7 @@ def spare(worker: Any) -> None:
     handle, compute = worker.handle_scheduler, worker.stream_handlers["compute-task"]
 
     async def handle_scheduler(comm: Any) -> None:
-        instead_of_unreadable.set(partial(unreadable, node=str(worker.name)))
+        unpickle_error_handler.set(partial(unreadable, node=str(worker.name)))
         await handle(comm)
 
     def compute_task(*, key: Any, run_spec: Any, **about: Any) -> Any:

@@ -16,7 +16,7 @@ from copy import copy
 from dataclasses import dataclass
 from typing import Any
 
-from computemesh.net.api_client import host_and_port
+from computemesh.net.api_client import parse_address
 from computemesh.node_agent.worker.task_logs import Printing
 from computemesh.protocol.control import SHADOW, STILL_RUNS
 
@@ -132,7 +132,7 @@ class KeptRuns:
 
 async def is_gone(scheduler: str) -> bool:
     """Return whether nobody listens at a scheduler's address: it has ended, and the next one knows of no run."""
-    host, port = host_and_port(scheduler.removeprefix("tls://"))
+    host, port = parse_address(scheduler.removeprefix("tls://"))
     try:
         async with asyncio.timeout(REFUSED_SECONDS):
             _, writer = await asyncio.open_connection(host, port)

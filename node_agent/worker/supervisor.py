@@ -549,7 +549,7 @@ class Supervisor:
                 self._group.end()
             self._house = None
             await self.carrier.end()
-            house.sweep()
+            house.clean_up()
             await asyncio.gather(*listening, return_exceptions=True)
             self._last = self.address
             self._process, self.address, self.tasks, self.held = None, "", 0, False

@@ -15,7 +15,7 @@ from typing import Any
 from distributed.diagnostics.plugin import WorkerPlugin
 
 from computemesh.node_agent.executors.process.output import Tail
-from computemesh.runtime.output import CHARACTERS, TOPIC, told
+from computemesh.runtime.output import MAX_LOG_CHARACTERS, TASK_LOG_TOPIC, make_log_event
 
 MOST_TASKS = 5_000
 MOST_CHARACTERS = 8_000_000
@@ -67,7 +67,7 @@ def note_tasks(stream: Any) -> None:
             # As `Tail.add`, without a call: some tasks print millions of lines.
             tail.pieces.append(text)
             tail.size += len(text)
-            if tail.size > 2 * CHARACTERS:
+            if tail.size > 2 * MAX_LOG_CHARACTERS:
                 tail.shorten()
         return written
 
@@ -148,7 +148,7 @@ class Printing(WorkerPlugin):
 
     def _keep(self, which: Which, tail: Tail) -> None:
         self._tails[which] = tail
-        self._worker.log_event(TOPIC, told(*which))
+        self._worker.log_event(TASK_LOG_TOPIC, make_log_event(*which))
         self._new += 1
         if self._new >= LOOK_EVERY:
             self._new = 0

@@ -13,7 +13,7 @@ from enum import Enum
 from dask.typing import Key
 from distributed.scheduler import Scheduler
 
-from computemesh.runtime.output import CHARACTERS, heard
+from computemesh.runtime.output import MAX_LOG_CHARACTERS, parse_log_event
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
 from computemesh.scheduler_plugin.server.auth import ClientUsers
 
@@ -78,7 +78,7 @@ def page_of(parts: Sequence[AttemptLog]) -> str:
     """Return what a task's page shows of its executions, the oldest first; several stand under their nodes."""
     found = []
     for number, part in enumerate(parts, 1):
-        text = plain(part.text)[-(CHARACTERS if number == len(parts) else EARLIER) :]
+        text = plain(part.text)[-(MAX_LOG_CHARACTERS if number == len(parts) else EARLIER) :]
         lines = [f"[{part.node}, {number} of {len(parts)}]\n"] if len(parts) > 1 else []
         lines += [text, "\n" if text and not text.endswith("\n") and number < len(parts) else ""]
         if said := _missing(part):
@@ -112,7 +112,7 @@ class TaskLogFetcher:
 
     def hear(self, message: object) -> None:
         """A worker says that an execution has begun to print."""
-        key, run = heard(message) or (None, -1)
+        key, run = parse_log_event(message) or (None, -1)
         ts = self._scheduler.tasks.get(key)
         if ts is None or run in self._printers:
             return

@@ -14,7 +14,7 @@ from distributed.comm import Comm
 from distributed.scheduler import Scheduler, TaskGroup, TaskState, WorkerState
 
 from computemesh.exceptions import ComputeMeshError
-from computemesh.runtime.output import CHARACTERS, topic_of
+from computemesh.runtime.output import MAX_LOG_CHARACTERS, output_topic
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.diagnostics.attempt_history import (
     AttemptHistory,
@@ -35,7 +35,7 @@ from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointTracker,
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
 from computemesh.scheduler_plugin.server.auth import ClientUsers
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
-from computemesh.security.certificates import Role, peer_behind
+from computemesh.security.certificates import Role, get_comm_peer
 
 AT_A_TIME = 5_000
 """Keys that are compared in one turn of the scheduler's loop: there may be a million."""
@@ -117,7 +117,7 @@ class TaskRecords:
 
     def asked(self, comm: Comm, key: Key) -> dict[str, Any]:
         """Answer a client, as far as it may read; where there are no certificates everybody may read all."""
-        peer = peer_behind(comm)
+        peer = get_comm_peer(comm)
         return self.task(key, "" if peer is None or peer.role is Role.ADMIN else peer.name)
 
     def owns(self, user: str, key: Key) -> bool:
@@ -329,10 +329,10 @@ class TaskDetails:
         for client in list(self._scheduler.clients):
             if user and self._people.of_client(client) != user:
                 continue
-            for _, message in self._scheduler.get_events(topic_of(client)):
+            for _, message in self._scheduler.get_events(output_topic(client)):
                 if isinstance(message, dict) and message.get("key") == name and message.get("kind") == "text":
                     pieces.append(str(message.get("text", "")))
-        return plain("".join(pieces))[-CHARACTERS:]
+        return plain("".join(pieces))[-MAX_LOG_CHARACTERS:]
 
 
 # The tasks that run: what screens are told of them, and what people do to them.  Cheap on purpose: screens have it

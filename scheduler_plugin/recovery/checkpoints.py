@@ -18,10 +18,10 @@ from distributed.comm import Comm
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh.protocol.control import CHECKPOINT, SAVED
-from computemesh.runtime.checkpoints import EXTENSION, LAST_ORDER, how_far
+from computemesh.runtime.checkpoints import EXTENSION, FINAL_SEQUENCE_NUMBER, format_progress
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
-from computemesh.security.certificates import peer_behind
+from computemesh.security.certificates import get_comm_peer
 
 MOST = 10_000
 """Tasks whose checkpoints are known; of more, the oldest are let go."""
@@ -83,7 +83,7 @@ def to_keep(saved: Sequence[CheckpointRecord], runner: str, copying: str) -> tup
 def speaker(scheduler: Scheduler, comm: Comm, worker: str) -> WorkerState | None:
     """Return the worker at an address if it is the one that speaks; where there are no certificates, believe it."""
     ws = scheduler.workers.get(worker)
-    peer = peer_behind(comm)
+    peer = get_comm_peer(comm)
     return ws if ws is not None and (peer is None or str(ws.name) == peer.name) else None
 
 
@@ -159,7 +159,7 @@ class CheckpointTracker:
         if speaker(self._scheduler, comm, worker) is None:
             return None
         if book is None or book.task != task:
-            return {"keep": [], "order": LAST_ORDER}
+            return {"keep": [], "order": FINAL_SEQUENCE_NUMBER}
         book.shared = shared
         if book.ts.processing_on is not None:
             # A shadow may have taken the place of the one that began.
@@ -285,7 +285,7 @@ class CheckpointTracker:
             # Whoever kept them has gone; anybody can remove them from a shared store.
             holders = {ws.address for ws in self._scheduler.running if EXTENSION in ws.metrics}
         for address in sorted(holders)[: 1 if book.shared else None]:
-            self._tell(book, address, (), order=LAST_ORDER)
+            self._tell(book, address, (), order=FINAL_SEQUENCE_NUMBER)
 
     def stopped(self, key: Key) -> None:
         """The task has raised, and runs again."""
@@ -323,4 +323,4 @@ def progress_at(ws: WorkerState, ts: TaskState) -> Sequence[Any]:
 def progress_of(ts: TaskState) -> str:
     """Return how far a running task says that it is, in words; empty when it says nothing."""
     told = progress_at(ts.processing_on, ts) if ts is not None and ts.processing_on is not None else ()
-    return how_far(*told) if told else ""
+    return format_progress(*told) if told else ""

@@ -30,7 +30,7 @@ from computemesh.scheduler_plugin.workers.reconnect import ReconnectHandler
 from computemesh.security.allowlist import Allowlist
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import load_identity
-from computemesh.security.dask_authorization import Guard
+from computemesh.security.dask_authorization import RpcAuthorizer
 from computemesh.security.dask_tls import MeshSecurity
 from computemesh.security.peer_verification import PeerVerifier
 from computemesh.utils.time import keep_steady
@@ -97,7 +97,7 @@ async def serve(
     """
     keep_steady()
     plugin = MeshPlugin(foreign_sampling=False)
-    guard = Guard("scheduler", lambda kind, node, text: link.report(kind, text, node, {}))
+    guard = RpcAuthorizer("scheduler", lambda kind, node, text: link.report(kind, text, node, {}))
     verifier = PeerVerifier(Allowlist(), guard.report, unpickle_from=(Role.USER, Role.ADMIN))
     security = MeshSecurity(load_identity(identity_folder), verifier)
     link = Link(plugin, verifier.update)

@@ -12,9 +12,9 @@ from distributed.scheduler import Scheduler, TaskState
 
 from computemesh.exceptions import ComputeMeshError
 from computemesh.protocol.control import SECEDE
-from computemesh.runtime.output import topic_of
+from computemesh.runtime.output import output_topic
 from computemesh.scheduler_plugin.compat.patches import PatchSet
-from computemesh.security.certificates import Peer, Role, peer_behind
+from computemesh.security.certificates import Peer, Role, get_comm_peer
 
 LOOKED_AT = 10_000
 """Tasks that are looked through for somebody who wants the one that is asked about."""
@@ -25,7 +25,7 @@ BRANCHES = 10
 def tell_users(scheduler: Scheduler, ts: TaskState, text: str) -> None:
     """Say something of a task in the notebooks that want its result."""
     for client in ts.who_wants or ():
-        scheduler.log_event(topic_of(client.client_key), {"of": str(ts.key), "text": text})
+        scheduler.log_event(output_topic(client.client_key), {"of": str(ts.key), "text": text})
 
 
 class ClientUsers:
@@ -112,7 +112,7 @@ class DelegationHandler:
     async def delegate(self, comm: Comm, key: Key, request: str) -> dict[str, Any]:
         """Answer a node: the user's name and a certificate for the key in `request`, or ``error`` in words."""
         try:
-            node = peer_behind(comm)
+            node = get_comm_peer(comm)
             if not isinstance(request, str):
                 raise ComputeMeshError("A signing request is text")  # noqa: TRY301 - answered like all refusals
             user = self._user_of(key, node)

@@ -21,7 +21,7 @@ from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, in_capsule
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo
-from computemesh.security.certificates import peer_behind
+from computemesh.security.certificates import get_comm_peer
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
@@ -72,7 +72,7 @@ class TaskReattachment:
 
     async def asked(self, comm: Comm, node: str, keys: Iterable[Key]) -> bool:
         """Answer a node whose worker has lost its connection whether it should keep what runs there."""
-        peer = peer_behind(comm)
+        peer = get_comm_peer(comm)
         if peer is not None and peer.name != node:
             return False
         # While its end has not been heard of here its tasks are its own.

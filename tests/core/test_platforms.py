@@ -24,12 +24,12 @@ def python(code, **environment):
 def test_size_without_st_blocks(monkeypatch):
     entry = SimpleNamespace(stat=lambda follow_symlinks: SimpleNamespace(st_size=123, st_mode=0o100644))
     monkeypatch.setattr(scratch, "_entries", lambda folder: [entry])
-    assert scratch.size_below("work") == 123
+    assert scratch.directory_size("work") == 123
 
 
 def test_unreadable_folder_without_o_path(monkeypatch):
     monkeypatch.setattr(scratch, "os", SimpleNamespace(open=os.open, scandir=Mock(side_effect=PermissionError)))
-    assert scratch.size_below("work") == 0
+    assert scratch.directory_size("work") == 0
 
 
 def test_worker_uses_utf8():
@@ -74,12 +74,12 @@ def test_worker_behind_launcher(platform, status):
 def test_children_without_waitid():
     done = python("""
 import os, subprocess
-from computemesh.runtime.process_state import Surroundings
+from computemesh.runtime.process_state import SavedProcessState
 vars(os).pop("waitid", None)
-state = Surroundings()
+state = SavedProcessState()
 with subprocess.Popen("cat", stdin=subprocess.PIPE):
-    assert not state.clean()
-assert state.clean()
+    assert not state.is_clean()
+assert state.is_clean()
 """)
     assert done.returncode == 0, done.stderr
 

@@ -10,7 +10,7 @@ from typing import Any, get_args
 import pytest
 
 from computemesh.exceptions import DriverError
-from computemesh.net.api_client import Versions, own_versions
+from computemesh.net.api_client import Versions, local_versions
 from computemesh.protocol.control import AgentMessage, DriverOrder, encode, heard
 from computemesh.versions import difference
 
@@ -40,11 +40,11 @@ def test_neighbours_work_together_and_others_are_told_why_not(theirs, speaks, wo
 
 
 def test_a_version_works_with_itself():
-    assert not difference(own_versions(), own_versions()).text
+    assert not difference(local_versions(), local_versions()).text
 
 
 def test_agent_without_scheduler_role_refused():
-    found = difference(replace(own_versions(), protocol=1), own_versions())
+    found = difference(replace(local_versions(), protocol=1), local_versions())
     assert found.text
     assert not found.mendable
 

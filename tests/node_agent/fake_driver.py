@@ -20,12 +20,12 @@ from computemesh.security.certificates import (
     Role,
     certificate_digest,
     certificate_pem,
+    create_ca,
+    create_csr,
     fingerprint,
+    generate_key,
     key_pem,
-    new_authority,
-    new_key,
-    new_request,
-    peer_of,
+    parse_peer,
     sign,
 )
 from computemesh.security.credentials import Identity, load_identity, save_identity
@@ -37,7 +37,7 @@ class Authority:
     """A mesh's CA that hands out identities."""
 
     def __init__(self) -> None:
-        self.authority = new_authority(datetime.datetime.now(datetime.UTC))
+        self.authority = create_ca(datetime.datetime.now(datetime.UTC))
         self.issued: dict[str, str] = {}
         self.subscribers: list[Callable[[protocol.AllowlistUpdate], None]] = []
 
@@ -56,8 +56,8 @@ class Authority:
         return pem
 
     def identity(self, folder: Path, role: Role, name: str, driver: str, **times: float) -> Identity:
-        key = new_key()
-        certificate = self.certify(new_request(key, name), role, name, **times)
+        key = generate_key()
+        certificate = self.certify(create_csr(key, name), role, name, **times)
         save_identity(
             Identity(folder, role, name, driver), certificate_pem(self.authority[1]), certificate, key_pem(key)
         )
@@ -146,7 +146,7 @@ class AgentHandler(WebSocketHandler):
         self.driver = driver
 
     def prepare(self) -> None:
-        peer = peer_of(self.request.get_ssl_certificate())
+        peer = parse_peer(self.request.get_ssl_certificate())
         if peer is None or peer.role is not Role.NODE:
             self.set_status(401)
             self.finish({"error": "who are you?"})
@@ -192,7 +192,7 @@ class Throughput(Route):
 
 class Renewal(Route):
     def post(self) -> None:
-        peer = peer_of(self.request.get_ssl_certificate())
+        peer = parse_peer(self.request.get_ssl_certificate())
         assert peer is not None
         self.driver.renewals += 1
         request = json.loads(self.request.body)["request"].encode()

@@ -14,7 +14,7 @@ from computemesh.exceptions import Interrupted, TaskDied
 from computemesh.models.node import Harvest
 from computemesh.node_agent.platforms.linux.cgroups import OWN, ROOT, Wanted, group_name, make_group, mechanism, places
 from computemesh.protocol import control as protocol
-from computemesh.security.certificates import Role, lifetime_of
+from computemesh.security.certificates import Role, validity_period
 from computemesh.security.dask_tls import MeshSecurity
 from computemesh.security.peer_verification import PeerVerifier
 from computemesh.testing import async_wait_for
@@ -199,10 +199,10 @@ async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) ->
 
 async def test_certificate_is_renewed_at_half_its_life(mesh: Mesh) -> None:
     identity = mesh.driver.node(mesh.homes / "n1", "n1", age=2000, life=3600)
-    before = lifetime_of(identity.certificate.read_bytes())
+    before = validity_period(identity.certificate.read_bytes())
     await mesh.join("n1", "--service", "--dedicated")
     await async_wait_for(lambda: mesh.driver.renewals == 1)
-    await async_wait_for(lambda: lifetime_of(identity.certificate.read_bytes()) > before)
+    await async_wait_for(lambda: validity_period(identity.certificate.read_bytes()) > before)
 
 
 async def test_too_much_memory_ends_the_capsule_and_not_the_worker(mesh: Mesh) -> None:

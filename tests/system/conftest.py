@@ -49,7 +49,7 @@ def restore_nodes(cluster: MeshHarness, *names: str) -> None:
         if node["cordoned"]:
             cluster.api.post(f"/v1/nodes/{name}/uncordon")
         if name in cluster.processes:
-            ask_agent(cluster.home_of(name) / "node", "resume")
+            ask_agent(cluster.get_home(name) / "node", "resume")
         else:
             previous[name] = node["worker"]
             cluster.start_node(name)

@@ -9,8 +9,8 @@ import pytest
 from computemesh.testing import network
 
 
-def wired() -> AbstractContextManager[network.Wiring]:
+def wired() -> AbstractContextManager[network.VirtualNetwork]:
     """Return a context for new hosts and switches. Skip the test if this machine cannot create them."""
-    if reason := network.lacking():
+    if reason := network.unavailable_reason():
         pytest.skip(reason)
-    return network.wired()
+    return network.virtual_network()

@@ -9,7 +9,7 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from computemesh.security.certificates import Role, certificate_pem, key_pem, new_authority, new_key, new_request, sign
+from computemesh.security.certificates import Role, certificate_pem, create_ca, create_csr, generate_key, key_pem, sign
 from computemesh.testing import MeshHarness
 
 
@@ -74,8 +74,8 @@ def read(url: str, headers: dict[str, str]) -> bytes:
 def known_certificate(folder: Path, port: int) -> tuple[str, ...]:
     """Make a certificate for localhost, as from an authority that browsers know; return what `mesh up` is given."""
     now = datetime.datetime.now(datetime.UTC)
-    authority, key = new_authority(now), new_key()
-    made = sign(authority, new_request(key, "page"), Role.USER, "page", ["localhost"], now, datetime.timedelta(days=1))
+    authority, key = create_ca(now), generate_key()
+    made = sign(authority, create_csr(key, "page"), Role.USER, "page", ["localhost"], now, datetime.timedelta(days=1))
     for name, content in (("authority", authority[1]), ("page", made)):
         (folder / f"{name}.crt").write_bytes(certificate_pem(content))
     (folder / "page.key").write_bytes(key_pem(key))

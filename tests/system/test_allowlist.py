@@ -18,8 +18,8 @@ from distributed.protocol.serialize import ToPickle
 
 from computemesh.driver.auth.ca import open_authority
 from computemesh.exceptions import AuthenticationError
-from computemesh.net.api_client import DriverClient, enrol, host_and_port, renew
-from computemesh.security.certificates import Role, key_pem, new_key, new_request
+from computemesh.net.api_client import DriverClient, enroll, parse_address, renew
+from computemesh.security.certificates import Role, create_csr, generate_key, key_pem
 from computemesh.security.credentials import Identity, load_identity, save_identity
 from computemesh.security.dask_tls import client_security
 from computemesh.testing import async_wait_for
@@ -28,15 +28,15 @@ from tests.core.security.test_peer_verification import Exploit
 
 def issue(cluster, role, name):
     token = cluster.api.post("/v1/tokens", {"role": role, "name": name, "lifetime": 600})["token"]
-    enrol(cluster.address, cluster.api.status().mesh, token, cluster.folder / name)
-    return load_identity(cluster.folder / name)
+    enroll(cluster.address, cluster.api.status().mesh, token, cluster.directory / name)
+    return load_identity(cluster.directory / name)
 
 
 def forge(cluster, folder, role, name, serial=12345):
-    now, key = datetime.datetime.now(datetime.UTC), new_key()
+    now, key = datetime.datetime.now(datetime.UTC), generate_key()
     authority = open_authority(cluster.home / "driver", now)
     with mock.patch.object(x509, "random_serial_number", return_value=serial):
-        granted = authority.grant(new_request(key, name), role, name, [], now, datetime.timedelta(days=1))
+        granted = authority.grant(create_csr(key, name), role, name, [], now, datetime.timedelta(days=1))
     identity = Identity(folder, role, name, cluster.address)
     save_identity(identity, authority.pem, granted.certificate, key_pem(key))
     return identity
@@ -82,7 +82,7 @@ async def test_client_refuses_forged_scheduler(shared_cluster, tmp_path):
 def test_sessions_cannot_be_resumed(shared_cluster):
     context = shared_cluster.api.identity.client_context(())
     for address in (shared_cluster.address, *dask_addresses(shared_cluster)):
-        with context.wrap_socket(socket.create_connection(host_and_port(address.removeprefix("tls://")))) as channel:
+        with context.wrap_socket(socket.create_connection(parse_address(address.removeprefix("tls://")))) as channel:
             if address == shared_cluster.address:
                 channel.sendall(b"GET /v1/status HTTP/1.0\r\n\r\n")
             assert channel.recv(1)

@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, Refused
-from computemesh.net.api_client import DriverClient, enrol, host_and_port
+from computemesh.net.api_client import DriverClient, enroll, parse_address
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
@@ -72,19 +72,19 @@ def test_wrong_tokens_and_cas_are_refused(up: MeshHarness, tmp_path, spoil, says
 
 def test_a_token_is_used_once_and_revoked_ones_and_expired_ones_are_worthless(up: MeshHarness, tmp_path):
     made = up.token("user", name="alice")
-    enrol(up.address, made["ca"], made["token"], tmp_path / "first")
+    enroll(up.address, made["ca"], made["token"], tmp_path / "first")
     with pytest.raises(Refused, match="used already"):
-        enrol(up.address, made["ca"], made["token"], tmp_path / "second")
+        enroll(up.address, made["ca"], made["token"], tmp_path / "second")
     revoked = up.token("user", name="bob")
     assert run_cli("token", "revoke", revoked["identifier"], "--home", str(up.home)).returncode == 0
     with pytest.raises(Refused, match="not known"):
-        enrol(up.address, made["ca"], revoked["token"], tmp_path / "third")
+        enroll(up.address, made["ca"], revoked["token"], tmp_path / "third")
     brief = token_from_cli(up, "--name", "carol", "--expires", "1 ms")
     with pytest.raises(Refused, match="expired"):
-        enrol(up.address, made["ca"], brief["token"], tmp_path / "fourth")
+        enroll(up.address, made["ca"], brief["token"], tmp_path / "fourth")
     elsewhere = token_from_cli(up, "--name", "dave", "--from", "10.9.0.0/16")
     with pytest.raises(Refused, match="may not be used from 127.0.0.1"):
-        enrol(up.address, made["ca"], elsewhere["token"], tmp_path / "fifth")
+        enroll(up.address, made["ca"], elsewhere["token"], tmp_path / "fifth")
 
 
 def test_a_guesser_is_slowed_down(tmp_path):
@@ -94,7 +94,7 @@ def test_a_guesser_is_slowed_down(tmp_path):
         statuses = []
         for _ in range(5):
             with pytest.raises(Refused) as refused:
-                enrol(cluster.address, pin, "abcdef.guess", tmp_path / "x")
+                enroll(cluster.address, pin, "abcdef.guess", tmp_path / "x")
             statuses.append(refused.value.status)
         assert statuses == [403, 403, 403, 429, 429]
         fetched = [
@@ -114,21 +114,21 @@ def test_another_version_or_clock_is_named(up: MeshHarness, tmp_path, monkeypatc
     import computemesh.net.api_client as client_module
 
     made = up.token("user", name="old")
-    ours = client_module.own_versions()
-    monkeypatch.setattr(client_module, "own_versions", lambda: type(ours)("0.9.9", ours.distributed, ours.python))
+    ours = client_module.local_versions()
+    monkeypatch.setattr(client_module, "local_versions", lambda: type(ours)("0.9.9", ours.distributed, ours.python))
     with pytest.raises(Refused, match=rf"0\.9\.9 there and {ours.computemesh} at the driver"):
-        enrol(up.address, made["ca"], made["token"], tmp_path / "a")
-    monkeypatch.setattr(client_module, "own_versions", lambda: type(ours)(ours.computemesh, ours.distributed, "3.8"))
+        enroll(up.address, made["ca"], made["token"], tmp_path / "a")
+    monkeypatch.setattr(client_module, "local_versions", lambda: type(ours)(ours.computemesh, ours.distributed, "3.8"))
     with pytest.raises(Refused, match=rf"Python 3\.8 there and {ours.python} at the driver"):
-        enrol(up.address, made["ca"], made["token"], tmp_path / "a")
+        enroll(up.address, made["ca"], made["token"], tmp_path / "a")
     monkeypatch.undo()
     real = client_module.time.time
     monkeypatch.setattr(client_module.time, "time", lambda: real() - 7200)
     with pytest.raises(Refused, match=r"7200 s behind"):
-        enrol(up.address, made["ca"], made["token"], tmp_path / "a")
+        enroll(up.address, made["ca"], made["token"], tmp_path / "a")
     monkeypatch.undo()
     # None of the refusals has used the token up.
-    assert enrol(up.address, made["ca"], made["token"], tmp_path / "a").name == "old"
+    assert enroll(up.address, made["ca"], made["token"], tmp_path / "a").name == "old"
 
 
 @pytest.mark.parametrize(
@@ -195,7 +195,7 @@ def test_a_driver_that_is_not_there_is_named_with_its_address(up: MeshHarness, t
     done = run_cli("nodes", "--home", str(tmp_path / "nowhere"))
     assert "mesh login" in plain_error(done)
     with pytest.raises(DriverError, match="no address"):
-        host_and_port("host:port")
+        parse_address("host:port")
 
 
 def test_what_is_no_driver_is_named(tmp_path):
@@ -211,7 +211,7 @@ def test_what_is_no_driver_is_named(tmp_path):
         thread = threading.Thread(target=hang_up)
         thread.start()
         with pytest.raises((DriverUnreachable, AuthenticationError), match=address):
-            enrol(address, "sha256:" + "0" * 64, "a.b", tmp_path / "x")
+            enroll(address, "sha256:" + "0" * 64, "a.b", tmp_path / "x")
         thread.join()
 
 
@@ -270,7 +270,7 @@ def test_a_nodes_certificate_cannot_be_used_as_a_client(up: MeshHarness, tmp_pat
     from computemesh.security.dask_tls import MeshSecurity
 
     made = up.token("node")
-    node = enrol(up.address, made["ca"], made["token"], tmp_path / "node", "spy")
+    node = enroll(up.address, made["ca"], made["token"], tmp_path / "node", "spy")
     with pytest.raises(Refused, match="node certificate may not"):
         DriverClient(node).nodes()
     with pytest.raises(Refused, match="node certificate may not"):
@@ -294,7 +294,7 @@ async def test_a_pickle_from_a_node_is_not_read(up: MeshHarness, tmp_path):
 
     evidence = tmp_path / "evidence"
     made = up.token("node")
-    node = enrol(up.address, made["ca"], made["token"], tmp_path / "node", "liar")
+    node = enroll(up.address, made["ca"], made["token"], tmp_path / "node", "liar")
     security = MeshSecurity(node, PeerVerifier(allowlist=None))
     for wrapped in (ToPickle(WritesAFile(evidence)), to_serialize(WritesAFile(evidence))):
         comm = await connect(up.api.status().scheduler, **security.get_connection_args("worker"))
@@ -314,7 +314,7 @@ def test_a_revoked_user_is_out_at_once(up: MeshHarness, tmp_path):
     from computemesh.security.dask_tls import MeshSecurity
 
     made = up.token("user", name="mallory")
-    mallory = enrol(up.address, made["ca"], made["token"], tmp_path / "user")
+    mallory = enroll(up.address, made["ca"], made["token"], tmp_path / "user")
     scheduler = up.api.status().scheduler
     with Client(scheduler, security=MeshSecurity(mallory), timeout=20) as client:
         assert client.scheduler_info()["address"]
@@ -332,7 +332,7 @@ def test_a_user_may_not_run_code_in_the_scheduler(up: MeshHarness, tmp_path):
     from computemesh.security.dask_tls import MeshSecurity
 
     made = up.token("user", name="curious")
-    curious = enrol(up.address, made["ca"], made["token"], tmp_path / "user")
+    curious = enroll(up.address, made["ca"], made["token"], tmp_path / "user")
     assert curious.role is Role.USER
     scheduler = up.api.status().scheduler
     with Client(scheduler, security=MeshSecurity(curious), timeout=20) as client, pytest.raises(OSError):
@@ -374,7 +374,7 @@ def test_notebooks_that_renew_one_identity_at_the_same_moment_do_not_spoil_it(up
     from computemesh.net.api_client import renew
 
     made = up.token("user", name="dana")
-    dana = enrol(up.address, made["ca"], made["token"], tmp_path / "user")
+    dana = enroll(up.address, made["ca"], made["token"], tmp_path / "user")
     first = dana.certificate.read_bytes()
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda _: renew(dana), range(8)))
@@ -418,13 +418,13 @@ async def greeted(up: MeshHarness, tmp_path, **changes):
     from tornado.websocket import websocket_connect
 
     from computemesh.models.node import NodeFacts
-    from computemesh.net.api_client import own_versions
+    from computemesh.net.api_client import local_versions
     from computemesh.protocol.control import VERSION, Hello, encode
 
     made = up.token("node")
     name = "old-" + made["identifier"]
-    node = enrol(up.address, made["ca"], made["token"], tmp_path / "node", name)
-    ours = own_versions()
+    node = enroll(up.address, made["ca"], made["token"], tmp_path / "node", name)
+    ours = local_versions()
     facts = {
         "name": name,
         "computemesh": ours.computemesh,

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.chaos.schedule import Fault, schedule
+from computemesh.chaos.schedule import Fault, build_schedule
 from computemesh.testing import network
 
 NODES, MINUTES, SEED = 4, 2, 1
-STRIKES = schedule(SEED, NODES, 60 * MINUTES)
+STRIKES = build_schedule(SEED, NODES, 60 * MINUTES)
 
 
 def test_this_seed_brings_every_fault():
@@ -23,7 +23,7 @@ def test_this_seed_brings_every_fault():
 @pytest.mark.timeout(600)
 @pytest.mark.chaos
 def test_whatever_strikes_the_nodes_no_promise_is_broken():
-    if why := network.lacking():
+    if why := network.unavailable_reason():
         pytest.skip(why)
     before = namespaces()
     command = ["chaos", "--nodes", str(NODES), "--minutes", str(MINUTES), "--seed", str(SEED), "--json"]

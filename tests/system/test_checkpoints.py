@@ -151,10 +151,10 @@ def test_when_its_worker_alone_dies(cluster: MeshHarness, started: Any):
 
 def test_when_its_machines_owner_takes_it_back(cluster: MeshHarness, started: Any):
     future, folder, runner, _ = started
-    done = run_cli("pause", "--home", str(cluster.folder / runner))
+    done = run_cli("pause", "--home", str(cluster.directory / runner))
     assert done.returncode == 0, done.stderr
     goes_on(future, folder)
-    assert run_cli("resume", "--home", str(cluster.folder / runner)).returncode == 0
+    assert run_cli("resume", "--home", str(cluster.directory / runner)).returncode == 0
     cluster.wait_for_nodes(runner)
 
 

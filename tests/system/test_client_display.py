@@ -14,7 +14,7 @@ from tests.system.lab import log_in, row
 
 @pytest.fixture
 def connection(shared_cluster):
-    home = shared_cluster.folder / "user-home"
+    home = shared_cluster.directory / "user-home"
     log_in(shared_cluster, home)
     yield computemesh.connect(home=home, timeout=60)
     disconnect()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from computemesh.testing import wait_for
-from computemesh.testing.clock import Clock
+from computemesh.testing.clock import OffsetClock
 from tests.system.conftest import new_cluster
 
 pytestmark = pytest.mark.e2e
@@ -21,7 +21,7 @@ def last_word(dask_scheduler=None) -> float:
 
 
 def test_a_drivers_clock_that_is_set_stops_nothing(tmp_path: Path):
-    clock = Clock(tmp_path / "clock")
+    clock = OffsetClock(tmp_path / "clock")
     with new_cluster(tmp_path) as cluster:
         cluster.start_driver(**clock.environment)
         cluster.start_nodes("desk")

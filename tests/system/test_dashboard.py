@@ -51,7 +51,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[JupyterLab]:
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
     with new_cluster(tmp_path_factory.mktemp("cluster")) as found:
-        found.start_driver(*known_certificate(found.folder, found.reserve_port()), **DEAR)
+        found.start_driver(*known_certificate(found.directory, found.reserve_port()), **DEAR)
         found.start_node("desk", "--site", "london/floor2")
         found.start_node("rack", "--site", HOSTILE)
         found.wait_for_nodes("desk", "rack")
@@ -355,7 +355,7 @@ def test_mesh_ui_shows_the_mesh_obeys_its_administrator_and_nobody_else(watched:
 
 def test_the_drivers_page_on_a_phone_takes_a_users_token_until_they_are_revoked(watched: MeshHarness):
     address = run_cli("ui", "--link", "--home", str(watched.home)).stdout.partition("#")[0]
-    known = ssl.create_default_context(cafile=watched.folder / "authority.crt")
+    known = ssl.create_default_context(cafile=watched.directory / "authority.crt")
     with urllib.request.urlopen(address, context=known, timeout=20) as page_file:
         assert b"<title>Mesh</title>" in page_file.read(), "under the certificate that browsers know"
     with chromium(width=320, height=640) as page:
@@ -404,7 +404,7 @@ def test_a_task_leaves_its_node_for_the_owner_and_outlives_the_next_on_one_scree
         watched.start_node("laptop")
         row(whole, "laptop", "ready").wait_for()
         wait_for(lambda: client.run_on_scheduler(can_leave, future.key), "a task that can leave")
-        assert run_cli("pause", "--home", str(watched.folder / "rack")).returncode == 0
+        assert run_cli("pause", "--home", str(watched.directory / "rack")).returncode == 0
         tasks.get_by_text("laptop").wait_for()
         row(whole, "rack", "idle").wait_for()
         assert future.key not in [loss["key"] for loss in watched.api.get("/v1/failures")]
@@ -479,7 +479,7 @@ def test_a_look_needs_a_login_to_jupyter_and_an_order_the_role_for_it(lab: Jupyt
     for path in ("individual-exceptions", "individual-exceptions/ws"):
         with pytest.raises(Refused, match="to administrators alone"):
             person.get(f"/v1/plots/{path}")
-    node = DriverClient(load_identity(watched.folder / "desk" / "node"))
+    node = DriverClient(load_identity(watched.directory / "desk" / "node"))
     for path in paths:
         with pytest.raises(Refused, match="may not do this"):
             node.get(f"/v1/{path}")

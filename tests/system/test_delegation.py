@@ -12,7 +12,7 @@ import pytest
 
 from computemesh.exceptions import Refused
 from computemesh.net.api_client import renew
-from computemesh.security.certificates import key_pem, new_key, new_request
+from computemesh.security.certificates import create_csr, generate_key, key_pem
 from computemesh.security.credentials import HOME_VARIABLE, Identity, Role, save_identity
 from computemesh.testing import MeshHarness, run_cli
 
@@ -110,7 +110,7 @@ def lent():
     import computemesh as mesh
     identity = mesh.connect().identity
     files = (identity.authority, identity.certificate, identity.key)
-    return str(identity.folder), identity.driver, [file.read_text() for file in files]
+    return str(identity.directory), identity.driver, [file.read_text() for file in files]
 print(mesh.submit(lent).result())
 """
     done = ran(ann, script)
@@ -127,8 +127,8 @@ print(mesh.submit(lent).result())
 
 
 def test_a_node_gets_no_right_for_a_task_that_it_does_not_run(shared_cluster: MeshHarness):
-    request = new_request(new_key(), "ann").decode()
-    assert key_pem(new_key())
+    request = create_csr(generate_key(), "ann").decode()
+    assert key_pem(generate_key())
 
     async def ask(key, dask_worker):
         return await dask_worker.scheduler.mesh_delegate(key=key, request=request)

@@ -10,7 +10,7 @@ import dask
 import pytest
 from tornado import httpclient, websocket
 
-from computemesh.dashboard.feed_client import Upstream
+from computemesh.dashboard.feed_client import FeedClient
 from computemesh.exceptions import ComputeMeshError, Interrupted, NotConnectedError, Refused
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.control import decode, encode
@@ -24,7 +24,7 @@ from computemesh.protocol.dashboard import (
     Subscribe,
     apply_feed_message,
 )
-from computemesh.runtime.output import emit, topic_of
+from computemesh.runtime.output import emit, output_topic
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity, load_identity
 from computemesh.testing import MeshHarness, run_cli
@@ -157,7 +157,7 @@ async def test_a_task_is_looked_into_held_back_and_killed_by_its_owner_and_admin
     with shared_cluster.dask_client(load_identity(tmp_path / "ada" / "user")) as client:
         where = {"workers": [shared_cluster.node("desk")["worker"]]}
         with dask.annotate(executor="capsule"):
-            future = client.submit(tells, topic_of(client.id), str(go), **where, pure=False)
+            future = client.submit(tells, output_topic(client.id), str(go), **where, pure=False)
         about = await read_until("running", lambda data: any(row["cpu"] is not None for row in data["tasks"]))
         (row,) = about.data["tasks"]
         assert (row["user"], row["duty_cycle"], row["memory"] > 10**6) == ("ada", 1.0, True)
@@ -221,7 +221,7 @@ async def test_an_administrator_labels_a_node_and_its_owner_alone_pauses_it_from
 
 
 async def test_a_node_and_a_browser_may_not_watch(shared_cluster: MeshHarness):
-    node = load_identity(shared_cluster.folder / "desk" / "node")
+    node = load_identity(shared_cluster.directory / "desk" / "node")
     with pytest.raises(httpclient.HTTPClientError, match="403"):
         await watching(node)
     admin = load_identity(shared_cluster.home / "admin")
@@ -256,9 +256,9 @@ async def test_a_revoked_user_is_cut_off_while_watching(shared_cluster: MeshHarn
 class Panel:
     """A browser's panel, as the server extension sees it."""
 
-    def __init__(self, upstream: Upstream) -> None:
+    def __init__(self, upstream: FeedClient) -> None:
         self.news: asyncio.Queue = asyncio.Queue()
-        self.reader = upstream.join(self.send)
+        self.reader = upstream.subscribe(self.send)
 
     async def send(self, message: bytes) -> None:
         self.news.put_nowait(decode(message, FeedMessage | FeedNotice))
@@ -285,8 +285,8 @@ async def test_panels_share_one_connection_which_ends_with_the_last_of_them(shar
         asked.append(1)
         return load_identity(shared_cluster.home / "admin")
 
-    upstream = Upstream(find)
-    assert not upstream.following
+    upstream = FeedClient(find)
+    assert not upstream.running
     panels = [Panel(upstream) for _ in range(3)]
     for panel in panels:
         assert len((await panel.read_until(is_snapshot)).nodes) == 2
@@ -294,9 +294,9 @@ async def test_panels_share_one_connection_which_ends_with_the_last_of_them(shar
     assert is_snapshot(await late.news.get()), "who comes later is told at once"
     assert len(asked) == 1
     for panel in (*panels, late):
-        assert upstream.following
-        upstream.leave(panel.reader)
-    assert not upstream.following
+        assert upstream.running
+        upstream.unsubscribe(panel.reader)
+    assert not upstream.running
 
 
 async def test_what_is_wrong_is_said_in_words_and_ends_by_itself(shared_cluster: MeshHarness, tmp_path):
@@ -308,26 +308,26 @@ async def test_what_is_wrong_is_said_in_words_and_ends_by_itself(shared_cluster:
             raise found[0]
         return found[0]
 
-    upstream = Upstream(find, first_pause=0.1)
+    upstream = FeedClient(find, retry_delay=0.1)
     panel = Panel(upstream)
     assert "mesh login" in (await panel.read_until(notice("no-mesh"))).text
     found[0] = nobody
     assert "Nobody listens" in (await panel.read_until(notice("unreachable"))).text
-    found[0] = load_identity(shared_cluster.folder / "desk" / "node")
+    found[0] = load_identity(shared_cluster.directory / "desk" / "node")
     assert "may not watch" in (await panel.read_until(notice("refused"))).text
     found[0] = Refused("no")
     await panel.read_until(lambda message: notice("refused")(message) and message.text == "no")
     found[0] = load_identity(shared_cluster.home / "admin")
     await panel.read_until(is_snapshot)
-    upstream.leave(panel.reader)
+    upstream.unsubscribe(panel.reader)
 
 
 async def test_a_driver_that_is_killed_and_comes_back_is_followed_again(cluster: MeshHarness):
-    upstream = Upstream(lambda: load_identity(cluster.home / "admin"), first_pause=0.1)
+    upstream = FeedClient(lambda: load_identity(cluster.home / "admin"), retry_delay=0.1)
     panel = Panel(upstream)
     await panel.read_until(is_snapshot)
     await asyncio.to_thread(cluster.stop, "driver", signal.SIGKILL)
     await panel.read_until(notice("unreachable"))
     await asyncio.to_thread(cluster.start_driver)
     await panel.read_until(is_snapshot)
-    upstream.leave(panel.reader)
+    upstream.unsubscribe(panel.reader)

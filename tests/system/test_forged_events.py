@@ -10,7 +10,7 @@ from tornado.websocket import websocket_connect
 from computemesh.driver.auth.tokens import new_token
 from computemesh.exceptions import DriverError
 from computemesh.models.node import NodeFacts
-from computemesh.net.api_client import enrol, own_versions
+from computemesh.net.api_client import enroll, local_versions
 from computemesh.protocol.control import VERSION, Hello, Report, encode, plain
 from computemesh.security.certificates import Role
 from computemesh.testing import async_wait_for, wait_for
@@ -29,8 +29,8 @@ def send_from_scheduler(cluster, events):
 
 def send_from_node(cluster, events):
     token = cluster.api.post("/v1/tokens", {"lifetime": 60})["token"]
-    node = enrol(cluster.address, cluster.api.status().mesh, token, cluster.folder / "n1", "n1")
-    ours = own_versions()
+    node = enroll(cluster.address, cluster.api.status().mesh, token, cluster.directory / "n1", "n1")
+    ours = local_versions()
     facts = NodeFacts(name="n1", computemesh=ours.computemesh, distributed=ours.distributed, python=ours.python)
 
     async def send():
@@ -54,4 +54,4 @@ def test_forged_token_is_dropped(cluster, send):
     send(cluster, [*events, ("connection-rejected", {"kind": "x"}), ("pickle-rejected", {})])
     assert [event["kind"] for event in cluster.events() if "forged" in event["text"]] == ["pickle-rejected"]
     with pytest.raises(DriverError, match="token"):
-        enrol(cluster.address, cluster.api.status().mesh, secret, cluster.folder / "ghost")
+        enroll(cluster.address, cluster.api.status().mesh, secret, cluster.directory / "ghost")

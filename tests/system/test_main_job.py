@@ -82,7 +82,7 @@ def test_the_quickstart_fans_out_over_all_nodes(shared_cluster: MeshHarness):
     assert "285" in text_of(code[-1])
     placements = shared_cluster.api.get("/v1/placements?count=10000")
     assert {placement["node"] for placement in placements} == {"desk", "rack"}
-    answer = shared_cluster.api.why(placements[-1]["key"])
+    answer = shared_cluster.api.explain_placement(placements[-1]["key"])
     assert {node["node"] for node in answer["eligible"]} == {"desk", "rack"}
     assert "ran on" in answer["message"]
 
@@ -189,11 +189,11 @@ def test_a_task_that_no_node_can_run_waits_and_starts_when_a_fitting_node_joins(
         with dask.annotate(mesh={"pool": "night", "ram": "100MB"}):
             future = client.submit(lambda: "ran")
         wait_for(lambda: cluster.events("tasks-unschedulable"), "the report")
-        why = cluster.api.why(future.key)
+        why = cluster.api.explain_placement(future.key)
         assert "night" in json.dumps(why)
         cluster.start_node("owl", "--pool", "night")
         assert future.result(timeout=60) == "ran"
-        assert cluster.api.why(future.key)["chosen"]["node"] == "owl"
+        assert cluster.api.explain_placement(future.key)["chosen"]["node"] == "owl"
 
 
 def test_a_restarted_scheduler_ends_open_work_with_one_clear_error_and_new_work_runs(cluster: MeshHarness):

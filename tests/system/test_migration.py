@@ -78,7 +78,7 @@ def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
             proving.find(choose(folder / "trial", 1 << 30))
         except MigrationError as error:
             pytest.skip(str(error))
-        with new_cluster(folder, hosts=wiring.lan("driver", *NODES)) as lan:
+        with new_cluster(folder, hosts=wiring.add_lan("driver", *NODES)) as lan:
             lan.start_driver()
             lan.start_nodes(*NODES)
             yield lan
@@ -103,7 +103,7 @@ def moves(lan: MeshHarness, key: str) -> list[dict[str, Any]]:
 
 def begins(lan: MeshHarness, name: str, options: str) -> tuple[Path, Path, subprocess.Popen[bytes]]:
     """Run the cell; return the gate that ends it, what it says, and the notebook."""
-    gate, said = lan.shared / f"{name}.gate", lan.folder / f"{name}.said"
+    gate, said = lan.shared / f"{name}.gate", lan.directory / f"{name}.said"
     with said.open("w") as out:
         notebook = subprocess.Popen(
             [*lan.python("driver"), "-c", NOTEBOOK, str(gate), options],
@@ -132,7 +132,7 @@ def test_a_cell_whose_machine_falls_silent_goes_on_from_its_image(lan: MeshHarne
         wait_for(lambda: "line 20\n" in said.read_text(), "the cell's first lines")
         placed = lan.api.get("/v1/placements?count=1")[0]
         first = placed["node"]
-        images = [lan.folder / name / "node" / "images" for name in NODES]
+        images = [lan.directory / name / "node" / "images" for name in NODES]
         wait_for(lambda: sum(bool(list(each.glob("m-*/*/*/index"))) for each in images) == 2, "an image and its copy")
         lan.hosts[first].unplug()
         wait_for(lambda: told(lan, "checkpoint-restored"), "that it goes on from its image")
@@ -155,7 +155,7 @@ def test_a_cell_whose_machine_falls_silent_goes_on_from_its_image(lan: MeshHarne
 
 
 def test_a_plain_task_leaves_a_machine_whose_policy_wants_all_to(lan: MeshHarness):
-    set_so = run_cli("policy", "set", "movable", "yes", "--home", str(lan.folder / "two"))
+    set_so = run_cli("policy", "set", "movable", "yes", "--home", str(lan.directory / "two"))
     assert set_so.returncode == 0, set_so.stderr
     wait_for(lambda: told(lan, "policy-changed"), "that its agent has read it")
     gate = lan.shared / "plain.gate"
@@ -175,7 +175,7 @@ def test_a_plain_task_leaves_a_machine_whose_policy_wants_all_to(lan: MeshHarnes
     finally:
         notebook.kill()
         notebook.wait()
-        (lan.home_of("two") / "policy.toml").write_text("")
+        (lan.get_home("two") / "policy.toml").write_text("")
         lan.api.post("/v1/nodes/two/uncordon")
     lan.wait_for_nodes("two")
 
@@ -193,7 +193,7 @@ def test_a_cell_leaves_two_machines_while_it_runs_and_nothing_of_it_is_lost_or_t
         second = moves(lan, key)[0]["to"]
         known = len(said.read_text())
         wait_for(lambda: len(said.read_text()) > known + 100, "its words from there")
-        paused = run_cli("pause", "--home", str(lan.folder / second))
+        paused = run_cli("pause", "--home", str(lan.directory / second))
         assert paused.returncode == 0, paused.stderr
         wait_for(lambda: len(moves(lan, key)) == 2, "its second move")
         third = moves(lan, key)[1]["to"]

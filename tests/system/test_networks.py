@@ -17,11 +17,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from computemesh.net.api_client import DriverClient, enrol
+from computemesh.net.api_client import DriverClient, enroll
 from computemesh.node_agent.platforms.linux import ebpf_rate_limit as rate_program
 from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, wait_for
-from computemesh.testing.network import Wiring
+from computemesh.testing.network import VirtualNetwork
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.system.conftest import new_cluster, restore_nodes, waiting_for
 from tests.system.hosts import wired
@@ -36,17 +36,17 @@ DRIVER_SETTINGS = {
 
 
 @pytest.fixture(scope="module")
-def wiring() -> Iterator[Wiring]:
+def wiring() -> Iterator[VirtualNetwork]:
     with wired() as wiring:
         yield wiring
 
 
 @pytest.fixture(scope="module")
-def lan(wiring: Wiring, tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
-    with new_cluster(tmp_path_factory.mktemp("lan"), hosts=wiring.lan("driver", "laptop")) as lan:
+def lan(wiring: VirtualNetwork, tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
+    with new_cluster(tmp_path_factory.mktemp("lan"), hosts=wiring.add_lan("driver", "laptop")) as lan:
         lan.start_driver(**DRIVER_SETTINGS)
         command = wait_for(lambda: re.findall(r"mesh join \S+ (--token \S+ --ca \S+)", lan.log("driver")))[0].split()
-        home = lan.home_of("laptop")
+        home = lan.get_home("laptop")
         home.mkdir()
         (home / "policy.toml").write_text('wake = "yes"\n')
         lan.start_cli(
@@ -72,14 +72,14 @@ def test_a_laptop_whose_address_changes_while_it_lends_is_back_and_its_task_ends
         with lan.dask_client() as client:
             task = client.submit(waiting_for, str(go))
             wait_for(lambda: any(client.processing().values()), "the task's start")
-            lan.hosts["laptop"].also("10.55.0.8/24")
+            lan.hosts["laptop"].add_address("10.55.0.8/24")
             wait_for(lambda: "the worker stays at" in lan.log("laptop"), "nothing done about a second address")
-            lan.hosts["laptop"].readdress("10.55.0.9/24")
+            lan.hosts["laptop"].set_address("10.55.0.9/24")
             wait_for(lambda: "10.55.0.9" in lan.node("laptop")["worker"], "its worker at the other address")
             go.touch()
             return str(task.result(timeout=DEFAULT_TIMEOUT))
 
-    assert lan.hosts["driver"].does(work) == str(go)
+    assert lan.hosts["driver"].call(work) == str(go)
     assert lan.wait_for_nodes("laptop")[0].startswith("tls://10.55.0.9:")
 
 
@@ -93,28 +93,28 @@ def test_a_pulled_cable_ends_nothing_and_the_node_is_back_when_it_is_plugged_in(
 
 
 def test_a_driver_that_moved_is_found_by_nodes_and_people_but_not_an_impostor_in_its_place(
-    lan: MeshHarness, wiring: Wiring
+    lan: MeshHarness, wiring: VirtualNetwork
 ):
     made = lan.api.post("/v1/tokens", {"role": "user", "name": "ada", "lifetime": 600})
     switch, old = lan.hosts["driver"].switch, lan.hosts["driver"]
-    desk = lan.hosts["desk"] = wiring.host(switch, "10.55.0.20/24")
+    desk = lan.hosts["desk"] = wiring.add_host(switch, "10.55.0.20/24")
     pin = lan.api.status().mesh
-    ada = desk.does(lambda: enrol("10.55.0.1:8790", pin, made["token"], lan.folder / "desk" / "user"))
+    ada = desk.call(lambda: enroll("10.55.0.1:8790", pin, made["token"], lan.directory / "desk" / "user"))
     assert lan.stop("driver") == 0
 
     # Another mesh's driver at the old address, which announces this mesh as its own.
     lan.hosts["impostor"] = old
-    home = str(lan.folder / "impostor")
+    home = str(lan.directory / "impostor")
     lan.start_cli("impostor", "up", "--home", home)
-    lan.hosts["driver"] = wiring.host(switch, "10.55.0.30/24")
+    lan.hosts["driver"] = wiring.add_host(switch, "10.55.0.30/24")
     lan.start_driver(**DRIVER_SETTINGS)
     wait_for(lambda: lan.node("laptop")["health"] == "alive", "the laptop at the driver's new address")
     lan.wait_for_nodes("laptop")
-    assert load_identity(lan.folder / "laptop" / "node").driver == "10.55.0.30:8790"
+    assert load_identity(lan.directory / "laptop" / "node").driver == "10.55.0.30:8790"
 
     asked = DriverClient(ada)
-    assert [node["facts"]["name"] for node in desk.does(asked.nodes)] == ["laptop"]
-    assert load_identity(ada.folder).driver == "10.55.0.30:8790"
+    assert [node["facts"]["name"] for node in desk.call(asked.nodes)] == ["laptop"]
+    assert load_identity(ada.directory).driver == "10.55.0.30:8790"
 
 
 def floods(host: str, port: int, stop: str) -> None:
@@ -159,23 +159,23 @@ def installed_rate(agent: int) -> float:
 
 
 def test_a_hostile_task_sends_no_more_than_the_owner_allows(lan: MeshHarness):
-    file = lan.folder / "laptop" / "policy.toml"
+    file = lan.directory / "laptop" / "policy.toml"
     file.write_text(file.read_text() + 'network-rate = "20 Mbit/s"\n')
     wait_for(lambda: "tasks may send and receive 20 Mbit/s" in lan.log("laptop"), "the policy to count")
 
     def work() -> float:
         with socket.create_server(("0.0.0.0", 0)) as sink, lan.dask_client() as client:
             threading.Thread(target=swallow, args=(sink,), daemon=True).start()
-            before, began = lan.hosts["laptop"].sent(), time.monotonic()
+            before, began = lan.hosts["laptop"].bytes_sent(), time.monotonic()
             stop = lan.shared / "stop"
             task = client.submit(floods, lan.hosts["driver"].address, sink.getsockname()[1], str(stop))
-            wait_for(lambda: lan.hosts["laptop"].sent() - before > 10e6, "four seconds' worth of traffic")
-            rate = 8 * (lan.hosts["laptop"].sent() - before) / (time.monotonic() - began)
+            wait_for(lambda: lan.hosts["laptop"].bytes_sent() - before > 10e6, "four seconds' worth of traffic")
+            rate = 8 * (lan.hosts["laptop"].bytes_sent() - before) / (time.monotonic() - began)
             stop.touch()
             task.result(timeout=DEFAULT_TIMEOUT)
             return rate
 
-    rate = lan.hosts["driver"].does(work)
+    rate = lan.hosts["driver"].call(work)
     assert rate < 25e6, f"{rate / 1e6:.1f} Mbit/s"
     # Other load lowers the measured rate, so the lower bound is checked on the installed limit.
     assert installed_rate(lan.processes["laptop"].pid) == pytest.approx(20e6)
@@ -208,8 +208,8 @@ def test_a_sleeping_machine_hears_the_packet_that_wakes_it(lan: MeshHarness):
 
     ((_, _, mac),) = [
         (name, each.family, each.address)
-        for name, addresses in asleep.does(psutil.net_if_addrs).items()
+        for name, addresses in asleep.call(psutil.net_if_addrs).items()
         for each in addresses
         if each.family == psutil.AF_LINK and name == "e0"
     ]
-    assert asleep.does(hears) == b"\xff" * 6 + 16 * bytes.fromhex(mac.replace(":", ""))
+    assert asleep.call(hears) == b"\xff" * 6 + 16 * bytes.fromhex(mac.replace(":", ""))

@@ -56,9 +56,9 @@ def here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[MeshHarness
         **os.environ,
         HOME_VARIABLE: str(cluster.home),
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-        "JUPYTER_DATA_DIR": str(cluster.folder / "jupyter-data"),
-        "JUPYTER_RUNTIME_DIR": str(cluster.folder / "jupyter-runtime"),
-        "IPYTHONDIR": str(cluster.folder / "ipython"),
+        "JUPYTER_DATA_DIR": str(cluster.directory / "jupyter-data"),
+        "JUPYTER_RUNTIME_DIR": str(cluster.directory / "jupyter-runtime"),
+        "IPYTHONDIR": str(cluster.directory / "ipython"),
         "TERM": "dumb",
     }
     try:

@@ -12,7 +12,7 @@ import pytest
 
 from computemesh.chaos.cluster import SETTINGS
 from computemesh.testing import MeshHarness, wait_for
-from computemesh.testing.relay import Weather
+from computemesh.testing.relay import LinkConditions
 from tests.system.conftest import new_cluster
 from tests.system.hosts import wired
 
@@ -42,7 +42,7 @@ def where(_data: object) -> str:
 
 @pytest.fixture(scope="module")
 def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
-    with wired() as wiring, new_cluster(tmp_path_factory.mktemp("lan"), hosts=wiring.lan("driver", *NAMES)) as mesh:
+    with wired() as wiring, new_cluster(tmp_path_factory.mktemp("lan"), hosts=wiring.add_lan("driver", *NAMES)) as mesh:
         mesh.environment |= SETTINGS
         for limit in ("TCP", "CONNECT"):
             mesh.environment[f"DASK_DISTRIBUTED__COMM__TIMEOUTS__{limit}"] = SILENT
@@ -72,7 +72,7 @@ def test_a_task_whose_worker_cannot_reach_the_scheduler_ends_elsewhere(mesh: Mes
         task = client.submit(runs, str(folder), pure=False)
         first = begun(mesh, folder)
         (other,) = set(NAMES) - {first}
-        with mesh.hosts[first].through(Weather(without_port=mesh.scheduler_port)):
+        with mesh.hosts[first].degraded_link(LinkConditions(blocked_port=mesh.scheduler_port)):
             wait_for((folder / f"on-{other}").exists, "its start elsewhere")
             (folder / "go").touch()
             assert task.result(timeout=BOUND) == other
@@ -82,7 +82,7 @@ def test_a_task_whose_agent_cannot_reach_the_driver_ends_where_it_is(mesh: MeshH
     with mesh.dask_client() as client:
         task = client.submit(runs, str(folder), pure=False)
         first = begun(mesh, folder)
-        with mesh.hosts[first].through(Weather(without_port=mesh.port)):
+        with mesh.hosts[first].degraded_link(LinkConditions(blocked_port=mesh.port)):
             wait_for(lambda: not mesh.worker_address(first), "the driver's notice")
             (folder / "go").touch()
             assert task.result(timeout=BOUND) in NAMES
@@ -131,6 +131,6 @@ def test_a_task_whose_worker_cannot_reach_its_data_runs_where_they_are(mesh: Mes
         client.wait_for_workers(len(NAMES), timeout=BOUND)
         places = {about["name"]: address for address, about in client.scheduler_info(-1)["workers"].items()}
         (data,) = client.scatter([bytes(1000)], workers=[places["n1"]])
-        with mesh.hosts["n1"].through(Weather(without_host=mesh.hosts["n2"].address)):
+        with mesh.hosts["n1"].degraded_link(LinkConditions(blocked_host=mesh.hosts["n2"].address)):
             task = client.submit(where, data, workers=[places["n2"]], allow_other_workers=True, pure=False)
             assert task.result(timeout=BOUND) == "n1"

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from computemesh.exceptions import AuthenticationError, Refused
-from computemesh.net.api_client import DriverClient, enrol
+from computemesh.net.api_client import DriverClient, enroll
 from computemesh.testing import run_cli
 from tests.system.conftest import new_cluster
 from tests.system.test_allowlist import issue
@@ -22,7 +22,7 @@ def test_restore_and_recover(cluster, tmp_path):
     late = issue(cluster, "user", "late")
     cluster.api.post("/v1/revoke", {"name": "eve"})
     with pytest.raises(Refused):
-        enrol(cluster.address, cluster.api.status().mesh, spare, tmp_path / "again")
+        enroll(cluster.address, cluster.api.status().mesh, spare, tmp_path / "again")
 
     cluster.stop("driver", signal.SIGKILL)
     for file in list(journal.parent.glob("journal.sqlite*")):
@@ -39,7 +39,7 @@ def test_restore_and_recover(cluster, tmp_path):
         with pytest.raises(AuthenticationError):
             DriverClient(identity).status()
     with pytest.raises(Refused):
-        enrol(cluster.address, cluster.api.status().mesh, spare, tmp_path / "again")
+        enroll(cluster.address, cluster.api.status().mesh, spare, tmp_path / "again")
     with cluster.dask_client(bob) as client:
         assert client.nthreads() == {}
     assert cluster.api.post("/v1/revoke", {"name": "bob"})["certificates"] == 1

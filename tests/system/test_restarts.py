@@ -111,7 +111,7 @@ def test_the_scheduler_is_restarted_and_open_futures_end_with_an_error(cluster: 
             future.result(timeout=60)
     wait_for(lambda: len(cluster.events("scheduler-started")) == 2, "the scheduler's second start")
     wait_for_new_worker(cluster, "desk", worker)
-    log = "".join(file.read_text() for file in (cluster.home_of("desk") / "logs").glob("*.log"))
+    log = "".join(file.read_text() for file in (cluster.get_home("desk") / "logs").glob("*.log"))
     assert "Start worker at" in log, "the log includes Dask's messages"
     assert "Stopping worker" not in log, "Dask's Worker.close would wait 30 s for the running task"
     with cluster.dask_client() as client:
@@ -164,7 +164,7 @@ def test_leaving_by_plan_is_a_kept_loan(cluster: MeshHarness):
     assert not [
         process
         for process in psutil.process_iter(["cmdline"])
-        if str(cluster.folder / "desk") in " ".join(process.info["cmdline"] or ())
+        if str(cluster.directory / "desk") in " ".join(process.info["cmdline"] or ())
     ]
 
 
@@ -179,7 +179,7 @@ def test_a_revoked_node_leaves_at_once_and_its_name_is_free_again(cluster: MeshH
     assert cluster.processes.pop("desk").wait(30) == 1
     import shutil
 
-    shutil.rmtree(cluster.folder / "desk")
+    shutil.rmtree(cluster.directory / "desk")
     cluster.start_nodes("desk")
 
 
@@ -205,7 +205,7 @@ def test_drain_empties_a_node_and_keeps_its_results(cluster: MeshHarness):
 def test_an_owners_limits_and_a_drivers_ports_are_kept_for_the_next_start(cluster: MeshHarness):
     made = cluster.token()
     limits = ("--dedicated", "--threads", "1", "--memory", "1GB", "--site", "london/floor2", "--pool", "night")
-    folder = str(cluster.folder / "desk")
+    folder = str(cluster.directory / "desk")
     given = ("--token", made["token"], "--ca", made["ca"], "--name", "desk", *limits, "--service", "--home", folder)
     cluster.start_cli("desk", "join", cluster.address, *given)
     cluster.wait_for_nodes("desk")
@@ -232,12 +232,12 @@ def test_revoking_the_local_administrator_replaces_its_certificate_and_nobody_re
     import shutil
 
     from computemesh.exceptions import AuthenticationError, Refused
-    from computemesh.net.api_client import DriverClient, enrol
+    from computemesh.net.api_client import DriverClient, enroll
     from computemesh.security.credentials import load_identity
 
     shutil.copytree(cluster.home / "admin", tmp_path / "stolen")
     made = cluster.token("admin", name="grace")
-    grace = enrol(cluster.address, made["ca"], made["token"], tmp_path / "grace")
+    grace = enroll(cluster.address, made["ca"], made["token"], tmp_path / "grace")
     with pytest.raises(Refused, match="lock you out"):
         DriverClient(grace).post("/v1/revoke", {"name": "grace"})
     assert run_cli("revoke", "admin", "--home", str(cluster.home)).returncode == 0

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from computemesh.exceptions import AuthenticationError, Refused
-from computemesh.net.api_client import DriverClient, enrol, renew
-from computemesh.security.certificates import Role, names_in
+from computemesh.net.api_client import DriverClient, enroll, renew
+from computemesh.security.certificates import Role, dns_names
 from computemesh.security.credentials import load_identity
 
 
@@ -26,15 +26,15 @@ def test_api_refuses_scheduler(cluster):
 
 def test_scheduler_cannot_impersonate_driver(cluster, tmp_path):
     identity = load_identity(cluster.home / "scheduler")
-    assert names_in(identity.certificate.read_bytes()) == ["scheduler.invalid"]
+    assert dns_names(identity.certificate.read_bytes()) == ["scheduler.invalid"]
     with http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler) as server:
         server.socket = identity.server_context(optional=True).wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         address = f"127.0.0.1:{server.server_port}"
         try:
             with pytest.raises(AuthenticationError, match="a scheduler named scheduler"):
-                enrol(address, cluster.api.status().mesh, "token", tmp_path / "user")
+                enroll(address, cluster.api.status().mesh, "token", tmp_path / "user")
             with pytest.raises(AuthenticationError, match="a scheduler named scheduler"):
-                DriverClient(replace(cluster.api.identity, driver=address), search=False).status()
+                DriverClient(replace(cluster.api.identity, driver=address), rediscover=False).status()
         finally:
             server.shutdown()

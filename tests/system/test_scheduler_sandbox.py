@@ -85,7 +85,7 @@ def served_certificate(cluster):
 def test_graph_is_confined(stopped_cluster, layer):
     if layer not in available_sandboxes():
         pytest.skip(f"{layer} does not work on this machine")
-    cluster, project = stopped_cluster, stopped_cluster.folder
+    cluster, project = stopped_cluster, stopped_cluster.directory
     (project / "probe.py").write_text(PROBE)
     (project / "empty").touch()
     (project / "link").symlink_to(cluster.home / "driver")
@@ -124,12 +124,12 @@ def test_graph_is_confined(stopped_cluster, layer):
 
 def test_warns_without_sandbox(stopped_cluster):
     cluster = stopped_cluster
-    (cluster.folder / "sitecustomize.py").write_text(
+    (cluster.directory / "sitecustomize.py").write_text(
         "from computemesh.sandbox import landlock, seccomp\n"
         "landlock.version = lambda: 0\n"
         "seccomp.library = lambda: None\n"
     )
-    cluster.start_driver(PATH=os.devnull, PYTHONPATH=str(cluster.folder), DASK_COMPUTEMESH__DRIVER__SANDBOX="auto")
+    cluster.start_driver(PATH=os.devnull, PYTHONPATH=str(cluster.directory), DASK_COMPUTEMESH__DRIVER__SANDBOX="auto")
     assert cluster.api.status().scheduler_sandbox == "off"
     wait_for(lambda: "Warning: no sandbox" in cluster.log("driver"), "the warning")
     with cluster.dask_client() as client:

@@ -35,7 +35,7 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHar
         cluster.environment |= {"PYTHONPATH": "", "PYTHONSAFEPATH": "1"}
         cluster.start_driver()
         created = run_cli("token", "create", "--role", "user", "--name", "alice", "--home", str(cluster.home))
-        login = run_cli(*created.stdout.split()[1:], "--home", str(cluster.home_of("alice")))
+        login = run_cli(*created.stdout.split()[1:], "--home", str(cluster.get_home("alice")))
         assert login.returncode == 0, login.stderr
         yield cluster
 
@@ -50,14 +50,14 @@ def cluster(shared_cluster: MeshHarness) -> MeshHarness:
 
 @pytest.fixture
 def client(cluster: MeshHarness) -> Iterator[Client]:
-    with cluster.dask_client(find_identity(cluster.home_of("alice"))) as client:
+    with cluster.dask_client(find_identity(cluster.get_home("alice"))) as client:
         client.wait_for_workers(len(NODES), timeout=90)
         yield client
 
 
 @pytest.fixture
 def environment(cluster: MeshHarness, tmp_path: Path) -> dict[str, str]:
-    return {**os.environ, HOME_VARIABLE: str(cluster.home_of("alice")), "IPYTHONDIR": str(tmp_path / "ipython")}
+    return {**os.environ, HOME_VARIABLE: str(cluster.get_home("alice")), "IPYTHONDIR": str(tmp_path / "ipython")}
 
 
 class BlockedTask:
@@ -98,7 +98,7 @@ def output_of(cell: nbformat.NotebookNode, kind: str) -> str:
 
 
 def test_nodes_are_listed(cluster: MeshHarness):
-    listing = run_cli("nodes", "--home", str(cluster.home_of("alice")))
+    listing = run_cli("nodes", "--home", str(cluster.get_home("alice")))
     assert all(name in listing.stdout for name in NODES), listing.stderr
 
 
@@ -149,14 +149,14 @@ def test_parquet_on_shared_storage(cluster: MeshHarness, client: Client):
 @pytest.mark.sandbox
 @pytest.mark.component
 def test_sandbox_hides_user_key(cluster: MeshHarness, client: Client):
-    key = find_identity(cluster.home_of("alice")).key
+    key = find_identity(cluster.get_home("alice")).key
     assert key.read_bytes()
     with pytest.raises((FileNotFoundError, PermissionError)):
         client.submit(Path.read_bytes, key).result(timeout=90)
 
 
 def test_task_survives_owner_pause(cluster: MeshHarness, task: BlockedTask):
-    home = str(cluster.home_of(task.node))
+    home = str(cluster.get_home(task.node))
     run_cli("pause", "--home", home).check_returncode()
     try:
         wait_for(lambda: task.other_node in task.starts(), "the task to restart")
@@ -180,7 +180,7 @@ def test_revocation_disconnects_user(cluster: MeshHarness, client: Client):
         run_cli("revoke", "bob", "--home", str(cluster.home)).check_returncode()
         wait_for(lambda: revoked.status != "running", "the connection to close")
     with pytest.raises(AuthenticationError, match="revoked"):
-        DriverClient(bob, search=False).nodes()
+        DriverClient(bob, rediscover=False).nodes()
     assert client.submit(abs, -2).result(timeout=90) == 2
 
 

@@ -85,7 +85,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ordinary]:
 @contextmanager
 def cell(cluster: Ordinary, options: str) -> Iterator[tuple[str, Path]]:
     """Run the cell; yield its key, and what it says. At the end it may end, and nothing is lost or twice."""
-    gate, said = SHARED / options.split()[0], cluster.folder / f"said{options.split()[0]}"
+    gate, said = SHARED / options.split()[0], cluster.directory / f"said{options.split()[0]}"
     with said.open("w") as out:
         notebook = subprocess.Popen(
             [sys.executable, "-c", NOTEBOOK, str(gate), options], stdout=out,

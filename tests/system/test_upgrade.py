@@ -116,8 +116,8 @@ def unzip_into(folder: Path, wheel: Path | io.BytesIO) -> None:
 def restart(cluster: MeshHarness, version: str, files: dict[str, bytes]) -> None:
     """Start the driver anew as another version, from that version's files."""
     cluster.stop("driver")
-    unzip_into(cluster.folder / version, io.BytesIO(packed(files).data))
-    cluster.start_driver(PYTHONPATH=str(cluster.folder / version), PYTHONSAFEPATH="1")
+    unzip_into(cluster.directory / version, io.BytesIO(packed(files).data))
+    cluster.start_driver(PYTHONPATH=str(cluster.directory / version), PYTHONSAFEPATH="1")
     cluster.wait_for_nodes("desk")
 
 

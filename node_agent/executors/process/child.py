@@ -172,7 +172,7 @@ def serve(channel: Channel) -> None:
     import computemesh.security.delegation
     from computemesh.exceptions import Refused
     from computemesh.protocol.control import typed
-    from computemesh.runtime.process_state import Surroundings
+    from computemesh.runtime.process_state import SavedProcessState
 
     distributed.worker._worker_cvar = _NoWorker()  # type: ignore[assignment]
     keep_steady()
@@ -200,7 +200,7 @@ def serve(channel: Channel) -> None:
     asking = threading.Lock()
     numbers = itertools.count(1)
 
-    def ask(request: bytes) -> computemesh.security.delegation.Delegated:
+    def ask(request: bytes) -> computemesh.security.delegation.DelegatedCredentials:
         reject_forked_child()
         with asking:
             number = str(next(numbers)).encode()
@@ -213,7 +213,8 @@ def serve(channel: Channel) -> None:
             raise Refused(f"This task may not use the mesh: {answer['error']}")
         # A worker that cannot write where this task can leaves it to us.
         return typed(
-            {**answer, "home": answer["home"] or tempfile.mkdtemp()}, computemesh.security.delegation.Delegated
+            {**answer, "home": answer["home"] or tempfile.mkdtemp()},
+            computemesh.security.delegation.DelegatedCredentials,
         )
 
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
@@ -221,7 +222,7 @@ def serve(channel: Channel) -> None:
         target=_hear_worker, args=(channel, work, answers, checkpoints), name="capsule-watch", daemon=True
     ).start()
     write_frame(channel, Kind.READY, [str(os.getpid()).encode()])
-    around, telling = Surroundings(), Telling(emit)
+    around, telling = SavedProcessState(), Telling(emit)
     again = True
     while again:
         task = work.get()
@@ -239,7 +240,7 @@ def serve(channel: Channel) -> None:
                 stream.flush()
         with contextlib.suppress(OSError):
             telling.tell()
-        again = asked["again"] and kind is Kind.RESULT and around.clean()
+        again = asked["again"] and kind is Kind.RESULT and around.is_clean()
         with contextlib.suppress(OSError), sending:
             write_frame(channel, kind, [_usage(began, again), *parts])
 

@@ -51,7 +51,7 @@ from computemesh.node_agent.worker.credentials import Rights
 from computemesh.node_agent.worker.task_logs import Printing
 from computemesh.protocol.control import ADOPT, CAPSULE_AT, IMAGED, MOVABLE, SERIES, SHADOW
 from computemesh.protocol.worker import Place
-from computemesh.runtime.output import TOPIC as PRINTED
+from computemesh.runtime.output import TASK_LOG_TOPIC as PRINTED
 from computemesh.sandbox.confinement import Confinement
 from computemesh.utils.time import steady_time
 

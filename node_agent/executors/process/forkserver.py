@@ -37,7 +37,7 @@ from computemesh.node_agent.platforms.processes import (
     end_children,
     signal_group,
 )
-from computemesh.sandbox.confinement import Confinement, confine_capsule
+from computemesh.sandbox.confinement import Confinement, confine_task_process
 
 # What the process that capsules are forked from imports: at once what every task needs, later what few do.  What few
 # need would cost every machine memory and seconds of CPU at each start of its worker; so it is imported once a task
@@ -175,7 +175,7 @@ def _be_capsule(zygote: int, channel: socket.socket, confinement: Confinement | 
         die_with_parent(zygote)
         adopt_orphans()
         if confinement is not None:
-            os.chdir(confine_capsule(confinement))
+            os.chdir(confine_task_process(confinement))
         channel.set_inheritable(False)
         if "numpy.random" in sys.modules:
             # A fork inherits the generator's state; without this every capsule would draw the same numbers.

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from computemesh.runtime.output import CHARACTERS, TOPIC
+from computemesh.runtime.output import MAX_LOG_CHARACTERS, TASK_LOG_TOPIC
 
 SEND_SECONDS = 0.5
 """Between two messages."""
@@ -30,7 +30,7 @@ class Tail:
         """Take what was printed."""
         self.pieces.append(text)
         self.size += len(text)
-        if self.size > 2 * CHARACTERS:
+        if self.size > 2 * MAX_LOG_CHARACTERS:
             self.shorten()
 
     def shorten(self) -> None:
@@ -40,7 +40,7 @@ class Tail:
 
     def text(self) -> str:
         """Return the end."""
-        return "".join(self.pieces)[-CHARACTERS:]
+        return "".join(self.pieces)[-MAX_LOG_CHARACTERS:]
 
 
 class Telling:
@@ -81,4 +81,4 @@ class Telling:
         timer, self._timer = self._timer, None
         if timer is not None and os.getpid() == self._process:
             timer.cancel()
-            self._emit(TOPIC, {"text": self._tail.text()})
+            self._emit(TASK_LOG_TOPIC, {"text": self._tail.text()})

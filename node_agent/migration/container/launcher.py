@@ -20,8 +20,8 @@ import msgspec
 from computemesh.node_agent.migration.container.mounts import LOG, TASK, House, enter
 from computemesh.node_agent.platforms.linux import namespaces as kernel
 from computemesh.node_agent.platforms.processes import step_back
-from computemesh.sandbox import seccomp as system_calls
-from computemesh.sandbox.confinement import Confinement, limit, no_new_privileges
+from computemesh.sandbox import seccomp
+from computemesh.sandbox.confinement import Confinement, drop_privileges, set_rlimits
 
 FIRST_FREE = 100
 """Of descriptors: below it is what the capsule gets."""
@@ -48,20 +48,22 @@ def _become_capsule(house: House, name: str, trouble: int) -> NoReturn:
         if house.lower_priority:
             step_back(house.dedicated)
         # Found before the machine's folders are out of sight: what is seen then may be anybody's.
-        system_calls.library()
+        seccomp.library()
         import_module("resource")
         enter(house, f"{house.tasks}/{name}")
         _open_files()
         os.chdir(f"{TASK}/home")
         os.umask(0o022)
-        limit(Confinement(open_files=house.open_files, processes=house.processes, largest_file=house.largest_file))
+        set_rlimits(
+            Confinement(open_files=house.open_files, processes=house.processes, max_file_size=house.largest_file)
+        )
         kernel.drop_bounding_set()
         os.setgroups([])
         os.setresgid(house.user, house.user, house.user)
         os.setresuid(house.user, house.user, house.user)
-        no_new_privileges()
+        drop_privileges()
         if house.filtered:
-            system_calls.deny()
+            seccomp.deny()
         # What Python ignores its children would ignore too.
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
         os.execve(house.program[0], house.program, house.environment)  # noqa: S606 - no shell is wanted

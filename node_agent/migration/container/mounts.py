@@ -22,7 +22,7 @@ from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.helper import settings as enabled
 from computemesh.node_agent.platforms.linux import namespaces as kernel
 from computemesh.node_agent.platforms.processes import KILL
-from computemesh.sandbox.layers import ETC, SYSTEM, Sandbox, devices, editable
+from computemesh.sandbox.layers import ETC, SYSTEM, Sandbox, editable_directories, gpu_devices
 
 TASK = "/task"
 """The capsule's folder as seen from inside."""
@@ -45,7 +45,7 @@ def environment_apart() -> bool:
 
     Not one within a source tree, which is shown too: CRIU makes one of two mounts that have files in common writable.
     """
-    return sys.prefix != sys.base_prefix and not any(_is_in(sys.prefix, source) for source in editable())
+    return sys.prefix != sys.base_prefix and not any(_is_in(sys.prefix, source) for source in editable_directories())
 
 
 def in_house(place: str) -> str:
@@ -133,7 +133,7 @@ def house_of(
         open_files=limits.open_files,
         processes=limits.processes,
         largest_file=limits.disk,
-        filtered=sandbox.filtered,
+        filtered=sandbox.seccomp,
         dedicated=dedicated,
         lower_priority=lower_priority,
     )
@@ -270,7 +270,7 @@ def _make_devices(folder: Path) -> None:
             os.mknod(folder / name, 0o666 | stat.S_IFCHR, os.makedev(1, minor))
     finally:
         os.umask(before)
-    for device in devices():
+    for device in gpu_devices():
         _copy_device(Path(device), folder / Path(device).name)
     for name, target in STREAMS:
         (folder / name).symlink_to(target)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from computemesh.node_agent.migration.container.mounts import House, externals
 from computemesh.node_agent.platforms.processes import tree_of
-from computemesh.sandbox import seccomp as system_calls
+from computemesh.sandbox import seccomp
 
 # Which system calls another process may use, as the kernel itself says: the programs that filter a thread's.
 
@@ -151,6 +151,6 @@ def strange(process: int, house: House, folder: str) -> str:
         for thread in Path(f"/proc/{each}/task").iterdir():
             if found := strange_rights((thread / "status").read_text("utf-8"), house.user):
                 return found
-            if house.filtered and system_calls.program() not in filters_of(int(thread.name)):
+            if house.filtered and seccomp.program() not in filters_of(int(thread.name)):
                 return "other system calls than tasks have here"
     return ""

@@ -260,7 +260,7 @@ class GuardedMover(Mover):
         while True:
             began = time.monotonic()
             used = scratch.usage(work)
-            fullest = scratch.too_full(used, self._house.largest_file)
+            fullest = scratch.largest_over_limit(used, self._house.largest_file)
             if fullest is not None:
                 with contextlib.suppress(MigrationError):
                     process = self._process(fullest.rpartition("/")[2])

@@ -39,7 +39,7 @@ from computemesh.node_agent.migration.transfer import relay as courier
 from computemesh.node_agent.migration.transfer.protocol import Offer
 from computemesh.node_agent.migration.transfer.stream import Wire
 from computemesh.protocol import control as protocol
-from computemesh.sandbox.scratch import size_below
+from computemesh.sandbox.scratch import directory_size
 
 logger = logging.getLogger("computemesh.node_agent")
 
@@ -207,7 +207,7 @@ class Saving:
         """Return how many bytes images may still take here; blocks."""
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         free = shutil.disk_usage(self._folder).free * SPARE_DISK
-        return max(0, min(size("checkpoints.images") - size_below(str(self._folder)), int(free)))
+        return max(0, min(size("checkpoints.images") - directory_size(str(self._folder)), int(free)))
 
     def _say(self, ticket: str, what: str, text: str = "", **data: Any) -> None:
         self._tell(protocol.MoveSaid(ticket=ticket, what=what, text=text, data=data))

@@ -16,7 +16,7 @@ from math import inf
 from typing import Any, cast
 
 from computemesh.node_agent.migration import MigrationError, Refused
-from computemesh.security.certificates import MeshContext, Peer, peer_of
+from computemesh.security.certificates import MeshSSLContext, Peer, parse_peer
 
 _HEAD = struct.Struct("!cHQQ")
 WORD = b"J"
@@ -46,18 +46,18 @@ class Wire:
         self._sending = 0.0
 
     @classmethod
-    def to(cls, address: str, context: MeshContext) -> Wire:
+    def to(cls, address: str, context: MeshSSLContext) -> Wire:
         """Connect to the agent at ``host:port``."""
-        from computemesh.net.api_client import host_and_port  # root's own program speaks with no other machine
+        from computemesh.net.api_client import parse_address  # root's own program speaks with no other machine
 
         try:
-            plain = socket.create_connection(host_and_port(address), HANDSHAKE_SECONDS)
+            plain = socket.create_connection(parse_address(address), HANDSHAKE_SECONDS)
         except OSError as error:
             raise MigrationError(f"the agent at {address} does not answer: {error}") from None
         return cls.over(plain, context, server=False)
 
     @classmethod
-    def over(cls, plain: socket.socket, context: MeshContext, server: bool) -> Wire:
+    def over(cls, plain: socket.socket, context: MeshSSLContext, server: bool) -> Wire:
         """Agree on TLS over a connection that stands; its other end must have a certificate of the mesh."""
         try:
             _notice_ends(plain)
@@ -67,7 +67,7 @@ class Wire:
             plain.close()
             raise MigrationError(f"no agent of this mesh answers there: {error}") from None
         # The context has let nobody pass who has no certificate of the mesh.
-        peer = cast(Peer, peer_of(channel.getpeercert(), channel.getpeercert(binary_form=True)))
+        peer = cast(Peer, parse_peer(channel.getpeercert(), channel.getpeercert(binary_form=True)))
         channel.settimeout(SILENT_SECONDS)
         return cls(channel, peer)
 

@@ -9,47 +9,47 @@ import pytest
 
 from computemesh.driver.nodes.announcement import announced
 from computemesh.exceptions import AuthenticationError, ConfigurationError, DriverUnreachable
-from computemesh.net.discovery import Announced, addresses_of, properties_of
+from computemesh.net.discovery import Announcement, announcement_properties, matching_addresses
 from computemesh.net.enrollment import (
-    announced_drivers,
-    first_that_answers,
+    local_tailscale_address,
     marked_peers,
-    own_tailscale_address,
+    mdns_drivers,
     tailscale_drivers,
+    try_candidates,
 )
 
 PIN, OTHER = "sha256:" + "ab" * 32, "sha256:" + "cd" * 32
 
 
-async def test_a_driver_that_announces_itself_is_found_and_one_of_another_mesh_is_not():
+async def test_mdns_finds_only_own_mesh():
     """Real multicast DNS, on loopback."""
     async with (
         announced("127.0.0.1", 8790, PIN, "127.0.0.1"),
         announced("127.0.0.1", 8890, OTHER, "127.0.0.1"),
     ):
-        found = await asyncio.to_thread(announced_drivers, PIN, 30.0, ["127.0.0.1"])
-        assert found == ["127.0.0.1:8790"]
-    assert await asyncio.to_thread(announced_drivers, PIN, 0.5, ["127.0.0.1"]) == []
+        candidates = await asyncio.to_thread(mdns_drivers, PIN, 30.0, ["127.0.0.1"])
+        assert candidates == ["127.0.0.1:8790"]
+    assert await asyncio.to_thread(mdns_drivers, PIN, 0.5, ["127.0.0.1"]) == []
 
 
-def test_only_what_says_that_it_is_a_driver_of_this_mesh_is_asked():
-    ours = properties_of(PIN)
-    found = [
-        Announced(("10.0.0.5", "fd00::5"), 8790, ours),
-        Announced(("10.0.0.5",), 8790, ours),
-        Announced(("10.0.0.6",), 8790, properties_of(OTHER)),
-        Announced(("10.0.0.7",), 8790, {**ours, "role": "node"}),
-        Announced(("10.0.0.8",), 8790, {**ours, "v": "2"}),
-        Announced(("10.0.0.9",), 8790, {}),
+def test_announcements_filtered():
+    properties = announcement_properties(PIN)
+    candidates = [
+        Announcement(("10.0.0.5", "fd00::5"), 8790, properties),
+        Announcement(("10.0.0.5",), 8790, properties),
+        Announcement(("10.0.0.6",), 8790, announcement_properties(OTHER)),
+        Announcement(("10.0.0.7",), 8790, {**properties, "role": "node"}),
+        Announcement(("10.0.0.8",), 8790, {**properties, "v": "2"}),
+        Announcement(("10.0.0.9",), 8790, {}),
     ]
-    assert addresses_of(found, PIN) == ["10.0.0.5:8790", "[fd00::5]:8790"]
+    assert matching_addresses(candidates, PIN) == ["10.0.0.5:8790", "[fd00::5]:8790"]
 
 
-def peer(**about: object) -> dict[str, object]:
+def peer(**fields: object) -> dict[str, object]:
     """One of PeerStatus, as ``tailscale status --json`` writes it."""
     return {
         "HostName": "laptop", "DNSName": "laptop.tail1234.ts.net.", "OS": "linux", "TailscaleIPs": ["100.64.0.9"],
-        "Online": True, **about,
+        "Online": True, **fields,
     }  # fmt: skip
 
 
@@ -72,11 +72,11 @@ def peer(**about: object) -> dict[str, object]:
         ({"a": peer(Tags=["tag:mesh-driver"], TailscaleIPs=["fd7a::5"])}, ["[fd7a::5]:8790"]),
     ],
 )
-def test_the_driver_among_tailscales_peers(peers, addresses):
+def test_marked_tailscale_peers(peers, addresses):
     assert marked_peers({"BackendState": "Running", "Peer": peers}) == addresses
 
 
-def test_a_driver_that_nobody_marked_is_found_by_its_port_and_after_those_that_are():
+def test_unmarked_peers_probed_last():
     with socket.create_server(("127.0.0.1", 0)) as driver:
         port = driver.getsockname()[1]
         peers = {
@@ -85,30 +85,30 @@ def test_a_driver_that_nobody_marked_is_found_by_its_port_and_after_those_that_a
             "away": peer(TailscaleIPs=["127.0.0.3"], Online=False),
             "marked": peer(TailscaleIPs=["100.64.0.5"], Tags=["tag:mesh-driver"]),
         }
-        found = tailscale_drivers({"Peer": peers}, port)
-        assert next(found) == f"100.64.0.5:{port}"
-        assert list(found) == [f"127.0.0.1:{port}"]
+        candidates = tailscale_drivers({"Peer": peers}, port)
+        assert next(candidates) == f"100.64.0.5:{port}"
+        assert list(candidates) == [f"127.0.0.1:{port}"]
 
 
-def test_a_machines_own_address_in_tailscales_network():
-    assert own_tailscale_address({"Self": {"TailscaleIPs": ["100.64.0.1", "fd7a::1"]}}) == "100.64.0.1"
+def test_local_tailscale_address():
+    assert local_tailscale_address({"Self": {"TailscaleIPs": ["100.64.0.1", "fd7a::1"]}}) == "100.64.0.1"
     with pytest.raises(ConfigurationError, match="no address"):
-        own_tailscale_address({"Self": {"TailscaleIPs": None}})
+        local_tailscale_address({"Self": {"TailscaleIPs": None}})
 
 
-def test_candidates_that_are_away_or_of_another_mesh_are_passed_over():
-    def ask(address: str) -> str:
+def test_bad_candidates_skipped():
+    def request(address: str) -> str:
         if address == "away":
             raise DriverUnreachable("nobody listens")
         if address == "foreign":
             raise AuthenticationError("another CA")
         return address
 
-    assert first_that_answers(["away", "here"], ask, "announces itself") == "here"
+    assert try_candidates(["away", "here"], request, "announces itself") == "here"
     with pytest.raises(DriverUnreachable, match="nobody listens"):
-        first_that_answers(["away"], ask, "announces itself")
-    assert first_that_answers(["foreign", "here"], ask, "announces itself") == "here"
+        try_candidates(["away"], request, "announces itself")
+    assert try_candidates(["foreign", "here"], request, "announces itself") == "here"
     with pytest.raises(AuthenticationError):
-        first_that_answers(["away", "foreign"], ask, "announces itself")
+        try_candidates(["away", "foreign"], request, "announces itself")
     with pytest.raises(DriverUnreachable, match="No driver of this mesh announces itself: give its address"):
-        first_that_answers([], ask, "announces itself")
+        try_candidates([], request, "announces itself")

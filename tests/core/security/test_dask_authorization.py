@@ -8,7 +8,7 @@ import pytest
 
 from computemesh.security.certificates import Role
 from computemesh.security.dask_authorization import may_open, may_stream
-from computemesh.security.unpickling import once_imported
+from computemesh.security.unpickling import retry_partial_import
 
 
 @pytest.mark.parametrize(
@@ -48,19 +48,19 @@ from computemesh.security.unpickling import once_imported
         ("worker", Role.USER, None, False),
     ],
 )
-def test_who_may_say_what(side, role, op, allowed):
+def test_allowed_operations(side, role, op, allowed):
     assert may_open(side, role, op) is allowed
 
 
 @pytest.mark.parametrize("op", ["update-graph", "client-desires-keys", "cancel-keys", "subscribe-topic", "unheard-of"])
-def test_a_node_streams_nothing_of_a_clients(op):
+def test_node_cannot_stream_client_ops(op):
     assert not may_stream("scheduler", Role.NODE, op)
     assert not may_open("scheduler", Role.NODE, "connection_stream")
 
 
 @pytest.mark.parametrize("role", [Role.USER, Role.ADMIN])
 @pytest.mark.parametrize("op", ["task-finished", "task-erred", "add-keys", "steal-response", "worker-status-change"])
-def test_a_person_streams_nothing_of_a_workers(role, op):
+def test_user_cannot_stream_worker_ops(role, op):
     assert not may_stream("scheduler", role, op)
     assert may_stream("scheduler", role, "update-graph")
     assert may_stream("scheduler", Role.NODE, op)
@@ -83,7 +83,7 @@ from first_half import whole
 """
 
 
-def test_what_another_thread_is_importing_is_read_once_it_is_whole(tmp_path, monkeypatch):
+def test_concurrent_import_retried(tmp_path, monkeypatch):
     """Two threads that import parts of a package wait for each other, and Python shows one of them half a module."""
     for name, text in (("first_half", FIRST), ("second_half", SECOND)):
         (tmp_path / f"{name}.py").write_text(text)
@@ -103,7 +103,7 @@ def test_what_another_thread_is_importing_is_read_once_it_is_whole(tmp_path, mon
     other = threading.Thread(target=__import__, args=("first_half",))
     other.start()
     try:
-        assert once_imported(read) == 1
+        assert retry_partial_import(read) == 1
     finally:
         other.join()
         sys.modules.pop("first_half", None)
@@ -111,14 +111,14 @@ def test_what_another_thread_is_importing_is_read_once_it_is_whole(tmp_path, mon
     assert all("partially initialized module 'first_half'" in error for error in errors)
 
 
-def test_what_cannot_be_imported_stays_an_error():
-    paused = []
+def test_persistent_import_error_raised():
+    delays = []
 
     def read():
         raise ImportError("cannot import name 'a' from partially initialized module 'b'")
 
     with pytest.raises(ImportError):
-        once_imported(read, paused.append)
-    assert 0 < sum(paused) < 2
+        retry_partial_import(read, delays.append)
+    assert 0 < sum(delays) < 2
     with pytest.raises(ModuleNotFoundError):
-        once_imported(lambda: __import__("nowhere"), pytest.fail)
+        retry_partial_import(lambda: __import__("nowhere"), pytest.fail)

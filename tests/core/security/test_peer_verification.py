@@ -34,16 +34,16 @@ class Exploit:
 class Pair:
     """A verifying end and a node that uses Dask's own transport."""
 
-    def __init__(self, folder, incoming):
+    def __init__(self, directory, incoming):
         authority = Authority()
-        self.identity = authority.identity(folder / "own", Role.SCHEDULER, "scheduler", "")
-        self.node = authority.identity(folder / "node", Role.NODE, "desk", "")
+        self.identity = authority.identity(directory / "own", Role.SCHEDULER, "scheduler", "")
+        self.node = authority.identity(directory / "node", Role.NODE, "desk", "")
         self.serial = x509.load_pem_x509_certificate(self.node.certificate.read_bytes()).serial_number
         self.listed = AllowlistUpdate(valid=authority.issued)
         self.refusals = []
         self.verifier = PeerVerifier(Allowlist(), lambda *refusal: self.refusals.append(refusal))
         self.verifier.update(self.listed)
-        self.exploit = Exploit(folder / "unpickled")
+        self.exploit = Exploit(directory / "unpickled")
         self.incoming = incoming
         self.own = self.other = None
 

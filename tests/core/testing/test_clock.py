@@ -7,9 +7,9 @@ import subprocess
 import sys
 import time
 
-from computemesh.testing.clock import Clock
+from computemesh.testing.clock import OffsetClock
 
-ASKED = """
+SCRIPT = """
 import os, sys, time
 while sys.stdin.readline():
     asked, said = os.pipe()
@@ -21,11 +21,11 @@ while sys.stdin.readline():
 """
 
 
-def test_it_can_be_set_while_processes_run(tmp_path):
-    clock = Clock(tmp_path / "clock")
+def test_offset_applies_to_running_process(tmp_path):
+    clock = OffsetClock(tmp_path / "clock")
     environment = {**os.environ, **clock.environment}
     with subprocess.Popen(
-        [sys.executable, "-c", ASKED], env=environment, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        [sys.executable, "-c", SCRIPT], env=environment, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as process:
         assert process.stdin is not None
         assert process.stdout is not None
@@ -33,8 +33,8 @@ def test_it_can_be_set_while_processes_run(tmp_path):
             clock.set(jump)
             process.stdin.write("\n")
             process.stdin.flush()
-            wall, nanoseconds, running = eval(process.stdout.readline())
+            wall, nanoseconds, monotonic = eval(process.stdout.readline())
             assert abs(wall - time.time() - jump) < 30
             assert abs(nanoseconds - time.time() - jump) < 30
-            assert abs(running - time.monotonic()) < 30
+            assert abs(monotonic - time.monotonic()) < 30
         process.stdin.close()

@@ -19,10 +19,10 @@ group = ProcessGroup()
 group.start("child", "timeit", {child!r})
 wait_for(lambda: len(group.tree("child")) == 2)
 if {fork} and os.fork() == 0:
-    while group.folder.exists():
+    while group.directory.exists():
         time.sleep(0.05)
     os._exit(0)
-print(group.folder)
+print(group.directory)
 time.sleep(600)
 """
 ORPHANER = "import subprocess, time; subprocess.Popen(['sleep', '600']); time.sleep(600)"

@@ -11,7 +11,7 @@ from computemesh.driver.auth.service import Rights, RightsSettings
 from computemesh.driver.state.model import Books, Record
 from computemesh.exceptions import AuthenticationError
 from computemesh.protocol.control import DelegateRequest
-from computemesh.security.certificates import Peer, Role, new_key, new_request
+from computemesh.security.certificates import Peer, Role, create_csr, generate_key
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def test_revoked_node_loses_delegated_certificates(rights):
         return rights.delegate(DelegateRequest(user="bob", node=node, key="task", request=request))
 
     bob, _ = sign_in(rights, "bob")
-    request = new_request(new_key(), "task").decode()
+    request = create_csr(generate_key(), "task").decode()
     for node in ("desk", "rack"):
         rights.renew(Peer(Role.NODE, node, 0), {"request": request}, "")
     on_desk, on_rack = delegate("desk"), delegate("rack")

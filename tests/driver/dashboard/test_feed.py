@@ -151,7 +151,7 @@ def quick(monkeypatch):
 class Screen:
     def __init__(self, feed):
         self.heard = asyncio.Queue()
-        self.reader = feed.join(self.send)
+        self.reader = feed.subscribe(self.send)
 
     async def send(self, message):
         self.heard.put_nowait(decode(message, FeedMessage))
@@ -177,7 +177,7 @@ async def test_a_watcher_is_told_all_at_once_and_then_what_changes(quick):
     assert (await screen.next_matching(lambda message: message.nodes)).nodes[0].name == "rack"
     mesh.nodes = [node("rack")]
     assert (await screen.next_matching(lambda message: message.removed)).removed == ("desk",)
-    feed.leave(screen.reader)
+    feed.unsubscribe(screen.reader)
 
 
 async def test_nothing_is_looked_at_while_nobody_watches(quick):
@@ -187,9 +187,9 @@ async def test_nothing_is_looked_at_while_nobody_watches(quick):
     assert (mesh.looks, mesh.asked) == (0, 0)
     one, other = Screen(feed), Screen(feed)
     await one.next_matching(lambda message: message.totals and message.totals.running == 2)
-    feed.leave(one.reader)
+    feed.unsubscribe(one.reader)
     assert feed.watched
-    feed.leave(other.reader)
+    feed.unsubscribe(other.reader)
     assert not feed.watched
     seen = (mesh.looks, mesh.asked)
     await asyncio.sleep(0.1)
@@ -216,13 +216,13 @@ async def test_only_what_is_looked_at_is_made_and_what_cannot_be_says_why(quick)
     screen = Screen(feed)
     await screen.next_matching(lambda message: isinstance(message, FeedDelta))
     assert mesh.made == []
-    feed.look(screen.reader, ["jobs", "node:gone"])
+    feed.set_topics(screen.reader, ["jobs", "node:gone"])
     found = [await screen.next_matching(lambda message: isinstance(message, FeedTopic)) for _ in range(3)]
     assert {each.topic for each in found} == {"jobs", "node:gone"}
     assert next(each for each in found if each.topic == "node:gone").error == "No node is named node:gone"
-    feed.look(screen.reader, [])
+    feed.set_topics(screen.reader, [])
     await asyncio.sleep(0.05)
     made = len(mesh.made)
     await asyncio.sleep(0.05)
     assert len(mesh.made) == made
-    feed.leave(screen.reader)
+    feed.unsubscribe(screen.reader)

@@ -14,7 +14,7 @@ import pytest
 from computemesh.driver.auth.ca import open_authority, own_identity
 from computemesh.driver.deploy.installer import Offer, Wheel, name_of
 from computemesh.exceptions import ConfigurationError, Refused
-from computemesh.net.api_client import own_versions
+from computemesh.net.api_client import local_versions
 from computemesh.security.certificates import Role
 
 WHEEL = Wheel(name_of("9.9.9"), b"what the driver runs")
@@ -61,7 +61,7 @@ def test_a_machine_without_the_meshs_python_is_told_which_it_needs(tmp_path):
     (programs / "python3").chmod(0o755)
     done = run(tmp_path, path=str(programs))
     assert done.returncode == 1
-    wanted = own_versions().python
+    wanted = local_versions().python
     assert f"the mesh runs Python {wanted}, and this machine has none on its PATH, python3 is 3.9" in done.stderr
     assert f"apt install python{wanted}" in done.stderr
 

@@ -18,7 +18,7 @@ from computemesh.kernel.client.connection import connect
 from computemesh.kernel.client.futures import scheduler_gone
 from computemesh.kernel.client.renewal import Renewal
 from computemesh.kernel.display.reports import executions
-from computemesh.security.certificates import Role, certificate_pem, key_pem, new_authority, new_key, new_request, sign
+from computemesh.security.certificates import Role, certificate_pem, create_ca, create_csr, generate_key, key_pem, sign
 from computemesh.security.credentials import Identity, save_identity
 from computemesh.testing import wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -87,20 +87,20 @@ def test_only_a_lost_scheduler_counts_as_one():
 @pytest.fixture
 def identity(tmp_path) -> Identity:
     made = Identity(tmp_path / "user", Role.USER, "ada", "127.0.0.1:1")
-    issue(made, new_authority(datetime.datetime.now(datetime.UTC)))
+    issue(made, create_ca(datetime.datetime.now(datetime.UTC)))
     return made
 
 
 def issue(identity: Identity, authority) -> None:
-    key = new_key()
+    key = generate_key()
     now = datetime.datetime.now(datetime.UTC)
-    leaf = sign(authority, new_request(key, "ada"), Role.USER, "ada", [], now, datetime.timedelta(days=1))
+    leaf = sign(authority, create_csr(key, "ada"), Role.USER, "ada", [], now, datetime.timedelta(days=1))
     save_identity(identity, certificate_pem(authority[1]), certificate_pem(leaf), key_pem(key))
 
 
 def test_a_certificate_is_renewed_when_half_its_life_is_over_and_not_again(identity):
     asked = []
-    authority = new_authority(datetime.datetime.now(datetime.UTC))
+    authority = create_ca(datetime.datetime.now(datetime.UTC))
 
     def renew(which: Identity) -> None:
         asked.append(which)
@@ -133,7 +133,7 @@ def test_a_driver_that_is_away_leaves_the_old_certificate_in_use(identity):
 
 
 def test_a_driver_that_does_not_answer_is_named(identity, monkeypatch):
-    monkeypatch.setenv("COMPUTEMESH_HOME", str(identity.folder.parent))
+    monkeypatch.setenv("COMPUTEMESH_HOME", str(identity.directory.parent))
     with pytest.raises(DriverUnreachable, match="127.0.0.1:1"):
         mesh.connect()
 

@@ -12,7 +12,7 @@ from computemesh.node_agent.connection.reconnect import LATE_SECONDS, Clocks, Wa
 from computemesh.node_agent.platforms.processes import freeze, stands_still, thaw
 from computemesh.protocol import control as protocol
 from computemesh.testing import async_wait_for
-from computemesh.testing.clock import Clock
+from computemesh.testing.clock import OffsetClock
 from tests.node_agent.real_agent import Mesh
 from tests.node_agent.waiting import BOUND
 
@@ -58,7 +58,7 @@ async def test_a_stopped_machine_is_back_at_once_when_it_goes_on(mesh: Mesh) -> 
 async def test_how_long_a_task_ran_is_right_though_the_clock_is_set_meanwhile(
     mesh: Mesh, tmp_path: Path, executor: str
 ) -> None:
-    clock = Clock(tmp_path / "clock")
+    clock = OffsetClock(tmp_path / "clock")
     await mesh.join("n1", "--service", "--dedicated", **clock.environment)
     await async_wait_for(lambda: mesh.scheduler.workers, "a worker")
     task = mesh.submit(takes, str(tmp_path), executor=executor)

@@ -30,7 +30,7 @@ from computemesh.node_agent.migration.registry import Surroundings
 from computemesh.node_agent.migration.snapshots.store import Shelf
 from computemesh.node_agent.platforms.processes import state_of
 from computemesh.protocol import control as protocol
-from computemesh.sandbox.layers import Layer, Limits, Sandbox, guest_user, python_places
+from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits, python_directories, sandbox_uid
 from computemesh.security.certificates import Role
 from computemesh.testing import async_wait_for
 from tests.node_agent.fake_driver import Authority
@@ -66,10 +66,10 @@ class Node:
         """
         root, loop = self.folder / self.name, asyncio.get_running_loop()
         identity = self.authority.identity(root / "node", Role.NODE, self.name, "127.0.0.1:1")
-        limits = Limits(disk=1 << 30, memory=4 << 30, open_files=4096, processes=2048)
+        limits = SandboxLimits(disk=1 << 30, memory=4 << 30, open_files=4096, processes=2048)
         is_root, writable = os.geteuid() == 0, tuple(map(str, shared))
-        user = guest_user(root) if is_root else None
-        sandbox = Sandbox(Layer.BUBBLEWRAP, root / "work", limits, user, is_root, python_places(), writable)
+        user = sandbox_uid(root) if is_root else None
+        sandbox = Sandbox(Layer.BUBBLEWRAP, root / "work", limits, user, is_root, python_directories(), writable)
         sandbox.prepare()
         ability = proving.find(sandbox)
         self.house = replace(house_of(sandbox, root / "carrier", ability.user, os.environ, True, CAPSULE), **other)

@@ -33,7 +33,7 @@ from computemesh.node_agent.migration.criu.cuda import Graphics
 from computemesh.node_agent.migration.self_test import Ability
 from computemesh.node_agent.migration.transfer import archive as baggage
 from computemesh.node_agent.migration.transfer.stream import Wire, listen, port_of
-from computemesh.sandbox.layers import Layer, Limits, Sandbox
+from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits
 from computemesh.security.certificates import Role
 from tests.node_agent.fake_driver import Authority
 
@@ -168,7 +168,7 @@ def test_how_a_trial_went_is_remembered_until_somebody_asks(tmp_path: Path, monk
         monkeypatch.setattr(proving, name, instead)
     monkeypatch.setattr(criu, "find", lambda: "/bin/sh")
     monkeypatch.setattr(proving.enabled, "SOCKET", Path("/bin/sh"))  # used instead of CRIU without root
-    sandbox = Sandbox(Layer.SECCOMP, tmp_path, Limits(1, 1, 1, 1))
+    sandbox = Sandbox(Layer.SECCOMP, tmp_path, SandboxLimits(1, 1, 1, 1))
     for anew, why in ((False, "no sockets$"), (False, r"no sockets \(found earlier"), (True, "")):
         if why:
             with pytest.raises(MigrationError, match=why):

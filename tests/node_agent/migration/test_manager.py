@@ -30,7 +30,7 @@ from computemesh.node_agent.migration.helper.protocol import Verb
 from computemesh.node_agent.platforms.linux.namespaces import mount
 from computemesh.node_agent.platforms.processes import state_of
 from computemesh.protocol import control as protocol
-from computemesh.sandbox.layers import Layer, Limits, Sandbox
+from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits
 from computemesh.testing import async_wait_for
 from tests.node_agent import hostile
 from tests.node_agent.migration.harness import (
@@ -352,7 +352,7 @@ async def test_pythons_environment_is_in_one_place_for_tasks_wherever_its_owner_
     assert house.in_house(f"{sys.prefix}/bin/python") == f"{house.ENVIRONMENT}/bin/python"
     here = nodes[0].house
     assert here is not None
-    limits = Limits(disk=1 << 30, memory=1 << 30, open_files=4096, processes=2048)
+    limits = SandboxLimits(disk=1 << 30, memory=1 << 30, open_files=4096, processes=2048)
     sandbox = Sandbox(Layer.BUBBLEWRAP, tmp_path, limits, here.guests, True, (sys.prefix, sys.base_prefix))
     seen = {bind.target: bind.source for bind in house.binds_of(sandbox)}
     assert seen[house.ENVIRONMENT] == sys.prefix

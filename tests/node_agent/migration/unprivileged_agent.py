@@ -35,8 +35,8 @@ from computemesh.node_agent.migration.transfer.stream import Wire
 from computemesh.node_agent.platforms.processes import state_of
 from computemesh.protocol import control as protocol
 from computemesh.protocol.control import CapsuleEnded, MoveSaid
-from computemesh.sandbox import seccomp as system_calls
-from computemesh.sandbox.confinement import no_new_privileges
+from computemesh.sandbox import seccomp
+from computemesh.sandbox.confinement import drop_privileges
 from computemesh.testing import async_wait_for
 from tests.node_agent import hostile
 from tests.node_agent.fake_driver import Authority
@@ -342,8 +342,8 @@ def wants_more(home: Path) -> dict[str, str]:
     }.items():
         refused[what] = asked(lambda bind=bind: mover(replace(house, binds=(bind,))).ask(Verb.ALIVE, name))
     link.close()
-    no_new_privileges()
-    system_calls.deny()
+    drop_privileges()
+    seccomp.deny()
     return refused | {"a task": asked(lambda: mover(house).ask(Verb.ALIVE, name))}
 
 

@@ -27,7 +27,7 @@ from computemesh.node_agent.migration.helper import install as enabling
 from computemesh.node_agent.migration.helper import settings as enabled
 from computemesh.node_agent.platforms.linux.namespaces import BIND, READ_ONLY, RECURSIVE, REMOUNT, mount
 from computemesh.testing import wait_for
-from computemesh.testing.network import lacking, own_mounts
+from computemesh.testing.network import unavailable_reason, unshare_mounts
 
 SHARED = Path("/home/shared")
 """Where everybody may write."""
@@ -61,7 +61,7 @@ def started(folder: Path, user: int, *key: str) -> Iterator[Machine]:
     Where that is impossible the test is skipped.
     """
     try:
-        why = lacking() or (criu.find() and "")
+        why = unavailable_reason() or (criu.find() and "")
     except MigrationError as error:
         why = str(error)
     if why:
@@ -103,7 +103,7 @@ def expose(descriptor: int, place: Path) -> None:
 def main() -> None:
     """Become the service."""
     folder, user, key = Path(sys.argv[1]), sys.argv[2], "".join(sys.argv[3:])
-    own_mounts()
+    unshare_mounts()
     copy_source(folder / SOURCE.relative_to("/"))
     base = Path(sys.base_prefix).resolve()
     needed = {base: base, PACKAGES: Path(sysconfig.get_path("purelib")), REPOSITORY: REPOSITORY}

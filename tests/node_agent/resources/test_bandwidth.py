@@ -67,10 +67,10 @@ def test_an_owner_whose_own_programs_fill_the_network_is_using_the_machine():
 async def test_a_process_that_floods_the_network_is_held_to_the_rate():
     rate = 40e6
     with wired() as wiring:
-        switch = wiring.switch()
-        host, _ = wiring.host(switch, "10.55.0.1/24"), wiring.host(switch, "10.55.0.2/24")
+        switch = wiring.add_switch()
+        host, _ = wiring.add_host(switch, "10.55.0.1/24"), wiring.add_host(switch, "10.55.0.2/24")
         flood = await asyncio.create_subprocess_exec(*host.command, sys.executable, "-c", FLOOD)
-        traffic = Traffic(host.sent)
+        traffic = Traffic(host.bytes_sent)
         traffic.allow(rate)
         traffic.begin()
         began, before = traffic._looked

@@ -21,9 +21,9 @@ from computemesh.node_agent.resources import sandbox as sandbox_choice
 from computemesh.node_agent.resources.sandbox import choose
 from computemesh.protocol import control as protocol
 from computemesh.sandbox import landlock, scratch
-from computemesh.sandbox.layers import Layer, Limits, Sandbox, python_places, work_folder
+from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits, python_directories, work_directory
 from computemesh.sandbox.scheduler import available_sandboxes
-from computemesh.sandbox.selection import Means, candidates
+from computemesh.sandbox.selection import SandboxSupport, candidates
 from computemesh.testing import async_wait_for
 from tests.node_agent import hostile
 from tests.node_agent.hostile import REFUSED
@@ -259,7 +259,7 @@ async def test_a_renewed_certificate_reaches_a_worker_that_sees_no_files(mesh: M
 # ---------------------------------------------------------------- what is chosen
 
 
-FULL = Means(linux=True, root=False, bwrap="/usr/bin/bwrap", landlock=7, seccomp=True)
+FULL = SandboxSupport(linux=True, root=False, bwrap="/usr/bin/bwrap", landlock=7, seccomp=True)
 
 
 @pytest.mark.parametrize(
@@ -267,16 +267,16 @@ FULL = Means(linux=True, root=False, bwrap="/usr/bin/bwrap", landlock=7, seccomp
     [
         (FULL, "auto", [(Layer.BUBBLEWRAP, False), (Layer.LANDLOCK, False), (Layer.SECCOMP, False)], []),
         (FULL, "landlock", [(Layer.LANDLOCK, False)], []),
-        (Means(True, True, "/usr/bin/bwrap", 0, True), "bubblewrap", [(Layer.BUBBLEWRAP, True)], ["Landlock"]),
+        (SandboxSupport(True, True, "/usr/bin/bwrap", 0, True), "bubblewrap", [(Layer.BUBBLEWRAP, True)], ["Landlock"]),
         (
-            Means(True, True, "", 7, False), "auto", [(Layer.LANDLOCK, True), (Layer.LANDLOCK, False)],
+            SandboxSupport(True, True, "", 7, False), "auto", [(Layer.LANDLOCK, True), (Layer.LANDLOCK, False)],
             ["bubblewrap is not installed", "libseccomp is not installed"],
         ),
-        (Means(False, False, "", 0, False), "auto", [], ["only Linux"]),
+        (SandboxSupport(False, False, "", 0, False), "auto", [], ["only Linux"]),
     ],
 )  # fmt: skip
 def test_the_strongest_that_may_work_is_tried_first(
-    have: Means, asked: str, first: list[tuple[Layer, bool]], why: list[str]
+    have: SandboxSupport, asked: str, first: list[tuple[Layer, bool]], why: list[str]
 ) -> None:
     found, reasons = candidates(asked, have)
     assert found == first
@@ -285,7 +285,7 @@ def test_the_strongest_that_may_work_is_tried_first(
 
 
 def test_what_does_not_work_is_said_and_the_next_is_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sandbox_choice, "python_places", lambda: ())
+    monkeypatch.setattr(sandbox_choice, "python_directories", lambda: ())
     seen: list[Layer] = []
 
     def attempt(made: Sandbox) -> str:
@@ -307,7 +307,7 @@ def test_no_folder_that_holds_a_home_is_shown_to_guests(tmp_path: Path, monkeypa
     (owner / "code").mkdir(parents=True)
     monkeypatch.setenv("PYTHONPATH", f"{owner}:{tmp_path}:{owner / 'code'}:")
     monkeypatch.setenv("HOME", str(owner))
-    places = python_places()
+    places = python_directories()
     assert str(owner / "code") in places
     assert not {str(owner), str(tmp_path), "/", ""} & set(places)
     assert str(REPOSITORY) in places
@@ -354,17 +354,17 @@ def test_writable_home_is_rejected(folder: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("version", "warns"), [(8, True), (9, False)])
 def test_old_landlock_warns(version: int, warns: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    choose(tmp_path, 1 << 30, lambda _made: "", Means(True, False, "", version, True))
+    choose(tmp_path, 1 << 30, lambda _made: "", SandboxSupport(True, False, "", version, True))
     assert ("Unix sockets: install bubblewrap" in caplog.text) is warns
 
 
 def test_work_lies_where_sockets_fit_and_the_worker_gets(tmp_path: Path) -> None:
     home = Path("/home/ada/.config/computemesh")
-    assert work_folder(home, None, Layer.LANDLOCK) == home / "work"
-    assert work_folder(home, 61184, Layer.BUBBLEWRAP) == home / "work"
-    assert work_folder(home, 61184, Layer.LANDLOCK).parent == Path("/var/tmp")
+    assert work_directory(home, None, Layer.LANDLOCK) == home / "work"
+    assert work_directory(home, 61184, Layer.BUBBLEWRAP) == home / "work"
+    assert work_directory(home, 61184, Layer.LANDLOCK).parent == Path("/var/tmp")
     long = Path("/home/ada", "x" * 60)
-    assert work_folder(long, None, Layer.SECCOMP).parent == Path("/var/tmp")
+    assert work_directory(long, None, Layer.SECCOMP).parent == Path("/var/tmp")
 
 
 def test_guests_get_no_folder_that_somebody_else_laid_out(tmp_path: Path) -> None:
@@ -373,12 +373,12 @@ def test_guests_get_no_folder_that_somebody_else_laid_out(tmp_path: Path) -> Non
     work = tmp_path / "work"
     work.symlink_to(target)
     with pytest.raises(OSError, match="belongs to somebody else"):
-        Sandbox(Layer.SECCOMP, work, Limits(1, 1, 1, 1)).prepare()
+        Sandbox(Layer.SECCOMP, work, SandboxLimits(1, 1, 1, 1)).prepare()
     assert list(target.iterdir()) == []
 
 
 def test_the_fullest_folder_is_emptied_and_hidden_files_count(tmp_path: Path) -> None:
-    for name in scratch.FOLDERS:
+    for name in scratch.SUBDIRECTORIES:
         (tmp_path / name).mkdir()
     hidden = tmp_path / "tasks" / "12" / "hidden"
     hidden.mkdir(parents=True)
@@ -388,9 +388,9 @@ def test_the_fullest_folder_is_emptied_and_hidden_files_count(tmp_path: Path) ->
     used = scratch.usage(tmp_path)
     assert used["tasks/12"] >= 100_000
     assert used["tmp"] == 0
-    assert scratch.too_full(used, 50_000) == "tasks/12"
-    assert scratch.too_full(used, 200_000) is None
+    assert scratch.largest_over_limit(used, 50_000) == "tasks/12"
+    assert scratch.largest_over_limit(used, 200_000) is None
     scratch.remove(tmp_path)
     assert list(tmp_path.iterdir()) == []
-    assert scratch.process_inside(os.getpid(), [1, os.getpid()]) == os.getpid()
+    assert scratch.find_host_pid(os.getpid(), [1, os.getpid()]) == os.getpid()
     assert shutil.which("ls")

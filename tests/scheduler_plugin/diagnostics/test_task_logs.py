@@ -14,7 +14,7 @@ import pytest
 
 from computemesh.node_agent.executors.process.output import Tail
 from computemesh.node_agent.worker.task_logs import Printing, forgettable
-from computemesh.runtime.output import CHARACTERS, heard, told
+from computemesh.runtime.output import MAX_LOG_CHARACTERS, make_log_event, parse_log_event
 from computemesh.scheduler_plugin.diagnostics.task_logs import EARLIER, AttemptLog, LogStatus, page_of, plain
 from computemesh.security.certificates import Peer, Role
 from computemesh.testing import async_wait_for
@@ -32,7 +32,7 @@ from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
         ([AttemptLog("desk", "", LogStatus.SILENT)], "[desk does not answer just now; what it printed is there]\n"),
         ([AttemptLog("desk", "one"), AttemptLog("rack", "two")], "[desk, 1 of 2]\none\n[rack, 2 of 2]\ntwo"),
         (
-            [AttemptLog("desk", "x" * CHARACTERS), AttemptLog("desk", "")],
+            [AttemptLog("desk", "x" * MAX_LOG_CHARACTERS), AttemptLog("desk", "")],
             f"[desk, 1 of 2]\n{'x' * EARLIER}\n[desk, 2 of 2]\n",
         ),
     ],
@@ -55,8 +55,8 @@ def test_text_is_shown_as_a_terminal_would_have_it_in_the_end(printed, shown):
 @pytest.mark.parametrize(
     ("message", "found"),
     [
-        (told(("x", 1), 7), (("x", 1), 7)),
-        (told("x", 7), ("x", 7)),
+        (make_log_event(("x", 1), 7), (("x", 1), 7)),
+        (make_log_event("x", 7), ("x", 7)),
         ({"key": ["x"], "run": 7}, None),
         ({"key": ("x", ["y"]), "run": 7}, None),
         ({"key": "x", "run": "7"}, None),
@@ -64,7 +64,7 @@ def test_text_is_shown_as_a_terminal_would_have_it_in_the_end(printed, shown):
     ],
 )
 def test_whatever_is_logged_under_the_topic_is_read(message, found):
-    assert heard(message) == found
+    assert parse_log_event(message) == found
 
 
 @pytest.mark.parametrize(
@@ -87,9 +87,9 @@ def test_of_any_amount_of_text_the_end_is_kept():
     tail = Tail()
     for number in range(20_000):
         tail.add(f"line {number}\n")
-        assert tail.size <= 2 * CHARACTERS
+        assert tail.size <= 2 * MAX_LOG_CHARACTERS
     assert tail.text().endswith("line 19999\n")
-    assert len(tail.text()) == CHARACTERS
+    assert len(tail.text()) == MAX_LOG_CHARACTERS
 
 
 def talk(name: str) -> bool:

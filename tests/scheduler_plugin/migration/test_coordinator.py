@@ -26,7 +26,7 @@ from computemesh.models.node import Harvest, Health
 from computemesh.node_agent.executors.process.plugin import EveryTask
 from computemesh.placement.filters import Limits
 from computemesh.protocol.control import ADOPT, CAPSULE_AT, Message, MoveHeard, MoveSettledFor, MoveWanted
-from computemesh.runtime.output import topic_of
+from computemesh.runtime.output import output_topic
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory
 from computemesh.scheduler_plugin.migration.state_machine import (
     MigrationAction,
@@ -406,7 +406,7 @@ async def test_who_cannot_take_it_is_followed_by_the_next_and_who_uses_it_hears_
     gates = [latch(name) for name in ("home", "b", "c")]
     async with mesh("a", nodes=(carrying("a"), carrying("b"), carrying("c"))) as m:
         heard: list[str] = []
-        m.client.subscribe_topic(topic_of(m.client.id), lambda event: heard.append(event[1]["text"]))
+        m.client.subscribe_topic(output_topic(m.client.id), lambda event: heard.append(event[1]["text"]))
         future, carriers = await begun(m, names=("a", "b", "c"))
         m.plugin.set_nodes((carrying("a", draining=True), carrying("b"), carrying("c")))
         await async_wait_for(carriers.wanted)

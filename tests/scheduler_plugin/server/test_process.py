@@ -28,10 +28,10 @@ from computemesh.security.certificates import (
     Role,
     certificate_digest,
     certificate_pem,
+    create_ca,
+    create_csr,
+    generate_key,
     key_pem,
-    new_authority,
-    new_key,
-    new_request,
     sign,
 )
 from computemesh.security.credentials import Identity, save_identity
@@ -45,12 +45,12 @@ NOW = datetime.datetime.now(datetime.UTC)
 
 def identities(folder):
     """Return a new mesh's identities: scheduler, node and user."""
-    authority = new_authority(NOW)
+    authority = create_ca(NOW)
     made = {}
     for role, name in ((Role.SCHEDULER, "scheduler"), (Role.NODE, "desk"), (Role.USER, "ann")):
-        key = new_key()
+        key = generate_key()
         certificate = sign(
-            authority, new_request(key, name), role, name, ["127.0.0.1"], NOW, datetime.timedelta(hours=1)
+            authority, create_csr(key, name), role, name, ["127.0.0.1"], NOW, datetime.timedelta(hours=1)
         )
         made[role] = Identity(folder / role, role, name, "127.0.0.1:1")
         save_identity(made[role], certificate_pem(authority[1]), certificate_pem(certificate), key_pem(key))
@@ -105,7 +105,7 @@ async def start_child(tmp_path, who, stderr):
     with bind_unix_socket(str(tmp_path / "link")) as link:
         return await asyncio.create_subprocess_exec(
             sys.executable, "-m", "computemesh.scheduler_plugin.server", "--link-fd", str(link.fileno()),
-            "--listen", "tls://127.0.0.1:0", "--identity", str(who[Role.SCHEDULER].folder),
+            "--listen", "tls://127.0.0.1:0", "--identity", str(who[Role.SCHEDULER].directory),
             pass_fds=[link.fileno()], stderr=stderr, env={**os.environ, "DASK_COMPUTEMESH__DRIVER__ALONE": "500 ms"},
         )  # fmt: skip
 
