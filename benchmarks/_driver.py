@@ -62,7 +62,7 @@ async def tell(channel: AsyncChannel, count: int) -> None:
 async def main(folder: Path, count: int) -> None:
     """Serve until the scheduler goes."""
     journal = Journal(folder / "journal.sqlite")
-    term = journal.lead()
+    term = journal.start_term()
     print("ready", flush=True)
     connection = socket.socket(socket.AF_UNIX)
     await async_wait_for(lambda: connection.connect_ex(str(folder / "link")) == 0, "the scheduler's socket")

@@ -14,11 +14,11 @@ from random import Random
 from typing import Any
 
 from benchmarks._simulated_jobs import Work, note_savings
-from computemesh.driver.app import Place, serve
+from computemesh.driver.app import ListenConfig, serve
 from computemesh.driver.core import Driver
-from computemesh.driver.nodes.processes import Processes
+from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.scheduler.supervisor import SchedulerChild
-from computemesh.driver.state.model import Enrolled
+from computemesh.driver.state.model import EnrolledNode
 from computemesh.models.node import GpuFacts, GpuSample, Harvest, Health, NodeFacts, Sample
 from computemesh.protocol.control import Beat, Message, WatchProcesses
 
@@ -63,9 +63,9 @@ def sample_of(facts: NodeFacts, moment: float, number: int, random: Random) -> S
 def join(driver: Driver, names: list[NodeFacts], random: Random) -> None:
     """Have these nodes in the driver's books, alive."""
     for facts in names:
-        driver.books.nodes[facts.name] = Enrolled(facts.name, time.time(), facts=facts)
-        driver.registry.connected(facts.name, 1, time.monotonic())
-        live = driver.registry.live(facts.name)
+        driver.books.nodes[facts.name] = EnrolledNode(facts.name, time.time(), facts=facts)
+        driver.registry.mark_connected(facts.name, 1, time.monotonic())
+        live = driver.registry.runtime(facts.name)
         live.health = Health.ALIVE
         live.history.extend(sample_of(facts, time.time() - 30 * (PAST - past), 0, random) for past in range(PAST))
         tell(driver, facts, 1, random)
@@ -92,15 +92,15 @@ def hear_of(work: Work) -> None:
     SchedulerChild.ask = ask  # type: ignore[method-assign]
 
 
-def processes_of(driver: Driver, work: Work) -> Processes:
+def processes_of(driver: Driver, work: Work) -> ProcessService:
     """Return what agents tell of their processes, as the made-up work has it."""
 
     def tell(node: str, message: Message) -> bool:
         if isinstance(message, WatchProcesses):
-            asyncio.get_running_loop().call_soon(driver.processes.hear, node, work.processes(node))
+            asyncio.get_running_loop().call_soon(driver.processes.handle_message, node, work.processes(node))
         return True
 
-    return Processes(tell)
+    return ProcessService(tell)
 
 
 async def live(driver: Driver, names: list[NodeFacts], random: Random) -> None:
@@ -112,7 +112,7 @@ async def live(driver: Driver, names: list[NodeFacts], random: Random) -> None:
         for number, facts in enumerate(names):
             if number % SHARE == turn % SHARE:
                 tell(driver, facts, turn + 1, random)
-            driver.registry.live(facts.name).heard = time.monotonic()
+            driver.registry.runtime(facts.name).last_heartbeat = time.monotonic()
 
 
 async def main(home: Path, port: int, scheduler_port: int, count: int) -> None:
@@ -130,7 +130,7 @@ async def main(home: Path, port: int, scheduler_port: int, count: int) -> None:
         lives.append(asyncio.create_task(live(driver, names, random)))
         print("ready", flush=True)
 
-    await serve(Place(home, "127.0.0.1", port, scheduler_port), ready, stop)
+    await serve(ListenConfig(home, "127.0.0.1", port, scheduler_port), ready, stop)
 
 
 if __name__ == "__main__":

@@ -155,5 +155,5 @@ def note_savings(driver: Driver, names: Sequence[NodeFacts], random: Random) -> 
                     time=moment, cpu=60, cpu_ours=random.uniform(0, 60), ram_free=1, seconds=3600, lent=True,
                     number=number, gpus=(),
                 )  # fmt: skip
-                driver.ledger.take(facts, 1, 0, (sample,), moment)
+                driver.ledger.add_samples(facts, 1, 0, (sample,), moment)
     driver.ledger.flush()

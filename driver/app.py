@@ -24,14 +24,14 @@ from computemesh import config
 from computemesh.driver.api.install import version_routes
 from computemesh.driver.api.rest import LARGEST_BODY, Unknown, routes
 from computemesh.driver.api.websockets import AgentSocket, FeedSocket
-from computemesh.driver.auth.ca import Granted, open_authority, own_identity
-from computemesh.driver.auth.service import RightsSettings
+from computemesh.driver.auth.ca import SignedCertificate, ensure_identity, open_authority
+from computemesh.driver.auth.service import AuthConfig
 from computemesh.driver.core import Driver, DriverSettings
 from computemesh.driver.dashboard.feed import Feed, Topics
-from computemesh.driver.dashboard.handlers import PublicPage, browser_routes, lab_routes, page_server
-from computemesh.driver.deploy.rolling_upgrade import Upgrades
-from computemesh.driver.nodes.announcement import announced
-from computemesh.driver.nodes.registry import Patience
+from computemesh.driver.dashboard.handlers import DashboardEndpoint, browser_routes, create_dashboard_server, lab_routes
+from computemesh.driver.deploy.rolling_upgrade import UpgradeService
+from computemesh.driver.nodes.announcement import announce
+from computemesh.driver.nodes.registry import HeartbeatConfig
 from computemesh.driver.scheduler.process import STATE_FILE, SchedulerProcess
 from computemesh.driver.scheduler.supervisor import ChildSettings
 from computemesh.driver.state.recovery import open_journal
@@ -47,7 +47,7 @@ logger = logging.getLogger("computemesh.driver")
 
 
 @dataclass(frozen=True)
-class Place:
+class ListenConfig:
     """Where a driver lives and listens."""
 
     home: Path
@@ -57,11 +57,11 @@ class Place:
     scheduler_port: int
     name: str = ""
     """Name or address that others are told; empty: the best known address. It is one that they can reach `host` by."""
-    page: PublicPage | None = None
+    dashboard: DashboardEndpoint | None = None
     """Where browsers find the page that shows the mesh, beside the driver's own port."""
 
 
-def kept_place(home: Path) -> Place | None:
+def load_listen_config(home: Path) -> ListenConfig | None:
     """Return where this home's driver listened last, since its nodes and users look for it there.
 
     Raises:
@@ -72,8 +72,8 @@ def kept_place(home: Path) -> Place | None:
         told = json.loads(file.read_text("utf-8"))
         name = str(told.get("name", ""))
         page = told.get("page")
-        public = PublicPage(Path(page["certificate"]), Path(page["key"]), int(page["port"])) if page else None
-        return Place(home, str(told["host"]), int(told["port"]), int(told["scheduler_port"]), name, public)
+        public = DashboardEndpoint(Path(page["certificate"]), Path(page["key"]), int(page["port"])) if page else None
+        return ListenConfig(home, str(told["host"]), int(told["port"]), int(told["scheduler_port"]), name, public)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, TypeError) as error:
@@ -82,17 +82,17 @@ def kept_place(home: Path) -> Place | None:
         ) from None
 
 
-def keep_place(place: Place) -> None:
+def save_listen_config(place: ListenConfig) -> None:
     """Keep where the driver listens for its next start."""
     told: dict[str, Any] = {
         "host": place.host, "port": place.port, "scheduler_port": place.scheduler_port, "name": place.name
     }  # fmt: skip
-    if (page := place.page) is not None:
+    if (page := place.dashboard) is not None:
         told["page"] = {"certificate": str(page.certificate), "key": str(page.key), "port": page.port}
     write_private(place.home / "driver" / "place.json", json.dumps(told).encode())
 
 
-def in_tailscale(place: Place) -> Place:
+def use_tailscale(place: ListenConfig) -> ListenConfig:
     """Return `place` listening on this machine's address in Tailscale's network, under its name there.
 
     Raises:
@@ -119,7 +119,7 @@ def reachable_host(listening: str) -> str:
 
 
 @contextlib.contextmanager
-def only_driver(home: Path) -> Iterator[None]:
+def lock_home(home: Path) -> Iterator[None]:
     """Hold the home for one driver.
 
     Raises:
@@ -172,9 +172,11 @@ def folder_of_sockets(folder: Path) -> Path:
     return made
 
 
-def make_driver(place: Place, now: datetime.datetime) -> Driver:
+def create_driver(place: ListenConfig, now: datetime.datetime) -> Driver:
     """Return a driver of this home, not started; makes CA, identities and journal at the first time."""
-    sandbox = choose_sandbox(configured_layer("driver.sandbox"), place.home, [place.page.key] if place.page else [])
+    sandbox = choose_sandbox(
+        configured_layer("driver.sandbox"), place.home, [place.dashboard.key] if place.dashboard else []
+    )
     folder = place.home / "driver"
     journal = open_journal(place.home)
     authority = open_authority(folder, now)
@@ -189,11 +191,11 @@ def make_driver(place: Place, now: datetime.datetime) -> Driver:
         (place.home / "scheduler", Role.SCHEDULER, "scheduler", address, ["scheduler.invalid"]),
     )
 
-    def renew_own(now: datetime.datetime, valid: frozenset[str] | None) -> list[tuple[Granted, Role, str]]:
+    def renew_own(now: datetime.datetime, valid: frozenset[str] | None) -> list[tuple[SignedCertificate, Role, str]]:
         """Sign the driver's own certificates anew where half of their life is over or they are not `valid`."""
         signed = []
         for place_of, role, name, reached, names in wanted:
-            _, granted = own_identity(authority, place_of, role, name, reached, names, now, valid)
+            _, granted = ensure_identity(authority, place_of, role, name, reached, names, now, valid)
             if granted is not None:
                 signed.append((granted, role, name))
         return signed
@@ -212,7 +214,7 @@ def make_driver(place: Place, now: datetime.datetime) -> Driver:
     listen = place.host or "0.0.0.0"  # noqa: S104 - what an administrator asked for; TLS with client certificates
     settings = DriverSettings(
         identity=identity,
-        rights=RightsSettings(
+        rights=AuthConfig(
             name=identity.name,
             address=identity.driver,
             authority=authority,
@@ -228,7 +230,9 @@ def make_driver(place: Place, now: datetime.datetime) -> Driver:
             sandbox,
             folder / STATE_FILE,
         ),
-        patience=Patience(beat, int(config.number("driver.suspected-after")), int(config.number("driver.dead-after"))),
+        patience=HeartbeatConfig(
+            beat, int(config.number("driver.suspected-after")), int(config.number("driver.dead-after"))
+        ),
         history=int(config.seconds("driver.history")),
         ledger=place.home / "driver" / "ledger.sqlite",
         owner_rules=place.home / "driver" / "policy.toml",
@@ -240,7 +244,7 @@ def make_driver(place: Place, now: datetime.datetime) -> Driver:
     return driver
 
 
-async def serve(place: Place, ready: Callable[[Driver], None], stop: asyncio.Event) -> None:
+async def serve(place: ListenConfig, ready: Callable[[Driver], None], stop: asyncio.Event) -> None:
     """Run a driver until `stop` is set; `ready` is called once it listens and its scheduler does.
 
     Raises:
@@ -250,22 +254,22 @@ async def serve(place: Place, ready: Callable[[Driver], None], stop: asyncio.Eve
         raise ConfigurationError(
             f"The driver and the scheduler cannot both listen on port {place.port}: give another with --scheduler-port"
         )
-    with only_driver(place.home):
+    with lock_home(place.home):
         previous = SchedulerProcess.find(place.home / "driver" / STATE_FILE)
         if previous is None or not previous.running:
             # The scheduler's port is tried now for a clear message; the child binds it itself.
             for taken in _free(place.host, place.scheduler_port, "the scheduler", "--scheduler-port"):
                 taken.close()
         sockets = _free(place.host, place.port, "the driver", "--port")
-        page_sockets = _free(place.host, place.page.port, "the page", "--ui-port") if place.page else []
-        driver = make_driver(place, datetime.datetime.now(datetime.UTC))
+        page_sockets = _free(place.host, place.dashboard.port, "the page", "--ui-port") if place.dashboard else []
+        driver = create_driver(place, datetime.datetime.now(datetime.UTC))
         feed = Feed(driver.lately, driver.limits, driver.child.ask, Topics(driver).make)
-        upgrades = Upgrades(driver)
+        upgrades = UpgradeService(driver)
         websockets: list[Any] = [
             (r"/v1/agent", AgentSocket, {"driver": driver}),
             (r"/v1/feed", FeedSocket, {"driver": driver, "feed": feed}),
         ]
-        pages = browser_routes(driver, feed, place.page)
+        pages = browser_routes(driver, feed, place.dashboard)
         application = web.Application(
             [*routes(driver), *lab_routes(driver), *version_routes(driver, upgrades), *websockets, *pages],
             log_function=_log_request,
@@ -279,8 +283,8 @@ async def serve(place: Place, ready: Callable[[Driver], None], stop: asyncio.Eve
         )
         server.add_sockets(sockets)
         servers = [server]
-        if place.page is not None:
-            servers.append(page_server(place.page, pages))
+        if place.dashboard is not None:
+            servers.append(create_dashboard_server(place.dashboard, pages))
             servers[-1].add_sockets(page_sockets)
         await driver.start()
         announcing = contextlib.AsyncExitStack()
@@ -288,13 +292,13 @@ async def serve(place: Place, ready: Callable[[Driver], None], stop: asyncio.Eve
             pin = driver.settings.rights.authority.pin
             # A network such as Tailscale's carries no multicast: its address is told on the others.
             listening = "" if place.name else place.host
-            await announcing.enter_async_context(announced(reachable_host(place.host), place.port, pin, listening))
+            await announcing.enter_async_context(announce(reachable_host(place.host), place.port, pin, listening))
         try:
             started = asyncio.create_task(driver.child.started.wait())
             stopped = asyncio.create_task(stop.wait())
             await asyncio.wait({started, stopped}, return_when=asyncio.FIRST_COMPLETED)
             if not stop.is_set():
-                keep_place(place)
+                save_listen_config(place)
                 ready(driver)
             await stopped
             started.cancel()
@@ -315,7 +319,7 @@ def _log_request(handler: Any) -> None:
         logger.error("%s %s: %d", handler.request.method, handler.request.path, handler.get_status())
 
 
-def run(place: Place, ready: Callable[[Driver], None]) -> None:
+def run(place: ListenConfig, ready: Callable[[Driver], None]) -> None:
     """Run a driver in the foreground until SIGINT or SIGTERM."""
 
     async def main() -> None:

@@ -15,23 +15,31 @@ from pathlib import Path
 from typing import Any
 
 from computemesh import config
-from computemesh.driver.accounting.savings import prices_of, summary
-from computemesh.driver.accounting.usage import Ledger
-from computemesh.driver.auth.ca import Granted
-from computemesh.driver.auth.service import LOCAL_ADMIN, Rights, RightsSettings
-from computemesh.driver.deploy.installer import Offer
-from computemesh.driver.nodes.policy import OwnerRules
-from computemesh.driver.nodes.pools import pool_rows, pools_of, rules_of
-from computemesh.driver.nodes.processes import Processes
-from computemesh.driver.nodes.reachability import answers, until_it_answers
-from computemesh.driver.nodes.registry import Agents, HealthChange, Line, Patience, Registry, described, whole
-from computemesh.driver.nodes.sites import Sites
-from computemesh.driver.nodes.sites import rules_of as site_rules
+from computemesh.driver.accounting.savings import parse_prices, summarize
+from computemesh.driver.accounting.usage import UsageStore
+from computemesh.driver.auth.ca import SignedCertificate
+from computemesh.driver.auth.service import LOCAL_ADMIN, AuthConfig, AuthService
+from computemesh.driver.deploy.installer import InstallerService
+from computemesh.driver.nodes.policy import AdminPolicy
+from computemesh.driver.nodes.pools import match_pools, parse_pool_rules, pool_rows
+from computemesh.driver.nodes.processes import ProcessService
+from computemesh.driver.nodes.reachability import probe_until_reachable, probe_worker
+from computemesh.driver.nodes.registry import (
+    AgentConnection,
+    ConnectedAgents,
+    HealthChange,
+    HeartbeatConfig,
+    NodeRegistry,
+    add_node_details,
+    describe_nodes,
+)
+from computemesh.driver.nodes.sites import SiteResolver
+from computemesh.driver.nodes.sites import parse_site_rules as site_rules
 from computemesh.driver.nodes.wake_on_lan import WakeOnLan
-from computemesh.driver.scheduler.migration_relay import Moves
+from computemesh.driver.scheduler.migration_relay import MigrationRelay
 from computemesh.driver.scheduler.supervisor import ChildSettings, SchedulerChild
 from computemesh.driver.state.event_kinds import resolve_scheduler_kind
-from computemesh.driver.state.model import Books, Record
+from computemesh.driver.state.model import ClusterState, JournalRecord
 from computemesh.driver.state.sqlite import Journal
 from computemesh.exceptions import Refused
 from computemesh.models.node import Health, Node
@@ -57,9 +65,9 @@ class DriverSettings:
     """What a driver is made of."""
 
     identity: Identity
-    rights: RightsSettings
+    rights: AuthConfig
     child: ChildSettings
-    patience: Patience
+    patience: HeartbeatConfig
     history: int
     """Samples kept per node."""
     ledger: Path
@@ -78,26 +86,28 @@ class Driver:
         self,
         settings: DriverSettings,
         journal: Journal,
-        renew_own: Callable[[datetime.datetime, frozenset[str]], list[tuple[Granted, Role, str]]],
+        renew_own: Callable[[datetime.datetime, frozenset[str]], list[tuple[SignedCertificate, Role, str]]],
         wall: Callable[[], float] = time.time,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.settings = settings
         self._journal = journal
         self._wall, self._clock = wall, clock
-        self._term = journal.lead()
-        self.books = Books()
-        self.rights = Rights(settings.rights, self.books, self.record, renew_own, wall, clock)
-        self.offer = Offer(settings.identity, settings.rights.authority.pin, 2 * settings.rights.enrol_per_minute)
-        self.registry = Registry(settings.patience, settings.history)
-        self.ledger = Ledger(settings.ledger)
+        self._term = journal.start_term()
+        self.books = ClusterState()
+        self.rights = AuthService(settings.rights, self.books, self.record, renew_own, wall, clock)
+        self.offer = InstallerService(
+            settings.identity, settings.rights.authority.pin, 2 * settings.rights.enrol_per_minute
+        )
+        self.registry = NodeRegistry(settings.patience, settings.history)
+        self.ledger = UsageStore(settings.ledger)
         self._ledger_kept, self._events_kept = config.seconds("savings.kept"), config.seconds("driver.events-kept")
-        self.prices = prices_of(config.value("savings"))
-        self.owner_rules = OwnerRules(settings.owner_rules, self.record)
+        self.prices = parse_prices(config.value("savings"))
+        self.owner_rules = AdminPolicy(settings.owner_rules, self.record)
         self._versions = local_versions()
-        self._listeners: set[Callable[[Record], None]] = set()
-        self.agents = Agents()
-        self.processes = Processes(self.agents.tell)
+        self._listeners: set[Callable[[JournalRecord], None]] = set()
+        self.agents = ConnectedAgents()
+        self.processes = ProcessService(self.agents.send)
         self.child = SchedulerChild(
             settings.child,
             self._on_scheduler_event,
@@ -106,8 +116,10 @@ class Driver:
             self._on_child_died,
             self.rights.delegate,
         )
-        self.moves = Moves(lambda name: self.registry.live(name).carrier, self.agents.tell, self.child.send_moved)
-        self.child.on_move = self.moves.hear
+        self.moves = MigrationRelay(
+            lambda name: self.registry.runtime(name).carrier, self.agents.send, self.child.send_moved
+        )
+        self.child.on_move = self.moves.handle_scheduler_message
         self.follow(self._forward_certificate)
         self._scheduler_starts = 0
         self._scheduler_started = 0.0
@@ -117,9 +129,9 @@ class Driver:
         self._rounds: list[asyncio.Task[None]] = []
         self._probes: set[asyncio.Task[None]] = set()
         self.limits = Limits(**config.section("gates"))
-        self.pool_rules = rules_of(config.value("pools"))
-        self.wake_on_lan = WakeOnLan(self.nodes, self.agents.tell, self.child.ask, self.record)
-        self.sites = Sites(site_rules(config.value("sites")))
+        self.pool_rules = parse_pool_rules(config.value("pools"))
+        self.wake_on_lan = WakeOnLan(self.nodes, self.agents.send, self.child.ask, self.record)
+        self.sites = SiteResolver(site_rules(config.value("sites")))
         self.weights = scores.Weights(**config.section("scores"))
         self._read_journal()
         self._seen = self.nodes()
@@ -127,7 +139,7 @@ class Driver:
     def _read_journal(self) -> None:
         self._journal.replay(self.books)
         for name in self.books.nodes:
-            self.registry.live(name)
+            self.registry.runtime(name)
 
     # ------------------------------------------------------------ life
 
@@ -135,12 +147,11 @@ class Driver:
         """Start the scheduler child and the health rounds."""
         self.record("driver-started", f"The driver started, version {self._versions.computemesh}, term {self._term}")
         self.rights.renew_own()
-        self.owner_rules.look()
+        self.owner_rules.reload()
         logger.info("Scheduler sandbox: %s", self.settings.child.sandbox)
         await self.child.start()
         self._rounds = [
-            asyncio.create_task(each)
-            for each in (self._go_round(), self.sites.follow_tags(), self.wake_on_lan.follow())
+            asyncio.create_task(each) for each in (self._go_round(), self.sites.poll_tags(), self.wake_on_lan.run())
         ]
 
     async def stop(self) -> None:
@@ -158,12 +169,12 @@ class Driver:
             await asyncio.sleep(CHECK_SECONDS)
             if self._clock() > renewal:
                 renewal = self._clock() + RENEWAL_SECONDS
-                self.ledger.forget(self._wall() - self._ledger_kept)
+                self.ledger.prune(self._wall() - self._ledger_kept)
                 self._save_snapshot()
-                self._journal.forget(self._wall() - self._events_kept)
+                self._journal.prune(self._wall() - self._events_kept)
                 self.rights.renew_own()
             self.ledger.flush()
-            self.owner_rules.look()
+            self.owner_rules.reload()
             for change in self.registry.check(self._clock(), CHECK_SECONDS):
                 self._on_health(change)
             if self._changed:
@@ -175,7 +186,7 @@ class Driver:
     def _save_snapshot(self) -> None:
         self._journal.save_snapshot(self._journal.last_sequence(), self.books.snapshot())
 
-    def record(self, kind: str, text: str, node: str = "", **data: Any) -> Record:
+    def record(self, kind: str, text: str, node: str = "", **data: Any) -> JournalRecord:
         """Write one record, take it into the books, and tell whoever follows the events."""
         record = self._journal.append(self._term, self._wall(), kind, text, node, data)
         self.books.apply(record)
@@ -185,12 +196,12 @@ class Driver:
             listener(record)
         return record
 
-    def follow(self, listener: Callable[[Record], None]) -> Callable[[], None]:
+    def follow(self, listener: Callable[[JournalRecord], None]) -> Callable[[], None]:
         """Call `listener` with each new record; returns what ends that."""
         self._listeners.add(listener)
         return lambda: self._listeners.discard(listener)
 
-    def events(self, count: int, node: str = "") -> list[Record]:
+    def events(self, count: int, node: str = "") -> list[JournalRecord]:
         """Return the newest `count` events, oldest first."""
         return self._journal.newest(count, node)
 
@@ -206,13 +217,13 @@ class Driver:
         """
         if name == by and name != LOCAL_ADMIN:
             raise Refused(f"You are {name}: revoking yourself would lock you out; ask another administrator", 409)
-        serials = self.rights.deny(name, by)
+        serials = self.rights.revoke(name, by)
         if name in self.books.nodes:
             self._end_loan(name, kept=True)
             self.record("node-removed", f"{name} was removed from the mesh", name)
-            self.registry.forget(name)
+            self.registry.remove(name)
         self._changed = True
-        self.agents.send_away(name, "it was revoked by an administrator")
+        self.agents.expel(name, "it was revoked by an administrator")
         return {"revoked": name, "certificates": len(serials)}
 
     # ------------------------------------------------------------ nodes
@@ -228,16 +239,16 @@ class Driver:
     def _node(self, name: str) -> Node:
         enrolled = self.books.nodes[name]
         if enrolled.facts is not None:
-            address = self.registry.live(name).address or enrolled.address
+            address = self.registry.runtime(name).address or enrolled.address
             facts = enrolled.facts
             if enrolled.site and enrolled.site != facts.site:
                 facts = replace(facts, site=enrolled.site)
-            placed = self.sites.placed(facts, address)
+            placed = self.sites.assign_site(facts, address)
             enrolled = enrolled if placed is enrolled.facts else replace(enrolled, facts=placed)
         if not self.pool_rules or enrolled.facts is None:
             return self.registry.node(enrolled)
         now = datetime.datetime.fromtimestamp(self._wall(), datetime.UTC)
-        return self.registry.node(enrolled, pools_of(self.pool_rules, enrolled.facts, now))
+        return self.registry.node(enrolled, match_pools(self.pool_rules, enrolled.facts, now))
 
     def pools(self) -> list[dict[str, Any]]:
         """Return a row a pool."""
@@ -245,7 +256,7 @@ class Driver:
 
     def described(self) -> list[dict[str, Any]]:
         """Return all nodes as plain data with score parts and closed gates."""
-        return described(self.nodes(), self.weights, self.limits)
+        return describe_nodes(self.nodes(), self.weights, self.limits)
 
     def node(self, name: str) -> dict[str, Any]:
         """Return one node whole, with an hour of samples and its last events.
@@ -253,7 +264,9 @@ class Driver:
         Raises:
             Refused: no such node.
         """
-        return whole(self.about(name), self.books.nodes[name], self.registry.live(name), self.events(20, name))
+        return add_node_details(
+            self.about(name), self.books.nodes[name], self.registry.runtime(name), self.events(20, name)
+        )
 
     def about(self, name: str) -> dict[str, Any]:
         """Return one node as plain data with its score's parts and why it gets no tasks.
@@ -262,7 +275,7 @@ class Driver:
             Refused: no such node.
         """
         self._known(name)
-        return described(self.nodes(), self.weights, self.limits, only=name)[0]
+        return describe_nodes(self.nodes(), self.weights, self.limits, only=name)[0]
 
     def gates(self, name: str) -> tuple[str, ...]:
         """Return why the node gets no tasks now; empty when it gets some."""
@@ -299,17 +312,17 @@ class Driver:
 
     async def savings(self, since: float, by: str) -> dict[str, Any]:
         """Return what was harvested and saved since a time (seconds since the epoch), by node, pool, site or day."""
-        return await asyncio.to_thread(lambda: summary(self.ledger.rows(since, by), by, self.prices))
+        return await asyncio.to_thread(lambda: summarize(self.ledger.rows(since, by), by, self.prices))
 
     async def metrics(self) -> bytes:
         """Return the mesh as Prometheus reads it, and what Dask tells of the scheduler while that answers."""
-        from computemesh.driver.api.metrics import SCHEDULER_SECONDS, Metrics, exposition
+        from computemesh.driver.api.metrics import SCHEDULER_SECONDS, ClusterCollector, render_metrics
 
         try:
             dask = str((await self.child.ask("metrics", timeout=SCHEDULER_SECONDS))["text"])
         except Refused:
             dask = ""
-        return exposition(Metrics(self.nodes(), self.ledger.total, self._scheduler_starts)) + dask.encode()
+        return render_metrics(ClusterCollector(self.nodes(), self.ledger.total, self._scheduler_starts)) + dask.encode()
 
     def _known(self, name: str) -> None:
         if name not in self.books.nodes:
@@ -317,7 +330,7 @@ class Driver:
 
     # ------------------------------------------------------------ what agents say
 
-    def agent_hello(self, peer: Peer, hello: Hello, line: Line) -> bool:
+    def agent_hello(self, peer: Peer, hello: Hello, line: AgentConnection) -> bool:
         """Admit an agent's connection; return whether its worker can serve here.
 
         Raises:
@@ -332,14 +345,14 @@ class Driver:
         differs = difference(theirs, self._versions)
         if differs.text and not differs.mendable:
             raise Refused(differs.text, 426)
-        live = self.registry.live(name)
+        live = self.registry.runtime(name)
         if live.connected and incarnation < live.incarnation:
             raise Refused(f"A newer agent of {name} is connected: stop one of the two", 409)
         if self.books.nodes[name].facts != facts:
             self.record("node-info-updated", f"{name} said what it is", name, info=plain(facts))
-        self.agents.came(name, line)
-        self.ledger.connected(name)
-        self.registry.connected(name, incarnation, self._clock(), line.address)
+        self.agents.add(name, line)
+        self.ledger.reset_sequence(name)
+        self.registry.mark_connected(name, incarnation, self._clock(), line.address)
         if differs.text:
             live.worker, live.refused = "", f"{differs.text}, or `mesh upgrade --node {name}`"
         self._changed = True
@@ -347,26 +360,26 @@ class Driver:
 
     def agent_beat(self, name: str, beat: Beat) -> None:
         """Take one beat in."""
-        live = self.registry.live(name)
+        live = self.registry.runtime(name)
         self._unheard.discard(name)
         if beat.worker != live.worker:
             live.refused = ""
-        self.registry.beat(name, self._clock(), beat)
+        self.registry.record_heartbeat(name, self._clock(), beat)
         facts = self._node(name).facts
-        self.ledger.take(facts, live.incarnation, beat.sequence, beat.samples, self._wall())
+        self.ledger.add_samples(facts, live.incarnation, beat.sequence, beat.samples, self._wall())
         self._changed = True
 
-    def agent_gone(self, name: str, incarnation: int, line: Line, reason: str | None) -> None:
+    def agent_gone(self, name: str, incarnation: int, line: AgentConnection, reason: str | None) -> None:
         """Take note that an agent's connection ended: by plan with a `reason`, else cut (None)."""
-        if not self.agents.went(name, line) or name not in self.books.nodes:
+        if not self.agents.remove(name, line) or name not in self.books.nodes:
             return
         self._changed = True
         if reason is None:
-            change = self.registry.cut(name, incarnation)
+            change = self.registry.mark_disconnected(name, incarnation)
             if change is not None:
                 self._on_health(change)
             return
-        self.registry.left(name)
+        self.registry.mark_left(name)
         self._end_loan(name, kept=True)
         self.record("node-left", f"{name} left: {reason}", name)
 
@@ -384,17 +397,17 @@ class Driver:
         if change.after is Health.ALIVE:
             back = " again" if change.before is Health.SUSPECTED else ""
             self.record("node-alive", f"{node} is alive{back}", node)
-            self.registry.live(node).on_loan = True
+            self.registry.runtime(node).in_availability_period = True
             return
-        silent = f"after {change.silence:.1f} s of silence" if change.silence else "its connection was cut"
+        silent = f"after {change.heartbeat_age:.1f} s of silence" if change.heartbeat_age else "its connection was cut"
         self.record(f"node-{change.after}", f"{node} is {change.after}, {silent}", node)
         if change.after is Health.DEAD:
             self._end_loan(node, kept=False)
 
     def _end_loan(self, name: str, kept: bool) -> None:
-        live = self.registry.live(name)
-        if live.on_loan:
-            live.on_loan = False
+        live = self.registry.runtime(name)
+        if live.in_availability_period:
+            live.in_availability_period = False
             self.record(
                 "node-availability-ended",
                 f"The loan of {name} ended {'by plan' if kept else 'without notice'}",
@@ -425,7 +438,7 @@ class Driver:
             self._unheard = set(self.books.nodes)
             asyncio.get_running_loop().call_later(RETURN_SECONDS, self._all_heard)
         else:
-            self.moves.forget(self.books.nodes)
+            self.moves.reset(self.books.nodes)
         self.child.send_allowlist(self.books.allowlist())
         self._tell_nodes()
         goes_on = ", and has outlived the driver before with all that runs" if child.outlived else ""
@@ -441,7 +454,7 @@ class Driver:
         self._unheard.clear()
         self._changed = True
 
-    def _forward_certificate(self, record: Record) -> None:
+    def _forward_certificate(self, record: JournalRecord) -> None:
         if record.kind == "certificate-issued" and record.data["role"] == Role.SCHEDULER:
             self.child.update_identity()
 
@@ -457,19 +470,19 @@ class Driver:
     def _on_worker(self, seen: WorkerSeen) -> None:
         if seen.node not in self.books.nodes:
             return
-        live = self.registry.live(seen.node)
+        live = self.registry.runtime(seen.node)
         live.speed = seen.speed or live.speed
         address = "" if seen.gone else seen.address
-        if address == live.registered:
+        if address == live.registered_worker:
             return
-        live.registered = address
+        live.registered_worker = address
         self._changed = True
         if seen.gone:
             self.record("worker-left", f"The worker of {seen.node} left", seen.node)
             return
         self.record("worker-joined", f"The worker of {seen.node} registered as {seen.address}", seen.node)
-        reached = until_it_answers(
-            lambda: answers(self.settings.identity, seen.address),
+        reached = probe_until_reachable(
+            lambda: probe_worker(self.settings.identity, seen.address),
             lambda fault: self._probed(seen.node, seen.address, fault),
         )
         probe = asyncio.create_task(reached)
@@ -481,11 +494,11 @@ class Driver:
 
         Returns whether that is still its worker.
         """
-        live = self.registry.live(name)
+        live = self.registry.runtime(name)
         is_news = bool(fault and not live.refused)
-        if self.registry.probed(name, address, fault):
+        if self.registry.record_probe(name, address, fault):
             self._changed = True
             if is_news:
                 text = f"{name} gets no tasks: its worker at {address} does not answer ({fault})"
                 self.record("worker-unreachable", text, name)
-        return live.registered == address
+        return live.registered_worker == address

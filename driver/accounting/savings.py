@@ -12,7 +12,7 @@ from typing import Any
 from computemesh.driver.accounting.usage import HOUR, Place, Usage
 from computemesh.exceptions import ConfigurationError
 
-KINDS = ("node", "pool", "site", "day")
+GROUPINGS = ("node", "pool", "site", "day")
 DAY_SECONDS = 86400.0
 
 
@@ -31,7 +31,7 @@ class Prices:
         return next((price for part, price in self.gpus.items() if part.lower() in name.lower()), self.gpu_hour)
 
 
-def prices_of(written: Mapping[str, Any]) -> Prices:
+def parse_prices(written: Mapping[str, Any]) -> Prices:
     """Read the configured price list.
 
     Raises:
@@ -51,7 +51,7 @@ def worth(place: Place, usage: Usage, prices: Prices) -> float:
     return (usage.cores_used * prices.core_hour + usage.gpus_used * prices.of_gpu(place.gpu)) / HOUR
 
 
-def summary(rows: Iterable[tuple[Place, Usage]], by: str, prices: Prices) -> dict[str, Any]:
+def summarize(rows: Iterable[tuple[Place, Usage]], by: str, prices: Prices) -> dict[str, Any]:
     """Return a line for each node, pool, site or day, and the total.
 
     A node in several pools counts in each of them, and once in the total.

@@ -105,7 +105,7 @@ def place_of(sample: Sample, facts: NodeFacts, now: float) -> Place:
     return Place(int(moment // HOUR) * HOUR, facts.name, facts.site, ",".join(facts.pools), gpu)
 
 
-class Ledger:
+class UsageStore:
     """Takes samples in and keeps them in a file."""
 
     def __init__(self, file: Path) -> None:
@@ -132,12 +132,14 @@ class Ledger:
         self._taken: dict[str, int] = {}
         self._kept: dict[str, int] = {}
 
-    def connected(self, node: str) -> None:
+    def reset_sequence(self, node: str) -> None:
         """A node's agent has said hello: it counts its beats anew."""
         self._taken.pop(node, None)
         self._kept.pop(node, None)
 
-    def take(self, facts: NodeFacts, incarnation: int, sequence: int, samples: Iterable[Sample], now: float) -> None:
+    def add_samples(
+        self, facts: NodeFacts, incarnation: int, sequence: int, samples: Iterable[Sample], now: float
+    ) -> None:
         """Take the samples of one beat in; those that were counted already count no more."""
         head = self._heads.get(facts.name, (0, 0))
         for sample in samples:
@@ -173,7 +175,7 @@ class Ledger:
         self._changed.clear()
         self._kept = dict(self._taken)
 
-    def kept(self, node: str) -> int:
+    def persisted_sequence(self, node: str) -> int:
         """Return up to which of its beats a node's samples are on disk."""
         return self._kept.get(node, 0)
 
@@ -196,7 +198,7 @@ class Ledger:
             for place, amount in pending
         ]
 
-    def forget(self, before: float) -> None:
+    def prune(self, before: float) -> None:
         """Drop the hours that began before `before`."""
         with self._base:
             self._base.execute("DELETE FROM usage WHERE hour < ?", (before,))

@@ -17,7 +17,7 @@ class JsonHandler(web.RequestHandler):
         """Keep browsers from taking an answer for what it does not say it is; called by tornado."""
         self.set_header("x-content-type-options", "nosniff")
 
-    def body(self) -> Any:
+    def json_body(self) -> Any:
         """Return the request's JSON body.
 
         Raises:
@@ -28,7 +28,7 @@ class JsonHandler(web.RequestHandler):
         except ValueError:
             raise Refused("The request's body is not JSON", 400) from None
 
-    def answer(self, data: Any, status: int = 200) -> None:
+    def write_json(self, data: Any, status: int = 200) -> None:
         """Send `data` as JSON."""
         self.set_status(status)
         self.set_header("content-type", "application/json")
@@ -38,13 +38,13 @@ class JsonHandler(web.RequestHandler):
         """Answer an exception as one sentence; called by tornado."""
         error = kwargs.get("exc_info", (None, None, None))[1]
         if isinstance(error, Refused):
-            self.answer({"error": str(error)}, error.status)
+            self.write_json({"error": str(error)}, error.status)
         elif isinstance(error, AuthenticationError):
-            self.answer({"error": str(error)}, 401)
+            self.write_json({"error": str(error)}, 401)
         elif isinstance(error, ComputeMeshError):
-            self.answer({"error": str(error)}, 400)
+            self.write_json({"error": str(error)}, 400)
         else:
-            self.answer({"error": f"{self.request.method} {self.request.path}: {self._reason}"}, status_code)
+            self.write_json({"error": f"{self.request.method} {self.request.path}: {self._reason}"}, status_code)
 
     def log_exception(self, typ: Any, value: Any, tb: Any) -> None:
         """Log only what nobody foresaw; called by tornado."""

@@ -6,7 +6,7 @@ from typing import Any
 
 from computemesh.driver.api.rest import Handler, Migrate, NodeAction
 from computemesh.driver.core import Driver
-from computemesh.driver.nodes.processes import with_use
+from computemesh.driver.nodes.processes import with_resource_usage
 from computemesh.exceptions import Refused
 from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS
 from computemesh.security.certificates import Role
@@ -28,7 +28,7 @@ class TaskOrder(Handler):
 
     async def post(self, what: str) -> None:
         """Do it to the task ``key``, and write down who said so."""
-        asked = self.body()
+        asked = self.json_body()
         key, part = asked.get("key"), asked.get("duty_cycle", SLOWED)
         if not isinstance(key, str) or not key:
             raise Refused("Give the task's key", 400)
@@ -43,13 +43,13 @@ class TaskOrder(Handler):
         if what == "resume":
             text = f"{self.peer.name} let {said['key']} go on at {said['node']}"
         self.driver.record(TASK_EVENTS[what], text, said["node"], key=said["key"])
-        self.answer(said)
+        self.write_json(said)
 
     async def _pace(self, key: str, part: float, user: str) -> dict[str, Any]:
         ask = self.driver.child.ask
         said = await ask("hold-back" if part < 1 else "let-go-on", key, user=user)
         try:
-            await self.driver.processes.pace(said["node"], said["key"], part)
+            await self.driver.processes.throttle(said["node"], said["key"], part)
         except Refused:
             await ask("let-go-on", key, user=user)
             raise
@@ -64,9 +64,9 @@ class OwnersWord(Handler):
         owner = self.driver.about(name)["facts"]["owner"]
         if not owner or owner != self.peer.name:
             raise Refused(f"Only the owner of {name} may {what} its lending: `mesh cordon {name}` is for others", 403)
-        await self.driver.processes.owner_says(name, what == "pause")
+        await self.driver.processes.send_owner_command(name, what == "pause")
         self.driver.record(f"node-{what}-requested", f"{owner} {what}d the lending of {name}, from elsewhere", name)
-        self.answer({"node": name, "action": what})
+        self.write_json({"node": name, "action": what})
 
 
 class About(Handler):
@@ -74,17 +74,17 @@ class About(Handler):
 
     async def post(self, what: str) -> None:
         """Return what is known of the task, stage or node ``name``, or what the jobs of who asks are called."""
-        name = self.body().get("name")
+        name = self.json_body().get("name")
         if not isinstance(name, str) or not name:
             raise Refused(f"Give the {what}'s name", 400)
         if what == "node":
-            self.answer(machine(self.driver, name, self.peer.name))
+            self.write_json(machine(self.driver, name, self.peer.name))
             return
         user = "" if self.peer.role is Role.ADMIN else self.peer.name
         found = await self.driver.child.ask("whole-task" if what == "task" else what, name, user=user)
         if found.get("running"):
-            (found["running"],) = with_use([found["running"]], self.driver.processes.on)
-        self.answer(found)
+            (found["running"],) = with_resource_usage([found["running"]], self.driver.processes.watch)
+        self.write_json(found)
 
 
 def machine(driver: Driver, name: str, who: str) -> dict[str, Any]:
@@ -93,7 +93,7 @@ def machine(driver: Driver, name: str, who: str) -> dict[str, Any]:
     Raises:
         Refused: no such node.
     """
-    facts, live, enrolled = driver.about(name)["facts"], driver.registry.live(name), driver.books.nodes[name]
+    facts, live, enrolled = driver.about(name)["facts"], driver.registry.runtime(name), driver.books.nodes[name]
     return {
         "addresses": sorted({address for address in (live.address, live.worker) if address}),
         "owner": facts["owner"],

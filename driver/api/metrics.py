@@ -20,7 +20,7 @@ SCHEDULER_SECONDS = 3.0
 """How long the scheduler is waited for: Prometheus gives up after 10 s, and the nodes' part is worth having alone."""
 
 
-class Metrics(Collector):
+class ClusterCollector(Collector):
     """One picture of the mesh as Prometheus reads it."""
 
     def __init__(self, nodes: Iterable[Node], usage: Usage, starts: int) -> None:
@@ -69,7 +69,7 @@ class Metrics(Collector):
         return family
 
 
-def exposition(metrics: Metrics) -> bytes:
+def render_metrics(metrics: ClusterCollector) -> bytes:
     """Return the text that Prometheus reads (its exposition format 0.0.4)."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(metrics)

@@ -8,13 +8,13 @@ import logging
 import time
 from typing import Any, ClassVar
 
-from computemesh.driver.accounting.savings import DAY_SECONDS, KINDS
+from computemesh.driver.accounting.savings import DAY_SECONDS, GROUPINGS
 from computemesh.driver.api.base import JsonHandler
 from computemesh.driver.cli import drain as draining
 from computemesh.driver.core import Driver
 from computemesh.driver.nodes.labels import label
 from computemesh.driver.scheduler.migration_relay import migrate
-from computemesh.driver.state.model import Record
+from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import AuthenticationError, Refused
 from computemesh.protocol.control import plain
 from computemesh.security.certificates import Peer, Role, parse_peer
@@ -61,7 +61,7 @@ class Handler(JsonHandler):
     def prepare(self) -> None:
         """Let only the roles in `allowed` pass."""
         if self.allowed:
-            self.peer = self.driver.rights.trusted(self.caller())
+            self.peer = self.driver.rights.authenticate(self.caller())
             if self.peer.role not in self.allowed:
                 needed = "/".join(sorted(self.allowed))
                 raise Refused(f"A {self.peer.role} certificate may not do this; it needs one of role {needed}", 403)
@@ -85,7 +85,7 @@ class Enrol(Handler):
 
     def post(self) -> None:
         """Trade a token for a certificate."""
-        self.answer(self.driver.rights.enrol(self.body(), self.request.remote_ip or ""))
+        self.write_json(self.driver.rights.enrol(self.json_body(), self.request.remote_ip or ""))
 
 
 class Renew(Handler):
@@ -95,7 +95,7 @@ class Renew(Handler):
 
     def post(self) -> None:
         """Sign a new certificate of the same role and name."""
-        self.answer(self.driver.rights.renew(self.peer, self.body(), self.request.remote_ip or ""))
+        self.write_json(self.driver.rights.renew(self.peer, self.json_body(), self.request.remote_ip or ""))
 
 
 class StatusRoute(Handler):
@@ -105,7 +105,7 @@ class StatusRoute(Handler):
 
     def get(self) -> None:
         """Return `Status`."""
-        self.answer(plain(self.driver.status(host_asked(self.request))))
+        self.write_json(plain(self.driver.status(host_asked(self.request))))
 
 
 class Throughput(Handler):
@@ -131,7 +131,7 @@ class NodesRoute(Handler):
 
     def get(self) -> None:
         """Return the nodes with scores and gates."""
-        self.answer(self.driver.described())
+        self.write_json(self.driver.described())
 
 
 class SavingsRoute(Handler):
@@ -146,9 +146,9 @@ class SavingsRoute(Handler):
             since = -1.0
         if not 0 <= since <= time.time():
             raise Refused(f"days={days} is not usable: give a number of days", 400)
-        if by not in KINDS:
-            raise Refused(f"by={by} is not usable: give one of {', '.join(KINDS)}", 400)
-        self.answer(await self.driver.savings(since, by))
+        if by not in GROUPINGS:
+            raise Refused(f"by={by} is not usable: give one of {', '.join(GROUPINGS)}", 400)
+        self.write_json(await self.driver.savings(since, by))
 
 
 class MetricsRoute(Handler):
@@ -166,7 +166,7 @@ class PoolsRoute(Handler):
 
     def get(self) -> None:
         """Return a row a pool."""
-        self.answer(self.driver.pools())
+        self.write_json(self.driver.pools())
 
 
 class NodeRoute(Handler):
@@ -174,7 +174,7 @@ class NodeRoute(Handler):
 
     def get(self, name: str) -> None:
         """Return a node whole, with history and events."""
-        self.answer(self.driver.node(name))
+        self.write_json(self.driver.node(name))
 
 
 class NodeAction(Handler):
@@ -186,27 +186,29 @@ class NodeAction(Handler):
         """Return what is still to be taken off a node that is being drained."""
         if action != "drain":
             raise Refused(f"Nothing can be read of {action}: `mesh node {name}` shows the node", 405)
-        self.answer(await self.driver.child.ask("draining", name))
+        self.write_json(await self.driver.child.ask("draining", name))
 
     async def post(self, name: str, action: str) -> None:
         """Cordon, uncordon, drain, label or wake a node."""
         if action == "drain":
-            seconds = self.body().get("timeout", DRAIN_SECONDS)
+            seconds = self.json_body().get("timeout", DRAIN_SECONDS)
             if not isinstance(seconds, int | float) or not 0 < seconds <= DRAIN_SECONDS:
                 raise Refused(f"timeout={seconds!r} is not usable: give 1 to {DRAIN_SECONDS:g} seconds", 400)
-            self.answer(await draining.drain(self.driver, name, seconds, self.peer.name))
+            self.write_json(await draining.drain(self.driver, name, seconds, self.peer.name))
             return
         if action == "cordon":
             self.driver.cordon(name, self.peer.name)
         elif action == "label":
-            self.answer(label(self.driver, name, self.body().get("site"), self.body().get("pools"), self.peer.name))
+            self.write_json(
+                label(self.driver, name, self.json_body().get("site"), self.json_body().get("pools"), self.peer.name)
+            )
             return
         elif action == "wake":
-            self.answer({"node": name, "by": self.driver.wake_on_lan.wake(name, f"{self.peer.name} said so")})
+            self.write_json({"node": name, "by": self.driver.wake_on_lan.wake(name, f"{self.peer.name} said so")})
             return
         else:
             self.driver.uncordon(name, self.peer.name)
-        self.answer({"node": name, "action": action})
+        self.write_json({"node": name, "action": action})
 
 
 class OneTask(Handler):
@@ -214,11 +216,11 @@ class OneTask(Handler):
 
     async def post(self, question: str) -> None:
         """Return its explanation of where the task runs (``why``), or the record of its executions (``task``)."""
-        key = self.body().get("key")
+        key = self.json_body().get("key")
         if not isinstance(key, str) or not key:
             raise Refused("Give the task's key, as `future.key` shows it, or the beginning of it", 400)
         user = "" if self.peer.role is Role.ADMIN else self.peer.name
-        self.answer(await self.driver.child.ask(question, key, user=user))
+        self.write_json(await self.driver.child.ask(question, key, user=user))
 
 
 class Migrate(Handler):
@@ -226,7 +228,7 @@ class Migrate(Handler):
 
     async def post(self) -> None:
         """Move the task ``key`` to ``node``, or to the best one, and answer from where to where."""
-        key, node = self.body().get("key"), self.body().get("node", "")
+        key, node = self.json_body().get("key"), self.json_body().get("node", "")
         if not isinstance(key, str) or not key or not isinstance(node, str):
             raise Refused("Give the task's key, and the name of a node or nothing", 400)
         user = "" if self.peer.role is Role.ADMIN else self.peer.name
@@ -234,7 +236,7 @@ class Migrate(Handler):
         if said["migrated"]:
             text = f"{self.peer.name} had {said['key']} moved from {said['from']} to {said['to']}"
             self.driver.record("migration-requested", text, said["to"], key=said["key"])
-        self.answer(said)
+        self.write_json(said)
 
 
 class Placements(Handler):
@@ -242,7 +244,7 @@ class Placements(Handler):
 
     async def get(self) -> None:
         """Return the newest placements that the scheduler remembers: key, prefix, node, when."""
-        self.answer((await self.driver.child.ask("placements", self.count()))["placements"])
+        self.write_json((await self.driver.child.ask("placements", self.count()))["placements"])
 
 
 class Failures(Handler):
@@ -250,7 +252,7 @@ class Failures(Handler):
 
     async def get(self) -> None:
         """Return the newest: task, node, when, cause, seconds lost, and where the task went on."""
-        self.answer((await self.driver.child.ask("failures", self.count()))["failures"])
+        self.write_json((await self.driver.child.ask("failures", self.count()))["failures"])
 
 
 class Tokens(Handler):
@@ -262,11 +264,11 @@ class Tokens(Handler):
         """Return all tokens, without anything secret."""
         hidden = {"digest"}
         tokens = [plain(token) for token in self.driver.books.tokens.values()]
-        self.answer([{key: value for key, value in token.items() if key not in hidden} for token in tokens])
+        self.write_json([{key: value for key, value in token.items() if key not in hidden} for token in tokens])
 
     def post(self) -> None:
         """Make a token."""
-        asked = self.body()
+        asked = self.json_body()
         try:
             role = Role(asked.get("role", "node"))
             lifetime, uses = float(asked["lifetime"]), int(asked.get("uses", 1))
@@ -277,7 +279,7 @@ class Tokens(Handler):
         if role in (Role.DRIVER, Role.SCHEDULER) or lifetime <= 0 or uses < 1:
             raise Refused("A token is for a node, user or admin, lives for a while and has at least one use", 400)
         made = self.driver.rights.create_token(role, lifetime, uses, name, networks, pools)
-        self.answer({**made, "install": self.driver.offer.command(made["token"]) if role is Role.NODE else ""})
+        self.write_json({**made, "install": self.driver.offer.command(made["token"]) if role is Role.NODE else ""})
 
 
 class Token(Handler):
@@ -288,7 +290,7 @@ class Token(Handler):
     def delete(self, identifier: str) -> None:
         """Make a token worthless."""
         self.driver.rights.revoke_token(identifier)
-        self.answer({"revoked": identifier})
+        self.write_json({"revoked": identifier})
 
 
 class Revoke(Handler):
@@ -298,7 +300,7 @@ class Revoke(Handler):
 
     def post(self) -> None:
         """Turn a node or person away from now on."""
-        self.answer(self.driver.revoke(str(self.body().get("name", "")), self.peer.name))
+        self.write_json(self.driver.revoke(str(self.json_body().get("name", "")), self.peer.name))
 
 
 class Events(Handler):
@@ -312,16 +314,16 @@ class Events(Handler):
             raise Refused(f"count={count} is not usable: give 0 to 10000", 400)
         recent = self.driver.events(int(count), node)
         if self.get_query_argument("follow", "") != "1":
-            self.answer([self._shown(record) for record in recent])
+            self.write_json([self._shown(record) for record in recent])
             return
         await self._follow(recent, node)
 
-    async def _follow(self, recent: list[Record], node: str) -> None:
-        queue: asyncio.Queue[Record | None] = asyncio.Queue(maxsize=1000)
+    async def _follow(self, recent: list[JournalRecord], node: str) -> None:
+        queue: asyncio.Queue[JournalRecord | None] = asyncio.Queue(maxsize=1000)
 
-        def hear(record: Record) -> None:
+        def hear(record: JournalRecord) -> None:
             try:
-                self.driver.rights.not_revoked(self.peer)
+                self.driver.rights.check_not_revoked(self.peer)
             except AuthenticationError:
                 self._gone.set()
                 return
@@ -356,7 +358,7 @@ class Events(Handler):
         if hasattr(self, "_gone"):
             self._gone.set()
 
-    def _shown(self, record: Record) -> dict[str, Any]:
+    def _shown(self, record: JournalRecord) -> dict[str, Any]:
         about: dict[str, Any] = plain(record)
         if self.peer.role is not Role.ADMIN:
             about.pop("data")

@@ -13,7 +13,7 @@ from computemesh.driver.api.rest import PEOPLE, host_asked, peer_behind
 from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.feed import Feed
 from computemesh.driver.state.event_kinds import resolve_node_kind
-from computemesh.driver.state.model import Record
+from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, Refused
 from computemesh.protocol.control import (
     WORKER_DIED,
@@ -68,7 +68,7 @@ class PeerSocket(websocket.WebSocketHandler):
     def prepare(self) -> None:
         """Let only the allowed roles in, before the upgrade."""
         try:
-            peer = self._driver.rights.trusted(self.caller())
+            peer = self._driver.rights.authenticate(self.caller())
         except ComputeMeshError as error:
             self._turn_away(error.status if isinstance(error, Refused) else 401, str(error))
             return
@@ -85,11 +85,11 @@ class PeerSocket(websocket.WebSocketHandler):
         """Close the connection as soon as the peer's certificate no longer counts."""
         self._unfollow = self._driver.follow(self._on_record)
 
-    def _on_record(self, record: Record) -> None:
+    def _on_record(self, record: JournalRecord) -> None:
         if record.kind != "certificates-revoked":
             return
         try:
-            self._driver.rights.not_revoked(self._peer)
+            self._driver.rights.check_not_revoked(self._peer)
         except ComputeMeshError as error:
             self.refuse(str(error))
 
@@ -128,7 +128,7 @@ class AgentSocket(PeerSocket):
             self.refuse(str(error))
 
     def _hear(self, message: Message | None) -> None:
-        peer = self._driver.rights.not_revoked(self._peer)
+        peer = self._driver.rights.check_not_revoked(self._peer)
         if isinstance(message, Hello):
             self._welcome(peer, message)
             return
@@ -137,8 +137,8 @@ class AgentSocket(PeerSocket):
         match message:
             case Beat():
                 self._driver.agent_beat(peer.name, message)
-                kept = self._driver.ledger.kept(peer.name)
-                self.tell(BeatReply(sequence=message.sequence, gates=self._driver.gates(peer.name), kept=kept))
+                kept = self._driver.ledger.persisted_sequence(peer.name)
+                self.send(BeatReply(sequence=message.sequence, gates=self._driver.gates(peer.name), kept=kept))
             case Report() if not (kind := resolve_node_kind(message.kind, message.data) or ""):
                 logger.warning("Dropped an event that %s may not report: %.80r", peer.name, message.kind)
             case Report():
@@ -146,9 +146,9 @@ class AgentSocket(PeerSocket):
                 if message.kind == WORKER_DIED:
                     self._driver.child.tell_end(peer.name, message.data)
             case ProcessesSeen() | Obeyed():
-                self._driver.processes.hear(peer.name, message)
+                self._driver.processes.handle_message(peer.name, message)
             case MoveSaid():
-                self._driver.moves.said(peer.name, message)
+                self._driver.moves.handle_agent_status(peer.name, message)
             case Leaving():
                 self._leaving = message.reason
                 if message.lasting:
@@ -159,40 +159,40 @@ class AgentSocket(PeerSocket):
         self._fits = self._driver.agent_hello(peer, hello, self)
         self._incarnation = hello.incarnation
         self._unfollow = self._driver.follow(self._on_record)
-        self.tell(self._where_we_are())
-        self._driver.moves.came(peer.name)
+        self.send(self._where_we_are())
+        self._driver.moves.flush_pending(peer.name)
 
     def _where_we_are(self) -> Welcome:
         return Welcome(
             scheduler=self._driver.status(host_asked(self.request)).scheduler if self._fits else "",
-            beat_seconds=self._driver.settings.patience.beat,
+            beat_seconds=self._driver.settings.patience.interval,
             allowlist=self._driver.books.allowlist(),
             rules=self._driver.rules_for_agents(),
         )
 
-    def _on_record(self, record: Record) -> None:
+    def _on_record(self, record: JournalRecord) -> None:
         if (update := self._driver.books.allowlist_update(record)) is not None:
-            self.tell(update)
+            self.send(update)
         elif record.kind == "admin-policy-updated":
-            self.tell(Rules(rules=self._driver.rules_for_agents()))
+            self.send(Rules(rules=self._driver.rules_for_agents()))
         elif record.kind == "scheduler-started":
-            self.tell(self._where_we_are())
+            self.send(self._where_we_are())
 
     @property
     def address(self) -> str:
         """From which the agent comes."""
         return self.request.remote_ip or ""
 
-    def send_away(self, reason: str) -> None:
+    def expel(self, reason: str) -> None:
         """Have the agent leave the mesh for good."""
-        self.tell(Leave(reason=reason))
+        self.send(Leave(reason=reason))
         self.refuse(reason)
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         """Close the connection; the agent may come again, or has already."""
         self.close(1001, "the agent has connected anew")
 
-    def tell(self, message: Message) -> None:
+    def send(self, message: Message) -> None:
         """Send a message, if the connection still stands."""
         if self.ws_connection is not None and not self.ws_connection.is_closing():
             self.write_message(encode(message))

@@ -34,7 +34,7 @@ LIFETIMES = {
 
 
 @dataclass(frozen=True)
-class Granted:
+class SignedCertificate:
     """A certificate that was just signed."""
 
     certificate: bytes
@@ -50,7 +50,7 @@ class Granted:
 
 
 @dataclass(frozen=True)
-class Authority:
+class CertificateAuthority:
     """The CA's key and certificate."""
 
     key: EllipticCurvePrivateKey
@@ -66,7 +66,7 @@ class Authority:
         """What a join command names: ``sha256:…`` of the CA's public key."""
         return fingerprint(self.certificate)
 
-    def grant(
+    def issue(
         self,
         request: bytes,
         role: Role,
@@ -74,68 +74,68 @@ class Authority:
         addresses: Iterable[str],
         now: datetime.datetime,
         lifetime: datetime.timedelta,
-    ) -> Granted:
+    ) -> SignedCertificate:
         """Sign `request` for `role` and `name`.
 
         Raises:
             AuthenticationError: the request is not usable.
         """
         signed = sign((self.key, self.certificate), request, role, name, addresses, now, lifetime)
-        return Granted(certificate_pem(signed), signed.serial_number, signed.not_valid_after_utc.timestamp())
+        return SignedCertificate(certificate_pem(signed), signed.serial_number, signed.not_valid_after_utc.timestamp())
 
 
-def open_authority(folder: Path, now: datetime.datetime) -> Authority:
+def open_authority(directory: Path, now: datetime.datetime) -> CertificateAuthority:
     """Return the CA kept in `folder`, making it at the first start.
 
     Raises:
         AuthenticationError: its files are there but cannot be used.
     """
-    key_file, certificate_file = folder / "authority.key", folder / "authority.crt"
+    key_file, certificate_file = directory / "authority.key", directory / "authority.crt"
     if not key_file.exists() and not certificate_file.exists():
         key, certificate = create_ca(now)
         write_private(key_file, key_pem(key))
         write_private(certificate_file, certificate_pem(certificate))
-        return Authority(key, certificate)
+        return CertificateAuthority(key, certificate)
     try:
-        loaded = serialization.load_pem_private_key(key_file.read_bytes(), None)
+        stored_key = serialization.load_pem_private_key(key_file.read_bytes(), None)
         certificate = x509.load_pem_x509_certificate(certificate_file.read_bytes())
     except (OSError, ValueError) as error:
         raise AuthenticationError(
-            f"The mesh's CA in {folder} cannot be used ({error}): restore both authority files from a backup; "
+            f"The mesh's CA in {directory} cannot be used ({error}): restore both authority files from a backup; "
             "without them every node would have to join a new mesh"
         ) from None
-    if not isinstance(loaded, EllipticCurvePrivateKey) or loaded.public_key() != certificate.public_key():
+    if not isinstance(stored_key, EllipticCurvePrivateKey) or stored_key.public_key() != certificate.public_key():
         raise AuthenticationError(
-            f"In {folder}, authority.key is not the key of authority.crt: restore both from one backup"
+            f"In {directory}, authority.key is not the key of authority.crt: restore both from one backup"
         )
-    return Authority(loaded, certificate)
+    return CertificateAuthority(stored_key, certificate)
 
 
-def own_identity(
-    authority: Authority,
-    folder: Path,
+def ensure_identity(
+    authority: CertificateAuthority,
+    directory: Path,
     role: Role,
     name: str,
     driver: str,
     hosts: Iterable[str],
     now: datetime.datetime,
     valid: frozenset[str] | None = None,
-) -> tuple[Identity, Granted | None]:
+) -> tuple[Identity, SignedCertificate | None]:
     """Return the driver's own identity of `role` in `folder`, signed anew at half of its life.
 
     If `valid` is given, a certificate whose digest is not in it is replaced too.
     The second value is what was granted, None when the stored certificate still serves.
     """
-    if (folder / "identity.json").exists():
-        identity = load_identity(folder)
+    if (directory / "identity.json").exists():
+        identity = load_identity(directory)
         listed = valid is None or certificate_digest(identity.certificate.read_bytes()) in valid
         current = identity.driver == driver and identity.role is role and listed
         if current and not identity.renewal_due(now.timestamp()):
             return identity, None
     key = generate_key()
-    granted = authority.grant(create_csr(key, name), role, name, hosts, now, LIFETIMES[role])
-    identity = Identity(folder, role, name, driver)
+    signed = authority.issue(create_csr(key, name), role, name, hosts, now, LIFETIMES[role])
+    identity = Identity(directory, role, name, driver)
     # The driver shows its CA after its own certificate, so that a joiner can compare it with the pin.
-    shown = granted.certificate + (authority.pem if role is Role.DRIVER else b"")
-    save_identity(identity, authority.pem, shown, key_pem(key))
-    return identity, granted
+    chain = signed.certificate + (authority.pem if role is Role.DRIVER else b"")
+    save_identity(identity, authority.pem, chain, key_pem(key))
+    return identity, signed

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from computemesh import config
-from computemesh.driver.auth.ca import Authority, Granted
-from computemesh.driver.auth.tokens import RateLimit, Token, fault_of, new_token, split
-from computemesh.driver.state.model import Books, Record
+from computemesh.driver.auth.ca import CertificateAuthority, SignedCertificate
+from computemesh.driver.auth.tokens import RateLimiter, Token, check_token, new_token, split_token
+from computemesh.driver.state.model import ClusterState, JournalRecord
 from computemesh.exceptions import AuthenticationError, Refused
 from computemesh.net.api_client import Versions, local_versions
 from computemesh.protocol.control import DelegateAnswer, DelegateRequest, plain, typed
@@ -24,7 +24,7 @@ from computemesh.versions import difference
 
 
 @dataclass(frozen=True, slots=True)
-class Application:
+class EnrollmentRequest:
     """What somebody who enrols says."""
 
     token: str
@@ -47,19 +47,21 @@ class Admission:
     name: str
 
 
-def read_application(data: Any) -> Application:
+def read_application(data: Any) -> EnrollmentRequest:
     """Read what came over the wire.
 
     Raises:
         Refused: it is not an application.
     """
     try:
-        return typed(data, Application)
+        return typed(data, EnrollmentRequest)
     except Exception as error:
         raise Refused(f"The enrolment could not be read: {error}", 400) from None
 
 
-def judge(application: Application, books: Books, ours: Versions, now: float, address: str, skew: float) -> Admission:
+def check_enrollment(
+    application: EnrollmentRequest, books: ClusterState, ours: Versions, now: float, address: str, skew: float
+) -> Admission:
     """Return the admission of `application`, which came from `address`.
 
     The token is judged first, so that a stranger learns nothing else.
@@ -67,9 +69,9 @@ def judge(application: Application, books: Books, ours: Versions, now: float, ad
     Raises:
         Refused: with the reason, and the HTTP status that goes with it.
     """
-    identifier, secret = split(application.token)
+    identifier, secret = split_token(application.token)
     token = books.tokens.get(identifier)
-    fault = fault_of(token, secret, now, address)
+    fault = check_token(token, secret, now, address)
     if fault or token is None:
         raise Refused(fault, 403)
     if application.roles and token.role not in application.roles:
@@ -91,7 +93,7 @@ def judge(application: Application, books: Books, ours: Versions, now: float, ad
             f"{name!r} is no usable name: {NAME_RULE} (--name NAME)",
             400,
         )
-    holder = books.holder_of(name, now)
+    holder = books.get_role(name, now)
     # A person may log in on several machines; a node's name is one machine's, and nobody else's.
     if holder is not None and Role.NODE in (holder, token.role):
         whose = "A node" if holder is Role.NODE else f"A {holder}"
@@ -104,26 +106,26 @@ def judge(application: Application, books: Books, ours: Versions, now: float, ad
 
 
 LOCAL_ADMIN = "admin"
-RESERVED = frozenset({"driver", "scheduler", LOCAL_ADMIN})
+RESERVED_NAMES = frozenset({"driver", "scheduler", LOCAL_ADMIN})
 """Names of the identities that the driver makes for itself."""
 
 
 @dataclass(frozen=True)
-class RightsSettings:
+class AuthConfig:
     """What certificates are made of."""
 
     name: str
     """The driver's own."""
     address: str
     """``host:port`` of the driver."""
-    authority: Authority
+    authority: CertificateAuthority
     certificate_lifetime: datetime.timedelta
     clock_skew: float
     """Seconds."""
     enrol_per_minute: int
 
 
-class Rights:
+class AuthService:
     """Certificates and tokens of one mesh.
 
     `record` writes into the journal; `renew_own` signs the driver's own certificates anew where due or denied; `wall`
@@ -132,17 +134,17 @@ class Rights:
 
     def __init__(
         self,
-        settings: RightsSettings,
-        books: Books,
-        record: Callable[..., Record],
-        renew_own: Callable[[datetime.datetime, frozenset[str]], list[tuple[Granted, Role, str]]],
+        settings: AuthConfig,
+        books: ClusterState,
+        record: Callable[..., JournalRecord],
+        renew_own: Callable[[datetime.datetime, frozenset[str]], list[tuple[SignedCertificate, Role, str]]],
         wall: Callable[[], float] = time.time,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._settings, self._books, self._record = settings, books, record
         self._renew_own = renew_own
         self._wall, self._clock = wall, clock
-        self._limit = RateLimit(settings.enrol_per_minute)
+        self._limit = RateLimiter(settings.enrol_per_minute)
         self._versions = local_versions()
 
     def enrol(self, data: Any, address: str) -> dict[str, str]:
@@ -163,16 +165,16 @@ class Rights:
             Refused: with the reason.
         """
         request = create_csr(generate_key(), "browser").decode()
-        asked = Application(token, request, self._wall(), self._versions, roles=(Role.USER, Role.ADMIN))
+        asked = EnrollmentRequest(token, request, self._wall(), self._versions, roles=(Role.USER, Role.ADMIN))
         admission, granted = self._admit(lambda: asked, address)
         return Peer(admission.role, admission.name, granted.serial, granted.digest), granted.expires - self._wall()
 
-    def _admit(self, read: Callable[[], Application], address: str) -> tuple[Admission, Granted]:
-        if not self._limit.allows(address, self._clock()):
+    def _admit(self, read: Callable[[], EnrollmentRequest], address: str) -> tuple[Admission, SignedCertificate]:
+        if not self._limit.acquire(address, self._clock()):
             raise Refused("Too many enrolments from this address: wait a minute", 429)
         application = read()
         try:
-            admission = judge(
+            admission = check_enrollment(
                 application, self._books, self._versions, self._wall(), address, self._settings.clock_skew
             )
         except Refused as refusal:
@@ -208,9 +210,9 @@ class Rights:
 
     def delegate(self, asked: DelegateRequest) -> DelegateAnswer:
         """Sign a certificate of a user for a task of theirs; the scheduler vouches for whose task it is."""
-        if self._books.holder_of(asked.user, self._wall()) not in (Role.USER, Role.ADMIN):
+        if self._books.get_role(asked.user, self._wall()) not in (Role.USER, Role.ADMIN):
             return DelegateAnswer(error=f"{asked.user} is not in this mesh any more")
-        if self._books.holder_of(asked.node, self._wall()) is not Role.NODE:
+        if self._books.get_role(asked.node, self._wall()) is not Role.NODE:
             return DelegateAnswer(error=f"The node {asked.node} is not in this mesh any more")
         lifetime = datetime.timedelta(seconds=config.seconds("driver.delegation-lifetime"))
         try:
@@ -223,17 +225,17 @@ class Rights:
 
     def _sign(
         self, request: str, role: Role, name: str, address: str, lifetime: datetime.timedelta | None = None
-    ) -> Granted:
+    ) -> SignedCertificate:
         now = datetime.datetime.fromtimestamp(self._wall(), datetime.UTC)
         addresses = [address] if address else []
         try:
-            return self._settings.authority.grant(
+            return self._settings.authority.issue(
                 request.encode(), role, name, addresses, now, lifetime or self._settings.certificate_lifetime
             )
         except AuthenticationError as error:
             raise Refused(str(error), 400) from None
 
-    def _issued(self, granted: Granted, role: Role, name: str, text: str, delegated_to: str = "") -> None:
+    def _issued(self, granted: SignedCertificate, role: Role, name: str, text: str, delegated_to: str = "") -> None:
         self._record(
             "certificate-issued",
             text,
@@ -242,7 +244,7 @@ class Rights:
             delegated_to=delegated_to, digest=granted.digest,
         )  # fmt: skip
 
-    def took_over(self, granted: Iterable[tuple[Granted, Role, str]]) -> None:
+    def took_over(self, granted: Iterable[tuple[SignedCertificate, Role, str]]) -> None:
         """Note certificates that the driver signed for itself and its administrator."""
         for one, role, name in granted:
             self._issued(one, role, name, f"Certificate for {role} {name}, from this machine")
@@ -258,7 +260,7 @@ class Rights:
         """Make a token; the secret is in the answer and nowhere else."""
         if name and not NAME_PATTERN.fullmatch(name):
             raise Refused(f"{name!r} is no usable name: {NAME_RULE}", 400)
-        if name in RESERVED:
+        if name in RESERVED_NAMES:
             raise Refused(f"The name {name!r} is the driver's own: choose another", 409)
         if role is not Role.NODE and not name:
             name = f"{role}-{secrets.token_hex(3)}"
@@ -277,14 +279,14 @@ class Rights:
             raise Refused(f"No token {identifier!r} is known: `mesh token list` shows them", 404)
         self._record("token-revoked", f"Token {identifier} was revoked", identifier=identifier)
 
-    def deny(self, name: str, by: str) -> tuple[int, ...]:
+    def revoke(self, name: str, by: str) -> tuple[int, ...]:
         """Revoke all certificates and unused tokens of `name`, and return the certificates' serial numbers.
 
         Raises:
             Refused: there is no valid certificate, unused token or node of that name.
         """
-        serials = self._books.serials_of(name)
-        tokens = self._books.tokens_of(name)
+        serials = self._books.get_serials(name)
+        tokens = self._books.get_unused_tokens(name)
         if name == self._settings.name or not (serials or tokens or name in self._books.nodes):
             raise Refused(f"Nobody named {name!r} holds a certificate that counts: see `mesh nodes`", 404)
         for identifier in tokens:
@@ -293,13 +295,13 @@ class Rights:
         self.renew_own()
         return serials
 
-    def trusted(self, peer: Peer | None) -> Peer:
+    def authenticate(self, peer: Peer | None) -> Peer:
         """Return `peer` if its certificate counts.
 
         Raises:
             AuthenticationError: it has none, the driver did not issue it, or it was revoked or has expired.
         """
-        peer = self.not_revoked(peer)
+        peer = self.check_not_revoked(peer)
         issued = self._books.certificates.get(peer.serial)
         if issued is None or not issued.digest or issued.digest != peer.digest:
             raise _unlisted(peer)
@@ -310,7 +312,7 @@ class Rights:
             )
         return peer
 
-    def not_revoked(self, peer: Peer | None) -> Peer:
+    def check_not_revoked(self, peer: Peer | None) -> Peer:
         """Return `peer` if it may keep a connection that passed `trusted` earlier.
 
         A connection can outlive its certificate. It stays open while the same name has a renewed certificate.
@@ -322,11 +324,11 @@ class Rights:
         """
         if peer is None:
             raise AuthenticationError("This needs a certificate of the mesh: join or log in first")
-        if peer.serial in self._books.denied:
+        if peer.serial in self._books.revoked_serials:
             raise AuthenticationError(
                 f"The certificate of {peer.name} was revoked: ask your administrator for a new token"
             )
-        if peer.serial not in self._books.certificates and self._books.holder_of(peer.name, self._wall()) is None:
+        if peer.serial not in self._books.certificates and self._books.get_role(peer.name, self._wall()) is None:
             raise _unlisted(peer)
         return peer
 

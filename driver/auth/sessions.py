@@ -11,19 +11,19 @@ from dataclasses import dataclass
 from computemesh.exceptions import AuthenticationError
 from computemesh.security.certificates import Peer
 
-SECRET_SECONDS = 600.0
-SESSION_SECONDS = 12 * 3600.0
+LOGIN_SECRET_LIFETIME = 600.0
+SESSION_LIFETIME = 12 * 3600.0
 
 
 @dataclass(frozen=True, slots=True)
-class Pass:
+class Session:
     """Whom a secret or a cookie stands for, and until when: seconds since the epoch."""
 
     peer: Peer
-    until: float
+    expires: float
 
 
-class SignedIn:
+class SessionStore:
     """People by their browsers' cookies, of which hashes are kept alone.
 
     `trusted` returns a peer that still counts, or raises why not; it is asked each time. `how` says how to sign in,
@@ -33,53 +33,53 @@ class SignedIn:
 
     def __init__(
         self,
-        trusted: Callable[[Peer], Peer],
-        how: str,
-        lasts: float = SESSION_SECONDS,
+        verify_peer: Callable[[Peer], Peer],
+        login_hint: str,
+        lifetime: float = SESSION_LIFETIME,
         clock: Callable[[], float] = time.time,
-        passes: Callable[[], Mapping[str, Pass]] | None = None,
-        keep: Callable[[str, Pass], None] | None = None,
+        load: Callable[[], Mapping[str, Session]] | None = None,
+        save: Callable[[str, Session], None] | None = None,
     ) -> None:
-        self._trusted, self._how, self._clock = trusted, how, clock
-        self.lasts = lasts
-        self._secrets: dict[str, Pass] = {}
-        own: dict[str, Pass] = {}
-        self._passes, self._keep = passes or (lambda: own), keep or own.__setitem__
+        self._verify_peer, self._login_hint, self._clock = verify_peer, login_hint, clock
+        self.lifetime = lifetime
+        self._secrets: dict[str, Session] = {}
+        sessions: dict[str, Session] = {}
+        self._load, self._save = load or (lambda: sessions), save or sessions.__setitem__
 
-    def invite(self, peer: Peer) -> str:
+    def create_login_secret(self, peer: Peer) -> str:
         """Return a secret that signs a browser in as `peer`, once and within `SECRET_SECONDS`."""
         now = self._clock()
-        self._secrets = {digest: each for digest, each in self._secrets.items() if each.until > now}
+        self._secrets = {digest: session for digest, session in self._secrets.items() if session.expires > now}
         secret = secrets.token_urlsafe(32)
-        self._secrets[_hash(secret)] = Pass(peer, now + SECRET_SECONDS)
+        self._secrets[_hash(secret)] = Session(peer, now + LOGIN_SECRET_LIFETIME)
         return secret
 
-    def enter(self, secret: str) -> str:
+    def redeem(self, secret: str) -> str:
         """Trade a secret for a cookie's value, which counts for `lasts` seconds.
 
         Raises:
             AuthenticationError: it does not count, or no longer.
         """
-        return self.admit(self._counts(self._secrets.pop(_hash(secret), None)), self.lasts)
+        return self.create_session(self._validate(self._secrets.pop(_hash(secret), None)), self.lifetime)
 
-    def admit(self, peer: Peer, seconds: float) -> str:
+    def create_session(self, peer: Peer, lifetime: float) -> str:
         """Return a cookie's value that stands for `peer`, for so long."""
         cookie = secrets.token_urlsafe(32)
-        self._keep(_hash(cookie), Pass(peer, self._clock() + seconds))
+        self._save(_hash(cookie), Session(peer, self._clock() + lifetime))
         return cookie
 
-    def who(self, cookie: str) -> Peer:
+    def authenticate(self, cookie: str) -> Peer:
         """Return who is signed in with a cookie.
 
         Raises:
             AuthenticationError: nobody, or somebody who no longer counts.
         """
-        return self._counts(self._passes().get(_hash(cookie)))
+        return self._validate(self._load().get(_hash(cookie)))
 
-    def _counts(self, found: Pass | None) -> Peer:
-        if found is None or found.until <= self._clock():
-            raise AuthenticationError(f"You are not signed in here: {self._how}")
-        return self._trusted(found.peer)
+    def _validate(self, session: Session | None) -> Peer:
+        if session is None or session.expires <= self._clock():
+            raise AuthenticationError(f"You are not signed in here: {self._login_hint}")
+        return self._verify_peer(session.peer)
 
 
 def _hash(value: str) -> str:

@@ -37,58 +37,58 @@ def new_token(
 ) -> tuple[Token, str]:
     """Return what to remember and what to give away (``ID.SECRET``)."""
     identifier, secret = secrets.token_hex(3), secrets.token_urlsafe(24)
-    token = Token(identifier, digest_of(secret), role, expires, uses, name, tuple(networks), tuple(pools))
+    token = Token(identifier, hash_secret(secret), role, expires, uses, name, tuple(networks), tuple(pools))
     return token, f"{identifier}.{secret}"
 
 
-def digest_of(secret: str) -> str:
+def hash_secret(secret: str) -> str:
     """Return the hash that is stored of a secret."""
     return hashlib.sha256(secret.encode()).hexdigest()
 
 
-def split(presented: str) -> tuple[str, str]:
+def split_token(token: str) -> tuple[str, str]:
     """Return identifier and secret of a presented token."""
-    identifier, _, secret = presented.strip().partition(".")
+    identifier, _, secret = token.strip().partition(".")
     return identifier, secret
 
 
-def fault_of(token: Token | None, secret: str, now: float, address: str) -> str:
+def check_token(token: Token | None, secret: str, now: float, address: str) -> str:
     """Return why a token may not be redeemed, in words for the person who presents it; empty when it may.
 
     Of a token whose secret is wrong nothing is said, so that guessing learns nothing.
     """
-    if token is None or not hmac.compare_digest(digest_of(secret), token.digest):
+    if token is None or not hmac.compare_digest(hash_secret(secret), token.digest):
         return "This token is not known: copy the whole of it, or ask for a new one"
     if token.uses < 1:
         return f"Token {token.identifier} was used already: ask for a new one"
     if token.expires <= now:
         return f"Token {token.identifier} has expired: ask for a new one"
-    if token.networks and not _inside(address, token.networks):
+    if token.networks and not _in_networks(address, token.networks):
         return f"Token {token.identifier} may not be used from {address}: it is for {', '.join(token.networks)}"
     return ""
 
 
-def _inside(address: str, networks: Iterable[str]) -> bool:
-    place = ipaddress.ip_address(address.partition("%")[0])
-    if isinstance(place, ipaddress.IPv6Address) and place.ipv4_mapped:
-        place = place.ipv4_mapped
-    return any(place in ipaddress.ip_network(network, strict=False) for network in networks)
+def _in_networks(address: str, networks: Iterable[str]) -> bool:
+    ip = ipaddress.ip_address(address.partition("%")[0])
+    if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped:
+        ip = ip.ipv4_mapped
+    return any(ip in ipaddress.ip_network(network, strict=False) for network in networks)
 
 
-class RateLimit:
+class RateLimiter:
     """A bucket a caller: at most `per_minute` tries, all at once or spread."""
 
     def __init__(self, per_minute: int) -> None:
-        self._most = float(per_minute)
-        self._left: dict[str, tuple[float, float]] = {}
+        self._capacity = float(per_minute)
+        self._buckets: dict[str, tuple[float, float]] = {}
 
-    def allows(self, caller: str, now: float) -> bool:
+    def acquire(self, caller: str, now: float) -> bool:
         """Count one try of `caller` at `now` (monotonic seconds) and return whether it may go on."""
-        left, since = self._left.get(caller, (self._most, now))
-        left = min(self._most, left + (now - since) * self._most / 60)
-        allowed = left >= 1
-        self._left[caller] = (left - 1 if allowed else left, now)
-        if len(self._left) > 10_000:
+        remaining, updated = self._buckets.get(caller, (self._capacity, now))
+        remaining = min(self._capacity, remaining + (now - updated) * self._capacity / 60)
+        allowed = remaining >= 1
+        self._buckets[caller] = (remaining - 1 if allowed else remaining, now)
+        if len(self._buckets) > 10_000:
             # A full bucket says nothing: forgetting it changes no answer and bounds the memory.
-            self._left = {key: (rest, at) for key, (rest, at) in self._left.items() if now - at < 60}
+            self._buckets = {key: (rest, at) for key, (rest, at) in self._buckets.items() if now - at < 60}
         return allowed

@@ -189,27 +189,27 @@ def up(
             "The driver does not run on Windows. Run `mesh up` on Linux, then `mesh join` or `mesh login` here."
         )
     from computemesh import config
-    from computemesh.driver.app import Place, in_tailscale, kept_place, run
+    from computemesh.driver.app import ListenConfig, load_listen_config, run, use_tailscale
     from computemesh.driver.dashboard.handlers import page_asked
     from computemesh.security.credentials import home_directory
 
     folder = home_directory(home)
-    usual = kept_place(folder) or Place(
+    usual = load_listen_config(folder) or ListenConfig(
         folder,
         config.value("driver.host"),
         int(config.number("driver.port")),
         int(config.number("driver.scheduler-port")),
     )
-    place = Place(
+    place = ListenConfig(
         folder,
         usual.host if host is None else host,
         usual.port if port is None else port,
         usual.scheduler_port if scheduler_port is None else scheduler_port,
         usual.name if host is None else "",
-        page_asked(ui_cert, ui_key, ui_port, usual.page),
+        page_asked(ui_cert, ui_key, ui_port, usual.dashboard),
     )
     if tailscale:
-        place = in_tailscale(place)
+        place = use_tailscale(place)
     run(place, lambda driver: _print_welcome(driver, place.home))
 
 
@@ -223,12 +223,12 @@ def recover(names: tuple[str, ...], yes: bool, home: Path | None) -> None:
     Run it on the driver's machine while the driver is stopped. It lists the nodes and users that keep their access,
     and asks for confirmation. All others need a new token.
     """
-    from computemesh.driver.app import only_driver
+    from computemesh.driver.app import lock_home
     from computemesh.driver.state.recovery import apply_recovery, plan_recovery
     from computemesh.security.credentials import home_directory
 
     folder = home_directory(home)
-    with only_driver(folder):
+    with lock_home(folder):
         plan = plan_recovery(folder, names)
         click.echo(plan.describe())
         if not yes:

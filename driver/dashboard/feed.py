@@ -12,11 +12,11 @@ from itertools import groupby, zip_longest
 from typing import Any
 
 from computemesh.dashboard.broadcast import Broadcaster, Subscriber
-from computemesh.driver.accounting.savings import DAY_SECONDS, by_day_and, summary
+from computemesh.driver.accounting.savings import DAY_SECONDS, by_day_and, summarize
 from computemesh.driver.core import Driver
 from computemesh.driver.nodes.history import History, Past
-from computemesh.driver.nodes.processes import others, with_use
-from computemesh.driver.state.model import Record
+from computemesh.driver.nodes.processes import others, with_resource_usage
+from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, Refused
 from computemesh.models.node import Health, Node
 from computemesh.placement.filters import Limits, closed_gates
@@ -274,7 +274,7 @@ class Topics:
                 return await ask("stages")
             case "running":
                 found = await ask("working")
-                return {**found, "tasks": with_use(found["tasks"], self._driver.processes.on)}
+                return {**found, "tasks": with_resource_usage(found["tasks"], self._driver.processes.watch)}
             case "failures":
                 return {"failures": (await ask("failures", str(FAILURES)))["failures"][::-1]}
             case "savings":
@@ -289,14 +289,14 @@ class Topics:
 
     async def _node(self, name: str) -> dict[str, Any]:
         driver = self._driver
-        about, history = driver.about(name), driver.registry.live(name).history
-        processes, tasks, lost = driver.processes.on(name), [], []
+        about, history = driver.about(name), driver.registry.runtime(name).history
+        processes, tasks, lost = driver.processes.watch(name), [], []
         with contextlib.suppress(Refused):  # a scheduler that is away hides nothing of the machine
             tasks = (await driver.child.ask("working", node=name))["tasks"]
             lost = (await driver.child.ask("failures", str(FAILURES)))["failures"]
         return {
             **about_node(about, history, driver.events(EVENTS, name), lost),
-            "tasks": with_use(tasks, driver.processes.on),
+            "tasks": with_resource_usage(tasks, driver.processes.watch),
             "processes": others(processes, tasks),
         }
 
@@ -322,14 +322,14 @@ class Topics:
 
     def _sum(self, since: float) -> dict[str, Any]:
         rows, prices = self._driver.ledger.rows(since, "day"), self._driver.prices
-        sums = {f"by_{kind}": summary(rows, kind, prices) for kind in ("day", "pool", "site")}
+        sums = {f"by_{kind}": summarize(rows, kind, prices) for kind in ("day", "pool", "site")}
         days = [line["day"] for line in sums["by_day"]["rows"]]
         over_time = {kind: by_day_and(rows, kind, prices, days) for kind in ("pool", "site")}
         return {"days": DAYS, **sums, "over_time": over_time}
 
 
 def about_node(
-    node: Mapping[str, Any], history: History, events: Iterable[Record], lost: Iterable[Mapping[str, Any]]
+    node: Mapping[str, Any], history: History, events: Iterable[JournalRecord], lost: Iterable[Mapping[str, Any]]
 ) -> dict[str, Any]:
     """Return of a described node what everybody's page of it shows: no addresses but its host's name, no libraries."""
     facts, newest = node["facts"], history.newest

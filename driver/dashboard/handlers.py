@@ -19,7 +19,7 @@ from computemesh.dashboard.bokeh_proxy import PLOT_PAGE_ROUTE, PLOT_SOCKET_ROUTE
 from computemesh.driver.api.dashboard import SCREENS
 from computemesh.driver.api.rest import PEOPLE, Handler
 from computemesh.driver.api.websockets import PING_SECONDS, FeedSocket, PeerSocket
-from computemesh.driver.auth.sessions import Pass, SignedIn
+from computemesh.driver.auth.sessions import Session, SessionStore
 from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.feed import Feed
 from computemesh.driver.dashboard.page import browser_peer, page_routes
@@ -76,7 +76,7 @@ class Glance(Handler):
             for node in self.driver.nodes()
             if node.health is Health.ALIVE and node.harvest is Harvest.LENDING and node.worker
         ]
-        self.answer({"available": len(lent), **await self.driver.child.ask("running-for", user=self.peer.name)})
+        self.write_json({"available": len(lent), **await self.driver.child.ask("running-for", user=self.peer.name)})
 
 
 class PlotPage(Handler):
@@ -86,7 +86,7 @@ class PlotPage(Handler):
         """Return a plot's page or one of its files; without a path, the plots' names."""
         if not path:
             names = (await self.driver.child.ask("plots", timeout=DRAWING_SECONDS))["plots"]
-            self.answer({"plots": [name for name in names if name != ERRORS or self.peer.role is Role.ADMIN]})
+            self.write_json({"plots": [name for name in names if name != ERRORS or self.peer.role is Role.ADMIN]})
             return
         check_plot(path, self.peer)
         found = await (await drawn(self.driver)).fetch(path)
@@ -152,7 +152,7 @@ PORT = 8443
 
 
 @dataclass(frozen=True, slots=True)
-class PublicPage:
+class DashboardEndpoint:
     """Files in PEM, and where to listen. A certificate that is renewed there is used without a restart."""
 
     certificate: Path
@@ -180,8 +180,8 @@ class PublicPage:
 
 
 def page_asked(
-    certificate: str | None, key: Path | None, port: int | None, usual: PublicPage | None
-) -> PublicPage | None:
+    certificate: str | None, key: Path | None, port: int | None, usual: DashboardEndpoint | None
+) -> DashboardEndpoint | None:
     """Return what the options of `mesh up` make of what it was the last time; ``none`` as certificate ends it.
 
     Raises:
@@ -192,7 +192,7 @@ def page_asked(
     if (certificate is None) != (key is None):
         raise ConfigurationError("A certificate for the page needs its key: give both --ui-cert and --ui-key")
     if certificate is not None and key is not None:
-        page = PublicPage(Path(certificate).absolute(), key.absolute(), port or PORT)
+        page = DashboardEndpoint(Path(certificate).absolute(), key.absolute(), port or PORT)
     elif usual is None:
         if port is not None:
             raise ConfigurationError(
@@ -200,12 +200,12 @@ def page_asked(
             )
         return None
     else:
-        page = PublicPage(usual.certificate, usual.key, port or usual.port)
+        page = DashboardEndpoint(usual.certificate, usual.key, port or usual.port)
     page.context()
     return page
 
 
-def page_server(page: PublicPage, routes: Iterable[Any]) -> httpserver.HTTPServer:
+def create_dashboard_server(page: DashboardEndpoint, routes: Iterable[Any]) -> httpserver.HTTPServer:
     """Return a server of the page alone, out of the driver's `routes` for browsers."""
     own = [route for route in routes if route[0].startswith("/ui")]
     home = (r"/.*", web.RedirectHandler, {"url": "/ui/", "permanent": False})
@@ -225,26 +225,26 @@ def still_trusted(driver: Driver, peer: Peer) -> Peer:
     issued = driver.books.certificates.get(peer.serial)
     if issued is None or issued.expires <= time.time():
         raise AuthenticationError(f"The certificate with which you signed in has expired: {HOW}")
-    return driver.rights.trusted(peer)
+    return driver.rights.authenticate(peer)
 
 
 class Invitation(Handler):
     """For people with a certificate who want to use a browser."""
 
-    def initialize(self, driver: Driver, signed_in: SignedIn, page: PublicPage | None) -> None:  # type: ignore[override]
+    def initialize(self, driver: Driver, signed_in: SessionStore, page: DashboardEndpoint | None) -> None:  # type: ignore[override]
         """Keep all three; called by tornado."""
         super().initialize(driver)
         self._signed_in, self._page = signed_in, page
 
     def get(self) -> None:
         """Return the dashboard's URL, without a secret."""
-        self.answer({"address": self._url()})
+        self.write_json({"address": self._url()})
 
     def post(self) -> None:
         """Return an address that signs a browser in as them, once."""
-        secret = self._signed_in.invite(self.peer)
+        secret = self._signed_in.create_login_secret(self.peer)
         self.driver.record("login-link-created", f"{self.peer.name} asked for an address that signs a browser in")
-        self.answer({"address": f"{self._url()}#{secret}"})
+        self.write_json({"address": f"{self._url()}#{secret}"})
 
     def _url(self) -> str:
         address = self.driver.settings.rights.address
@@ -256,7 +256,7 @@ class Invitation(Handler):
 class ByBrowser(Handler):
     """Takes the browser's session for the certificate."""
 
-    def initialize(self, driver: Driver, signed_in: SignedIn) -> None:  # type: ignore[override]
+    def initialize(self, driver: Driver, signed_in: SessionStore) -> None:  # type: ignore[override]
         """Keep both; called by tornado."""
         super().initialize(driver)
         self._signed_in = signed_in
@@ -274,7 +274,7 @@ def by_browser(handler: type[Handler]) -> type[Handler]:
 class SignedInSocket(PeerSocket):
     """Takes the browser's session for the certificate, for as long as it lasts."""
 
-    _signed_in: SignedIn
+    _signed_in: SessionStore
 
     def caller(self) -> Peer:
         """Return who is signed in."""
@@ -295,7 +295,7 @@ class SignedInSocket(PeerSocket):
 class BrowserFeed(SignedInSocket, FeedSocket):
     """Tells a browser of the mesh."""
 
-    def initialize(self, driver: Driver, feed: Feed, signed_in: SignedIn) -> None:  # type: ignore[override]
+    def initialize(self, driver: Driver, feed: Feed, signed_in: SessionStore) -> None:  # type: ignore[override]
         """Keep all three; called by tornado."""
         FeedSocket.initialize(self, driver, feed)
         self._signed_in = signed_in
@@ -304,20 +304,22 @@ class BrowserFeed(SignedInSocket, FeedSocket):
 class BrowserPlot(SignedInSocket, PlotPeer):
     """What changes in one of Dask's plots."""
 
-    def initialize(self, driver: Driver, signed_in: SignedIn) -> None:  # type: ignore[override]
+    def initialize(self, driver: Driver, signed_in: SessionStore) -> None:  # type: ignore[override]
         """Keep both; called by tornado."""
         PeerSocket.initialize(self, driver)
         self._signed_in = signed_in
 
 
-def browser_routes(driver: Driver, feed: Feed, page: PublicPage | None = None) -> list[Any]:
+def browser_routes(driver: Driver, feed: Feed, page: DashboardEndpoint | None = None) -> list[Any]:
     """Return them, and the same for people with certificates; `page` is where browsers are sent."""
 
-    def keep(digest: str, made: Pass) -> None:
+    def keep(digest: str, made: Session) -> None:
         text = f"{made.peer.name} signed in with a browser"
         driver.record("session-created", text, digest=digest, session=plain(made))
 
-    signed_in = SignedIn(lambda peer: still_trusted(driver, peer), HOW, passes=lambda: driver.books.browsers, keep=keep)
+    signed_in = SessionStore(
+        lambda peer: still_trusted(driver, peer), HOW, load=lambda: driver.books.sessions, save=keep
+    )
     known = {"driver": driver, "signed_in": signed_in}
     return [
         (r"/v1/browser", Invitation, {**known, "page": page}),

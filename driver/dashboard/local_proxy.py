@@ -22,7 +22,7 @@ from computemesh.dashboard.bokeh_proxy import (
 from computemesh.dashboard.broadcast import DashboardSocket
 from computemesh.dashboard.feed_client import FeedClient
 from computemesh.driver.api.base import JsonHandler
-from computemesh.driver.auth.sessions import SignedIn
+from computemesh.driver.auth.sessions import SessionStore
 from computemesh.driver.dashboard.page import browser_peer, page_routes
 from computemesh.exceptions import ConfigurationError, Refused
 from computemesh.net.api_client import DriverClient
@@ -44,7 +44,7 @@ HOW = "open the address that `mesh ui` printed, or start it again"
 class RelayedFeed(DashboardSocket, JsonHandler):
     """Tells a browser of the mesh."""
 
-    def initialize(self, upstream: FeedClient, signed_in: SignedIn) -> None:  # type: ignore[override]
+    def initialize(self, upstream: FeedClient, signed_in: SessionStore) -> None:  # type: ignore[override]
         """Keep both; called by tornado."""
         super().initialize(upstream)
         self._signed_in = signed_in
@@ -57,7 +57,7 @@ class RelayedFeed(DashboardSocket, JsonHandler):
 class RelayedOrder(JsonHandler):
     """Passes one order or question on to the driver, which decides whether they may."""
 
-    def initialize(self, home: Path, signed_in: SignedIn) -> None:
+    def initialize(self, home: Path, signed_in: SessionStore) -> None:
         """Keep both; called by tornado."""
         self._home, self._signed_in = home, signed_in
 
@@ -65,14 +65,14 @@ class RelayedOrder(JsonHandler):
         """Answer what the driver answers."""
         browser_peer(self.request, self._signed_in)
         client = DriverClient(find_identity(self._home), timeout=PATIENCE_SECONDS)
-        path, body = self.request.path.removeprefix("/ui"), self.body()
-        self.answer(await in_a_thread(lambda: client.post(path, body)))
+        path, body = self.request.path.removeprefix("/ui"), self.json_body()
+        self.write_json(await in_a_thread(lambda: client.post(path, body)))
 
 
 class RelayedPlotPage(JsonHandler):
     """Passes on Dask's plots, as the driver gives them."""
 
-    def initialize(self, home: Path, signed_in: SignedIn) -> None:
+    def initialize(self, home: Path, signed_in: SessionStore) -> None:
         """Keep both; called by tornado."""
         self._home, self._signed_in = home, signed_in
 
@@ -85,7 +85,7 @@ class RelayedPlotPage(JsonHandler):
 class RelayedPlot(PlotSocket, JsonHandler):
     """Passes on what changes in a plot."""
 
-    def initialize(self, home: Path, signed_in: SignedIn) -> None:
+    def initialize(self, home: Path, signed_in: SessionStore) -> None:
         """Keep both; called by tornado."""
         self._home, self._signed_in = home, signed_in
 
@@ -106,7 +106,7 @@ class Elsewhere(JsonHandler):
         raise Refused(f"Nothing is served here: {HOW}", 403)
 
 
-def application(home: Path, upstream: FeedClient, signed_in: SignedIn) -> web.Application:
+def application(home: Path, upstream: FeedClient, signed_in: SessionStore) -> web.Application:
     """Return what answers browsers."""
     served = web.Application(default_handler_class=Elsewhere, log_function=lambda _: None)
     order = (
@@ -142,11 +142,11 @@ async def serve_page(home: Path, port: int | None, ready: Callable[[Identity, st
                 f"Port {port} cannot be used ({error.strerror}): give another with --port"
             ) from None
         sockets = netutil.bind_sockets(0, HOST)
-    signed_in = SignedIn(lambda peer: peer, HOW, LASTS)
+    signed_in = SessionStore(lambda peer: peer, HOW, LASTS)
     upstream = FeedClient(lambda: find_identity(home))
     server = httpserver.HTTPServer(application(home, upstream, signed_in))
     server.add_sockets(sockets)
-    secret = signed_in.invite(Peer(identity.role, identity.name, 0))
+    secret = signed_in.create_login_secret(Peer(identity.role, identity.name, 0))
     ready(identity, f"http://{HOST}:{sockets[0].getsockname()[1]}/ui/#{secret}")
     try:
         await asyncio.Event().wait()

@@ -15,7 +15,7 @@ from typing import Any
 from tornado import web
 
 from computemesh.driver.api.base import JsonHandler
-from computemesh.driver.auth.sessions import SignedIn
+from computemesh.driver.auth.sessions import SessionStore
 from computemesh.exceptions import AuthenticationError, Refused
 from computemesh.protocol.dashboard import allowed_actions
 from computemesh.security.certificates import Peer
@@ -46,7 +46,7 @@ def page_files() -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in (Path(__file__).parents[1] / "page").iterdir()}
 
 
-def browser_peer(request: Any, signed_in: SignedIn) -> Peer:
+def browser_peer(request: Any, signed_in: SessionStore) -> Peer:
     """Return who sent a request from this server's own page.
 
     Raises:
@@ -55,7 +55,7 @@ def browser_peer(request: Any, signed_in: SignedIn) -> Peer:
     """
     refuse_other_pages(request)
     cookie = request.cookies.get(cookie_name(request))
-    return signed_in.who(cookie.value if cookie else "")
+    return signed_in.authenticate(cookie.value if cookie else "")
 
 
 def refuse_other_pages(request: Any) -> None:
@@ -91,10 +91,10 @@ class PageFile(JsonHandler):
         self.finish(found)
 
 
-class Session(JsonHandler):
+class SessionHandler(JsonHandler):
     """A browser's session."""
 
-    def initialize(self, signed_in: SignedIn, by_token: ByToken | None) -> None:
+    def initialize(self, signed_in: SessionStore, by_token: ByToken | None) -> None:
         """Keep both; called by tornado."""
         self._signed_in, self._by_token = signed_in, by_token
 
@@ -103,20 +103,20 @@ class Session(JsonHandler):
         try:
             peer = browser_peer(self.request, self._signed_in)
         except AuthenticationError as error:
-            self.answer({"error": str(error), "accepts_tokens": self._by_token is not None}, 401)
+            self.write_json({"error": str(error), "accepts_tokens": self._by_token is not None}, 401)
             return
-        self.answer({"name": peer.name, "actions": allowed_actions(peer.role)})
+        self.write_json({"name": peer.name, "actions": allowed_actions(peer.role)})
 
     def post(self) -> None:
         """Trade the secret of an address, or a token, for a cookie."""
         refuse_other_pages(self.request)
-        asked = self.body()
+        asked = self.json_body()
         secret, token = (str(asked.get(word, "")) if isinstance(asked, dict) else "" for word in ("secret", "token"))
         if token and self._by_token is not None:
             peer, seconds = self._by_token(token, self.request.remote_ip or "")
-            cookie = self._signed_in.admit(peer, seconds)
+            cookie = self._signed_in.create_session(peer, seconds)
         else:
-            cookie, seconds = self._signed_in.enter(secret), self._signed_in.lasts
+            cookie, seconds = self._signed_in.redeem(secret), self._signed_in.lifetime
         self.set_cookie(
             cookie_name(self.request),
             cookie,
@@ -126,13 +126,13 @@ class Session(JsonHandler):
             samesite="Strict",
             secure=self.request.protocol == "https",
         )
-        self.answer({})
+        self.write_json({})
 
 
-def page_routes(signed_in: SignedIn, by_token: ByToken | None = None) -> list[Any]:
+def page_routes(signed_in: SessionStore, by_token: ByToken | None = None) -> list[Any]:
     """Return the routes of the page itself; those of its feed and orders come before them."""
     return [
         (r"/ui", web.RedirectHandler, {"url": "/ui/", "permanent": False}),
-        (r"/ui/session", Session, {"signed_in": signed_in, "by_token": by_token}),
+        (r"/ui/session", SessionHandler, {"signed_in": signed_in, "by_token": by_token}),
         (r"/ui/([\w.-]*)", PageFile),
     ]

@@ -25,7 +25,7 @@ from urllib.parse import urlparse
 from urllib.request import url2pathname
 
 from computemesh import __version__
-from computemesh.driver.auth.tokens import RateLimit
+from computemesh.driver.auth.tokens import RateLimiter
 from computemesh.exceptions import ComputeMeshError, ConfigurationError, Refused
 from computemesh.net.api_client import local_versions
 from computemesh.security.credentials import Identity
@@ -147,7 +147,7 @@ SCRIPT = Path(__file__).with_name("install.sh")
 HOST = re.compile(r"[A-Za-z0-9.-]+(:\d+)?|\[[0-9A-Fa-f:.]+\](:\d+)?")
 
 
-class Offer:
+class InstallerService:
     """The driver's version for others; the wheel is made when it is first asked for.
 
     `pin` is the mesh's CA, `per_minute` how much one address may fetch.
@@ -155,7 +155,7 @@ class Offer:
 
     def __init__(self, identity: Identity, pin: str, per_minute: int, make: Callable[[], Wheel] = own_wheel) -> None:
         self._identity, self._pin, self._make = identity, pin, make
-        self._limit = RateLimit(per_minute)
+        self._limit = RateLimiter(per_minute)
         self._making = asyncio.Lock()
         self._wheel: Wheel | None = None
 
@@ -211,13 +211,13 @@ class Offer:
             raise Refused(f"There is no {name} here: this driver is version {__version__}", 404)
         return (await self.wheel()).data
 
-    def admit(self, address: str, now: float) -> None:
+    def check_rate_limit(self, address: str, now: float) -> None:
         """Count one fetch.
 
         Raises:
             Refused: there were too many.
         """
-        if not self._limit.allows(address, now):
+        if not self._limit.acquire(address, now):
             raise Refused("Too many downloads from this address: wait a minute", 429)
 
 

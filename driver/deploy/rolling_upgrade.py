@@ -15,7 +15,7 @@ from typing import Any
 
 from computemesh import __version__
 from computemesh.driver.core import Driver
-from computemesh.driver.state.model import Record
+from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, Refused
 from computemesh.models.node import Harvest
 from computemesh.net.api_client import local_versions
@@ -40,7 +40,7 @@ class Outcome(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
+class UpgradeTimeouts:
     """How many seconds each step of a node may take."""
 
     install: float = 1800.0
@@ -52,14 +52,14 @@ class Patience:
     """How often it is looked whether a node serves again."""
 
 
-class Upgrades:
+class UpgradeService:
     """Upgrades the mesh, one roll at a time."""
 
-    def __init__(self, driver: Driver, patience: Patience = Patience()) -> None:
+    def __init__(self, driver: Driver, patience: UpgradeTimeouts = UpgradeTimeouts()) -> None:
         self._driver, self._patience = driver, patience
         self._rolling: asyncio.Task[None] | None = None
 
-    def begin(self, named: Iterable[str], at_once: int) -> dict[str, Any]:
+    def start(self, named: Iterable[str], at_once: int) -> dict[str, Any]:
         """Begin to upgrade the nodes `named`, or all; return which, which have the version, and which are away.
 
         Raises:
@@ -74,7 +74,7 @@ class Upgrades:
         ours = local_versions()
         current = (ours.computemesh, ours.distributed)
         have = [name for name in names if (nodes[name].facts.computemesh, nodes[name].facts.distributed) == current]
-        away = [name for name in names if name not in have and not self._driver.registry.live(name).connected]
+        away = [name for name in names if name not in have and not self._driver.registry.runtime(name).connected]
         going = [name for name in names if name not in have and name not in away]
         since = 0
         if going:
@@ -119,7 +119,7 @@ class Upgrades:
             case "":
                 self._driver.record("upgrade-declined", f"{name} went away, and keeps its version", name)
                 return Outcome.DECLINED
-        live = self._driver.registry.live(name)
+        live = self._driver.registry.runtime(name)
         live.refused = GATE
         try:
             await self._driver.empty(name, self._patience.empty)
@@ -143,14 +143,14 @@ class Upgrades:
         """Give an agent an order, and return the kind of its report that answers it; empty when it is gone."""
         answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
-        def hear(record: Record) -> None:
+        def hear(record: JournalRecord) -> None:
             if record.node == name and record.kind in ANSWERS and not answer.done():
                 answer.set_result("" if record.kind == "node-dead" else record.kind)
 
         forget = self._driver.follow(hear)
         try:
             async with asyncio.timeout(patience):
-                return await answer if self._driver.agents.tell(name, order) else ""
+                return await answer if self._driver.agents.send(name, order) else ""
         except TimeoutError:
             return ""
         finally:
@@ -158,9 +158,9 @@ class Upgrades:
 
     async def _serves(self, name: str) -> bool:
         """Wait until a node serves again: its worker is registered, or its owner has the machine."""
-        live = self._driver.registry.live(name)
+        live = self._driver.registry.runtime(name)
         for _ in range(int(self._patience.serve / self._patience.look)):
-            lends = live.worker and live.registered and not live.refused
+            lends = live.worker and live.registered_worker and not live.refused
             if live.connected and (lends or live.harvest is not Harvest.LENDING):
                 return True
             await asyncio.sleep(self._patience.look)

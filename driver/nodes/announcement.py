@@ -15,7 +15,7 @@ logger = logging.getLogger("computemesh.driver")
 
 
 @contextlib.asynccontextmanager
-async def announced(host: str, port: int, pin: str, listening: str) -> AsyncIterator[None]:
+async def announce(host: str, port: int, pin: str, listening: str) -> AsyncIterator[None]:
     """Announce within the block a driver that others reach at `host` and that listens on `listening` (empty: all).
 
     A network without multicast is no error: machines are then told the address.

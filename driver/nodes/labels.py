@@ -25,13 +25,13 @@ def label(driver: Driver, node: str, site: Any, pools: Any, by: str) -> dict[str
     Raises:
         Refused: the node is unknown, or a name cannot be used.
     """
-    from computemesh.driver.nodes.sites import SITE
+    from computemesh.driver.nodes.sites import SITE_PATTERN
     from computemesh.models.requirements import requirement_from
 
     about = driver.about(node)
     site = driver.books.nodes[node].site if site is None else site
     pools = driver.books.nodes[node].pools if pools is None else pools
-    if not isinstance(site, str) or (site and not SITE.fullmatch(site)):
+    if not isinstance(site, str) or (site and not SITE_PATTERN.fullmatch(site)):
         raise Refused(f"{site!r} is no site: name it in lower case, as a path such as london/floor2", 400)
     if not isinstance(pools, list | tuple) or not all(isinstance(pool, str) and pool for pool in pools):
         raise Refused(f"pools={pools!r} is not usable: give a list of names", 400)

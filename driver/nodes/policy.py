@@ -14,7 +14,7 @@ from computemesh.protocol.control import plain
 logger = logging.getLogger("computemesh.driver")
 
 
-class OwnerRules:
+class AdminPolicy:
     """Reads the file whenever it has changed; `record` writes an event into the journal."""
 
     def __init__(self, file: Path, record: Callable[[str, str], object]) -> None:
@@ -24,7 +24,7 @@ class OwnerRules:
         self.rules: dict[str, dict[str, Any]] = {}
         """As they were written, for the agents."""
 
-    def look(self) -> None:
+    def reload(self) -> None:
         """Let a changed file count; a bad one is said once, and changes nothing."""
         try:
             text = load(self._file)

@@ -58,7 +58,7 @@ def facts_of(facts: NodeFacts) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class PoolRule:
     """One pool's rule."""
 
     pool: str
@@ -76,7 +76,7 @@ def _calendar(text: str) -> Any:
     return calendar_of([part.strip() for part in text.split(";")])
 
 
-def rules_of(written: Mapping[str, Any]) -> tuple[Rule, ...]:
+def parse_pool_rules(written: Mapping[str, Any]) -> tuple[PoolRule, ...]:
     """Read the configuration's rules.
 
     Raises:
@@ -85,7 +85,7 @@ def rules_of(written: Mapping[str, Any]) -> tuple[Rule, ...]:
     return tuple(_rule(str(pool), text) for pool, text in written.items())
 
 
-def _rule(pool: str, text: Any) -> Rule:
+def _rule(pool: str, text: Any) -> PoolRule:
     where = f"computemesh.pools.{pool}"
     if not isinstance(text, str):
         raise ConfigurationError(f"{where} is {text!r}: write a condition such as 'vram >= 8GB'")
@@ -95,7 +95,7 @@ def _rule(pool: str, text: Any) -> Rule:
         for node in ast.walk(condition):
             if isinstance(node, ast.Call) and isinstance(node.args[0], ast.Constant):
                 _calendar(str(node.args[0].value))
-        rule = Rule(pool, text, condition)
+        rule = PoolRule(pool, text, condition)
         # A rule that compares what cannot be compared fails here rather than at the first node.
         rule.holds(NodeFacts("any", site="here", ram=1, core_speed=1.0, os="linux", owner="somebody"), _ANY_TIME)
     except ValueError as error:
@@ -106,12 +106,12 @@ def _rule(pool: str, text: Any) -> Rule:
 _ANY_TIME = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
 
 
-def pools_of(rules: Iterable[Rule], facts: NodeFacts, now: dt.datetime) -> frozenset[str]:
+def match_pools(rules: Iterable[PoolRule], facts: NodeFacts, now: dt.datetime) -> frozenset[str]:
     """Return the pools to which a node belongs by rule at `now`."""
     return frozenset(rule.pool for rule in rules if rule.holds(facts, now))
 
 
-def pool_rows(rules: Iterable[Rule], nodes: Iterable[Node]) -> list[dict[str, Any]]:
+def pool_rows(rules: Iterable[PoolRule], nodes: Iterable[Node]) -> list[dict[str, Any]]:
     """Return a row a pool, by name: its rule, its nodes, and what those lend that lend now."""
     texts = {rule.pool: rule.text for rule in rules}
     known = list(nodes)

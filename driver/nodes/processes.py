@@ -27,7 +27,7 @@ ANSWER_SECONDS, AGAIN_SECONDS = 10.0, 2.0
 """Within which an agent must answer an order, and after which it is told once more."""
 
 
-class Processes:
+class ProcessService:
     """Those of all nodes. `tell` speaks to a node's agent, and returns whether it is connected."""
 
     def __init__(self, tell: Callable[[str, Message], bool], clock: Callable[[], float] = time.monotonic) -> None:
@@ -37,7 +37,7 @@ class Processes:
         self._numbers = itertools.count(1)
         self._orders: dict[int, tuple[str, asyncio.Future[str]]] = {}
 
-    def on(self, node: str) -> tuple[Process, ...]:
+    def watch(self, node: str) -> tuple[Process, ...]:
         """Return what a node's agent said last, and have it go on telling; empty until its first word."""
         now = self._clock()
         if now - self._asked.get(node, float("-inf")) > WATCH_SECONDS / 2:
@@ -47,7 +47,7 @@ class Processes:
             self._tell(node, WatchProcesses(seconds=WATCH_SECONDS))
         return self._seen[node][1].processes if node in self._seen else ()
 
-    def hear(self, node: str, news: ProcessNews) -> None:
+    def handle_message(self, node: str, news: ProcessNews) -> None:
         """Take what a node's agent says."""
         if isinstance(news, ProcessesSeen):
             self._seen[node] = self._clock(), news
@@ -56,7 +56,7 @@ class Processes:
             if answer is not None and asked == node and not answer.done():
                 answer.set_result(news.error)
 
-    async def pace(self, node: str, key: str, part: float) -> None:
+    async def throttle(self, node: str, key: str, part: float) -> None:
         """Have a task's processes run for this part of the time; 0 pauses it, 1 ends that.
 
         Raises:
@@ -64,7 +64,7 @@ class Processes:
         """
         await self._order(node, lambda number: PaceTask(number=number, key=key, part=part))
 
-    async def owner_says(self, node: str, pause: bool) -> None:
+    async def send_owner_command(self, node: str, pause: bool) -> None:
         """Tell an agent what the machine's owner says from elsewhere.
 
         Raises:
@@ -110,7 +110,7 @@ UNKNOWN: Mapping[str, Any] = {"cpu": None, "memory": None, "duty_cycle": 1.0}
 """Of a task that shares its worker's process, and of one that nobody has told of yet."""
 
 
-def with_use(
+def with_resource_usage(
     tasks: Iterable[Mapping[str, Any]], processes_on: Callable[[str], Sequence[Process]]
 ) -> list[dict[str, Any]]:
     """Return running tasks with what their processes use, asking of each node once."""

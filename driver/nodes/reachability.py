@@ -16,7 +16,7 @@ AGAIN = 5.0
 """Seconds until one that did not answer is asked again: its cable may be back."""
 
 
-async def answers(identity: Identity, address: str, timeout: float = PATIENCE) -> str:
+async def probe_worker(identity: Identity, address: str, timeout: float = PATIENCE) -> str:
     """Return why a worker at `address` (``tls://host:port``) does not answer; empty when it does."""
     host, port = parse_address(address.removeprefix("tls://"))
     context = identity.client_context((Role.NODE,))
@@ -33,7 +33,7 @@ async def answers(identity: Identity, address: str, timeout: float = PATIENCE) -
     return ""
 
 
-async def until_it_answers(
+async def probe_until_reachable(
     ask: Callable[[], Awaitable[str]], hear: Callable[[str], bool], again: float = AGAIN
 ) -> None:
     """Ask why a worker does not answer until it does, and tell `hear` each time, which returns whether to go on."""

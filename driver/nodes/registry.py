@@ -8,7 +8,7 @@ from operator import attrgetter
 from typing import Any, Protocol
 
 from computemesh.driver.nodes.history import History
-from computemesh.driver.state.model import Enrolled, Record
+from computemesh.driver.state.model import EnrolledNode, JournalRecord
 from computemesh.models.node import ANY_TASK, Harvest, Health, Network, Node, NodeFacts, Terms
 from computemesh.placement import scoring as scores
 from computemesh.placement.filters import Limits, closed_gates
@@ -18,10 +18,10 @@ from computemesh.protocol.control import Beat, Message, plain
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
+class HeartbeatConfig:
     """How long silence is borne."""
 
-    beat: float = 2.0
+    interval: float = 2.0
     """Seconds between beats."""
     suspected_after: int = 3
     """Missed beats."""
@@ -29,20 +29,20 @@ class Patience:
     """Missed beats."""
 
 
-def health_of(silence: float, patience: Patience) -> Health:
+def compute_health(silence: float, patience: HeartbeatConfig) -> Health:
     """Return a node's health after `silence` seconds without a beat."""
-    missed = silence / patience.beat
+    missed = silence / patience.interval
     if missed >= patience.dead_after:
         return Health.DEAD
     return Health.SUSPECTED if missed >= patience.suspected_after else Health.ALIVE
 
 
-def forgiven(late: float, patience: Patience) -> float:
+def forgiven(late: float, patience: HeartbeatConfig) -> float:
     """Return by how many seconds every node's last beat is moved forward after the check itself ran `late`.
 
     A driver that slept or was starved has heard nobody: it gives everyone a fresh window before it judges.
     """
-    return late if late > patience.beat else 0.0
+    return late if late > patience.interval else 0.0
 
 
 _TOLD = attrgetter(
@@ -52,7 +52,7 @@ _TOLD = attrgetter(
 
 
 @dataclass
-class Live:
+class NodeRuntime:
     """A node's changing part. `heard` is in monotonic seconds; -inf before the first beat."""
 
     history: History
@@ -60,7 +60,7 @@ class Live:
     address: str = ""
     """From which its agent came last."""
     connected: bool = False
-    heard: float = float("-inf")
+    last_heartbeat: float = float("-inf")
     health: Health = Health.DEAD
     harvest: Harvest = Harvest.IDLE
     harvest_reason: str = ""
@@ -70,11 +70,11 @@ class Live:
     """Address of its worker, as its agent says."""
     carrier: str = ""
     """``host:port`` at which its agent takes capsules of other nodes; empty while it cannot."""
-    registered: str = ""
+    registered_worker: str = ""
     """Address of its worker, as the scheduler says."""
     refused: str = ""
     speed: float = 0.0
-    on_loan: bool = False
+    in_availability_period: bool = False
     seen: tuple[Any, Node] | None = None
     """The node as it was asked for last, and all that it was made of."""
 
@@ -86,49 +86,49 @@ class HealthChange:
     node: str
     before: Health
     after: Health
-    silence: float
+    heartbeat_age: float
     """Seconds since its last beat."""
 
 
-class Registry:
+class NodeRegistry:
     """Joins the books' nodes with what is heard of them."""
 
-    def __init__(self, patience: Patience, kept_samples: int) -> None:
+    def __init__(self, patience: HeartbeatConfig, kept_samples: int) -> None:
         self._patience = patience
         self._kept = kept_samples
-        self._live: dict[str, Live] = {}
+        self._live: dict[str, NodeRuntime] = {}
         self._checked: float | None = None
 
-    def live(self, name: str) -> Live:
+    def runtime(self, name: str) -> NodeRuntime:
         """Return the changing part of a node, made on first use."""
         found = self._live.get(name)
         if found is None:
-            found = self._live[name] = Live(History(self._kept))
+            found = self._live[name] = NodeRuntime(History(self._kept))
         return found
 
-    def forget(self, name: str) -> None:
+    def remove(self, name: str) -> None:
         """Drop what was heard of a node that left for good."""
         self._live.pop(name, None)
 
-    def connected(self, name: str, incarnation: int, now: float, address: str = "") -> None:
+    def mark_connected(self, name: str, incarnation: int, now: float, address: str = "") -> None:
         """Take note that a node's agent has said hello from an address."""
-        live = self.live(name)
+        live = self.runtime(name)
         live.address = address
-        live.incarnation, live.connected, live.heard = incarnation, True, now
+        live.incarnation, live.connected, live.last_heartbeat = incarnation, True, now
         live.refused = ""
 
-    def beat(self, name: str, now: float, beat: Beat) -> None:
+    def record_heartbeat(self, name: str, now: float, beat: Beat) -> None:
         """Take one beat in."""
-        live = self.live(name)
-        live.heard = now
+        live = self.runtime(name)
+        live.last_heartbeat = now
         live.harvest, live.harvest_reason = beat.harvest, beat.reason
         live.terms, live.network, live.worker = beat.terms, beat.network, beat.worker
         live.carrier = beat.carrier
         live.history.extend(beat.samples)
 
-    def cut(self, name: str, incarnation: int) -> HealthChange | None:
+    def mark_disconnected(self, name: str, incarnation: int) -> HealthChange | None:
         """Take note that an agent's connection ended without a word: suspected at once."""
-        live = self.live(name)
+        live = self.runtime(name)
         if live.incarnation != incarnation:
             return None
         live.connected = False
@@ -137,17 +137,17 @@ class Registry:
         live.health = Health.SUSPECTED
         return HealthChange(name, Health.ALIVE, Health.SUSPECTED, 0.0)
 
-    def left(self, name: str) -> None:
+    def mark_left(self, name: str) -> None:
         """Take note that a node went by plan."""
-        live = self.live(name)
+        live = self.runtime(name)
         live.connected, live.health, live.worker = False, Health.DEAD, ""
         live.refused = "has left"
-        live.heard = float("-inf")
+        live.last_heartbeat = float("-inf")
 
-    def probed(self, name: str, address: str, fault: str) -> bool:
+    def record_probe(self, name: str, address: str, fault: str) -> bool:
         """Take note whether a worker answers at its address; return whether that still says anything of the node."""
-        live = self.live(name)
-        if not live.connected or live.registered != address:
+        live = self.runtime(name)
+        if not live.connected or live.registered_worker != address:
             return False
         live.refused = f"cannot be reached: {fault}" if fault else ""
         return True
@@ -159,9 +159,9 @@ class Registry:
         self._checked = now
         changes = []
         for name, live in self._live.items():
-            live.heard += grace
-            silence = now - live.heard
-            health = health_of(silence, self._patience)
+            live.last_heartbeat += grace
+            silence = now - live.last_heartbeat
+            health = compute_health(silence, self._patience)
             if health is Health.ALIVE and not live.connected:
                 health = Health.SUSPECTED
             if health is not live.health:
@@ -171,18 +171,18 @@ class Registry:
                     live.worker = ""
         return changes
 
-    def node(self, enrolled: Enrolled, pools: frozenset[str] = frozenset()) -> Node:
+    def node(self, enrolled: EnrolledNode, pools: frozenset[str] = frozenset()) -> Node:
         """Return a node as it is now, the same object while it is as before; `pools` are those that it is in by rule.
 
         Asked for thousands of nodes twice a second, most of which have no news: who compares them sees that at once.
         """
-        live = self.live(enrolled.name)
+        live = self.runtime(enrolled.name)
         made_of = (enrolled, pools, live.history.newest, _TOLD(live))
         if live.seen is None or live.seen[0] != made_of:
             live.seen = made_of, self._made(enrolled, pools, live)
         return live.seen[1]
 
-    def _made(self, enrolled: Enrolled, pools: frozenset[str], live: Live) -> Node:
+    def _made(self, enrolled: EnrolledNode, pools: frozenset[str], live: NodeRuntime) -> Node:
         facts = enrolled.facts or NodeFacts(enrolled.name, pools=enrolled.pools)
         all_pools = tuple(sorted({*facts.pools, *enrolled.pools, *pools}))
         return Node(
@@ -206,59 +206,61 @@ class Registry:
 # The agents that are connected now, each by the newest of its connections.
 
 
-class Line(Protocol):
+class AgentConnection(Protocol):
     """One connection of an agent."""
 
     @property
     def address(self) -> str:
         """From which the agent comes."""
 
-    def tell(self, message: Message) -> None:
+    def send(self, message: Message) -> None:
         """Send a message, if the connection still stands."""
 
-    def send_away(self, reason: str) -> None:
+    def expel(self, reason: str) -> None:
         """Have the agent leave the mesh for good."""
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         """Close the connection; the agent may come again, or has already."""
 
 
-class Agents:
+class ConnectedAgents:
     """Who is connected. A machine that slept or has another address comes again before its old connection ends."""
 
     def __init__(self) -> None:
-        self._lines: dict[str, Line] = {}
+        self._lines: dict[str, AgentConnection] = {}
 
-    def came(self, name: str, line: Line) -> None:
+    def add(self, name: str, line: AgentConnection) -> None:
         """Let `line` be the node's from now on; an earlier one is closed."""
         earlier, self._lines[name] = self._lines.get(name), line
         if earlier is not None and earlier is not line:
-            earlier.hang_up()
+            earlier.disconnect()
 
-    def went(self, name: str, line: Line) -> bool:
+    def remove(self, name: str, line: AgentConnection) -> bool:
         """Take note that a connection has ended; return whether the node has no other."""
         if self._lines.get(name) is not line:
             return False
         del self._lines[name]
         return True
 
-    def tell(self, name: str, message: Message) -> bool:
+    def send(self, name: str, message: Message) -> bool:
         """Send a node's agent a message; return whether it is connected."""
         line = self._lines.get(name)
         if line is not None:
-            line.tell(message)
+            line.send(message)
         return line is not None
 
-    def send_away(self, name: str, reason: str) -> None:
+    def expel(self, name: str, reason: str) -> None:
         """Have a node leave for good, if it is connected."""
         if name in self._lines:
-            self._lines[name].send_away(reason)
+            self._lines[name].expel(reason)
 
 
 # Nodes as people and screens are told of them: plain data, with scores and closed gates.
 
 
-def described(nodes: Sequence[Node], weights: scores.Weights, limits: Limits, only: str = "") -> list[dict[str, Any]]:
+def describe_nodes(
+    nodes: Sequence[Node], weights: scores.Weights, limits: Limits, only: str = ""
+) -> list[dict[str, Any]]:
     """Return the nodes, or `only` one of them, with their score's parts and why they get no tasks."""
     largest = scores.largest_of(node for node in nodes if node.health is not Health.DEAD)
     found = []
@@ -272,7 +274,9 @@ def described(nodes: Sequence[Node], weights: scores.Weights, limits: Limits, on
     return found
 
 
-def whole(about: dict[str, Any], enrolled: Enrolled, live: Live, events: Iterable[Record]) -> dict[str, Any]:
+def add_node_details(
+    about: dict[str, Any], enrolled: EnrolledNode, live: NodeRuntime, events: Iterable[JournalRecord]
+) -> dict[str, Any]:
     """Return a described node with its packages, its past, and `events`."""
     about["facts"]["packages"] = plain(enrolled.facts.packages) if enrolled.facts else None
     about["history"] = [past._asdict() for past in live.history.past()]

@@ -26,11 +26,11 @@ from computemesh.net.enrollment import tailscale_status, tailscale_tags
 logger = logging.getLogger("computemesh.driver")
 TAG = "tag:"
 REFRESH_SECONDS = 60.0
-SITE = re.compile(r"[a-z0-9][a-z0-9._-]*(/[a-z0-9][a-z0-9._-]*)*")
+SITE_PATTERN = re.compile(r"[a-z0-9][a-z0-9._-]*(/[a-z0-9][a-z0-9._-]*)*")
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class SiteRule:
     """One sign of a site: a subnet, or a tag."""
 
     site: str
@@ -38,23 +38,23 @@ class Rule:
     tag: str = ""
 
 
-def rules_of(written: Mapping[str, Any]) -> tuple[Rule, ...]:
+def parse_site_rules(written: Mapping[str, Any]) -> tuple[SiteRule, ...]:
     """Read the configuration's sites.
 
     Raises:
         ConfigurationError: a name, subnet or tag cannot be used; says which.
     """
-    rules: list[Rule] = []
+    rules: list[SiteRule] = []
     for site, signs in written.items():
         where = f"computemesh.sites.{site}"
-        if not SITE.fullmatch(str(site)):
+        if not SITE_PATTERN.fullmatch(str(site)):
             raise ConfigurationError(f"{where}: name a site in lower case, as a path such as london/floor2")
         for sign in signs if isinstance(signs, list | tuple) else [signs]:
             if isinstance(sign, str) and sign.startswith(TAG):
-                rules.append(Rule(site, tag=sign))
+                rules.append(SiteRule(site, tag=sign))
                 continue
             try:
-                rules.append(Rule(site, ipaddress.ip_network(str(sign), strict=False)))
+                rules.append(SiteRule(site, ipaddress.ip_network(str(sign), strict=False)))
             except ValueError:
                 raise ConfigurationError(
                     f"{where}: {sign!r} is no subnet such as 10.1.2.0/24, nor a Tailscale tag such as tag:site-berlin"
@@ -62,7 +62,7 @@ def rules_of(written: Mapping[str, Any]) -> tuple[Rule, ...]:
     return tuple(rules)
 
 
-def site_of(rules: Iterable[Rule], address: str, tags: Iterable[str] = ()) -> str:
+def site_of(rules: Iterable[SiteRule], address: str, tags: Iterable[str] = ()) -> str:
     """Return where a machine stands that comes from `address` and has these tags; empty when no rule knows it."""
     known, all_rules = set(tags), list(rules)
     for rule in all_rules:
@@ -76,15 +76,15 @@ def site_of(rules: Iterable[Rule], address: str, tags: Iterable[str] = ()) -> st
     return max(fitting, key=lambda rule: rule.subnet.prefixlen if rule.subnet else 0).site if fitting else ""
 
 
-class Sites:
+class SiteResolver:
     """The rules, and which tags Tailscale's peers have now. `status` returns Tailscale's own."""
 
-    def __init__(self, rules: tuple[Rule, ...], status: Callable[[], Mapping[str, Any]] = tailscale_status) -> None:
+    def __init__(self, rules: tuple[SiteRule, ...], status: Callable[[], Mapping[str, Any]] = tailscale_status) -> None:
         self._rules, self._status = rules, status
         self._tags: Mapping[str, tuple[str, ...]] = {}
         self._known: dict[str, str] = {}
 
-    def placed(self, facts: NodeFacts, address: str) -> NodeFacts:
+    def assign_site(self, facts: NodeFacts, address: str) -> NodeFacts:
         """Return `facts` with a site: the owner's word, else what the rules say of `address`."""
         if facts.site or not self._rules:
             return facts
@@ -100,7 +100,7 @@ class Sites:
                 found.setdefault(rule.site, []).append(str(rule.subnet))
         return found
 
-    async def follow_tags(self) -> None:
+    async def poll_tags(self) -> None:
         """Ask Tailscale for its peers' tags now and then, where a rule names one; for ever."""
         said = ""
         while any(rule.tag for rule in self._rules):

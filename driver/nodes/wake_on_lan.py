@@ -181,7 +181,7 @@ class WakeOnLan:
                 logger.warning("no packet could be sent to %s: %s", card.network, error)
         return senders
 
-    async def follow(self) -> None:
+    async def run(self) -> None:
         """Wake machines that waiting tasks could use, for ever; the scheduler is asked only while some sleep."""
         before: list[Demand] = []
         while True:

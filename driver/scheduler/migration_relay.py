@@ -31,7 +31,7 @@ UNTOLD = 100
 """Words that wait for one node's agent to connect again; of more, the oldest are dropped with it."""
 
 
-class Moves:
+class MigrationRelay:
     """The go-between.
 
     `carrier_of` says at which address a node takes capsules, empty for none; `tell` speaks to a node's agent and
@@ -48,7 +48,7 @@ class Moves:
         self._untold: dict[str, list[Message]] = {}
         """By node: a copy stands still until its agent hears this."""
 
-    def hear(self, message: AboutMoves) -> None:
+    def handle_scheduler_message(self, message: AboutMoves) -> None:
         """Take what the scheduler says."""
         match message:
             case MoveWanted():
@@ -91,17 +91,17 @@ class Moves:
     def _say_away(self, ticket: str, node: str) -> None:
         self._answer(MoveHeard(ticket=ticket, node=node, what="failed", text=f"{node} is not connected"))
 
-    def said(self, node: str, message: MoveSaid) -> None:
+    def handle_agent_status(self, node: str, message: MoveSaid) -> None:
         """Take what a node's agent says."""
         about: dict[str, Any] = message.data
         self._answer(MoveHeard(ticket=message.ticket, node=node, what=message.what, text=message.text, data=about))
 
-    def came(self, node: str) -> None:
+    def flush_pending(self, node: str) -> None:
         """A node's agent is there again: tell it what it has missed."""
         for settled in self._untold.pop(node, ()):
             self._tell(node, settled)
 
-    def forget(self, nodes: Iterable[str]) -> None:
+    def reset(self, nodes: Iterable[str]) -> None:
         """Another scheduler begins: it knows of no moves and images, and no worker of before is left."""
         self._untold.clear()
         for node in nodes:

@@ -10,14 +10,14 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.driver.auth.service import RESERVED
+from computemesh.driver.auth.service import RESERVED_NAMES
 from computemesh.driver.state.database import IncompatibleSchemaError
-from computemesh.driver.state.model import Books
-from computemesh.driver.state.sqlite import Journal, unusable
+from computemesh.driver.state.model import ClusterState
+from computemesh.driver.state.sqlite import Journal, unusable_journal_error
 from computemesh.exceptions import ConfigurationError
 
-JOURNAL = Path("driver", "journal.sqlite")
-HEAD = Path("journal.head")
+JOURNAL_FILE = Path("driver", "journal.sqlite")
+HEAD_FILE = Path("journal.head")
 """Outside ``driver/``, so that restoring a backup of that directory does not roll it back too."""
 
 
@@ -30,15 +30,15 @@ def open_journal(home: Path) -> Journal:
         The mesh has a CA, and its journal is missing, damaged or outdated.
     """
     existing = _has_authority(home)
-    if existing and not (home / JOURNAL).exists():
-        raise unusable(home / JOURNAL, "it is missing")
-    journal = Journal(home / JOURNAL, head=home / HEAD)
+    if existing and not (home / JOURNAL_FILE).exists():
+        raise unusable_journal_error(home / JOURNAL_FILE, "it is missing")
+    journal = Journal(home / JOURNAL_FILE, head=home / HEAD_FILE)
     try:
         # A journal with certificates belongs to an existing mesh, even if the CA's files are missing.
-        if journal.replay(Books()).certificates or existing:
-            journal.check_head(home / HEAD)
+        if journal.replay(ClusterState()).certificates or existing:
+            journal.check_head(home / HEAD_FILE)
         else:
-            journal.reset_head(home / HEAD)
+            journal.reset_head(home / HEAD_FILE)
     except ConfigurationError:
         journal.close()
         raise
@@ -55,7 +55,7 @@ class RecoveryPlan:
 
     unreadable: bool = False
     """Whether the journal is replaced by an empty one."""
-    kept: tuple[str, ...] = ()
+    retained: tuple[str, ...] = ()
     """Role and name of each holder that keeps its access."""
     revoked_serials: tuple[int, ...] = ()
     revoked_tokens: tuple[str, ...] = ()
@@ -64,9 +64,9 @@ class RecoveryPlan:
     def describe(self) -> str:
         """Return the plan as text for the administrator."""
         lines = ["The journal cannot be read. It will be moved to driver/damaged-journal-*."] if self.unreadable else []
-        if self.kept:
+        if self.retained:
             lines.append("These nodes and users will have access, even if you revoked them after the journal's end:")
-            lines.extend(f"  {holder}" for holder in self.kept)
+            lines.extend(f"  {holder}" for holder in self.retained)
             lines.append("To exclude one, run this command with --revoke NAME.")
         else:
             lines.append("No node or user will have access. Each needs a new token.")
@@ -85,29 +85,29 @@ def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
     if not _has_authority(home):
         raise ConfigurationError(f"{home / 'driver'} has no CA: restore it from a backup, or give another --home")
     try:
-        with closing(Journal(home / JOURNAL)) as journal:
-            books = journal.replay(Books())
+        with closing(Journal(home / JOURNAL_FILE)) as journal:
+            state = journal.replay(ClusterState())
     except IncompatibleSchemaError:
         raise  # the journal is intact, and another version can still use it
     except ConfigurationError:
         return RecoveryPlan(unreadable=True)
-    if unknown := set(revoke) - {issued.name for issued in books.certificates.values()} - set(books.nodes):
+    if unknown := set(revoke) - {issued.name for issued in state.certificates.values()} - set(state.nodes):
         raise ConfigurationError(
             f"The journal does not contain {', '.join(sorted(unknown))}: check the spelling, or omit the name. "
             "A name that is not in the journal has no access"
         )
     # The missing records may have revoked copies of the driver's own certificates, or used up any token.
-    excluded, valid = RESERVED.union(revoke), books.allowlist().valid
-    kept = {
+    excluded, valid = RESERVED_NAMES.union(revoke), state.allowlist().valid
+    retained = {
         serial: issued
-        for serial, issued in books.certificates.items()
+        for serial, issued in state.certificates.items()
         if issued.digest in valid and excluded.isdisjoint(issued.holders) and issued.expires > time.time()
     }
     return RecoveryPlan(
-        kept=tuple(sorted({f"{issued.role} {issued.name}" for issued in kept.values()})),
-        revoked_serials=tuple(books.certificates.keys() - kept.keys()),
-        revoked_tokens=tuple(books.tokens),
-        removed_nodes=tuple(name for name in books.nodes if name in revoke),
+        retained=tuple(sorted({f"{issued.role} {issued.name}" for issued in retained.values()})),
+        revoked_serials=tuple(state.certificates.keys() - retained.keys()),
+        revoked_tokens=tuple(state.tokens),
+        removed_nodes=tuple(name for name in state.nodes if name in revoke),
     )
 
 
@@ -120,27 +120,29 @@ def apply_recovery(home: Path, plan: RecoveryPlan) -> None:
         The files in `home` cannot be written.
     """
     try:
-        (home / HEAD).unlink(missing_ok=True)
+        (home / HEAD_FILE).unlink(missing_ok=True)
         if plan.unreadable:
             archive = Path(tempfile.mkdtemp(prefix="damaged-journal-", dir=home / "driver"))
-            for file in list(home.glob(f"{JOURNAL}*")):
+            for file in list(home.glob(f"{JOURNAL_FILE}*")):
                 file.rename(archive / file.name)
-        with closing(Journal(home / JOURNAL)) as journal:
+        with closing(Journal(home / JOURNAL_FILE)) as journal:
             _record_plan(journal, plan)
-            journal.reset_head(home / HEAD)
+            journal.reset_head(home / HEAD_FILE)
     except (OSError, sqlite3.Error) as error:
         raise ConfigurationError(f"Cannot write to {home} ({error}): fix that and run `mesh recover` again") from None
 
 
 def _record_plan(journal: Journal, plan: RecoveryPlan) -> None:
-    term = journal.lead()
+    term = journal.start_term()
 
     def record(kind: str, text: str, node: str = "", **data: object) -> None:
         journal.append(term, time.time(), kind, f"{text} by `mesh recover`", node, data)
 
-    record("certificates-revoked", "Certificates were revoked", serials=[str(each) for each in plan.revoked_serials])
+    record(
+        "certificates-revoked", "Certificates were revoked", serials=[str(serial) for serial in plan.revoked_serials]
+    )
     for identifier in plan.revoked_tokens:
         record("token-revoked", f"Token {identifier} was revoked", identifier=identifier)
     for name in plan.removed_nodes:
         record("node-removed", f"{name} was removed", name)
-    record("journal-recovered", "The journal was accepted", retained=plan.kept)
+    record("journal-recovered", "The journal was accepted", retained=plan.retained)

@@ -36,7 +36,7 @@ def forge(cluster, folder, role, name, serial=12345):
     now, key = datetime.datetime.now(datetime.UTC), generate_key()
     authority = open_authority(cluster.home / "driver", now)
     with mock.patch.object(x509, "random_serial_number", return_value=serial):
-        granted = authority.grant(create_csr(key, name), role, name, [], now, datetime.timedelta(days=1))
+        granted = authority.issue(create_csr(key, name), role, name, [], now, datetime.timedelta(days=1))
     identity = Identity(folder, role, name, cluster.address)
     save_identity(identity, authority.pem, granted.certificate, key_pem(key))
     return identity

@@ -21,8 +21,8 @@ from distributed import Scheduler
 from distributed.comm import connect
 from distributed.diagnostics.plugin import SchedulerPlugin
 
-from computemesh.driver.nodes.registry import Patience, Registry
-from computemesh.driver.state.model import Enrolled
+from computemesh.driver.nodes.registry import HeartbeatConfig, NodeRegistry
+from computemesh.driver.state.model import EnrolledNode
 from computemesh.models.node import Harvest, Node, NodeFacts, Sample
 from computemesh.node_agent.availability.state_machine import Moment, Signs, Standing, decide
 from computemesh.policy.model import Policy, policy_of, settled
@@ -224,14 +224,14 @@ class Day:
         self.scheduler, self.plugin, self.counts, self._random = scheduler, plugin, counts, random
         self.clock = Clock(dt.datetime(2026, 12, 1, 8, 0, tzinfo=BERLIN) + dt.timedelta(seconds=sum(LOOKS)))
         self.machines = machines(random)
-        self._registry = Registry(Patience(), 1)
+        self._registry = NodeRegistry(HeartbeatConfig(), 1)
         self._told: dict[str, Node] = {}
         self._enrolled = {
-            each.name: Enrolled(each.name, 0.0, facts=NodeFacts(each.name, cores=1, ram=8 * 10**9))
+            each.name: EnrolledNode(each.name, 0.0, facts=NodeFacts(each.name, cores=1, ram=8 * 10**9))
             for each in self.machines
         }
         for each in self.machines:
-            self._registry.connected(each.name, 1, 0.0)
+            self._registry.mark_connected(each.name, 1, 0.0)
         self.futures: dict[Any, Any] = {}
 
     @property
@@ -264,7 +264,7 @@ class Day:
         elif machine.gives_back(self.clock.seconds):
             leaving, machine.worker = machine.worker, None
         beat = Beat(sequence=1, harvest=state, worker=machine.worker.address if machine.worker is not None else "")
-        self._registry.beat(machine.name, self.clock.seconds, beat)
+        self._registry.record_heartbeat(machine.name, self.clock.seconds, beat)
         return leaving
 
     async def _given_back(self, leaving: list[Worker]) -> None:

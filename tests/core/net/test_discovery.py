@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from computemesh.driver.nodes.announcement import announced
+from computemesh.driver.nodes.announcement import announce
 from computemesh.exceptions import AuthenticationError, ConfigurationError, DriverUnreachable
 from computemesh.net.discovery import Announcement, announcement_properties, matching_addresses
 from computemesh.net.enrollment import (
@@ -24,8 +24,8 @@ PIN, OTHER = "sha256:" + "ab" * 32, "sha256:" + "cd" * 32
 async def test_mdns_finds_only_own_mesh():
     """Real multicast DNS, on loopback."""
     async with (
-        announced("127.0.0.1", 8790, PIN, "127.0.0.1"),
-        announced("127.0.0.1", 8890, OTHER, "127.0.0.1"),
+        announce("127.0.0.1", 8790, PIN, "127.0.0.1"),
+        announce("127.0.0.1", 8890, OTHER, "127.0.0.1"),
     ):
         candidates = await asyncio.to_thread(mdns_drivers, PIN, 30.0, ["127.0.0.1"])
         assert candidates == ["127.0.0.1:8790"]

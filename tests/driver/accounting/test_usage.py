@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.driver.accounting.savings import KINDS, Prices, prices_of, summary
-from computemesh.driver.accounting.usage import Ledger, Usage, place_of, usage_of
+from computemesh.driver.accounting.savings import GROUPINGS, Prices, parse_prices, summarize
+from computemesh.driver.accounting.usage import Usage, UsageStore, place_of, usage_of
 from computemesh.driver.cli.tables import hours_in_words
 from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import GpuFacts, GpuSample, NodeFacts, Sample
@@ -23,7 +23,7 @@ def sample(number: int, lent: bool = True, seconds: float = 1.0, **about: object
     return Sample(NOW + number, number=number, seconds=seconds, lent=lent, **about)  # type: ignore[arg-type]
 
 
-def total(ledger: Ledger) -> Usage:
+def total(ledger: UsageStore) -> Usage:
     return sum((usage for _, usage in ledger.rows()), Usage())
 
 
@@ -56,7 +56,7 @@ def test_a_wrong_clock_moves_nothing_into_another_year():
 def test_every_second_counts_once_whatever_dies(tmp_path_factory, beats, fates):
     """An agent and a driver that dies or loses the connection at any moment, before or after it has written."""
     file = tmp_path_factory.mktemp("ledger") / "ledger.sqlite"
-    ledger, sequence, number = Ledger(file), 0, 0
+    ledger, sequence, number = UsageStore(file), 0, 0
     unkept: list[tuple[int, list[Sample]]] = []
     waiting: list[Sample] = []
     for count, fate in zip(beats, fates, strict=False):
@@ -64,41 +64,41 @@ def test_every_second_counts_once_whatever_dies(tmp_path_factory, beats, fates):
         number += count
         sequence += 1
         unkept.append((sequence, waiting))
-        ledger.take(FACTS, 1, sequence, waiting, NOW)
+        ledger.add_samples(FACTS, 1, sequence, waiting, NOW)
         waiting = []
         if fate == "flush":
             ledger.flush()
-        unkept = [(each, samples) for each, samples in unkept if each > ledger.kept("n1")]
+        unkept = [(each, samples) for each, samples in unkept if each > ledger.persisted_sequence("n1")]
         if fate in ("crash", "cut"):
             if fate == "crash":
                 ledger._base.close()
-                ledger = Ledger(file)
-            ledger.connected("n1")
+                ledger = UsageStore(file)
+            ledger.reset_sequence("n1")
             waiting, unkept, sequence = [one for _, samples in unkept for one in samples], [], 0
-    ledger.take(FACTS, 1, sequence + 1, waiting, NOW)
+    ledger.add_samples(FACTS, 1, sequence + 1, waiting, NOW)
     ledger.close()
-    again = Ledger(file)
+    again = UsageStore(file)
     assert total(again).lent == again.total.lent == number
     assert sum((usage for _, usage in again.rows(by="site")), Usage()).lent == number
     again.close()
 
 
 def test_an_agent_that_starts_anew_counts_on(tmp_path: Path):
-    ledger = Ledger(tmp_path / "ledger.sqlite")
-    ledger.take(FACTS, 1, 1, [sample(1), sample(2)], NOW)
-    ledger.take(FACTS, 2, 1, [sample(1)], NOW)
+    ledger = UsageStore(tmp_path / "ledger.sqlite")
+    ledger.add_samples(FACTS, 1, 1, [sample(1), sample(2)], NOW)
+    ledger.add_samples(FACTS, 2, 1, [sample(1)], NOW)
     assert total(ledger).lent == 3
     ledger.close()
 
 
 def test_what_a_sum_does_not_tell_apart_comes_together(tmp_path: Path):
-    ledger = Ledger(tmp_path / "ledger.sqlite")
+    ledger = UsageStore(tmp_path / "ledger.sqlite")
     for name in ("n1", "n2"):
         facts = replace(FACTS, name=name)
-        ledger.take(facts, 1, 1, [sample(1)], NOW)
-        ledger.take(facts, 1, 2, [sample(2)], NOW + 3600)
+        ledger.add_samples(facts, 1, 1, [sample(1)], NOW)
+        ledger.add_samples(facts, 1, 2, [sample(2)], NOW + 3600)
     ledger.flush()
-    found = {by: [(place.hour > 0, place.node, usage.lent) for place, usage in ledger.rows(by=by)] for by in KINDS}
+    found = {by: [(place.hour > 0, place.node, usage.lent) for place, usage in ledger.rows(by=by)] for by in GROUPINGS}
     assert found["node"] == [(False, "n1", 2), (False, "n2", 2)]
     assert found["day"] == [(True, "", 2), (True, "", 2)]
     assert found["site"] == found["pool"] == [(False, "", 4)]
@@ -106,12 +106,12 @@ def test_what_a_sum_does_not_tell_apart_comes_together(tmp_path: Path):
 
 
 def test_old_hours_are_dropped(tmp_path: Path):
-    ledger = Ledger(tmp_path / "ledger.sqlite")
-    ledger.take(FACTS, 1, 1, [sample(1)], NOW)
+    ledger = UsageStore(tmp_path / "ledger.sqlite")
+    ledger.add_samples(FACTS, 1, 1, [sample(1)], NOW)
     ledger.flush()
-    ledger.forget(NOW - 7200)
+    ledger.prune(NOW - 7200)
     assert total(ledger).lent == 1
-    ledger.forget(NOW + 7200)
+    ledger.prune(NOW + 7200)
     assert total(ledger).lent == 0
     ledger.close()
 
@@ -125,7 +125,7 @@ def rows() -> list:
 
 def test_money_follows_the_price_list():
     prices = Prices("EUR", 0.10, 1.0, {"A100": 3.0})
-    found = summary(rows(), "node", prices)
+    found = summarize(rows(), "node", prices)
     assert [line["node"] for line in found["rows"]] == ["n1", "n2"]
     one = found["rows"][0]
     assert (one["hours"], one["core_hours_used"], one["gpu_hours_used"]) == (2, 4, 1)
@@ -134,17 +134,17 @@ def test_money_follows_the_price_list():
 
 
 def test_a_node_in_two_pools_counts_in_both_and_once_in_the_total():
-    found = summary(rows(), "pool", Prices())
+    found = summarize(rows(), "pool", Prices())
     assert [line["pool"] for line in found["rows"]] == ["-", "gpu", "night"]
     assert found["total"]["hours"] == 3
-    assert [line["site"] for line in summary(rows(), "site", Prices())["rows"]] == ["-", "london"]
-    assert len(summary(rows(), "day", Prices())["rows"]) == 1
+    assert [line["site"] for line in summarize(rows(), "site", Prices())["rows"]] == ["-", "london"]
+    assert len(summarize(rows(), "day", Prices())["rows"]) == 1
 
 
 @pytest.mark.parametrize("wrong", [{"core-hour": -1}, {"gpu-hour": "much"}, {"gpus": {"A100": True}}])
 def test_a_price_that_is_none_is_named(wrong):
     with pytest.raises(ConfigurationError, match=rf"computemesh\.savings\.{next(iter(wrong))}"):
-        prices_of({"currency": "USD", "core-hour": 1, "gpu-hour": 1, "gpus": {}, **wrong})
+        parse_prices({"currency": "USD", "core-hour": 1, "gpu-hour": 1, "gpus": {}, **wrong})
 
 
 def test_what_was_lent_is_shown_to_the_second():
@@ -159,7 +159,7 @@ def test_what_was_lent_is_shown_to_the_second():
 def test_prometheus_reads_it():
     from prometheus_client.parser import text_string_to_metric_families
 
-    from computemesh.driver.api.metrics import Metrics, exposition
+    from computemesh.driver.api.metrics import ClusterCollector, render_metrics
     from computemesh.models.node import Harvest, Health, Node
 
     nodes = [
@@ -167,7 +167,7 @@ def test_prometheus_reads_it():
         Node(NodeFacts("n2", owner="grace"), harvest=Harvest.OWNER),
         Node(NodeFacts("n3"), health=Health.DEAD),
     ]
-    text = exposition(Metrics(nodes, Usage(lent=10800.0), 2)).decode()
+    text = render_metrics(ClusterCollector(nodes, Usage(lent=10800.0), 2)).decode()
     found = {
         (one.name, *one.labels.values()): one.value
         for family in text_string_to_metric_families(text)

@@ -4,9 +4,9 @@ import datetime
 
 import pytest
 
-from computemesh.driver.app import Place, make_driver
-from computemesh.driver.auth.ca import open_authority, own_identity
-from computemesh.driver.nodes.registry import health_of
+from computemesh.driver.app import ListenConfig, create_driver
+from computemesh.driver.auth.ca import ensure_identity, open_authority
+from computemesh.driver.nodes.registry import compute_health
 from computemesh.exceptions import AuthenticationError
 from computemesh.models.node import Health
 from computemesh.security.certificates import Role
@@ -40,7 +40,7 @@ def test_own_certificates_are_signed_anew_at_half_life_and_when_the_address_chan
     authority = open_authority(tmp_path, NOW)
 
     def granted(address: str, now: datetime.datetime) -> bool:
-        return own_identity(authority, tmp_path / "own", Role.DRIVER, "driver", address, ["h"], now)[1] is not None
+        return ensure_identity(authority, tmp_path / "own", Role.DRIVER, "driver", address, ["h"], now)[1] is not None
 
     assert granted("a:1", NOW)
     assert not granted("a:1", NOW)
@@ -50,7 +50,7 @@ def test_own_certificates_are_signed_anew_at_half_life_and_when_the_address_chan
 
 
 def test_a_driver_that_runs_for_months_renews_its_own_certificates(tmp_path):
-    driver = make_driver(Place(tmp_path, "127.0.0.1", 8790, 8791), NOW)
+    driver = create_driver(ListenConfig(tmp_path, "127.0.0.1", 8790, 8791), NOW)
     before = {name: (tmp_path / name / "own.crt").read_bytes() for name in ("driver", "admin", "scheduler")}
     valid = frozenset(driver.books.allowlist().valid)
     assert driver.rights._renew_own(NOW, valid) == []
@@ -62,5 +62,5 @@ def test_a_driver_that_runs_for_months_renews_its_own_certificates(tmp_path):
 
 
 def test_default_heartbeat_timeout(tmp_path):
-    patience = make_driver(Place(tmp_path, "127.0.0.1", 8790, 8791), NOW).settings.patience
-    assert [health_of(silence, patience) for silence in (9.9, 10.1)] == [Health.SUSPECTED, Health.DEAD]
+    patience = create_driver(ListenConfig(tmp_path, "127.0.0.1", 8790, 8791), NOW).settings.patience
+    assert [compute_health(silence, patience) for silence in (9.9, 10.1)] == [Health.SUSPECTED, Health.DEAD]

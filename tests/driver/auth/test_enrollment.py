@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.driver.auth.service import Application, judge
-from computemesh.driver.auth.tokens import RateLimit, Token, digest_of, fault_of, new_token, split
+from computemesh.driver.auth.service import EnrollmentRequest, check_enrollment
+from computemesh.driver.auth.tokens import RateLimiter, Token, check_token, hash_secret, new_token, split_token
 from computemesh.driver.nodes.history import History, Past
-from computemesh.driver.nodes.registry import Patience, Registry, health_of
-from computemesh.driver.state.model import Books, Enrolled, Record
+from computemesh.driver.nodes.registry import HeartbeatConfig, NodeRegistry, compute_health
+from computemesh.driver.state.model import ClusterState, EnrolledNode, JournalRecord
 from computemesh.exceptions import Refused
 from computemesh.models.node import GpuSample, Harvest, Health, Network, Sample, Terms
 from computemesh.net.api_client import Versions
@@ -22,7 +22,7 @@ NOW = 1_800_000_000.0
 
 
 def token(**changes):
-    base = {"identifier": "abc123", "digest": digest_of("secret"), "role": Role.NODE, "expires": NOW + 60}
+    base = {"identifier": "abc123", "digest": hash_secret("secret"), "role": Role.NODE, "expires": NOW + 60}
     return Token(**{**base, **changes})
 
 
@@ -42,43 +42,43 @@ def token(**changes):
     ],
 )
 def test_a_token_is_judged_and_guessing_learns_nothing(kept, secret, address, says):
-    fault = fault_of(kept, secret, NOW, address)
+    fault = check_token(kept, secret, NOW, address)
     assert says in fault
     assert bool(fault) == bool(says)
 
 
 def test_a_token_is_kept_only_as_a_hash():
     kept, given_away = new_token(Role.NODE, NOW, 1, "", (), ())
-    identifier, secret = split(given_away)
+    identifier, secret = split_token(given_away)
     assert identifier == kept.identifier
     assert secret not in str(plain(kept))
     assert len(secret) >= 32
 
 
 def test_the_rate_limit_stops_a_burst_and_forgives_with_time():
-    limit = RateLimit(5)
-    assert [limit.allows("a", 0.0) for _ in range(6)] == [True] * 5 + [False]
-    assert limit.allows("b", 0.0)
-    assert limit.allows("a", 12.0)
-    assert not limit.allows("a", 12.0)
+    limit = RateLimiter(5)
+    assert [limit.acquire("a", 0.0) for _ in range(6)] == [True] * 5 + [False]
+    assert limit.acquire("b", 0.0)
+    assert limit.acquire("a", 12.0)
+    assert not limit.acquire("a", 12.0)
 
 
 def test_the_rate_limits_memory_is_bounded():
-    limit = RateLimit(5)
+    limit = RateLimiter(5)
     for number in range(30_000):
-        limit.allows(str(number), number * 0.1)
-    assert len(limit._left) <= 10_001
+        limit.acquire(str(number), number * 0.1)
+    assert len(limit._buckets) <= 10_001
 
 
 def application(**changes):
     base = {"token": "abc123.secret", "request": "", "time": NOW, "versions": OURS, "name": "laptop-7"}
-    return Application(**{**base, **changes})
+    return EnrollmentRequest(**{**base, **changes})
 
 
 def books_with(*tokens):
-    books = Books()
+    books = ClusterState()
     for number, made in enumerate(tokens, start=1):
-        books.apply(Record(number, NOW, "token-created", "", data={"token": plain(made)}))
+        books.apply(JournalRecord(number, NOW, "token-created", "", data={"token": plain(made)}))
     return books
 
 
@@ -103,12 +103,12 @@ def books_with(*tokens):
 )
 def test_enrolment_is_refused_with_the_reason(asked, status, says):
     with pytest.raises(Refused, match=says) as refused:
-        judge(asked, books_with(token()), OURS, NOW, "10.0.0.1", 300)
+        check_enrollment(asked, books_with(token()), OURS, NOW, "10.0.0.1", 300)
     assert refused.value.status == status
 
 
 def test_enrolment_grants_the_tokens_role_and_name():
-    admission = judge(
+    admission = check_enrollment(
         application(name="ignored"), books_with(token(role=Role.USER, name="alice")), OURS, NOW, "10.0.0.1", 300
     )
     assert (admission.role, admission.name) == (Role.USER, "alice")
@@ -117,11 +117,11 @@ def test_enrolment_grants_the_tokens_role_and_name():
 def test_a_taken_name_is_refused_until_it_is_revoked():
     books = books_with(token())
     data = {"serial": "7", "role": "node", "name": "laptop-7", "expires": NOW + 1000}
-    books.apply(Record(2, NOW, "certificate-issued", "", data=data))
+    books.apply(JournalRecord(2, NOW, "certificate-issued", "", data=data))
     with pytest.raises(Refused, match="already in the mesh"):
-        judge(application(), books, OURS, NOW, "10.0.0.1", 300)
-    books.apply(Record(3, NOW, "certificates-revoked", "", data={"serials": ["7"]}))
-    assert judge(application(), books, OURS, NOW, "10.0.0.1", 300).name == "laptop-7"
+        check_enrollment(application(), books, OURS, NOW, "10.0.0.1", 300)
+    books.apply(JournalRecord(3, NOW, "certificates-revoked", "", data={"serials": ["7"]}))
+    assert check_enrollment(application(), books, OURS, NOW, "10.0.0.1", 300).name == "laptop-7"
 
 
 @pytest.mark.parametrize(
@@ -129,16 +129,16 @@ def test_a_taken_name_is_refused_until_it_is_revoked():
     [(0, Health.ALIVE), (5.9, Health.ALIVE), (6, Health.SUSPECTED), (9.9, Health.SUSPECTED), (10, Health.DEAD)],
 )
 def test_three_missed_beats_are_suspect_and_five_are_death(silence, health):
-    assert health_of(silence, Patience()) is health
+    assert compute_health(silence, HeartbeatConfig()) is health
 
 
 def heard_of(registry, name, now):
-    registry.connected(name, 1, now)
-    registry.beat(name, now, Beat(sequence=1))
+    registry.mark_connected(name, 1, now)
+    registry.record_heartbeat(name, now, Beat(sequence=1))
 
 
 def test_a_driver_that_slept_itself_kills_nobody():
-    registry = Registry(Patience(), 10)
+    registry = NodeRegistry(HeartbeatConfig(), 10)
     heard_of(registry, "a", 100.0)
     registry.check(100.5, 0.5)
     assert registry.check(4000.0, 0.5) == []
@@ -147,7 +147,7 @@ def test_a_driver_that_slept_itself_kills_nobody():
 
 @given(st.lists(st.floats(0.4, 0.6), min_size=30, max_size=60))
 def test_a_silent_node_is_suspected_then_dead_never_the_other_way_round(rounds):
-    registry = Registry(Patience(), 10)
+    registry = NodeRegistry(HeartbeatConfig(), 10)
     heard_of(registry, "a", 0.0)
     now, seen = 0.0, []
     for pause in rounds:
@@ -158,11 +158,11 @@ def test_a_silent_node_is_suspected_then_dead_never_the_other_way_round(rounds):
 
 
 def test_a_cut_connection_is_suspect_at_once_and_a_stale_one_says_nothing():
-    registry = Registry(Patience(), 10)
+    registry = NodeRegistry(HeartbeatConfig(), 10)
     heard_of(registry, "a", 0.0)
     registry.check(0.5, 0.5)
-    assert registry.cut("a", 0) is None
-    change = registry.cut("a", 1)
+    assert registry.mark_disconnected("a", 0) is None
+    change = registry.mark_disconnected("a", 1)
     assert change is not None
     assert change.after is Health.SUSPECTED
     heard_of(registry, "a", 1.0)
@@ -170,15 +170,15 @@ def test_a_cut_connection_is_suspect_at_once_and_a_stale_one_says_nothing():
 
 
 def test_a_worker_that_was_looked_for_until_its_node_had_left_changes_nothing():
-    registry = Registry(Patience(), 10)
+    registry = NodeRegistry(HeartbeatConfig(), 10)
     heard_of(registry, "a", 0.0)
-    registry.live("a").registered = "tls://10.0.0.1:9000"
-    assert registry.probed("a", "tls://10.0.0.1:9000", "no answer")
-    assert registry.live("a").refused == "cannot be reached: no answer"
-    assert not registry.probed("a", "tls://10.0.0.1:8000", ""), "an earlier worker"
-    registry.left("a")
-    assert not registry.probed("a", "tls://10.0.0.1:9000", "no answer")
-    assert registry.live("a").refused == "has left"
+    registry.runtime("a").registered_worker = "tls://10.0.0.1:9000"
+    assert registry.record_probe("a", "tls://10.0.0.1:9000", "no answer")
+    assert registry.runtime("a").refused == "cannot be reached: no answer"
+    assert not registry.record_probe("a", "tls://10.0.0.1:8000", ""), "an earlier worker"
+    registry.mark_left("a")
+    assert not registry.record_probe("a", "tls://10.0.0.1:9000", "no answer")
+    assert registry.runtime("a").refused == "has left"
 
 
 def heard(*samples):
@@ -207,10 +207,10 @@ def test_an_hour_of_a_node_is_kept_and_no_more():
     ],
 )  # fmt: skip
 def test_a_node_is_the_same_object_until_there_is_news_of_it(news):
-    registry, enrolled = Registry(Patience(), 10), Enrolled("a", NOW)
+    registry, enrolled = NodeRegistry(HeartbeatConfig(), 10), EnrolledNode("a", NOW)
     before = registry.node(enrolled)
     assert registry.node(replace(enrolled)) is before
     assert registry.node(replace(enrolled, cordoned=True)).cordoned
     assert registry.node(enrolled, frozenset({"night"})).facts.pools == ("night",)
-    vars(registry.live("a")).update(news)
+    vars(registry.runtime("a")).update(news)
     assert registry.node(enrolled) != before

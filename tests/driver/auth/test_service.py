@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from computemesh.driver.auth.ca import open_authority
-from computemesh.driver.auth.service import Rights, RightsSettings
-from computemesh.driver.state.model import Books, Record
+from computemesh.driver.auth.service import AuthConfig, AuthService
+from computemesh.driver.state.model import ClusterState, JournalRecord
 from computemesh.exceptions import AuthenticationError
 from computemesh.protocol.control import DelegateRequest
 from computemesh.security.certificates import Peer, Role, create_csr, generate_key
@@ -22,11 +22,11 @@ def clock():
 @pytest.fixture
 def rights(tmp_path, clock):
     def record(kind, text, node="", **data):
-        books.apply(Record(0, clock(), kind, text, node, data))
+        books.apply(JournalRecord(0, clock(), kind, text, node, data))
 
-    books, authority = Books(), open_authority(tmp_path, datetime.datetime.now(datetime.UTC))
-    settings = RightsSettings("driver", "", authority, datetime.timedelta(days=1), 60, 10)
-    return Rights(settings, books, record, lambda *_: [], clock)
+    books, authority = ClusterState(), open_authority(tmp_path, datetime.datetime.now(datetime.UTC))
+    settings = AuthConfig("driver", "", authority, datetime.timedelta(days=1), 60, 10)
+    return AuthService(settings, books, record, lambda *_: [], clock)
 
 
 def sign_in(rights, name):
@@ -35,10 +35,10 @@ def sign_in(rights, name):
 
 def test_request_after_expiry_refused(rights, clock):
     peer, lifetime = sign_in(rights, "bob")
-    assert rights.trusted(peer) == peer
+    assert rights.authenticate(peer) == peer
     clock.return_value += lifetime + 1
     with pytest.raises(AuthenticationError, match="expired"):
-        rights.trusted(peer)
+        rights.authenticate(peer)
 
 
 def test_revoked_node_loses_delegated_certificates(rights):
@@ -50,7 +50,7 @@ def test_revoked_node_loses_delegated_certificates(rights):
     for node in ("desk", "rack"):
         rights.renew(Peer(Role.NODE, node, 0), {"request": request}, "")
     on_desk, on_rack = delegate("desk"), delegate("rack")
-    revoked = rights.deny("desk", "admin")
+    revoked = rights.revoke("desk", "admin")
     assert int(on_desk.serial) in revoked
     assert {int(on_rack.serial), bob.serial}.isdisjoint(revoked)
     assert "desk is not in this mesh" in delegate("desk").error

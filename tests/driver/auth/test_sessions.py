@@ -2,8 +2,8 @@
 
 import pytest
 
-from computemesh.driver.auth.sessions import SECRET_SECONDS, SESSION_SECONDS, Pass, SignedIn
-from computemesh.driver.state.model import BROWSERS, Books, Record
+from computemesh.driver.auth.sessions import LOGIN_SECRET_LIFETIME, SESSION_LIFETIME, Session, SessionStore
+from computemesh.driver.state.model import MAX_SESSIONS_PER_USER, ClusterState, JournalRecord
 from computemesh.exceptions import AuthenticationError
 from computemesh.protocol.control import plain
 from computemesh.security.certificates import Peer, Role
@@ -24,30 +24,30 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def signed_in(clock) -> SignedIn:
-    return SignedIn(lambda peer: peer, "ask ada", clock=clock)
+def signed_in(clock) -> SessionStore:
+    return SessionStore(lambda peer: peer, "ask ada", clock=clock)
 
 
 def test_a_secret_works_once_and_is_no_cookie(signed_in):
-    secret = signed_in.invite(ADA)
+    secret = signed_in.create_login_secret(ADA)
     with pytest.raises(AuthenticationError, match="ask ada"):
-        signed_in.who(secret)
-    cookie = signed_in.enter(secret)
-    assert signed_in.who(cookie) == ADA
+        signed_in.authenticate(secret)
+    cookie = signed_in.redeem(secret)
+    assert signed_in.authenticate(cookie) == ADA
     for worthless in (secret, cookie, ""):
         with pytest.raises(AuthenticationError):
-            signed_in.enter(worthless)
+            signed_in.redeem(worthless)
 
 
 def test_secrets_and_sessions_end(signed_in, clock):
-    late, cookie = signed_in.invite(ADA), signed_in.enter(signed_in.invite(ADA))
-    clock.now = SECRET_SECONDS
+    late, cookie = signed_in.create_login_secret(ADA), signed_in.redeem(signed_in.create_login_secret(ADA))
+    clock.now = LOGIN_SECRET_LIFETIME
     with pytest.raises(AuthenticationError):
-        signed_in.enter(late)
-    assert signed_in.who(cookie) == ADA
-    clock.now = SESSION_SECONDS
+        signed_in.redeem(late)
+    assert signed_in.authenticate(cookie) == ADA
+    clock.now = SESSION_LIFETIME
     with pytest.raises(AuthenticationError):
-        signed_in.who(cookie)
+        signed_in.authenticate(cookie)
 
 
 def test_whoever_no_longer_counts_is_out_at_once(clock):
@@ -57,30 +57,30 @@ def test_whoever_no_longer_counts_is_out_at_once(clock):
         return peer
 
     denied = False
-    signed_in = SignedIn(trusted, "", clock=clock)
-    cookie = signed_in.enter(signed_in.invite(ADA))
+    signed_in = SessionStore(trusted, "", clock=clock)
+    cookie = signed_in.redeem(signed_in.create_login_secret(ADA))
     denied = True
     with pytest.raises(AuthenticationError, match="revoked"):
-        signed_in.who(cookie)
+        signed_in.authenticate(cookie)
 
 
 def test_the_books_know_who_is_signed_in_after_a_restart_and_forget_what_is_over(clock):
-    books = Books()
+    books = ClusterState()
 
-    def keep(digest: str, made: Pass) -> None:
-        books.apply(Record(0, clock(), "session-created", "", data={"digest": digest, "session": plain(made)}))
+    def keep(digest: str, made: Session) -> None:
+        books.apply(JournalRecord(0, clock(), "session-created", "", data={"digest": digest, "session": plain(made)}))
 
-    before = SignedIn(lambda peer: peer, "", clock=clock, passes=lambda: books.browsers, keep=keep)
-    bob = before.admit(Peer(Role.USER, "bob", 8), SESSION_SECONDS)
-    cookies = [before.enter(before.invite(ADA)) for _ in range(BROWSERS + 1)]
+    before = SessionStore(lambda peer: peer, "", clock=clock, load=lambda: books.sessions, save=keep)
+    bob = before.create_session(Peer(Role.USER, "bob", 8), SESSION_LIFETIME)
+    cookies = [before.redeem(before.create_login_secret(ADA)) for _ in range(MAX_SESSIONS_PER_USER + 1)]
     assert not any(cookie in str(books.snapshot()) for cookie in cookies)
 
     books.restore(books.snapshot())
-    after = SignedIn(lambda peer: peer, "", clock=clock, passes=lambda: books.browsers, keep=keep)
-    assert after.who(bob).name == "bob", "nobody else pushes him out"
-    assert {after.who(cookie) for cookie in cookies[1:]} == {ADA}
+    after = SessionStore(lambda peer: peer, "", clock=clock, load=lambda: books.sessions, save=keep)
+    assert after.authenticate(bob).name == "bob", "nobody else pushes him out"
+    assert {after.authenticate(cookie) for cookie in cookies[1:]} == {ADA}
     with pytest.raises(AuthenticationError):
-        after.who(cookies[0])
-    clock.now = SESSION_SECONDS
-    after.admit(ADA, SESSION_SECONDS)
-    assert len(books.browsers) == 1
+        after.authenticate(cookies[0])
+    clock.now = SESSION_LIFETIME
+    after.create_session(ADA, SESSION_LIFETIME)
+    assert len(books.sessions) == 1

@@ -2,13 +2,13 @@
 
 import pytest
 
-from computemesh.driver.dashboard.handlers import PORT, PublicPage, page_asked
+from computemesh.driver.dashboard.handlers import PORT, DashboardEndpoint, page_asked
 from computemesh.exceptions import ConfigurationError
 
 
 @pytest.fixture
-def usual(tmp_path) -> PublicPage:
-    return PublicPage(tmp_path / "gone.crt", tmp_path / "gone.key", 9443)
+def usual(tmp_path) -> DashboardEndpoint:
+    return DashboardEndpoint(tmp_path / "gone.crt", tmp_path / "gone.key", 9443)
 
 
 def test_a_certificate_comes_with_its_key_and_goes_when_it_is_said(usual, tmp_path):

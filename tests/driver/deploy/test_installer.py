@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.driver.auth.ca import open_authority, own_identity
-from computemesh.driver.deploy.installer import Offer, Wheel, name_of
+from computemesh.driver.auth.ca import ensure_identity, open_authority
+from computemesh.driver.deploy.installer import InstallerService, Wheel, name_of
 from computemesh.exceptions import ConfigurationError, Refused
 from computemesh.net.api_client import local_versions
 from computemesh.security.certificates import Role
@@ -20,11 +20,11 @@ from computemesh.security.certificates import Role
 WHEEL = Wheel(name_of("9.9.9"), b"what the driver runs")
 
 
-def offer_in(folder: Path, make=lambda: WHEEL) -> Offer:
+def offer_in(folder: Path, make=lambda: WHEEL) -> InstallerService:
     now = datetime.datetime.now(datetime.UTC)
     authority = open_authority(folder / "driver", now)
-    identity, _ = own_identity(authority, folder / "driver", Role.DRIVER, "driver", "10.0.0.5:8790", [], now)
-    return Offer(identity, authority.pin, 20, make)
+    identity, _ = ensure_identity(authority, folder / "driver", Role.DRIVER, "driver", "10.0.0.5:8790", [], now)
+    return InstallerService(identity, authority.pin, 20, make)
 
 
 def run(folder: Path, *changes: tuple[str, str], path: str = os.environ["PATH"]) -> subprocess.CompletedProcess:

@@ -8,10 +8,10 @@ from collections.abc import Callable
 import pytest
 
 from computemesh.driver.deploy.installer import Wheel
-from computemesh.driver.deploy.rolling_upgrade import Outcome, Upgrades, roll
+from computemesh.driver.deploy.rolling_upgrade import Outcome, UpgradeService, roll
 from computemesh.driver.nodes.history import History
-from computemesh.driver.nodes.registry import Live
-from computemesh.driver.state.model import Record
+from computemesh.driver.nodes.registry import NodeRuntime
+from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import Refused
 from computemesh.models.node import Node, NodeFacts
 from computemesh.protocol.control import Message
@@ -51,12 +51,12 @@ class Mesh:
 
     def __init__(self, answers: list[str], empties: bool = True) -> None:
         self._answers, self._empties = answers, empties
-        self._listeners: list[Callable[[Record], None]] = []
-        self.events: list[Record] = []
-        self.desk = Live(History(0), connected=True, worker="tls://a", registered="tls://a")
+        self._listeners: list[Callable[[JournalRecord], None]] = []
+        self.events: list[JournalRecord] = []
+        self.desk = NodeRuntime(History(0), connected=True, worker="tls://a", registered_worker="tls://a")
         self.registry = self.offer = self
 
-    def live(self, name: str) -> Live:
+    def runtime(self, name: str) -> NodeRuntime:
         return self.desk
 
     def nodes(self) -> list[Node]:
@@ -65,13 +65,13 @@ class Mesh:
     async def wheel(self) -> Wheel:
         return Wheel("a.whl", b"")
 
-    def record(self, kind: str, text: str, node: str = "", **data: object) -> Record:
-        self.events.append(Record(len(self.events), 0.0, kind, text, node, data))
+    def record(self, kind: str, text: str, node: str = "", **data: object) -> JournalRecord:
+        self.events.append(JournalRecord(len(self.events), 0.0, kind, text, node, data))
         for hear in tuple(self._listeners):
             hear(self.events[-1])
         return self.events[-1]
 
-    def follow(self, hear: Callable[[Record], None]) -> Callable[[], None]:
+    def follow(self, hear: Callable[[JournalRecord], None]) -> Callable[[], None]:
         self._listeners.append(hear)
         return lambda: self._listeners.remove(hear)
 
@@ -79,7 +79,7 @@ class Mesh:
     def agents(self) -> Mesh:
         return self
 
-    def tell(self, name: str, order: Message) -> bool:
+    def send(self, name: str, order: Message) -> bool:
         answer = self._answers.pop(0)
         if answer:
             self.record(answer, "as its agent says", name)
@@ -108,7 +108,7 @@ async def test_whatever_becomes_of_a_node_is_said_and_its_gate_is_open_again(ans
     mesh = Mesh(answers, empties)
     ended = asyncio.Event()
     mesh.follow(lambda record: ended.set() if record.kind == "upgrade-finished" else None)
-    began = Upgrades(mesh).begin([], 1)
+    began = UpgradeService(mesh).start([], 1)
     assert began["upgrading"] == ["desk"]
     await ended.wait()
     assert says in " ".join(event.text for event in mesh.events)
@@ -118,13 +118,13 @@ async def test_whatever_becomes_of_a_node_is_said_and_its_gate_is_open_again(ans
 
 async def test_one_upgrade_at_a_time_and_only_of_nodes_that_are_there():
     mesh = Mesh(["upgrade-declined"])
-    upgrades = Upgrades(mesh)
+    upgrades = UpgradeService(mesh)
     with pytest.raises(Refused, match="No node is named 'dsek'"):
-        upgrades.begin(["dsek"], 1)
+        upgrades.start(["dsek"], 1)
     mesh.desk.connected = False
-    assert upgrades.begin([], 1)["offline"] == ["desk"]
+    assert upgrades.start([], 1)["offline"] == ["desk"]
     mesh.desk.connected = True
-    upgrades.begin([], 1)
+    upgrades.start([], 1)
     with pytest.raises(Refused, match="under way"):
-        upgrades.begin([], 1)
+        upgrades.start([], 1)
     upgrades.stop()

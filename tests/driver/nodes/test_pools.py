@@ -6,11 +6,11 @@ import datetime as dt
 
 import pytest
 
-from computemesh.driver.nodes.pools import pool_rows, pools_of, rules_of
+from computemesh.driver.nodes.pools import match_pools, parse_pool_rules, pool_rows
 from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import GpuFacts, Harvest, Health, Node, NodeFacts
 
-RULES = rules_of(
+RULES = parse_pool_rules(
     {
         "gpu": "vram >= 8GB",
         "memory": "ram >= 64GB and cores > 4",
@@ -41,7 +41,7 @@ SATURDAY = dt.datetime.fromisoformat("2026-12-05 12:00").astimezone()
     ],
 )
 def test_a_node_is_in_the_pools_whose_rules_it_meets(facts, now, pools):
-    assert pools_of(RULES, facts, now) == pools
+    assert match_pools(RULES, facts, now) == pools
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_a_node_is_in_the_pools_whose_rules_it_meets(facts, now, pools):
 )
 def test_a_rule_that_cannot_be_used_is_named(rule, says):
     with pytest.raises(ConfigurationError, match=says.replace("(", r"\(")):
-        rules_of({"p": rule})
+        parse_pool_rules({"p": rule})
 
 
 def test_a_pools_row_counts_what_lends_now():

@@ -10,7 +10,7 @@ from computemesh.driver.accounting.savings import Prices, by_day_and, day_of
 from computemesh.driver.accounting.usage import Place, Usage
 from computemesh.driver.dashboard.feed import POINTS, plotted
 from computemesh.driver.nodes.history import History
-from computemesh.driver.nodes.processes import WATCH_SECONDS, Processes, others, with_use
+from computemesh.driver.nodes.processes import WATCH_SECONDS, ProcessService, others, with_resource_usage
 from computemesh.exceptions import Refused
 from computemesh.models.node import Sample
 from computemesh.protocol.control import Obeyed, PaceTask, Process, ProcessesSeen, WatchProcesses
@@ -28,7 +28,7 @@ class Agents:
 
     def __init__(self):
         self.told, self.now, self.connected = [], 100.0, True
-        self.processes = Processes(self.tell, lambda: self.now)
+        self.processes = ProcessService(self.tell, lambda: self.now)
 
     def tell(self, node, message):
         self.told.append((node, message))
@@ -41,14 +41,14 @@ def task(key, node="desk", own=True):
 
 def test_an_agent_is_asked_again_only_while_somebody_looks():
     agents = Agents()
-    assert agents.processes.on("desk") == ()
-    agents.processes.hear("desk", ProcessesSeen(processes=SEEN))
+    assert agents.processes.watch("desk") == ()
+    agents.processes.handle_message("desk", ProcessesSeen(processes=SEEN))
     for _ in range(4):
         agents.now += 1
-        assert agents.processes.on("desk") == SEEN
+        assert agents.processes.watch("desk") == SEEN
     assert agents.told == [("desk", WatchProcesses(seconds=WATCH_SECONDS))] * 2
     agents.now += 2 * WATCH_SECONDS
-    assert agents.processes.on("desk") == (), "what it said long ago is no news"
+    assert agents.processes.watch("desk") == (), "what it said long ago is no news"
 
 
 def test_a_running_task_has_what_all_of_its_processes_use():
@@ -58,7 +58,7 @@ def test_a_running_task_has_what_all_of_its_processes_use():
         asked.append(node)
         return SEEN
 
-    rows = with_use([task("sum-1"), task("sum-2"), task("plain", "rack", own=False)], on)
+    rows = with_resource_usage([task("sum-1"), task("sum-2"), task("plain", "rack", own=False)], on)
     assert [(row["cpu"], row["memory"], row["duty_cycle"]) for row in rows] == [
         (110.5, 8, 0.5),
         (None, None, 1),
@@ -70,19 +70,19 @@ def test_a_running_task_has_what_all_of_its_processes_use():
 
 async def test_an_order_is_answered_by_the_agent_that_was_told():
     agents = Agents()
-    order = asyncio.create_task(agents.processes.pace("desk", "sum-1", 0.0))
+    order = asyncio.create_task(agents.processes.throttle("desk", "sum-1", 0.0))
     await asyncio.sleep(0)
     ((_, told),) = agents.told
     assert isinstance(told, PaceTask)
-    agents.processes.hear("rack", Obeyed(number=told.number))
+    agents.processes.handle_message("rack", Obeyed(number=told.number))
     await asyncio.sleep(0)
     assert not order.done()
-    agents.processes.hear("desk", Obeyed(number=told.number, error="it has ended"))
+    agents.processes.handle_message("desk", Obeyed(number=told.number, error="it has ended"))
     with pytest.raises(Refused, match="it has ended"):
         await order
     agents.connected = False
     with pytest.raises(Refused, match="desk is not connected"):
-        await agents.processes.pace("desk", "sum-1", 0.0)
+        await agents.processes.throttle("desk", "sum-1", 0.0)
 
 
 def test_what_is_past_stays_as_it_was_drawn():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from computemesh.driver.nodes.reachability import until_it_answers
+from computemesh.driver.nodes.reachability import probe_until_reachable
 
 
 @pytest.mark.parametrize(
@@ -22,5 +22,5 @@ async def test_it_is_asked_until_it_answers_or_is_gone(wanted: bool, heard: list
         told.append(fault)
         return wanted
 
-    await until_it_answers(ask, hear, again=0)
+    await probe_until_reachable(ask, hear, again=0)
     assert told == heard

@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
-from computemesh.driver.nodes.sites import Sites, rules_of, site_of
+from computemesh.driver.nodes.sites import SiteResolver, parse_site_rules, site_of
 from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import NodeFacts
 from computemesh.testing import async_wait_for
 
-RULES = rules_of(
+RULES = parse_site_rules(
     {
         "london": "10.1.0.0/16",
         "london/floor2": ["10.1.2.0/24", "fd00:1:2::/64"],
@@ -38,14 +38,14 @@ def test_a_tag_counts_over_a_subnet_and_the_narrowest_subnet_over_others(address
 
 
 def test_an_owners_word_wins():
-    sites = Sites(RULES)
-    assert sites.placed(NodeFacts("n", site="attic"), "10.1.2.7").site == "attic"
-    assert sites.placed(NodeFacts("n"), "10.1.2.7").site == "london/floor2"
-    assert sites.placed(NodeFacts("n"), "192.168.1.5").site == ""
+    sites = SiteResolver(RULES)
+    assert sites.assign_site(NodeFacts("n", site="attic"), "10.1.2.7").site == "attic"
+    assert sites.assign_site(NodeFacts("n"), "10.1.2.7").site == "london/floor2"
+    assert sites.assign_site(NodeFacts("n"), "192.168.1.5").site == ""
 
 
 def test_owners_are_told_where_the_sites_are():
-    assert Sites(RULES).subnets() == {
+    assert SiteResolver(RULES).subnets() == {
         "london": ["10.1.0.0/16"],
         "london/floor2": ["10.1.2.0/24", "fd00:1:2::/64"],
         "home": ["100.64.0.0/10"],
@@ -54,11 +54,11 @@ def test_owners_are_told_where_the_sites_are():
 
 async def test_tags_are_asked_of_tailscale():
     peers = {"a": {"TailscaleIPs": ["100.64.0.9", "fd7a::9"], "Tags": ["tag:site-berlin"]}, "b": {"Tags": None}}
-    sites = Sites(RULES, lambda: {"Self": {"TailscaleIPs": ["100.64.0.1"]}, "Peer": peers})
-    assert sites.placed(NodeFacts("n"), "100.64.0.9").site == "home"
-    asking = asyncio.create_task(sites.follow_tags())
-    await async_wait_for(lambda: sites.placed(NodeFacts("n"), "100.64.0.9").site != "home", "the tagged site")
-    assert sites.placed(NodeFacts("n"), "fd7a::9").site == "berlin"
+    sites = SiteResolver(RULES, lambda: {"Self": {"TailscaleIPs": ["100.64.0.1"]}, "Peer": peers})
+    assert sites.assign_site(NodeFacts("n"), "100.64.0.9").site == "home"
+    asking = asyncio.create_task(sites.poll_tags())
+    await async_wait_for(lambda: sites.assign_site(NodeFacts("n"), "100.64.0.9").site != "home", "the tagged site")
+    assert sites.assign_site(NodeFacts("n"), "fd7a::9").site == "berlin"
     asking.cancel()
 
 
@@ -72,4 +72,4 @@ async def test_tags_are_asked_of_tailscale():
 )
 def test_a_rule_that_cannot_be_used_is_named(written, says):
     with pytest.raises(ConfigurationError, match=says):
-        rules_of(written)
+        parse_site_rules(written)

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from computemesh.cli import mesh
 from computemesh.driver import app as serving
-from computemesh.driver.app import Place, kept_place, make_driver
+from computemesh.driver.app import ListenConfig, create_driver, load_listen_config
 
 STATUS: dict[str, Any] = {
     "Version": "1.80.2-t0123456789-gabcdef012",
@@ -57,9 +57,9 @@ def says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     return say
 
 
-def started(monkeypatch: pytest.MonkeyPatch, home: Path, *options: str) -> tuple[Place | None, str]:
+def started(monkeypatch: pytest.MonkeyPatch, home: Path, *options: str) -> tuple[ListenConfig | None, str]:
     """Return where `mesh up` would serve, and what it printed."""
-    places: list[Place] = []
+    places: list[ListenConfig] = []
     monkeypatch.setattr(serving, "run", lambda place, ready: places.append(place))
     ran = CliRunner().invoke(mesh, ["up", "--home", str(home), *options])
     return (places[0] if places else None), ran.output
@@ -70,11 +70,11 @@ def test_a_driver_listens_in_tailscales_network_and_is_told_by_its_name_there(sa
     place, _ = started(monkeypatch, tmp_path / "home", "--tailscale")
     assert place is not None
     assert place.host == "100.64.0.5"
-    driver = make_driver(place, datetime.datetime.now(datetime.UTC))
+    driver = create_driver(place, datetime.datetime.now(datetime.UTC))
     made = driver.rights.create_token(serving.Role.NODE, 60, 1, "", (), ())
     assert made["address"] == "desk.tail1234.ts.net:8790"
-    serving.keep_place(place)
-    assert kept_place(tmp_path / "home") == place, "the next start is the same without the option"
+    serving.save_listen_config(place)
+    assert load_listen_config(tmp_path / "home") == place, "the next start is the same without the option"
     other, _ = started(monkeypatch, tmp_path / "home", "--host", "10.0.0.5")
     assert other is not None
     assert (other.host, other.name) == ("10.0.0.5", "")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from computemesh.driver.scheduler.migration_relay import Moves
+from computemesh.driver.scheduler.migration_relay import MigrationRelay
 from computemesh.protocol.control import (
     Depart,
     Expect,
@@ -24,7 +24,7 @@ class Wires:
         self.connected = set(connected)
         self.told: list[tuple[str, Message]] = []
         self.answered: list[MoveHeard] = []
-        self.moves = Moves(lambda name: f"{name}:1", self.tell, self.answered.append)
+        self.moves = MigrationRelay(lambda name: f"{name}:1", self.tell, self.answered.append)
 
     def tell(self, node: str, message: Message) -> bool:
         if node in self.connected:
@@ -34,19 +34,19 @@ class Wires:
 
 def test_who_takes_a_capsule_hears_of_it_before_it_leaves() -> None:
     wires = Wires("a", "b")
-    wires.moves.hear(WANTED)
+    wires.moves.handle_scheduler_message(WANTED)
     assert wires.told == [
         ("b", Expect(ticket="t", name="m-1", source="a")),
         ("a", Depart(ticket="t", name="m-1", to="b:1")),
     ]
-    wires.moves.said("b", MoveSaid(ticket="t", what="arrived", data={"frozen": 0.5}))
+    wires.moves.handle_agent_status("b", MoveSaid(ticket="t", what="arrived", data={"frozen": 0.5}))
     assert wires.answered == [MoveHeard(ticket="t", node="b", what="arrived", data={"frozen": 0.5})]
 
 
 def test_a_move_from_or_to_a_node_that_is_away_fails_at_once() -> None:
     for there, missing in (("a", "b"), ("b", "a")):
         wires = Wires(there)
-        wires.moves.hear(WANTED)
+        wires.moves.handle_scheduler_message(WANTED)
         (answer,) = wires.answered
         assert (answer.what, answer.node) == ("failed", missing)
         assert missing in answer.text
@@ -54,9 +54,9 @@ def test_a_move_from_or_to_a_node_that_is_away_fails_at_once() -> None:
 
 def test_an_agent_that_was_away_hears_what_becomes_of_its_copy() -> None:
     wires = Wires("b")
-    wires.moves.hear(MoveSettledFor(ticket="t", node="a", stays=True))
+    wires.moves.handle_scheduler_message(MoveSettledFor(ticket="t", node="a", stays=True))
     assert wires.told == []
     wires.connected.add("a")
-    wires.moves.came("a")
-    wires.moves.came("a")
+    wires.moves.flush_pending("a")
+    wires.moves.flush_pending("a")
     assert wires.told == [("a", MoveSettled(ticket="t", stays=True))]

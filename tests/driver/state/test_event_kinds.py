@@ -7,7 +7,7 @@ import pytest
 
 from computemesh.driver.cli.tables import event_line
 from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES, resolve_node_kind, resolve_scheduler_kind
-from computemesh.driver.state.model import Books
+from computemesh.driver.state.model import ClusterState
 from computemesh.driver.state.sqlite import Journal
 
 all_sources = pytest.mark.parametrize("resolve", [resolve_node_kind, resolve_scheduler_kind])
@@ -29,7 +29,7 @@ def test_reported_events_can_be_replayed(resolve, tmp_path):
             if kind := resolve(reported, data):
                 for node in ("a", "a\0b", "007"):
                     journal.append(1, 0, kind, "\0", node, data)
-        assert list(journal.replay(Books()).nodes) == ["a"]
+        assert list(journal.replay(ClusterState()).nodes) == ["a"]
 
 
 def test_node_cannot_report_driver_records():
@@ -41,7 +41,7 @@ def test_event_from_newer_agent_is_recorded():
 
 
 def test_state_changes_match_handlers():
-    handlers = {name.removeprefix("_on_").replace("_", "-") for name in vars(Books) if name.startswith("_on_")}
+    handlers = {name.removeprefix("_on_").replace("_", "-") for name in vars(ClusterState) if name.startswith("_on_")}
     assert handlers == STATE_CHANGES
 
 

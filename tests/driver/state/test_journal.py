@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from computemesh.driver.state.model import Books, Record
+from computemesh.driver.state.model import ClusterState, JournalRecord
 from computemesh.driver.state.sqlite import Journal
 from computemesh.exceptions import ConfigurationError
 
@@ -45,7 +45,7 @@ steps = st.one_of(
         st.fixed_dictionaries(
             {"digest": names, "session": st.fixed_dictionaries({
                 "peer": st.fixed_dictionaries({"role": st.just("user"), "name": names, "serial": st.just(2**158)}),
-                "until": st.floats(0, 2000)})}
+                "expires": st.floats(0, 2000)})}
         ),
     ),
     st.tuples(st.just("node-event"), names, st.just({"free": "form"})),
@@ -56,14 +56,14 @@ steps = st.one_of(
 @given(st.lists(steps, max_size=25), st.integers(0, 25))
 def test_reading_the_journal_again_gives_the_same_books(tmp_path_factory, history, cut):
     file = tmp_path_factory.mktemp("journal") / "journal.sqlite"
-    journal, books = Journal(file), Books()
+    journal, books = Journal(file), ClusterState()
     for number, (kind, node, data) in enumerate(history):
         books.apply(journal.append(1, float(number * 40), kind, "", node, data))
         if number == cut:
             journal.save_snapshot(journal.newest(1)[0].sequence, books.snapshot())
     journal.close()
 
-    again, read = Journal(file), Books()
+    again, read = Journal(file), ClusterState()
     since = 0
     if snapshot := again.load_snapshot():
         since, kept = snapshot
@@ -75,7 +75,7 @@ def test_reading_the_journal_again_gives_the_same_books(tmp_path_factory, histor
 
 
 def test_a_snapshot_drops_what_is_neither_needed_nor_recent(tmp_path):
-    journal, books = Journal(tmp_path / "j.sqlite", kept=100), Books()
+    journal, books = Journal(tmp_path / "j.sqlite", max_records=100), ClusterState()
     for number in range(1000):
         books.apply(journal.append(1, float(number), "node-cordoned", "", "a", {}))
         if journal.snapshot_due():
@@ -84,20 +84,20 @@ def test_a_snapshot_drops_what_is_neither_needed_nor_recent(tmp_path):
 
 
 def test_old_records_go_when_a_snapshot_has_what_they_add_up_to(tmp_path):
-    journal, books = Journal(tmp_path / "j.sqlite"), Books()
+    journal, books = Journal(tmp_path / "j.sqlite"), ClusterState()
     for number in range(10):
         books.apply(journal.append(1, float(number), "node-enrolled", "", f"n{number}", {}))
-    journal.forget(5.0)
+    journal.prune(5.0)
     assert len(list(journal.read())) == 10, "nothing else knows what they say"
     journal.save_snapshot(8, books.snapshot())
-    journal.forget(5.0)
+    journal.prune(5.0)
     assert [record.time for record in journal.read()] == [5.0, 6.0, 7.0, 8.0, 9.0]
-    journal.forget(100.0)
+    journal.prune(100.0)
     assert [record.sequence for record in journal.read()] == [9, 10]
 
 
 def test_each_start_begins_a_new_term(tmp_path):
-    assert [Journal(tmp_path / "j.sqlite").lead() for _ in range(3)] == [1, 2, 3]
+    assert [Journal(tmp_path / "j.sqlite").start_term() for _ in range(3)] == [1, 2, 3]
 
 
 def test_a_file_that_is_no_journal_is_named(tmp_path):
@@ -107,16 +107,16 @@ def test_a_file_that_is_no_journal_is_named(tmp_path):
 
 
 def test_old_loans_fade():
-    books = Books()
-    books.apply(Record(1, 0.0, "node-enrolled", "", "a", {"address": ""}))
-    books.apply(Record(2, 1.0, "node-availability-ended", "", "a", {"graceful": False}))
-    books.apply(Record(3, 1.0 + 30 * 86400, "node-availability-ended", "", "a", {"graceful": True}))
+    books = ClusterState()
+    books.apply(JournalRecord(1, 0.0, "node-enrolled", "", "a", {"address": ""}))
+    books.apply(JournalRecord(2, 1.0, "node-availability-ended", "", "a", {"graceful": False}))
+    books.apply(JournalRecord(3, 1.0 + 30 * 86400, "node-availability-ended", "", "a", {"graceful": True}))
     loans = books.nodes["a"].reliability
     assert (loans.kept, loans.broken) == (1.0, 0.5)
 
 
 def test_a_machine_that_a_quorum_found_odd_is_less_reliable():
-    books = Books()
-    books.apply(Record(1, 0.0, "node-enrolled", "", "a"))
-    books.apply(Record(2, 1.0, "quorum-mismatch", "a came to another result than the others", "a", {"key": "x"}))
+    books = ClusterState()
+    books.apply(JournalRecord(1, 0.0, "node-enrolled", "", "a"))
+    books.apply(JournalRecord(2, 1.0, "quorum-mismatch", "a came to another result than the others", "a", {"key": "x"}))
     assert (books.nodes["a"].reliability.kept, books.nodes["a"].reliability.broken) == (0.0, 1.0)

@@ -9,12 +9,12 @@ from contextlib import closing
 import pytest
 from click.testing import CliRunner
 
-from computemesh.driver.accounting.usage import Ledger
+from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.cli.commands import recover
 from computemesh.driver.state.database import IncompatibleSchemaError
-from computemesh.driver.state.model import Books
-from computemesh.driver.state.recovery import HEAD, JOURNAL, apply_recovery, open_journal, plan_recovery
+from computemesh.driver.state.model import ClusterState
+from computemesh.driver.state.recovery import HEAD_FILE, JOURNAL_FILE, apply_recovery, open_journal, plan_recovery
 from computemesh.driver.state.sqlite import _checksum
 from computemesh.exceptions import ConfigurationError
 
@@ -39,7 +39,7 @@ def home(tmp_path):
 
 def holders(home):
     with closing(open_journal(home)) as journal:
-        return set(journal.replay(Books()).allowlist().valid.values())
+        return set(journal.replay(ClusterState()).allowlist().valid.values())
 
 
 def restore(home, copy="backup"):
@@ -53,22 +53,22 @@ def halve(file):
 
 def truncate_wal(home):
     restore(home, "live")
-    halve(home / f"{JOURNAL}-wal")
+    halve(home / f"{JOURNAL_FILE}-wal")
 
 
 def alter(home, old, new):
-    (home / JOURNAL).write_bytes((home / JOURNAL).read_bytes().replace(old, new))
+    (home / JOURNAL_FILE).write_bytes((home / JOURNAL_FILE).read_bytes().replace(old, new))
 
 
 def execute(home, script):
-    with closing(sqlite3.connect(home / JOURNAL)) as database:
+    with closing(sqlite3.connect(home / JOURNAL_FILE)) as database:
         database.executescript(script)
 
 
 def compact(home):
     with closing(open_journal(home)) as journal:
-        journal.save_snapshot(journal.last_sequence(), journal.replay(Books()).snapshot())
-        journal.forget(before=1)
+        journal.save_snapshot(journal.last_sequence(), journal.replay(ClusterState()).snapshot())
+        journal.prune(before=1)
     return home
 
 
@@ -80,11 +80,11 @@ LOST = {
     "no-snapshot": lambda home: execute(compact(home), "DELETE FROM snapshot"),
     "no-record": lambda home: execute(home, "DELETE FROM records WHERE kind = 'certificates-revoked'"),
     "term": lambda home: execute(home, "INSERT INTO about VALUES ('term', 'x')"),
-    "halved": lambda home: halve(home / JOURNAL),
-    "removed": lambda home: (home / JOURNAL).unlink(),
-    "emptied": lambda home: os.truncate(home / JOURNAL, 0),
+    "halved": lambda home: halve(home / JOURNAL_FILE),
+    "removed": lambda home: (home / JOURNAL_FILE).unlink(),
+    "emptied": lambda home: os.truncate(home / JOURNAL_FILE, 0),
 }
-OUTDATED = {"wal": truncate_wal, "backup": restore, "no-head": lambda home: (home / HEAD).unlink()}
+OUTDATED = {"wal": truncate_wal, "backup": restore, "no-head": lambda home: (home / HEAD_FILE).unlink()}
 
 
 @pytest.mark.parametrize("damage", [*LOST, *OUTDATED])
@@ -99,9 +99,9 @@ def test_refused_until_recovered(home, damage):
 
 @pytest.mark.parametrize("byte", [b"\x00", b"\xa5"])
 def test_overwritten_page_refused(home, byte):
-    intact = (home / JOURNAL).read_bytes()
+    intact = (home / JOURNAL_FILE).read_bytes()
     for start in range(0, len(intact), PAGE):
-        (home / JOURNAL).write_bytes(intact[:start] + byte * PAGE + intact[start + PAGE :])
+        (home / JOURNAL_FILE).write_bytes(intact[:start] + byte * PAGE + intact[start + PAGE :])
         with pytest.raises(ConfigurationError, match="mesh recover"):
             open_journal(home)
 
@@ -112,9 +112,9 @@ def test_compacted_journal_accepted(home):
 
 def test_unwritable_journal_reported(home):
     with closing(open_journal(home)) as journal:
-        journal._base.execute("PRAGMA query_only=ON")  # root ignores file modes
+        journal._connection.execute("PRAGMA query_only=ON")  # root ignores file modes
         with pytest.raises(ConfigurationError, match="cannot be written"):
-            journal.lead()
+            journal.start_term()
 
 
 def test_crash_needs_no_recovery(home):
@@ -123,7 +123,7 @@ def test_crash_needs_no_recovery(home):
 
 
 def test_copy_from_before_recovery_refused(home):
-    (home / JOURNAL).unlink()
+    (home / JOURNAL_FILE).unlink()
     apply_recovery(home, plan_recovery(home))
     restore(home)
     with pytest.raises(ConfigurationError, match="replaced"):
@@ -144,7 +144,7 @@ def test_misspelled_name_refused(home):
 
 def append_unknown_kind(home):
     values = (0.0, "future-kind", "", "{}")
-    with closing(sqlite3.connect(home / JOURNAL)) as database, database:
+    with closing(sqlite3.connect(home / JOURNAL_FILE)) as database, database:
         database.execute("INSERT INTO records VALUES (NULL, 1, ?, ?, '', ?, ?, ?)", (*values, _checksum(*values)))
 
 
@@ -164,14 +164,14 @@ INCOMPATIBLE = {
 @pytest.mark.parametrize("reason", INCOMPATIBLE)
 def test_incompatible_journal_refused(home, reason):
     INCOMPATIBLE[reason](home)
-    contents = (home / JOURNAL).read_bytes()
+    contents = (home / JOURNAL_FILE).read_bytes()
     assert reason in str(CliRunner().invoke(recover, ["--home", str(home), "--yes"]).exception)
     with pytest.raises(IncompatibleSchemaError, match=f"{reason}.*Run that version"):
         open_journal(home)
-    assert (home / JOURNAL).read_bytes() == contents
+    assert (home / JOURNAL_FILE).read_bytes() == contents
 
     # Follow the advice in the error message.
-    for file in list(home.glob(f"{JOURNAL}*")):
+    for file in list(home.glob(f"{JOURNAL_FILE}*")):
         file.rename(home.parent / file.name)
     apply_recovery(home, plan_recovery(home))
     assert holders(home) == set()
@@ -187,4 +187,4 @@ def test_old_usage_store_refused(tmp_path):
     with closing(sqlite3.connect(tmp_path / "usage.sqlite")) as database:
         database.execute("CREATE TABLE usage (hour)")
     with pytest.raises(IncompatibleSchemaError, match=r"schema version 0.*Run that version"):
-        Ledger(tmp_path / "usage.sqlite")
+        UsageStore(tmp_path / "usage.sqlite")
