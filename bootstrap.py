@@ -114,11 +114,11 @@ def python_with_pip(folder):
     from importlib.util import find_spec
     from pathlib import Path
 
-    from computemesh.environments.venv import make_environment
+    from computemesh.environments.venv import create_environment
     from computemesh.exceptions import ComputeMeshError
 
     try:
-        return sys.executable if find_spec("pip") else str(make_environment(Path(folder, "pip"), say))
+        return sys.executable if find_spec("pip") else str(create_environment(Path(folder, "pip"), say))
     except ComputeMeshError as error:
         fail(str(error))
 

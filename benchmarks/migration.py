@@ -24,7 +24,7 @@ import psutil
 from benchmarks._lan import Cluster, Mesh, cluster, new_log, note, notes
 from benchmarks.churn import STEP, TASK, saved_steps, steps
 from benchmarks.result import Direction, Result, median, spread_of
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.net.api_client import DriverClient
 from computemesh.node_agent.migration.postcopy import session as pipes
 from computemesh.testing import wait_for
@@ -122,7 +122,7 @@ def moves(driver: DriverClient, key: str) -> tuple[float, str]:
         asked = time.time()
         try:
             return asked if driver.post("/v1/migrate", {"key": key, "node": ""}, timeout=600)["migrated"] else 0.0
-        except Refused as error:
+        except RequestRejectedError as error:
             if "No other node" not in str(error):
                 raise
             return 0.0  # what it has just left there is heard to have ended within a second

@@ -12,7 +12,7 @@ from typing import Any
 
 from computemesh.exceptions import ConfigurationError, InvalidRequirementError
 from computemesh.models.task_options import TaskSpec, task_spec_from
-from computemesh.utils.time import seconds_in
+from computemesh.utils.time import parse_duration
 
 
 @cache
@@ -64,7 +64,7 @@ def seconds(key: str) -> float:
     """
     found = value(key)
     try:
-        return seconds_in(found)
+        return parse_duration(found)
     except ValueError:
         raise ConfigurationError(f"computemesh.{key} is {found!r}: set it to a duration such as '2 s'") from None
 

@@ -49,7 +49,7 @@ class AuthenticationError(DriverError):
     """A certificate is missing, foreign, expired, revoked or of the wrong role."""
 
 
-class Refused(DriverError):
+class RequestRejectedError(DriverError):
     """The driver answered and said no.
 
     Attributes:
@@ -77,7 +77,7 @@ class SerializationError(ComputeMeshError, TypeError):
     """A variable, function or file cannot travel to a node."""
 
 
-class Interrupted(ComputeMeshError):
+class TaskInterruptedError(ComputeMeshError):
     """A cell or task was interrupted, cancelled or ran out of its time."""
 
 

@@ -10,50 +10,50 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class VersionMismatch:
     """What keeps two partners apart, in words for whoever mends it; nothing does when `text` is empty."""
 
     text: str = ""
-    mendable: bool = False
+    upgradable: bool = False
     """They can speak all the same, so the driver may have the agent upgraded; until then it gets no tasks."""
 
 
-def difference(theirs: Versions, ours: Versions) -> Difference:
+def check_versions(peer: Versions, driver: Versions) -> VersionMismatch:
     """Return what keeps a partner of versions `theirs` from working with a driver of versions `ours`.
 
     To speak, both need the same protocol and Python (major and minor), and a ComputeMesh of the same major version with
     a minor version that is equal or one apart. To exchange tasks they need the same distributed too.
     """
-    if theirs.python != ours.python:
-        return Difference(
-            f"Python {theirs.python} there and {ours.python} at the driver do not exchange pickles: "
-            f"use Python {ours.python} there"
+    if peer.python != driver.python:
+        return VersionMismatch(
+            f"Python {peer.python} there and {driver.python} at the driver do not exchange pickles: "
+            f"use Python {driver.python} there"
         )
-    if not are_neighbours(theirs.computemesh, ours.computemesh):
-        return Difference(
-            f"computemesh is {theirs.computemesh} there and {ours.computemesh} at the driver, too far apart to work "
-            f"together: install {ours.computemesh} there, by the command that `mesh token create` prints"
+    if not within_version_skew(peer.computemesh, driver.computemesh):
+        return VersionMismatch(
+            f"computemesh is {peer.computemesh} there and {driver.computemesh} at the driver, too far apart to work "
+            f"together: install {driver.computemesh} there, by the command that `mesh token create` prints"
         )
-    if theirs.protocol != ours.protocol:
-        return Difference(
-            f"The protocol is version {theirs.protocol} there and {ours.protocol} at the driver: "
+    if peer.protocol != driver.protocol:
+        return VersionMismatch(
+            f"The protocol is version {peer.protocol} there and {driver.protocol} at the driver: "
             "reinstall with the command that `mesh token create` prints"
         )
-    if theirs.distributed != ours.distributed:
-        return Difference(
-            f"distributed is {theirs.distributed} there and {ours.distributed} at the driver: "
-            f"install distributed=={ours.distributed} there",
-            mendable=True,
+    if peer.distributed != driver.distributed:
+        return VersionMismatch(
+            f"distributed is {peer.distributed} there and {driver.distributed} at the driver: "
+            f"install distributed=={driver.distributed} there",
+            upgradable=True,
         )
-    return Difference()
+    return VersionMismatch()
 
 
-def are_neighbours(one: str, other: str) -> bool:
+def within_version_skew(left: str, right: str) -> bool:
     """Return whether two versions have the same major number, and minor numbers that are at most one apart."""
     from packaging.version import InvalidVersion, Version
 
     try:
-        first, second = Version(one), Version(other)
+        first, second = Version(left), Version(right)
     except InvalidVersion:
-        return one == other
+        return left == right
     return first.major == second.major and abs(first.minor - second.minor) <= 1

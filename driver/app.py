@@ -41,7 +41,7 @@ from computemesh.sandbox.scheduler import choose_sandbox
 from computemesh.sandbox.selection import configured_layer
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import load_identity, write_private
-from computemesh.utils.concurrency import LockHeldError, held
+from computemesh.utils.concurrency import LockHeldError, file_lock
 
 logger = logging.getLogger("computemesh.driver")
 
@@ -126,7 +126,7 @@ def lock_home(home: Path) -> Iterator[None]:
         ConfigurationError: another driver holds it.
     """
     try:
-        with held(home / "driver" / "lock"):
+        with file_lock(home / "driver" / "lock"):
             yield
     except LockHeldError as other:
         raise ConfigurationError(

@@ -41,7 +41,7 @@ from computemesh.driver.scheduler.supervisor import ChildSettings, SchedulerChil
 from computemesh.driver.state.event_kinds import resolve_scheduler_kind
 from computemesh.driver.state.model import ClusterState, JournalRecord
 from computemesh.driver.state.sqlite import Journal
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Health, Node
 from computemesh.net.api_client import DriverStatus, Versions, local_versions
 from computemesh.placement import scoring as scores
@@ -49,7 +49,7 @@ from computemesh.placement.filters import Limits, closed_gates
 from computemesh.protocol.control import Beat, Hello, SchedulerEvent, Started, WorkerSeen, plain
 from computemesh.security.certificates import Peer, Role
 from computemesh.security.credentials import Identity
-from computemesh.versions import difference
+from computemesh.versions import check_versions
 
 logger = logging.getLogger("computemesh.driver")
 CHECK_SECONDS = 0.5
@@ -216,7 +216,7 @@ class Driver:
             Refused: nobody of that name holds a certificate that counts, or it is the caller's own.
         """
         if name == by and name != LOCAL_ADMIN:
-            raise Refused(f"You are {name}: revoking yourself would lock you out; ask another administrator", 409)
+            raise RequestRejectedError(f"You are {name}: revoking yourself would lock you out; ask another administrator", 409)
         serials = self.rights.revoke(name, by)
         if name in self.books.nodes:
             self._end_loan(name, kept=True)
@@ -302,7 +302,7 @@ class Driver:
         self._tell_nodes()
         answer = await self.child.ask("drain", name, timeout + 10, seconds=timeout)
         if running := answer.get("running", 0):
-            raise Refused(f"{name} still runs {running} task{'s' * (running != 1)} after {timeout:g} s", 504)
+            raise RequestRejectedError(f"{name} still runs {running} task{'s' * (running != 1)} after {timeout:g} s", 504)
         return answer
 
     def rules_for_agents(self) -> dict[str, dict[str, Any]]:
@@ -320,13 +320,13 @@ class Driver:
 
         try:
             dask = str((await self.child.ask("metrics", timeout=SCHEDULER_SECONDS))["text"])
-        except Refused:
+        except RequestRejectedError:
             dask = ""
         return render_metrics(ClusterCollector(self.nodes(), self.ledger.total, self._scheduler_starts)) + dask.encode()
 
     def _known(self, name: str) -> None:
         if name not in self.books.nodes:
-            raise Refused(f"No node is named {name!r}: `mesh nodes` shows them", 404)
+            raise RequestRejectedError(f"No node is named {name!r}: `mesh nodes` shows them", 404)
 
     # ------------------------------------------------------------ what agents say
 
@@ -338,16 +338,16 @@ class Driver:
         """
         name, facts, incarnation = peer.name, hello.facts, hello.incarnation
         if name not in self.books.nodes:
-            raise Refused(f"{name} is not in this mesh any more: join again with a new token", 403)
+            raise RequestRejectedError(f"{name} is not in this mesh any more: join again with a new token", 403)
         if facts.name != name:
-            raise Refused(f"The certificate is {name}'s and may not speak for {facts.name}", 403)
+            raise RequestRejectedError(f"The certificate is {name}'s and may not speak for {facts.name}", 403)
         theirs = Versions(facts.computemesh, facts.distributed, facts.python, hello.version)
-        differs = difference(theirs, self._versions)
-        if differs.text and not differs.mendable:
-            raise Refused(differs.text, 426)
+        differs = check_versions(theirs, self._versions)
+        if differs.text and not differs.upgradable:
+            raise RequestRejectedError(differs.text, 426)
         live = self.registry.runtime(name)
         if live.connected and incarnation < live.incarnation:
-            raise Refused(f"A newer agent of {name} is connected: stop one of the two", 409)
+            raise RequestRejectedError(f"A newer agent of {name} is connected: stop one of the two", 409)
         if self.books.nodes[name].facts != facts:
             self.record("node-info-updated", f"{name} said what it is", name, info=plain(facts))
         self.agents.add(name, line)

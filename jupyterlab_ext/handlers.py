@@ -15,12 +15,17 @@ from jupyter_server.base.handlers import APIHandler, JupyterHandler
 from jupyter_server.base.websocket import WebSocketMixin
 from tornado import web
 
-from computemesh.dashboard.bokeh_proxy import PlotServer, PlotSocket, driver_plot_server, proxy_request
-from computemesh.exceptions import ComputeMeshError, Refused
+from computemesh.dashboard.bokeh_proxy import PlotServer
+from computemesh.dashboard.bokeh_proxy import PlotSocket
+from computemesh.dashboard.bokeh_proxy import driver_plot_server
+from computemesh.dashboard.bokeh_proxy import proxy_request
+from computemesh.exceptions import ComputeMeshError
+from computemesh.exceptions import RequestRejectedError
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, TASK_ACTIONS, allowed_actions
-from computemesh.security.credentials import find_identity, home_directory
-from computemesh.utils.concurrency import in_a_thread
+from computemesh.security.credentials import find_identity
+from computemesh.security.credentials import home_directory
+from computemesh.utils.concurrency import run_in_daemon_thread
 
 RESOURCE = "computemesh"
 """What an authorizer of Jupyter is asked about."""
@@ -40,7 +45,7 @@ def order(asked: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
     """
     verb, node, key, about, name = (asked.get(word, "") for word in ("action", "node", "key", "details", "name"))
     if not all(isinstance(each, str) for each in (verb, node, key, about, name)):
-        raise Refused("Give do with node or key, or about with name, as texts", 400)
+        raise RequestRejectedError("Give do with node or key, or about with name, as texts", 400)
     if about in DETAIL_KINDS and name:
         return f"/v1/details/{about}", {"name": name}
     if verb in TASK_ACTIONS and key:
@@ -51,12 +56,12 @@ def order(asked: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
             "label": {word: asked.get(word) for word in ("site", "pools")},
         }
         return f"/v1/nodes/{quote(node, safe='')}/{verb}", more.get(verb, {})
-    raise Refused(f"{verb!r} is nothing that the panel can do, or it names no node or task", 400)
+    raise RequestRejectedError(f"{verb!r} is nothing that the panel can do, or it names no node or task", 400)
 
 
 def say_why_not(handler: JupyterHandler, error: ComputeMeshError) -> None:
     """Answer with what the driver said, or why it said nothing, as ``error`` in words."""
-    handler.set_status(error.status if isinstance(error, Refused) else 502)
+    handler.set_status(error.status if isinstance(error, RequestRejectedError) else 502)
     handler.finish({"error": str(error)})
 
 
@@ -87,7 +92,7 @@ class ActHandler(APIHandler):
             path, body = order(asked)
             self._track_activity = "action" in asked
             client = DriverClient(find_identity(home_directory(None)), timeout=PATIENCE_SECONDS)
-            self.finish(await in_a_thread(lambda: client.post(path, body)))
+            self.finish(await run_in_daemon_thread(lambda: client.post(path, body)))
         except ComputeMeshError as error:
             say_why_not(self, error)
 
@@ -126,7 +131,7 @@ class GlanceHandler(APIHandler):
         """Return how many nodes are lent, and how many of this user's tasks run; ``error`` when nobody can say."""
         try:
             client = DriverClient(find_identity(home_directory(None)), rediscover=False)
-            self.finish(await in_a_thread(lambda: client.get("/v1/summary")))
+            self.finish(await run_in_daemon_thread(lambda: client.get("/v1/summary")))
         except ComputeMeshError as error:
             self.finish({"error": str(error)})
 

@@ -235,7 +235,7 @@ class Agent:
             self._link.beat_now()
         self._link.says(replace(self._link.facts, waking=self._waking()))
         self._supervisor.hold_traffic(self._lending.policy.network_rate)
-        self._supervisor.keep_movable(self._lending.policy.movable)
+        self._supervisor.keep_movable(self._lending.policy.migratable)
         if state is self._harvest:
             return
         before, self._harvest = self._harvest, state
@@ -318,7 +318,7 @@ class Agent:
             "connected": self._reaching.connected,
             "tasks": self._supervisor.tasks,
             "pid": os.getpid(),
-            "none_can_leave": self._lending.policy.movable and lending and not self._supervisor.carrier.address,
+            "none_can_leave": self._lending.policy.migratable and lending and not self._supervisor.carrier.address,
         }
 
     def _note(self, kind: str, text: str) -> None:

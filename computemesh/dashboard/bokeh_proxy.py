@@ -16,7 +16,9 @@ from typing import Any
 from tornado import httpclient, netutil, web, websocket
 from tornado.simple_httpclient import SimpleAsyncHTTPClient
 
-from computemesh.exceptions import ComputeMeshError, DriverUnreachable, Refused
+from computemesh.exceptions import ComputeMeshError
+from computemesh.exceptions import DriverUnreachable
+from computemesh.exceptions import RequestRejectedError
 from computemesh.net.api_client import driver_url
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
@@ -64,7 +66,7 @@ class PlotServer:
         finally:
             client.close()
         if response.code != 200:
-            raise Refused(_error_message(response), response.code)
+            raise RequestRejectedError(_error_message(response), response.code)
         return response
 
     async def connect(self, path: str, subprotocols: list[str]) -> websocket.WebSocketClientConnection:

@@ -15,9 +15,15 @@ from typing import Any
 
 from tornado import httpclient, iostream, websocket
 
-from computemesh.dashboard.broadcast import Broadcaster, Subscriber
-from computemesh.exceptions import AuthenticationError, ComputeMeshError, DriverUnreachable, NotConnectedError, Refused
-from computemesh.net.api_client import DriverClient, driver_url
+from computemesh.dashboard.broadcast import Broadcaster
+from computemesh.dashboard.broadcast import Subscriber
+from computemesh.exceptions import AuthenticationError
+from computemesh.exceptions import ComputeMeshError
+from computemesh.exceptions import DriverUnreachable
+from computemesh.exceptions import NotConnectedError
+from computemesh.exceptions import RequestRejectedError
+from computemesh.net.api_client import DriverClient
+from computemesh.net.api_client import driver_url
 from computemesh.protocol.control import Message, decode, encode
 from computemesh.protocol.dashboard import (
     FEED_VERSION,
@@ -125,7 +131,7 @@ class FeedClient:
             self._broadcaster.publish(message.topic, encode(message))
             return
         if isinstance(message, FeedSnapshot) and message.version != FEED_VERSION:
-            raise Refused(
+            raise RequestRejectedError(
                 f"The driver's feed is of version {message.version}, this machine's {FEED_VERSION}: install the same "
                 "computemesh on both, and restart the Jupyter server or `mesh ui`"
             )
@@ -144,7 +150,7 @@ class FeedClient:
 def _notice_kind(error: ComputeMeshError) -> str:
     if isinstance(error, NotConnectedError):
         return "no-mesh"
-    return "refused" if isinstance(error, AuthenticationError | Refused) else "unreachable"
+    return "refused" if isinstance(error, AuthenticationError | RequestRejectedError) else "unreachable"
 
 
 async def _read_feed(identity: Identity, on_connect: Callable[[websocket.WebSocketClientConnection], None]) -> Any:
@@ -184,7 +190,7 @@ async def _diagnose_failure(identity: Identity, error: Exception) -> ComputeMesh
     client = DriverClient(identity, timeout=CONNECT_TIMEOUT)
     try:
         await asyncio.to_thread(client.get, FEED_PATH)
-    except Refused as rejection:
+    except RequestRejectedError as rejection:
         if rejection.status in (403, 404):
             return rejection
     except ComputeMeshError as reason:

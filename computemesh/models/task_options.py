@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from computemesh.exceptions import InvalidRequirementError, SerializationError
 from computemesh.models.requirements import FIELDS, NOTHING, Requirement, most_demanding, requirement_from
-from computemesh.utils.time import seconds_in
+from computemesh.utils.time import parse_duration
 
 # The user's function that says whether two results agree (``agree=``), on its way from the notebook to the nodes.  It
 # is called on a node. On its way it is bytes that nobody opens: the scheduler may lack what the function imports.
@@ -239,7 +239,7 @@ def _checkpoint(value: object) -> Checkpoint:
     if value == AUTO:
         return AUTO
     try:
-        seconds = seconds_in(cast(Any, value))
+        seconds = parse_duration(cast(Any, value))
     except ValueError:
         seconds = 0.0
     if not SHORTEST <= seconds < float("inf"):
@@ -260,7 +260,7 @@ def _timeout(value: object) -> float:
     if value is None:
         return 0.0
     try:
-        seconds = seconds_in(cast(Any, value))
+        seconds = parse_duration(cast(Any, value))
     except ValueError:
         seconds = 0.0
     if not 0 < seconds < float("inf"):

@@ -21,7 +21,7 @@ from typing import Any
 from urllib.parse import quote
 
 from computemesh import __version__
-from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, Refused
+from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, RequestRejectedError
 from computemesh.net import discovery as whereabouts
 from computemesh.security.certificates import (
     MeshSSLContext,
@@ -33,7 +33,7 @@ from computemesh.security.certificates import (
     key_pem,
 )
 from computemesh.security.credentials import Identity, save_identity
-from computemesh.utils.concurrency import held
+from computemesh.utils.concurrency import file_lock
 
 DEFAULT_PORT = 8790
 REQUEST_TIMEOUT = 10.0
@@ -181,7 +181,7 @@ def _parse_response(status: int, text: bytes, address: str) -> Any:
         detail = payload.get("error") if isinstance(payload, dict) else None
         kind = AuthenticationError if status == 401 else None
         message = detail or f"The driver at {address} answered with status {status}"
-        raise kind(message) if kind else Refused(message, status)
+        raise kind(message) if kind else RequestRejectedError(message, status)
     return payload
 
 
@@ -269,7 +269,7 @@ def renew(identity: Identity) -> Identity:
         DriverError: unreachable or refused.
     """
     old_certificate = identity.certificate.read_bytes()
-    with held(identity.directory / "renewal.lock", wait=True):
+    with file_lock(identity.directory / "renewal.lock", wait=True):
         if identity.certificate.read_bytes() != old_certificate:
             return identity
         key = generate_key()

@@ -26,17 +26,17 @@ from computemesh.exceptions import ConfigurationError
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 WEEKDAYS, WEEKENDS, DAILY, HOLIDAYS = "weekdays", "weekends", "daily", "holidays"
 ALWAYS, NEVER = "always", "never"
-AHEAD = 400
+LOOKAHEAD_DAYS = 400
 """Days in which the next change is looked for."""
-MINUTES = 24 * 60
-EXAMPLE = "write it as 'weekdays 18:00-08:00', 'sat,sun', 'daily 22:00-06:00', '2026-12-24..2027-01-01' or 'always'"
+MINUTES_PER_DAY = 24 * 60
+SYNTAX_HINT = "write it as 'weekdays 18:00-08:00', 'sat,sun', 'daily 22:00-06:00', '2026-12-24..2027-01-01' or 'always'"
 
-_TIMES = re.compile(r"(\d{1,2}):(\d{2})-(\d{1,2}):(\d{2})")
-_DATES = re.compile(r"(\d{4}-\d{2}-\d{2})(?:\.\.(\d{4}-\d{2}-\d{2}))?")
+_TIME_RANGE = re.compile(r"(\d{1,2}):(\d{2})-(\d{1,2}):(\d{2})")
+_DATE_RANGE = re.compile(r"(\d{4}-\d{2}-\d{2})(?:\.\.(\d{4}-\d{2}-\d{2}))?")
 
 
 @dataclass(frozen=True, slots=True)
-class Window:
+class CalendarWindow:
     """One line of a calendar: on which days, from and until which minute of the day."""
 
     text: str
@@ -45,20 +45,20 @@ class Window:
     """0 is Monday; these days of each week."""
     holidays: bool = False
     """Holidays too, whatever day of the week they are."""
-    working: bool = False
+    skip_holidays: bool = False
     """Not on holidays."""
     first: dt.date | None = None
     last: dt.date | None = None
     """Instead of days of the week: these dates."""
     start: int = 0
-    end: int = MINUTES
+    end: int = MINUTES_PER_DAY
     """Not after `start`: until that time of the next day."""
 
-    def covers(self, day: dt.date, holiday: bool) -> bool:
+    def starts_on(self, day: dt.date, holiday: bool) -> bool:
         """Return whether the window begins on `day`."""
         if self.first is not None and self.last is not None:
             return self.first <= day <= self.last
-        if holiday and self.working:
+        if holiday and self.skip_holidays:
             return False
         return (holiday and self.holidays) or day.weekday() in self.days
 
@@ -67,181 +67,181 @@ class Window:
 class Calendar:
     """Windows of which any may be open. Without one it is open always."""
 
-    windows: tuple[Window, ...] = ()
+    windows: tuple[CalendarWindow, ...] = ()
     holidays: frozenset[dt.date] = frozenset()
     zone: str = ""
     """Name such as ``Europe/Berlin``; empty: the machine's own."""
     closed: bool = False
     """Never open."""
-    also: tuple[Calendar, ...] = field(default=())
+    constraints: tuple[Calendar, ...] = field(default=())
     """Others that must be open too."""
 
     @property
-    def always(self) -> bool:
+    def is_always_open(self) -> bool:
         """Whether it is open at any time."""
-        return not self.windows and not self.closed and all(other.always for other in self.also)
+        return not self.windows and not self.closed and all(other.is_always_open for other in self.constraints)
 
     def is_open(self, now: dt.datetime) -> bool:
         """Return whether it is open at `now`, which must know its zone."""
-        return self._open(now) and all(other.is_open(now) for other in self.also)
+        return self._in_window(now) and all(other.is_open(now) for other in self.constraints)
 
     def next_change(self, now: dt.datetime) -> dt.datetime | None:
         """Return when that is next otherwise; None when not within `AHEAD` days."""
         state, moment = self.is_open(now), now
-        horizon = now + dt.timedelta(days=AHEAD)
+        horizon = now + dt.timedelta(days=LOOKAHEAD_DAYS)
         while True:
-            steps = [step for each in (self, *self.also) if (step := each._own_change(moment)) is not None]
-            if not steps or min(steps) > horizon:
+            changes = [change for calendar in (self, *self.constraints) if (change := calendar._next_window_change(moment)) is not None]
+            if not changes or min(changes) > horizon:
                 return None
-            moment = min(steps)
+            moment = min(changes)
             if self.is_open(moment) is not state:
                 return moment
 
-    def both(self, other: Calendar) -> Calendar:
+    def intersect(self, other: Calendar) -> Calendar:
         """Return a calendar that is open when both are."""
-        if other.always or other == self:
+        if other.is_always_open or other == self:
             return self
-        if self.always:
+        if self.is_always_open:
             return other
-        return Calendar(self.windows, self.holidays, self.zone, self.closed, (*self.also, other))
+        return Calendar(self.windows, self.holidays, self.zone, self.closed, (*self.constraints, other))
 
     @property
-    def words(self) -> str:
+    def text(self) -> str:
         """The calendar as it was written."""
         own = NEVER if self.closed else ", ".join(window.text for window in self.windows) or ALWAYS
-        return " and ".join([own, *(other.words for other in self.also)])
+        return " and ".join([own, *(other.text for other in self.constraints)])
 
     # ------------------------------------------------------------ its own windows
 
-    def _open(self, now: dt.datetime) -> bool:
+    def _in_window(self, now: dt.datetime) -> bool:
         if self.closed or not self.windows:
             return not self.closed
-        return any(start <= now < end for start, end in self._around(now, 1))
+        return any(start <= now < end for start, end in self._intervals(now, 1))
 
-    def _own_change(self, now: dt.datetime) -> dt.datetime | None:
+    def _next_window_change(self, now: dt.datetime) -> dt.datetime | None:
         """Return the next beginning or end of a window that is really one."""
         if self.closed or not self.windows:
             return None
-        state, moment = self._open(now), now
-        for ahead in (8, AHEAD):
-            edges = sorted({edge for pair in self._around(now, ahead) for edge in pair if edge > moment})
+        state, moment = self._in_window(now), now
+        for days_ahead in (8, LOOKAHEAD_DAYS):
+            edges = sorted({edge for pair in self._intervals(now, days_ahead) for edge in pair if edge > moment})
             for edge in edges:
-                if self._open(edge) is not state:
+                if self._in_window(edge) is not state:
                     return edge
         return None
 
-    def _around(self, now: dt.datetime, ahead: int) -> Iterator[tuple[dt.datetime, dt.datetime]]:
-        zone = _zone(self.zone)
+    def _intervals(self, now: dt.datetime, days_ahead: int) -> Iterator[tuple[dt.datetime, dt.datetime]]:
+        zone = _get_timezone(self.zone)
         # The machine's own zone changes when it travels, a named one never.
-        moments = _known_moments if zone is not None else _moments
+        to_utc = _to_utc_cached if zone is not None else _to_utc
         today = now.astimezone(zone).date()
-        for offset in range(-1, ahead + 1):
+        for offset in range(-1, days_ahead + 1):
             day = today + dt.timedelta(days=offset)
             for window in self.windows:
-                if window.covers(day, day in self.holidays):
+                if window.starts_on(day, day in self.holidays):
                     last = day if window.end > window.start else day + dt.timedelta(days=1)
                     # A time that comes twice, or not at all at a clock change, is read against the lending.
-                    yield max(moments(day, window.start, zone)), min(moments(last, window.end, zone))
+                    yield max(to_utc(day, window.start, zone)), min(to_utc(last, window.end, zone))
 
 
-def _moments(day: dt.date, minute: int, zone: dt.tzinfo | None) -> list[dt.datetime]:
+def _to_utc(day: dt.date, minute: int, zone: dt.tzinfo | None) -> list[dt.datetime]:
     """Return both readings of a wall clock's time; they differ only around a clock change."""
-    days, minute = divmod(minute, MINUTES)
+    days, minute = divmod(minute, MINUTES_PER_DAY)
     naive = dt.datetime.combine(day + dt.timedelta(days=days), dt.time(minute // 60, minute % 60))
     folds = [naive.replace(fold=fold) for fold in (0, 1)]
-    local = [each.replace(tzinfo=zone) if zone is not None else each.astimezone() for each in folds]
-    return [each.astimezone(dt.UTC) for each in local]
+    local = [moment.replace(tzinfo=zone) if zone is not None else moment.astimezone() for moment in folds]
+    return [moment.astimezone(dt.UTC) for moment in local]
 
 
-_known_moments = lru_cache(maxsize=1024)(_moments)
+_to_utc_cached = lru_cache(maxsize=1024)(_to_utc)
 
 
-def _zone(name: str) -> dt.tzinfo | None:
+def _get_timezone(name: str) -> dt.tzinfo | None:
     return ZoneInfo(name) if name else None
 
 
-def calendar_of(texts: str | Sequence[str], holidays: Iterable[dt.date | str] = (), zone: str = "") -> Calendar:
+def parse_calendar(texts: str | Sequence[str], holidays: Iterable[dt.date | str] = (), zone: str = "") -> Calendar:
     """Read a calendar of one or several windows.
 
     Raises:
         ConfigurationError: a window, date or zone cannot be read; names it.
     """
     lines = [texts] if isinstance(texts, str) else list(texts)
-    check_zone(zone)
-    dates = frozenset(_date(each) if isinstance(each, str) else each for each in holidays)
-    windows = [_window(str(line)) for line in lines if str(line).strip().lower() != ALWAYS]
+    validate_timezone(zone)
+    dates = frozenset(_parse_date(day) if isinstance(day, str) else day for day in holidays)
+    windows = [_parse_window(str(line)) for line in lines if str(line).strip().lower() != ALWAYS]
     if any(str(line).strip().lower() == ALWAYS for line in lines) or not lines:
         return Calendar(zone=zone)
-    kept = tuple(window for window in windows if window is not None)
-    return Calendar(kept, dates, zone, closed=not kept)
+    open_windows = tuple(window for window in windows if window is not None)
+    return Calendar(open_windows, dates, zone, closed=not open_windows)
 
 
-def check_zone(name: str) -> None:
+def validate_timezone(name: str) -> None:
     """Check a time zone's name; empty is allowed.
 
     Raises:
         ConfigurationError: there is no such zone.
     """
     try:
-        _zone(name)
+        _get_timezone(name)
     except (KeyError, ValueError, OSError):
         raise ConfigurationError(f"{name!r} is no time zone: give one such as Europe/Berlin") from None
 
 
-def _window(text: str) -> Window | None:
+def _parse_window(text: str) -> CalendarWindow | None:
     """Read one window; None for one that is never open."""
     words = text.strip().lower().split()
     if words == [NEVER]:
         return None
     if not words or len(words) > 2:
-        raise ConfigurationError(f"{text!r} is no calendar: {EXAMPLE}")
-    start, end = _times(words[1], text) if len(words) == 2 else (0, MINUTES)
-    dates = _DATES.fullmatch(words[0])
+        raise ConfigurationError(f"{text!r} is no calendar: {SYNTAX_HINT}")
+    start, end = _parse_time_range(words[1], text) if len(words) == 2 else (0, MINUTES_PER_DAY)
+    dates = _DATE_RANGE.fullmatch(words[0])
     if dates:
-        first = _date(dates[1])
-        last = _date(dates[2]) if dates[2] else first
+        first = _parse_date(dates[1])
+        last = _parse_date(dates[2]) if dates[2] else first
         if last < first:
             raise ConfigurationError(f"{text!r} ends before it begins")
-        return Window(text.strip(), first=first, last=last, start=start, end=end)
+        return CalendarWindow(text.strip(), first=first, last=last, start=start, end=end)
     if words[0] == HOLIDAYS:
-        return Window(text.strip(), holidays=True, start=start, end=end)
+        return CalendarWindow(text.strip(), holidays=True, start=start, end=end)
     days: set[int] = set()
     for part in words[0].split(","):
-        days |= _days(part, text)
-    return Window(
+        days |= _parse_days(part, text)
+    return CalendarWindow(
         text.strip(),
         frozenset(days),
         holidays=words[0] in (WEEKENDS, DAILY),
-        working=words[0] == WEEKDAYS,
+        skip_holidays=words[0] == WEEKDAYS,
         start=start,
         end=end,
     )
 
 
-def _days(part: str, text: str) -> set[int]:
-    known = {WEEKDAYS: set(range(5)), WEEKENDS: {5, 6}, DAILY: set(range(7))}
-    if part in known:
-        return known[part]
+def _parse_days(part: str, text: str) -> set[int]:
+    groups = {WEEKDAYS: set(range(5)), WEEKENDS: {5, 6}, DAILY: set(range(7))}
+    if part in groups:
+        return groups[part]
     first, _, last = part.partition("-")
     try:
         begin, end = (DAYS.index(day[:3]) for day in (first, last or first))
     except ValueError:
-        raise ConfigurationError(f"{text!r} is no calendar: {part!r} is no day; {EXAMPLE}") from None
+        raise ConfigurationError(f"{text!r} is no calendar: {part!r} is no day; {SYNTAX_HINT}") from None
     return {day % 7 for day in range(begin, end + 1 if end >= begin else end + 8)}
 
 
-def _times(word: str, text: str) -> tuple[int, int]:
-    found = _TIMES.fullmatch(word)
-    if found:
-        hours = int(found[1]), int(found[3])
-        minutes = int(found[2]), int(found[4])
+def _parse_time_range(word: str, text: str) -> tuple[int, int]:
+    match = _TIME_RANGE.fullmatch(word)
+    if match:
+        hours = int(match[1]), int(match[3])
+        minutes = int(match[2]), int(match[4])
         start, end = (60 * hour + minute for hour, minute in zip(hours, minutes, strict=True))
-        if start < MINUTES and end <= MINUTES and max(minutes) < 60 and start != end:
-            return start, end or MINUTES
-    raise ConfigurationError(f"{text!r} is no calendar: {word!r} is no time of day; {EXAMPLE}")
+        if start < MINUTES_PER_DAY and end <= MINUTES_PER_DAY and max(minutes) < 60 and start != end:
+            return start, end or MINUTES_PER_DAY
+    raise ConfigurationError(f"{text!r} is no calendar: {word!r} is no time of day; {SYNTAX_HINT}")
 
 
-def _date(text: str) -> dt.date:
+def _parse_date(text: str) -> dt.date:
     try:
         return dt.date.fromisoformat(text)
     except ValueError:

@@ -8,23 +8,23 @@ from typing import Any
 
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.requirements import requirement_from
-from computemesh.policy.schedule import calendar_of, check_zone
-from computemesh.utils.time import seconds_in
+from computemesh.policy.schedule import parse_calendar, validate_timezone
+from computemesh.utils.time import parse_duration
 
-ANY = "any"
+UNLIMITED = "any"
 """Written for a rate without a limit."""
-Allowed = frozenset[str] | None
+NameFilter = frozenset[str] | None
 """Names that are allowed; None: all."""
 
 
-def read_duration(value: Any) -> float:
+def parse_period(value: Any) -> float:
     """Return the seconds of a duration as people write it, such as ``5 min``.
 
     Raises:
         ValueError: it is none; says what is wanted.
     """
     try:
-        found = seconds_in(value)
+        found = parse_duration(value)
     except ValueError:
         raise ValueError("give a duration such as '5 min' or '30 s'") from None
     if not 0 <= found < 366 * 86400:
@@ -32,7 +32,7 @@ def read_duration(value: Any) -> float:
     return found
 
 
-def read_percent(value: Any) -> float:
+def parse_percent(value: Any) -> float:
     """Return the percents of ``60 %`` or 60."""
     text = value.strip().removesuffix("%") if isinstance(value, str) else value
     try:
@@ -44,7 +44,7 @@ def read_percent(value: Any) -> float:
     return found
 
 
-def read_degrees(value: Any) -> float:
+def parse_temperature(value: Any) -> float:
     """Return the °C of ``85 °C`` or 85."""
     text = re.sub(r"\s*°?C$", "", value.strip()) if isinstance(value, str) else value
     try:
@@ -56,7 +56,7 @@ def read_degrees(value: Any) -> float:
     return found
 
 
-def read_size(value: Any) -> float:
+def parse_size(value: Any) -> float:
     """Return the bytes of ``2 GB``."""
     from dask.utils import parse_bytes
 
@@ -69,9 +69,9 @@ def read_size(value: Any) -> float:
     return found
 
 
-def read_rate(value: Any) -> float:
+def parse_rate(value: Any) -> float:
     """Return the bits per second of ``50 Mbit/s``; infinity for ``any``."""
-    if isinstance(value, str) and value.strip().lower() == ANY:
+    if isinstance(value, str) and value.strip().lower() == UNLIMITED:
         return float("inf")
     try:
         return requirement_from({"network": value}).network
@@ -85,7 +85,7 @@ def _plain_number(value: Any) -> float:
     return float(value)
 
 
-def read_truth(value: Any) -> bool:
+def parse_bool(value: Any) -> bool:
     """Return what true, yes or on, or their opposites, say."""
     if isinstance(value, bool):
         return value
@@ -95,7 +95,7 @@ def read_truth(value: Any) -> bool:
     raise ValueError("give true or false")
 
 
-def read_names(value: Any) -> Allowed:
+def parse_names(value: Any) -> NameFilter:
     """Return the names of a list, or of one text with commas; None for ``all``."""
     parts = value.split(",") if isinstance(value, str) else value
     if not isinstance(parts, list | tuple) or not all(isinstance(part, str) for part in parts):
@@ -106,9 +106,9 @@ def read_names(value: Any) -> Allowed:
     return None if found == frozenset({"all"}) else found
 
 
-def read_networks(value: Any) -> Allowed:
+def parse_networks(value: Any) -> NameFilter:
     """Return the subnets and names of networks and sites of a list; None for ``all``."""
-    found = read_names(value)
+    found = parse_names(value)
     for name in found or ():
         if is_subnet(name):
             try:
@@ -126,9 +126,9 @@ def is_subnet(name: str) -> bool:
     return length.isdigit() and ("." in address or ":" in address)
 
 
-def read_executors(value: Any) -> Allowed:
+def parse_executors(value: Any) -> NameFilter:
     """Return the kinds of tasks of a list; None for ``all``."""
-    found = read_names(value)
+    found = parse_names(value)
     unknown = sorted((found or frozenset()) - {"thread", "capsule"})
     if unknown:
         raise ValueError(f"{unknown[0]!r} is no executor: there are 'thread' and 'capsule'")
@@ -142,25 +142,25 @@ def _lines(value: Any) -> list[str]:
     return list(lines)
 
 
-def read_calendar_lines(value: Any) -> list[str]:
+def parse_windows(value: Any) -> list[str]:
     """Return the windows of a calendar, which make sense."""
     lines = _lines(value)
     if not lines:
         raise ValueError("an empty list could mean always or never: give windows, 'always' or 'never'")
-    calendar_of(lines)
+    parse_calendar(lines)
     return lines
 
 
-def read_dates(value: Any) -> list[str]:
+def parse_dates(value: Any) -> list[str]:
     """Return the dates of a list, which are some."""
     lines = _lines([str(each) for each in value] if isinstance(value, list | tuple) else value)
-    calendar_of([], lines)
+    parse_calendar([], lines)
     return lines
 
 
-def read_zone(value: Any) -> str:
+def parse_timezone(value: Any) -> str:
     """Return the name of a time zone that there is."""
     if not isinstance(value, str):
         raise TypeError("give the name of a time zone")
-    check_zone(value)
+    validate_timezone(value)
     return value

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-USUAL_HOME = "[default: $COMPUTEMESH_HOME, else the platform's config folder]"
+DEFAULT_HOME_HELP = "[default: $COMPUTEMESH_HOME, else the platform's config folder]"
 
 
 def home_option(about: str) -> Any:
@@ -15,5 +15,5 @@ def home_option(about: str) -> Any:
     return click.option("--home", type=click.Path(file_okay=False, path_type=Path), help=about)
 
 
-with_home = home_option(f"Folder of certificates and logs.  {USUAL_HOME}")
+with_home = home_option(f"Folder of certificates and logs.  {DEFAULT_HOME_HELP}")
 with_json = click.option("--json", "as_json", is_flag=True, help="Print JSON for other programs.")

@@ -26,7 +26,7 @@ class LockHeldError(Exception):
 
 
 @contextmanager
-def held(file: Path, wait: bool = False) -> Iterator[None]:
+def file_lock(file: Path, wait: bool = False) -> Iterator[None]:
     """Hold the lock `file` within the block; with `wait`, until others have released it.
 
     Raises:
@@ -61,7 +61,7 @@ def _lock(descriptor: int, wait: bool) -> None:
 # Waits in threads that keep no process from ending.
 
 
-async def in_a_thread(act: Callable[[], Any]) -> Any:
+async def run_in_daemon_thread(act: Callable[[], Any]) -> Any:
     """Return what `act` returns; unlike asyncio's own threads, this one does not keep the process from ending."""
     outcome: Future[Any] = Future()
     outcome.set_running_or_notify_cancel()

@@ -19,7 +19,7 @@ def steady_time() -> float:
     return _BEGAN + time.monotonic()
 
 
-def keep_steady() -> None:
+def install_steady_clock() -> None:
     """Have Dask and tornado go by `steady_time` in this process; call it before they begin to work."""
     import distributed.metrics
     from tornado.ioloop import IOLoop
@@ -38,7 +38,7 @@ def keep_steady() -> None:
 _MINUTES = re.compile(r"(?<![a-z])mins?(?![a-z])")
 
 
-def seconds_in(text: str | float) -> float:
+def parse_duration(text: str | float) -> float:
     """Return the seconds of ``30``, ``"30 s"``, ``"10 min"``, ``"2h"``, ``"1 day"`` or whatever else Dask reads.
 
     Raises:

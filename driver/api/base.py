@@ -7,7 +7,7 @@ from typing import Any
 
 from tornado import web
 
-from computemesh.exceptions import AuthenticationError, ComputeMeshError, Refused
+from computemesh.exceptions import AuthenticationError, ComputeMeshError, RequestRejectedError
 
 
 class JsonHandler(web.RequestHandler):
@@ -26,7 +26,7 @@ class JsonHandler(web.RequestHandler):
         try:
             return json.loads(self.request.body or b"{}")
         except ValueError:
-            raise Refused("The request's body is not JSON", 400) from None
+            raise RequestRejectedError("The request's body is not JSON", 400) from None
 
     def write_json(self, data: Any, status: int = 200) -> None:
         """Send `data` as JSON."""
@@ -37,7 +37,7 @@ class JsonHandler(web.RequestHandler):
     def write_error(self, status_code: int, **kwargs: Any) -> None:
         """Answer an exception as one sentence; called by tornado."""
         error = kwargs.get("exc_info", (None, None, None))[1]
-        if isinstance(error, Refused):
+        if isinstance(error, RequestRejectedError):
             self.write_json({"error": str(error)}, error.status)
         elif isinstance(error, AuthenticationError):
             self.write_json({"error": str(error)}, 401)

@@ -7,8 +7,10 @@ from typing import Any
 from computemesh.driver.api.rest import Handler, Migrate, NodeAction
 from computemesh.driver.core import Driver
 from computemesh.driver.nodes.processes import with_resource_usage
-from computemesh.exceptions import Refused
-from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS
+from computemesh.exceptions import RequestRejectedError
+from computemesh.protocol.dashboard import DETAIL_KINDS
+from computemesh.protocol.dashboard import NODE_ACTIONS
+from computemesh.protocol.dashboard import OWNER_ACTIONS
 from computemesh.security.certificates import Role
 
 SLOWED = 0.25
@@ -31,9 +33,9 @@ class TaskOrder(Handler):
         asked = self.json_body()
         key, part = asked.get("key"), asked.get("duty_cycle", SLOWED)
         if not isinstance(key, str) or not key:
-            raise Refused("Give the task's key", 400)
+            raise RequestRejectedError("Give the task's key", 400)
         if not isinstance(part, int | float) or not 0 < part < 1:
-            raise Refused(f"duty_cycle={part!r} is not usable: give a part of the time, such as 0.25", 400)
+            raise RequestRejectedError(f"duty_cycle={part!r} is not usable: give a part of the time, such as 0.25", 400)
         user = "" if self.peer.role is Role.ADMIN else self.peer.name
         if what in ("stop", "kill"):
             said = await self.driver.child.ask(what, key, user=user)
@@ -50,7 +52,7 @@ class TaskOrder(Handler):
         said = await ask("hold-back" if part < 1 else "let-go-on", key, user=user)
         try:
             await self.driver.processes.throttle(said["node"], said["key"], part)
-        except Refused:
+        except RequestRejectedError:
             await ask("let-go-on", key, user=user)
             raise
         return said
@@ -63,7 +65,7 @@ class OwnersWord(Handler):
         """Tell the machine's agent, and write it down."""
         owner = self.driver.about(name)["facts"]["owner"]
         if not owner or owner != self.peer.name:
-            raise Refused(f"Only the owner of {name} may {what} its lending: `mesh cordon {name}` is for others", 403)
+            raise RequestRejectedError(f"Only the owner of {name} may {what} its lending: `mesh cordon {name}` is for others", 403)
         await self.driver.processes.send_owner_command(name, what == "pause")
         self.driver.record(f"node-{what}-requested", f"{owner} {what}d the lending of {name}, from elsewhere", name)
         self.write_json({"node": name, "action": what})
@@ -76,7 +78,7 @@ class About(Handler):
         """Return what is known of the task, stage or node ``name``, or what the jobs of who asks are called."""
         name = self.json_body().get("name")
         if not isinstance(name, str) or not name:
-            raise Refused(f"Give the {what}'s name", 400)
+            raise RequestRejectedError(f"Give the {what}'s name", 400)
         if what == "node":
             self.write_json(machine(self.driver, name, self.peer.name))
             return

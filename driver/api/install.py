@@ -8,7 +8,7 @@ from typing import Any
 from computemesh.driver.api.rest import ADMINS, Handler, peer_behind
 from computemesh.driver.core import Driver
 from computemesh.driver.deploy.rolling_upgrade import UpgradeService
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 
 
 class InstallScript(Handler):
@@ -52,7 +52,7 @@ class UpgradeRoute(Handler):
         asked = self.json_body()
         nodes, at_once = asked.get("nodes", []), asked.get("max_unavailable", 1)
         if not isinstance(at_once, int) or at_once < 1 or not isinstance(nodes, list):
-            raise Refused("Give the names of nodes, and how many may change at once, 1 or more", 400)
+            raise RequestRejectedError("Give the names of nodes, and how many may change at once, 1 or more", 400)
         self.write_json(self._upgrades.start([str(name) for name in nodes], at_once))
 
 

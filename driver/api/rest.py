@@ -15,7 +15,8 @@ from computemesh.driver.core import Driver
 from computemesh.driver.nodes.labels import label
 from computemesh.driver.scheduler.migration_relay import migrate
 from computemesh.driver.state.model import JournalRecord
-from computemesh.exceptions import AuthenticationError, Refused
+from computemesh.exceptions import AuthenticationError
+from computemesh.exceptions import RequestRejectedError
 from computemesh.protocol.control import plain
 from computemesh.security.certificates import Peer, Role, parse_peer
 
@@ -55,7 +56,7 @@ class Handler(JsonHandler):
             Refused: a page asks, which could be anybody's, with a certificate that its browser holds.
         """
         if "Origin" in self.request.headers:
-            raise Refused("Pages may not ask here: `mesh ui` opens the one that shows the mesh", 403)
+            raise RequestRejectedError("Pages may not ask here: `mesh ui` opens the one that shows the mesh", 403)
         return peer_behind(self.request)
 
     def prepare(self) -> None:
@@ -64,7 +65,7 @@ class Handler(JsonHandler):
             self.peer = self.driver.rights.authenticate(self.caller())
             if self.peer.role not in self.allowed:
                 needed = "/".join(sorted(self.allowed))
-                raise Refused(f"A {self.peer.role} certificate may not do this; it needs one of role {needed}", 403)
+                raise RequestRejectedError(f"A {self.peer.role} certificate may not do this; it needs one of role {needed}", 403)
 
     def count(self) -> str:
         """Return how many the peer asks for.
@@ -74,7 +75,7 @@ class Handler(JsonHandler):
         """
         count: str = self.get_query_argument("count", "100")
         if not count.isdigit():
-            raise Refused(f"count={count} is not usable: give a whole number", 400)
+            raise RequestRejectedError(f"count={count} is not usable: give a whole number", 400)
         return count
 
 
@@ -121,7 +122,7 @@ class Throughput(Handler):
         """Return as many bytes as asked for, within a bound."""
         asked = self.get_query_argument("bytes", "0")
         if not asked.isdigit() or int(asked) > LARGEST_BODY:
-            raise Refused(f"bytes={asked} is not usable: give 0 to {LARGEST_BODY}", 400)
+            raise RequestRejectedError(f"bytes={asked} is not usable: give 0 to {LARGEST_BODY}", 400)
         self.set_header("content-type", "application/octet-stream")
         self.finish(bytes(int(asked)))
 
@@ -145,9 +146,9 @@ class SavingsRoute(Handler):
         except ValueError:
             since = -1.0
         if not 0 <= since <= time.time():
-            raise Refused(f"days={days} is not usable: give a number of days", 400)
+            raise RequestRejectedError(f"days={days} is not usable: give a number of days", 400)
         if by not in GROUPINGS:
-            raise Refused(f"by={by} is not usable: give one of {', '.join(GROUPINGS)}", 400)
+            raise RequestRejectedError(f"by={by} is not usable: give one of {', '.join(GROUPINGS)}", 400)
         self.write_json(await self.driver.savings(since, by))
 
 
@@ -185,7 +186,7 @@ class NodeAction(Handler):
     async def get(self, name: str, action: str) -> None:
         """Return what is still to be taken off a node that is being drained."""
         if action != "drain":
-            raise Refused(f"Nothing can be read of {action}: `mesh node {name}` shows the node", 405)
+            raise RequestRejectedError(f"Nothing can be read of {action}: `mesh node {name}` shows the node", 405)
         self.write_json(await self.driver.child.ask("draining", name))
 
     async def post(self, name: str, action: str) -> None:
@@ -193,7 +194,7 @@ class NodeAction(Handler):
         if action == "drain":
             seconds = self.json_body().get("timeout", DRAIN_SECONDS)
             if not isinstance(seconds, int | float) or not 0 < seconds <= DRAIN_SECONDS:
-                raise Refused(f"timeout={seconds!r} is not usable: give 1 to {DRAIN_SECONDS:g} seconds", 400)
+                raise RequestRejectedError(f"timeout={seconds!r} is not usable: give 1 to {DRAIN_SECONDS:g} seconds", 400)
             self.write_json(await draining.drain(self.driver, name, seconds, self.peer.name))
             return
         if action == "cordon":
@@ -218,7 +219,7 @@ class OneTask(Handler):
         """Return its explanation of where the task runs (``why``), or the record of its executions (``task``)."""
         key = self.json_body().get("key")
         if not isinstance(key, str) or not key:
-            raise Refused("Give the task's key, as `future.key` shows it, or the beginning of it", 400)
+            raise RequestRejectedError("Give the task's key, as `future.key` shows it, or the beginning of it", 400)
         user = "" if self.peer.role is Role.ADMIN else self.peer.name
         self.write_json(await self.driver.child.ask(question, key, user=user))
 
@@ -230,7 +231,7 @@ class Migrate(Handler):
         """Move the task ``key`` to ``node``, or to the best one, and answer from where to where."""
         key, node = self.json_body().get("key"), self.json_body().get("node", "")
         if not isinstance(key, str) or not key or not isinstance(node, str):
-            raise Refused("Give the task's key, and the name of a node or nothing", 400)
+            raise RequestRejectedError("Give the task's key, and the name of a node or nothing", 400)
         user = "" if self.peer.role is Role.ADMIN else self.peer.name
         said = await migrate(self.driver.child, key, node, user)
         if said["migrated"]:
@@ -275,9 +276,9 @@ class Tokens(Handler):
             name, pools = str(asked.get("name", "")), [str(pool) for pool in asked.get("pools", ())]
             networks = [str(network) for network in asked.get("networks", ())]
         except (ValueError, TypeError, KeyError) as error:
-            raise Refused(f"The token asked for is not usable: {error}", 400) from None
+            raise RequestRejectedError(f"The token asked for is not usable: {error}", 400) from None
         if role in (Role.DRIVER, Role.SCHEDULER) or lifetime <= 0 or uses < 1:
-            raise Refused("A token is for a node, user or admin, lives for a while and has at least one use", 400)
+            raise RequestRejectedError("A token is for a node, user or admin, lives for a while and has at least one use", 400)
         made = self.driver.rights.create_token(role, lifetime, uses, name, networks, pools)
         self.write_json({**made, "install": self.driver.offer.command(made["token"]) if role is Role.NODE else ""})
 
@@ -311,7 +312,7 @@ class Events(Handler):
         count = self.get_query_argument("count", "100")
         node = self.get_query_argument("node", "")
         if not count.isdigit() or int(count) > 10_000:
-            raise Refused(f"count={count} is not usable: give 0 to 10000", 400)
+            raise RequestRejectedError(f"count={count} is not usable: give 0 to 10000", 400)
         recent = self.driver.events(int(count), node)
         if self.get_query_argument("follow", "") != "1":
             self.write_json([self._shown(record) for record in recent])
@@ -374,7 +375,7 @@ class Unknown(Handler):
     def prepare(self) -> None:
         """Say so, in the one form in which all is said."""
         super().prepare()
-        raise Refused(f"This driver knows no {self.request.path}: is it of another version?", 404)
+        raise RequestRejectedError(f"This driver knows no {self.request.path}: is it of another version?", 404)
 
 
 def routes(driver: Driver) -> list[Any]:

@@ -14,7 +14,8 @@ from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.feed import Feed
 from computemesh.driver.state.event_kinds import resolve_node_kind
 from computemesh.driver.state.model import JournalRecord
-from computemesh.exceptions import ComputeMeshError, Refused
+from computemesh.exceptions import ComputeMeshError
+from computemesh.exceptions import RequestRejectedError
 from computemesh.protocol.control import (
     WORKER_DIED,
     AgentMessage,
@@ -70,7 +71,7 @@ class PeerSocket(websocket.WebSocketHandler):
         try:
             peer = self._driver.rights.authenticate(self.caller())
         except ComputeMeshError as error:
-            self._turn_away(error.status if isinstance(error, Refused) else 401, str(error))
+            self._turn_away(error.status if isinstance(error, RequestRejectedError) else 401, str(error))
             return
         if peer.role not in self.allowed:
             self._turn_away(403, f"A {peer.role} certificate {self.others_are_told}")
@@ -133,7 +134,7 @@ class AgentSocket(PeerSocket):
             self._welcome(peer, message)
             return
         if self._incarnation < 0:
-            raise Refused("An agent says hello first")
+            raise RequestRejectedError("An agent says hello first")
         match message:
             case Beat():
                 self._driver.agent_beat(peer.name, message)

@@ -10,15 +10,27 @@ from dataclasses import dataclass
 from typing import Any
 
 from computemesh import config
-from computemesh.driver.auth.ca import CertificateAuthority, SignedCertificate
-from computemesh.driver.auth.tokens import RateLimiter, Token, check_token, new_token, split_token
-from computemesh.driver.state.model import ClusterState, JournalRecord
-from computemesh.exceptions import AuthenticationError, Refused
-from computemesh.net.api_client import Versions, local_versions
+from computemesh.driver.auth.ca import CertificateAuthority
+from computemesh.driver.auth.ca import SignedCertificate
+from computemesh.driver.auth.tokens import RateLimiter
+from computemesh.driver.auth.tokens import Token
+from computemesh.driver.auth.tokens import check_token
+from computemesh.driver.auth.tokens import new_token
+from computemesh.driver.auth.tokens import split_token
+from computemesh.driver.state.model import ClusterState
+from computemesh.driver.state.model import JournalRecord
+from computemesh.exceptions import AuthenticationError
+from computemesh.exceptions import RequestRejectedError
+from computemesh.net.api_client import Versions
+from computemesh.net.api_client import local_versions
 from computemesh.protocol.control import DelegateAnswer, DelegateRequest, plain, typed
-from computemesh.security.certificates import Peer, Role, create_csr, generate_key
-from computemesh.security.credentials import NAME_PATTERN, NAME_RULE
-from computemesh.versions import difference
+from computemesh.security.certificates import Peer
+from computemesh.security.certificates import Role
+from computemesh.security.certificates import create_csr
+from computemesh.security.certificates import generate_key
+from computemesh.security.credentials import NAME_PATTERN
+from computemesh.security.credentials import NAME_RULE
+from computemesh.versions import check_versions
 
 # Decides whether a machine or person may enrol, and under which name. Pure, but for the books it reads.
 
@@ -56,7 +68,7 @@ def read_application(data: Any) -> EnrollmentRequest:
     try:
         return typed(data, EnrollmentRequest)
     except Exception as error:
-        raise Refused(f"The enrolment could not be read: {error}", 400) from None
+        raise RequestRejectedError(f"The enrolment could not be read: {error}", 400) from None
 
 
 def check_enrollment(
@@ -73,23 +85,23 @@ def check_enrollment(
     token = books.tokens.get(identifier)
     fault = check_token(token, secret, now, address)
     if fault or token is None:
-        raise Refused(fault, 403)
+        raise RequestRejectedError(fault, 403)
     if application.roles and token.role not in application.roles:
         command = "mesh join" if token.role is Role.NODE else "mesh login"
-        raise Refused(f"This token is for a {token.role}: use it with `{command}`", 409)
-    if differs := difference(application.versions, ours).text:
-        raise Refused(differs, 426)
+        raise RequestRejectedError(f"This token is for a {token.role}: use it with `{command}`", 409)
+    if differs := check_versions(application.versions, ours).text:
+        raise RequestRejectedError(differs, 426)
     off = application.time - now
     if abs(off) > skew:
         where = "ahead of" if off > 0 else "behind"
-        raise Refused(
+        raise RequestRejectedError(
             f"This machine's clock is {abs(off):.0f} s {where} the driver's; certificates need clocks that agree "
             f"within {skew:.0f} s: set the clock and try again",
             409,
         )
     name = token.name or application.name.strip().lower()
     if not NAME_PATTERN.fullmatch(name):
-        raise Refused(
+        raise RequestRejectedError(
             f"{name!r} is no usable name: {NAME_RULE} (--name NAME)",
             400,
         )
@@ -97,7 +109,7 @@ def check_enrollment(
     # A person may log in on several machines; a node's name is one machine's, and nobody else's.
     if holder is not None and Role.NODE in (holder, token.role):
         whose = "A node" if holder is Role.NODE else f"A {holder}"
-        raise Refused(
+        raise RequestRejectedError(
             f"{whose} named {name!r} is already in the mesh: choose another name (--name for a node), or an "
             f"administrator frees it with `mesh revoke {name}`",
             409,
@@ -171,13 +183,13 @@ class AuthService:
 
     def _admit(self, read: Callable[[], EnrollmentRequest], address: str) -> tuple[Admission, SignedCertificate]:
         if not self._limit.acquire(address, self._clock()):
-            raise Refused("Too many enrolments from this address: wait a minute", 429)
+            raise RequestRejectedError("Too many enrolments from this address: wait a minute", 429)
         application = read()
         try:
             admission = check_enrollment(
                 application, self._books, self._versions, self._wall(), address, self._settings.clock_skew
             )
-        except Refused as refusal:
+        except RequestRejectedError as refusal:
             self._record("enrollment-rejected", f"Enrolment from {address} refused: {refusal}", address=address)
             raise
         role, name = admission.role, admission.name
@@ -200,10 +212,10 @@ class AuthService:
         """Sign a new certificate for a peer whose present one still counts."""
         request = data.get("request") if isinstance(data, dict) else None
         if not isinstance(request, str):
-            raise Refused("A renewal needs a signing request", 400)
+            raise RequestRejectedError("A renewal needs a signing request", 400)
         issued = self._books.certificates.get(peer.serial)
         if issued is not None and issued.delegated:
-            raise Refused("This certificate was lent to a task for an hour: the task asks for another", 403)
+            raise RequestRejectedError("This certificate was lent to a task for an hour: the task asks for another", 403)
         granted = self._sign(request, peer.role, peer.name, address)
         self._issued(granted, peer.role, peer.name, f"Certificate for {peer.role} {peer.name}, from {address}")
         return {"certificate": granted.certificate.decode()}
@@ -217,7 +229,7 @@ class AuthService:
         lifetime = datetime.timedelta(seconds=config.seconds("driver.delegation-lifetime"))
         try:
             granted = self._sign(asked.request, Role.USER, asked.user, "", lifetime)
-        except Refused as refusal:
+        except RequestRejectedError as refusal:
             return DelegateAnswer(error=str(refusal))
         text = f"Certificate of {asked.user} for the task {asked.key} on {asked.node}"
         self._issued(granted, Role.USER, asked.user, text, delegated_to=asked.node)
@@ -233,7 +245,7 @@ class AuthService:
                 request.encode(), role, name, addresses, now, lifetime or self._settings.certificate_lifetime
             )
         except AuthenticationError as error:
-            raise Refused(str(error), 400) from None
+            raise RequestRejectedError(str(error), 400) from None
 
     def _issued(self, granted: SignedCertificate, role: Role, name: str, text: str, delegated_to: str = "") -> None:
         self._record(
@@ -259,9 +271,9 @@ class AuthService:
     ) -> dict[str, Any]:
         """Make a token; the secret is in the answer and nowhere else."""
         if name and not NAME_PATTERN.fullmatch(name):
-            raise Refused(f"{name!r} is no usable name: {NAME_RULE}", 400)
+            raise RequestRejectedError(f"{name!r} is no usable name: {NAME_RULE}", 400)
         if name in RESERVED_NAMES:
-            raise Refused(f"The name {name!r} is the driver's own: choose another", 409)
+            raise RequestRejectedError(f"The name {name!r} is the driver's own: choose another", 409)
         if role is not Role.NODE and not name:
             name = f"{role}-{secrets.token_hex(3)}"
         token, secret = new_token(role, self._wall() + lifetime, uses, name, networks, pools)
@@ -276,7 +288,7 @@ class AuthService:
             Refused: it is not known.
         """
         if identifier not in self._books.tokens:
-            raise Refused(f"No token {identifier!r} is known: `mesh token list` shows them", 404)
+            raise RequestRejectedError(f"No token {identifier!r} is known: `mesh token list` shows them", 404)
         self._record("token-revoked", f"Token {identifier} was revoked", identifier=identifier)
 
     def revoke(self, name: str, by: str) -> tuple[int, ...]:
@@ -288,7 +300,7 @@ class AuthService:
         serials = self._books.get_serials(name)
         tokens = self._books.get_unused_tokens(name)
         if name == self._settings.name or not (serials or tokens or name in self._books.nodes):
-            raise Refused(f"Nobody named {name!r} holds a certificate that counts: see `mesh nodes`", 404)
+            raise RequestRejectedError(f"Nobody named {name!r} holds a certificate that counts: see `mesh nodes`", 404)
         for identifier in tokens:
             self.revoke_token(identifier)
         self._record("certificates-revoked", f"{name} was revoked by {by}", serials=[str(serial) for serial in serials])

@@ -514,7 +514,7 @@ def upgrade(names: tuple[str, ...], at_once: int, home: Path | None) -> None:
     the showing, not the upgrade.
     """
     from computemesh.driver.cli.tables import event_line
-    from computemesh.exceptions import Refused
+    from computemesh.exceptions import RequestRejectedError
 
     client = administer(home)
     began = client.post("/v1/upgrade", {"nodes": list(names), "max_unavailable": at_once})
@@ -529,7 +529,7 @@ def upgrade(names: tuple[str, ...], at_once: int, home: Path | None) -> None:
             click.echo(event_line(event))
             if event["kind"] == "upgrade-finished":
                 if event["data"]["failed"]:
-                    raise Refused("Not all nodes were upgraded: the lines above say why", 409)
+                    raise RequestRejectedError("Not all nodes were upgraded: the lines above say why", 409)
                 return
 
 

@@ -26,13 +26,13 @@ async def drain(driver: Driver, name: str, timeout: float, by: str = "") -> dict
     Raises:
         Refused: it is not within `timeout` seconds; it stays cordoned.
     """
-    from computemesh.exceptions import Refused
+    from computemesh.exceptions import RequestRejectedError
 
     driver.node(name)  # an unknown name is refused
     driver.record("node-draining", f"{name} is being drained{f' for {by}' if by else ''}", name)
     try:
         answer = await driver.empty(name, timeout)
-    except Refused as error:
+    except RequestRejectedError as error:
         driver.record("node-cordoned", f"{name} was not drained, and stays cordoned: {error}", name)
         raise
     left = answer.get("left", 0)
@@ -96,7 +96,7 @@ def command(node: str, timeout: float, as_json: bool, home: Path | None) -> None
 
     Shows what is left meanwhile. Ctrl-C stops the showing, not the drain; `mesh uncordon NODE` undoes it.
     """
-    from computemesh.exceptions import Refused
+    from computemesh.exceptions import RequestRejectedError
 
     ask(home).get(f"/v1/nodes/{node}")  # an unknown name is said before anything else is
     client, path = administer(home), f"/v1/nodes/{node}/drain"
@@ -109,7 +109,7 @@ def command(node: str, timeout: float, as_json: bool, home: Path | None) -> None
     if as_json:
         click.echo(json.dumps(answer))
     if answer.get("left"):
-        raise Refused(
+        raise RequestRejectedError(
             f"{node} runs nothing, but {answer['left']} results are there alone since no other node could take them: "
             "let another node join or free memory, then drain again; leaving now means computing them again"
         )

@@ -15,9 +15,11 @@ from computemesh.dashboard.broadcast import Broadcaster, Subscriber
 from computemesh.driver.accounting.savings import DAY_SECONDS, by_day_and, summarize
 from computemesh.driver.core import Driver
 from computemesh.driver.nodes.history import History, Past
-from computemesh.driver.nodes.processes import others, with_resource_usage
+from computemesh.driver.nodes.processes import others
+from computemesh.driver.nodes.processes import with_resource_usage
 from computemesh.driver.state.model import JournalRecord
-from computemesh.exceptions import ComputeMeshError, Refused
+from computemesh.exceptions import ComputeMeshError
+from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Health, Node
 from computemesh.placement.filters import Limits, closed_gates
 from computemesh.protocol.control import encode
@@ -212,7 +214,7 @@ class Feed:
             try:
                 said = await self._ask("running", "", ASK_TIMEOUT)
                 self._running = Running(said["running"], said["waiting"])
-            except Refused:
+            except RequestRejectedError:
                 # Being restarted or too busy to answer: the screen shows that nobody knows.
                 self._running = Running()
             await asyncio.sleep(ASK_SECONDS)
@@ -285,13 +287,13 @@ class Topics:
                 return {"days": DAYS, "currency": total["currency"], "saved": round(total["total"]["saved"], 2)}
         if topic.startswith(NODE):
             return await self._node(topic.removeprefix(NODE))
-        raise Refused(f"The driver shows no {topic!r}: is the screen of another version?", 404)
+        raise RequestRejectedError(f"The driver shows no {topic!r}: is the screen of another version?", 404)
 
     async def _node(self, name: str) -> dict[str, Any]:
         driver = self._driver
         about, history = driver.about(name), driver.registry.runtime(name).history
         processes, tasks, lost = driver.processes.watch(name), [], []
-        with contextlib.suppress(Refused):  # a scheduler that is away hides nothing of the machine
+        with contextlib.suppress(RequestRejectedError):  # a scheduler that is away hides nothing of the machine
             tasks = (await driver.child.ask("working", node=name))["tasks"]
             lost = (await driver.child.ask("failures", str(FAILURES)))["failures"]
         return {
@@ -317,7 +319,7 @@ class Topics:
                 self._summing = None
                 self._sums = summing.result()
         if not self._sums:
-            raise Refused("The savings are being summed up…", 503)
+            raise RequestRejectedError("The savings are being summed up…", 503)
         return self._sums
 
     def _sum(self, since: float) -> dict[str, Any]:

@@ -23,7 +23,7 @@ from computemesh.driver.auth.sessions import Session, SessionStore
 from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.feed import Feed
 from computemesh.driver.dashboard.page import browser_peer, page_routes
-from computemesh.exceptions import AuthenticationError, ComputeMeshError, ConfigurationError, Refused
+from computemesh.exceptions import AuthenticationError, ComputeMeshError, ConfigurationError, RequestRejectedError
 from computemesh.models.node import Harvest, Health
 from computemesh.protocol.control import plain
 from computemesh.security.certificates import MeshSSLContext, Peer, Role, dns_names
@@ -63,7 +63,7 @@ async def drawn(driver: Driver) -> PlotServer:
 def check_plot(path: str, peer: Peer | None) -> None:
     """Raise `Refused` where `path` is of a plot that `peer` may not see."""
     if path.startswith(f"individual-{ERRORS}") and (peer is None or peer.role is not Role.ADMIN):
-        raise Refused("What tasks have raised is shown to administrators alone, and on a task's page to its owner", 403)
+        raise RequestRejectedError("What tasks have raised is shown to administrators alone, and on a task's page to its owner", 403)
 
 
 class Glance(Handler):
@@ -121,7 +121,7 @@ class PlotPeer(PlotSocket, PeerSocket):
         if self._peer is not None:
             try:
                 check_plot(self.path_args[0], self._peer)
-            except Refused as error:
+            except RequestRejectedError as error:
                 self._turn_away(error.status, str(error))
 
     async def open(self, *args: str, **kwargs: str) -> None:

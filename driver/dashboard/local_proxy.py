@@ -24,12 +24,12 @@ from computemesh.dashboard.feed_client import FeedClient
 from computemesh.driver.api.base import JsonHandler
 from computemesh.driver.auth.sessions import SessionStore
 from computemesh.driver.dashboard.page import browser_peer, page_routes
-from computemesh.exceptions import ConfigurationError, Refused
+from computemesh.exceptions import ConfigurationError, RequestRejectedError
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, TASK_ACTIONS
 from computemesh.security.certificates import Peer
 from computemesh.security.credentials import Identity, find_identity
-from computemesh.utils.concurrency import in_a_thread
+from computemesh.utils.concurrency import run_in_daemon_thread
 
 HOST = "127.0.0.1"
 PORT = 8792
@@ -66,7 +66,7 @@ class RelayedOrder(JsonHandler):
         browser_peer(self.request, self._signed_in)
         client = DriverClient(find_identity(self._home), timeout=PATIENCE_SECONDS)
         path, body = self.request.path.removeprefix("/ui"), self.json_body()
-        self.write_json(await in_a_thread(lambda: client.post(path, body)))
+        self.write_json(await run_in_daemon_thread(lambda: client.post(path, body)))
 
 
 class RelayedPlotPage(JsonHandler):
@@ -103,7 +103,7 @@ class Elsewhere(JsonHandler):
 
     def prepare(self) -> None:
         """Say so."""
-        raise Refused(f"Nothing is served here: {HOW}", 403)
+        raise RequestRejectedError(f"Nothing is served here: {HOW}", 403)
 
 
 def application(home: Path, upstream: FeedClient, signed_in: SessionStore) -> web.Application:

@@ -16,7 +16,8 @@ from tornado import web
 
 from computemesh.driver.api.base import JsonHandler
 from computemesh.driver.auth.sessions import SessionStore
-from computemesh.exceptions import AuthenticationError, Refused
+from computemesh.exceptions import AuthenticationError
+from computemesh.exceptions import RequestRejectedError
 from computemesh.protocol.dashboard import allowed_actions
 from computemesh.security.certificates import Peer
 
@@ -66,7 +67,7 @@ def refuse_other_pages(request: Any) -> None:
     """
     origin = request.headers.get("Origin")
     if origin != f"{request.protocol}://{request.host}" and (origin or request.method != "GET"):
-        raise Refused(f"A page of {origin or 'an unknown site'} may not ask here", 403)
+        raise RequestRejectedError(f"A page of {origin or 'an unknown site'} may not ask here", 403)
 
 
 def cookie_name(request: Any) -> str:
@@ -82,7 +83,7 @@ class PageFile(JsonHandler):
         name = name or "index.html"
         found = page_files().get(name)
         if found is None:
-            raise Refused(f"The page has no {name}", 404)
+            raise RequestRejectedError(f"The page has no {name}", 404)
         for header, value in HEADERS.items():
             self.set_header(header, value)
         self.set_header("content-type", TYPES[Path(name).suffix])

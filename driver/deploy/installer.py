@@ -26,7 +26,9 @@ from urllib.request import url2pathname
 
 from computemesh import __version__
 from computemesh.driver.auth.tokens import RateLimiter
-from computemesh.exceptions import ComputeMeshError, ConfigurationError, Refused
+from computemesh.exceptions import ComputeMeshError
+from computemesh.exceptions import ConfigurationError
+from computemesh.exceptions import RequestRejectedError
 from computemesh.net.api_client import local_versions
 from computemesh.security.credentials import Identity
 
@@ -184,7 +186,7 @@ class InstallerService:
             Refused: that is no address.
         """
         if not HOST.fullmatch(host):
-            raise Refused("The request names no host", 400)
+            raise RequestRejectedError("The request names no host", 400)
         try:
             wheel = await self.wheel()
         except ComputeMeshError as error:
@@ -208,7 +210,7 @@ class InstallerService:
             Refused: it is called otherwise.
         """
         if name != name_of(__version__):
-            raise Refused(f"There is no {name} here: this driver is version {__version__}", 404)
+            raise RequestRejectedError(f"There is no {name} here: this driver is version {__version__}", 404)
         return (await self.wheel()).data
 
     def check_rate_limit(self, address: str, now: float) -> None:
@@ -218,7 +220,7 @@ class InstallerService:
             Refused: there were too many.
         """
         if not self._limit.acquire(address, now):
-            raise Refused("Too many downloads from this address: wait a minute", 429)
+            raise RequestRejectedError("Too many downloads from this address: wait a minute", 429)
 
 
 def key_pin(certificate: bytes) -> str:

@@ -16,7 +16,8 @@ from typing import Any
 from computemesh import __version__
 from computemesh.driver.core import Driver
 from computemesh.driver.state.model import JournalRecord
-from computemesh.exceptions import ComputeMeshError, Refused
+from computemesh.exceptions import ComputeMeshError
+from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Harvest
 from computemesh.net.api_client import local_versions
 from computemesh.protocol.control import ChangeVersion, Message, Upgrade
@@ -66,11 +67,11 @@ class UpgradeService:
             Refused: a name is unknown, or an upgrade is under way.
         """
         if self._rolling is not None and not self._rolling.done():
-            raise Refused("An upgrade is under way: `mesh events -f` shows how it goes", 409)
+            raise RequestRejectedError("An upgrade is under way: `mesh events -f` shows how it goes", 409)
         nodes = {node.facts.name: node for node in self._driver.nodes()}
         names = sorted(named) or sorted(nodes)
         if unknown := [name for name in names if name not in nodes]:
-            raise Refused(f"No node is named {unknown[0]!r}: `mesh nodes` shows them", 404)
+            raise RequestRejectedError(f"No node is named {unknown[0]!r}: `mesh nodes` shows them", 404)
         ours = local_versions()
         current = (ours.computemesh, ours.distributed)
         have = [name for name in names if (nodes[name].facts.computemesh, nodes[name].facts.distributed) == current]
@@ -124,7 +125,7 @@ class UpgradeService:
         try:
             await self._driver.empty(name, self._patience.empty)
             said = await self._word(name, ChangeVersion(), self._patience.change)
-        except Refused as error:
+        except RequestRejectedError as error:
             self._driver.record("upgrade-declined", f"{name} keeps its version, it is not empty: {error}", name)
             return Outcome.DECLINED
         finally:
@@ -134,9 +135,9 @@ class UpgradeService:
         if said == "upgrade-failed":
             return Outcome.FAILED
         if not said:
-            raise Refused("it was to change its version, and has not come back", 503)
+            raise RequestRejectedError("it was to change its version, and has not come back", 503)
         if not await self._serves(name):
-            raise Refused("it runs the new version, and its worker does not come up", 503)
+            raise RequestRejectedError("it runs the new version, and its worker does not come up", 503)
         return Outcome.DONE
 
     async def _word(self, name: str, order: Message, patience: float) -> str:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from computemesh.driver.cli.connection import administer
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.utils.cli_options import with_home, with_json
 
 if TYPE_CHECKING:
@@ -32,14 +32,14 @@ def label(driver: Driver, node: str, site: Any, pools: Any, by: str) -> dict[str
     site = driver.books.nodes[node].site if site is None else site
     pools = driver.books.nodes[node].pools if pools is None else pools
     if not isinstance(site, str) or (site and not SITE_PATTERN.fullmatch(site)):
-        raise Refused(f"{site!r} is no site: name it in lower case, as a path such as london/floor2", 400)
+        raise RequestRejectedError(f"{site!r} is no site: name it in lower case, as a path such as london/floor2", 400)
     if not isinstance(pools, list | tuple) or not all(isinstance(pool, str) and pool for pool in pools):
-        raise Refused(f"pools={pools!r} is not usable: give a list of names", 400)
+        raise RequestRejectedError(f"pools={pools!r} is not usable: give a list of names", 400)
     try:
         for pool in pools:
             requirement_from({"pool": pool})
     except ValueError as error:
-        raise Refused(str(error), 400) from None
+        raise RequestRejectedError(str(error), 400) from None
     pools = sorted(set(pools))
     words = f"site {site or 'as its owner or the rules say'}, pools {', '.join(pools) or 'none of its own'}"
     driver.record("node-labeled", f"{by} labelled {about['facts']['name']}: {words}", node, site=site, pools=pools)

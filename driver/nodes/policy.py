@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from computemesh.exceptions import ConfigurationError
-from computemesh.policy.parser import load, read_sections
+from computemesh.policy.parser import read_policy_file, parse_admin_policy
 from computemesh.protocol.control import plain
 
 logger = logging.getLogger("computemesh.driver")
@@ -27,10 +27,10 @@ class AdminPolicy:
     def reload(self) -> None:
         """Let a changed file count; a bad one is said once, and changes nothing."""
         try:
-            text = load(self._file)
+            text = read_policy_file(self._file)
             if text == self._text:
                 return
-            rules = read_sections(text, str(self._file))
+            rules = parse_admin_policy(text, str(self._file))
         except ConfigurationError as error:
             if str(error) != self._error:
                 self._error = str(error)

@@ -23,7 +23,7 @@ from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import Harvest, Health, Node, NodeFacts, enclosing_sites
 from computemesh.models.requirements import requirement_from
 from computemesh.placement import expressions as conditions
-from computemesh.policy.schedule import calendar_of
+from computemesh.policy.schedule import parse_calendar
 
 FACTS = {
     "name": "the node's name",
@@ -73,7 +73,7 @@ class PoolRule:
 
 @cache
 def _calendar(text: str) -> Any:
-    return calendar_of([part.strip() for part in text.split(";")])
+    return parse_calendar([part.strip() for part in text.split(";")])
 
 
 def parse_pool_rules(written: Mapping[str, Any]) -> tuple[PoolRule, ...]:

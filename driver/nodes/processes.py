@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.protocol.control import (
     Message,
     Obeyed,
@@ -83,16 +83,16 @@ class ProcessService:
                 while not answer.done():
                     connected = self._tell(node, order(number)) or connected
                     if not connected:
-                        raise Refused(f"{node} is not connected: `mesh node {node}` says since when", 503)
+                        raise RequestRejectedError(f"{node} is not connected: `mesh node {node}` says since when", 503)
                     await asyncio.wait({answer}, timeout=AGAIN_SECONDS)
         except TimeoutError:
-            raise Refused(
+            raise RequestRejectedError(
                 f"The agent of {node} did not answer within {ANSWER_SECONDS:g} s: is it of an older version?", 504
             ) from None
         finally:
             del self._orders[number]
         if error := answer.result():
-            raise Refused(error, 409)
+            raise RequestRejectedError(error, 409)
 
 
 def used_by_tasks(processes: Iterable[Process]) -> dict[str, dict[str, Any]]:

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Card, Health, Node
 from computemesh.models.requirements import Requirement, requirement_from
 from computemesh.net.api_client import parse_address
@@ -155,17 +155,17 @@ class WakeOnLan:
         nodes = list(self._nodes())
         node = next((node for node in nodes if node.name == name), None)
         if node is None:
-            raise Refused(f"No node is named {name!r}: `mesh nodes` shows them", 404)
+            raise RequestRejectedError(f"No node is named {name!r}: `mesh nodes` shows them", 404)
         if node.health is not Health.DEAD:
-            raise Refused(f"{name} is awake: `mesh node {name}` says why it does or does not lend", 409)
+            raise RequestRejectedError(f"{name} is awake: `mesh node {name}` says why it does or does not lend", 409)
         if node.facts.waking is None:
-            raise Refused(f"{name} may not be woken: its owner allows it there with `mesh policy set wake yes`", 403)
+            raise RequestRejectedError(f"{name} may not be woken: its owner allows it there with `mesh policy set wake yes`", 403)
         before = self._attempts.get(name)
         self._attempts[name] = Attempt(time.monotonic(), before.count + 1 if before else 1)
         senders = sorted({sender for card in node.facts.waking.cards for sender in self._send(card, nodes)})
         if not senders:
             networks = ", ".join(card.network for card in node.facts.waking.cards)
-            raise Refused(f"{name} cannot be woken: neither the driver nor a node that is awake is on {networks}", 409)
+            raise RequestRejectedError(f"{name} cannot be woken: neither the driver nor a node that is awake is on {networks}", 409)
         self._record(
             "node-wake-requested", f"{name} was sent a packet that wakes it, by {' and '.join(senders)}: {why}", name
         )
@@ -197,13 +197,13 @@ class WakeOnLan:
             for name in to_wake(nodes, waiting, self._attempts, time.monotonic(), wall):
                 try:
                     self.wake(name, "tasks wait that it could run")
-                except Refused as refusal:
+                except RequestRejectedError as refusal:
                     logger.info("%s", refusal)
 
     async def _demands(self) -> list[Demand]:
         try:
             kinds = (await self._ask("demand"))["kinds"]
-        except Refused:
+        except RequestRejectedError:
             return []
         return [
             Demand(kind["tasks"], requirement_from(kind["requirement"]), kind["executor"], kind["user"])

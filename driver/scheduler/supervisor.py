@@ -17,7 +17,7 @@ from typing import Any
 
 from computemesh import __version__
 from computemesh.driver.scheduler.process import SchedulerProcess
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Node
 from computemesh.protocol.channel import AsyncChannel, ChannelClosedError, PeerError
 from computemesh.protocol.control import (
@@ -167,19 +167,19 @@ class SchedulerChild:
         `about` are further fields of `Ask`.
 
         Raises:
-            Refused: the scheduler is being restarted, is too busy to answer, or has no answer.
+            RequestRejectedError: the scheduler is being restarted, is too busy to answer, or has no answer.
         """
         if self._channel is None:
-            raise Refused("The scheduler is being started: try again in a few seconds", 503)
+            raise RequestRejectedError("The scheduler is being started: try again in a few seconds", 503)
         request = Ask(what=what, argument=argument, seconds=seconds, **about)
         try:
             return await self._channel.request(request, dict[str, Any], timeout)
         except TimeoutError:
-            raise Refused(f"The scheduler did not answer within {timeout:g} s: it is busy; try again", 504) from None
+            raise RequestRejectedError(f"The scheduler did not answer within {timeout:g} s: it is busy; try again", 504) from None
         except ChannelClosedError:
-            raise Refused("The scheduler was restarted while it was asked: try again", 503) from None
+            raise RequestRejectedError("The scheduler was restarted while it was asked: try again", 503) from None
         except PeerError as error:
-            raise Refused(str(error), 404) from None
+            raise RequestRejectedError(str(error), 404) from None
 
     def _send(self, message: Message) -> None:
         if self._channel is not None:

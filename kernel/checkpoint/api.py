@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.checkpoint.loop_tracker import Track
 from computemesh.runtime import checkpoints as checkpointing
-from computemesh.utils.time import seconds_in
+from computemesh.utils.time import parse_duration
 
 Item = TypeVar("Item")
 
@@ -118,7 +118,7 @@ def _seconds(every: str | None) -> float | None:
     seconds = 0.0
     if isinstance(every, str) and not every.strip().isdecimal():
         with suppress(ValueError):
-            seconds = seconds_in(every)
+            seconds = parse_duration(every)
     if not 0 < seconds < float("inf"):
         raise InvalidRequirementError(
             f"every={every!r} is not usable: give a time with its unit, such as '30 s' or '5 min'"

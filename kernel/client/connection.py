@@ -21,7 +21,7 @@ from computemesh.exceptions import (
     DriverUnreachable,
     InvalidRequirementError,
     NotConnectedError,
-    Refused,
+    RequestRejectedError,
 )
 from computemesh.kernel.client.dashboard import client_html, dashboard_url, sign_in_url
 from computemesh.kernel.client.renewal import Renewal
@@ -223,7 +223,7 @@ class Mesh:
         """
         if self._pid != os.getpid():
             # The client's event loop thread does not exist after a fork, so every call would hang.
-            raise Refused("A forked child process cannot use the mesh connection. Make this call in the parent.")
+            raise RequestRejectedError("A forked child process cannot use the mesh connection. Make this call in the parent.")
         with self._lock:
             deadline = time.monotonic() + RECONNECT_SECONDS
             # With a driver to ask, a new client is open before Dask's has waited for its old address long enough.
@@ -531,7 +531,7 @@ def _open(identity: Identity, wait: float) -> Any:
     for name in ("python", "distributed"):
         theirs = getattr(status.versions, name)
         if theirs != getattr(ours, name):
-            raise Refused(
+            raise RequestRejectedError(
                 f"This notebook has {name} {getattr(ours, name)}, the mesh at {identity.driver} {theirs}: pickles do "
                 "not cross; use a kernel with the mesh's version"
             )

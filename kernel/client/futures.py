@@ -11,7 +11,7 @@ from typing import Any
 from dask.utils import key_split, typename
 from distributed import CancelledError, Future
 
-from computemesh.exceptions import Interrupted
+from computemesh.exceptions import TaskInterruptedError
 from computemesh.kernel.display.progress import panel_link
 
 LIVE_SECONDS = 3600.0
@@ -55,21 +55,21 @@ def mesh_future(future: Any) -> MeshFuture:
     return MeshFuture(future.key, future.client)
 
 
-def scheduler_gone(error: BaseException, lost_at: float | None) -> Interrupted | None:
+def scheduler_gone(error: BaseException, lost_at: float | None) -> TaskInterruptedError | None:
     """Return the one error for a result that was lost with its scheduler; None when `error` says something else."""
     # A single future's error names its reason, the one for several only in its text.
     reasons = f"{getattr(error, 'reason', '')} {error}"
     if not isinstance(error, CancelledError) or "scheduler-connection-lost" not in reasons:
         return None
     when = time.strftime("%H:%M:%S", time.localtime(lost_at)) if lost_at else "a moment ago"
-    return Interrupted(
+    return TaskInterruptedError(
         f"The mesh's scheduler was restarted at {when} (or the connection to it was lost), and what was running "
         "there is lost: submit again"
     )
 
 
 def _clear(error: CancelledError, lost_at: float | None) -> BaseException:
-    return scheduler_gone(error, lost_at) or Interrupted(f"The task {getattr(error, 'key', '')} was cancelled")
+    return scheduler_gone(error, lost_at) or TaskInterruptedError(f"The task {getattr(error, 'key', '')} was cancelled")
 
 
 def note_file(error: FileNotFoundError) -> None:

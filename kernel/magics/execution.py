@@ -15,7 +15,7 @@ from dask.utils import key_split
 from distributed import KilledWorker
 
 from computemesh import config
-from computemesh.exceptions import ComputeMeshError, Interrupted, TaskDied
+from computemesh.exceptions import ComputeMeshError, TaskInterruptedError, TaskDied
 from computemesh.kernel.client.connection import Mesh
 from computemesh.kernel.client.futures import scheduler_gone
 from computemesh.kernel.display.progress import Progress, finished_text, lost_text
@@ -202,7 +202,7 @@ class CellRun:
             if left and found and not found[-1].interrupted:
                 self._watch(self._tasks.send_again(left, len(found)))
             else:
-                yield from ((index, Interrupted("It had not begun when the cell was stopped")) for index in left)
+                yield from ((index, TaskInterruptedError("It had not begun when the cell was stopped")) for index in left)
         elif len(indices) > 1 and isinstance(found, TaskDied | KilledWorker):
             # One of them did it: alone, each answers for itself.
             self._watch(self._tasks.send_again(indices, 1))
@@ -295,7 +295,7 @@ def _of(found: Any, index: int) -> Outcome | BaseException:
     if not isinstance(found, list):
         one: Outcome | BaseException = found
         return one
-    return next((outcome for outcome in found if outcome.index == index), Interrupted("It had not begun"))
+    return next((outcome for outcome in found if outcome.index == index), TaskInterruptedError("It had not begun"))
 
 
 def interrupt_runs(mesh: Mesh, run: str, keys: list[str]) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from distributed import KilledWorker
 
-from computemesh.exceptions import Interrupted, MultipleTasksFailedError, TaskDied
+from computemesh.exceptions import TaskInterruptedError, MultipleTasksFailedError, TaskDied
 from computemesh.kernel.remote.cell import Outcome
 from computemesh.kernel.remote.tracebacks import Rendered, render
 from computemesh.kernel.serialization.pickler import unpack
@@ -60,9 +60,9 @@ def _error(found: Outcome | BaseException, home: dict[str, Any], timeout: float 
     if failure is None:
         return TaskDied(f"A run on node {found.node} ended without a result")
     if found.timed_out:
-        return Interrupted(f"A run on node {found.node} took longer than its {timeout:g} s and was stopped")
+        return TaskInterruptedError(f"A run on node {found.node} took longer than its {timeout:g} s and was stopped")
     if found.interrupted:
-        return Interrupted(f"A run was interrupted on node {found.node}")
+        return TaskInterruptedError(f"A run was interrupted on node {found.node}")
     if failure.exception:
         try:
             error = unpack(failure.exception, home)
@@ -93,7 +93,7 @@ def _of_killer(error: KilledWorker) -> str:
 
 
 def _lines(found: Outcome | BaseException, error: BaseException, title_of: Callable[[str], str]) -> list[str]:
-    if isinstance(found, Outcome) and found.failure is not None and not isinstance(error, Interrupted):
+    if isinstance(found, Outcome) and found.failure is not None and not isinstance(error, TaskInterruptedError):
         advice = advice_on(error, found.node)
         return [*render(found.failure, title_of), *([advice] if advice else [])]
     return [f"{type(error).__name__}: {error}"]

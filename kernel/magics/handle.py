@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from html import escape
 from typing import Any
 
-from computemesh.exceptions import Interrupted
+from computemesh.exceptions import TaskInterruptedError
 from computemesh.kernel.client.jobs import Job, next_number
 from computemesh.kernel.display.progress import Progress, progress_html, progress_text
 from computemesh.kernel.display.stream import RunOutput
@@ -161,7 +161,7 @@ class MeshJob:
         if isinstance(self._stopped, KeyboardInterrupt | Cancelled):
             from computemesh.kernel.remote.tracebacks import Rendered
 
-            error = Interrupted(f"Job {self.number} was cancelled, and what it had bound is lost")
+            error = TaskInterruptedError(f"Job {self.number} was cancelled, and what it had bound is lost")
             error._render_traceback_ = Rendered([f"Interrupted: {error}"])  # type: ignore[attr-defined]
             return error
         assert self._stopped is not None  # noqa: S101 - for the type checker

@@ -233,7 +233,7 @@ class Follower:
         """
         from nbclient.exceptions import DeadKernelError
 
-        from computemesh.exceptions import Interrupted
+        from computemesh.exceptions import TaskInterruptedError
 
         if self._state_file is not None:
             job = replace(job, state_limit=config.size("notebook.checkpoint-limit"))
@@ -248,7 +248,7 @@ class Follower:
                     cell = self._kept.cell if self._kept else 0
                     starts[cell] = starts.get(cell, 0) + 1
                     if starts[cell] > STARTS:
-                        raise Interrupted(f"The notebook lost its node {STARTS} times after cell {cell}") from None
+                        raise TaskInterruptedError(f"The notebook lost its node {STARTS} times after cell {cell}") from None
                     logger.warning("The notebook goes on after cell %d", cell)
                 except DeadKernelError as death:
                     cell = self._kept.cell if self._kept else -1
@@ -275,7 +275,7 @@ class Follower:
         import dask
         from distributed import CancelledError
 
-        from computemesh.exceptions import Interrupted
+        from computemesh.exceptions import TaskInterruptedError
         from computemesh.kernel.client.futures import scheduler_gone
 
         client = self._mesh.client
@@ -300,12 +300,12 @@ class Follower:
                 if gone is None and self._kept is not None:
                     # The node that held the state has died with the one copy that Dask had of it; here is another.
                     raise StartsAgain from None
-                raise gone or Interrupted("The notebook was cancelled") from None
+                raise gone or TaskInterruptedError("The notebook was cancelled") from None
             while self._received < outcome.messages:
                 if not self._take(messages, 2.0):
                     break
         if outcome.interrupted:
-            raise Interrupted(f"The notebook was interrupted on node {outcome.node}")
+            raise TaskInterruptedError(f"The notebook was interrupted on node {outcome.node}")
         self._replayed.take_over(outcome)
         return outcome
 

@@ -25,7 +25,7 @@ from jupyter_client.provisioning.local_provisioner import LocalProvisioner
 from nbclient import NotebookClient
 from nbclient.exceptions import CellExecutionError
 
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.kernel.client.renewal import Renewal
 from computemesh.kernel.notebook.job import REFUSED, NotebookJob, NotebookOutcome, mark_of, put_files
 from computemesh.kernel.remote.context import Interruptible, in_own_process, node_name
@@ -412,7 +412,7 @@ def _environment(folder: Path) -> dict[str, str]:
     home = folder
     try:
         identity = delegated_identity()
-    except Refused as refusal:
+    except RequestRejectedError as refusal:
         logger.warning("The notebook cannot use the mesh itself: %s", refusal)
     else:
         home = identity.directory.parent

@@ -15,8 +15,8 @@ from computemesh.models.node import Harvest, Sample, Terms
 from computemesh.node_agent.availability.reasons import explanation
 from computemesh.node_agent.availability.state_machine import Moment, Signs, Standing, decide, judged_anew
 from computemesh.node_agent.monitor.network import Networks, allowed, look
-from computemesh.policy.model import Policy, Setting, in_lines, policy_of, read_values, settled
-from computemesh.policy.parser import load, read_text
+from computemesh.policy.model import Policy, PolicySetting, format_settings, build_policy, parse_fields, resolve_settings
+from computemesh.policy.parser import read_policy_file, parse_policy
 from computemesh.security.credentials import write_private
 
 logger = logging.getLogger("computemesh.node_agent")
@@ -63,7 +63,7 @@ class Lending:
         self._rules = _kept_rules(surface.folder / "policy-rules.json")
         self.error = ""
         """What is wrong with the policy file; the last good policy counts meanwhile."""
-        self.settings: dict[str, Setting] = {}
+        self.settings: dict[str, PolicySetting] = {}
         self.policy = Policy()
         self._pauses = _kept_pauses(surface.folder / "pause.json")
         self._networks, self._desktop, self._look_due = Networks(), True, float("-inf")
@@ -129,11 +129,11 @@ class Lending:
     def read_file(self) -> None:
         """Let a changed policy file count; a bad one is said once, and changes nothing."""
         try:
-            text = load(self.file)
+            text = read_policy_file(self.file)
             if text == self._text:
                 self.error = ""
                 return
-            owner = read_text(text, str(self.file))
+            owner = parse_policy(text, str(self.file))
         except ConfigurationError as error:
             if str(error) != self.error:
                 self.error = str(error)
@@ -154,7 +154,7 @@ class Lending:
         """Take the administrator's defaults, ceilings and sites in; they are kept for when the driver is away."""
         try:
             for section in ("default", "ceiling"):
-                read_values(rules.get(section, {}))
+                parse_fields(rules.get(section, {}))
         except ConfigurationError as error:
             logger.warning("the driver's policy rules cannot be used here: %s", error)
             return
@@ -164,14 +164,14 @@ class Lending:
             self._settle()
 
     def _settle(self) -> None:
-        default = {**self._surface.built_in, **read_values(self._rules.get("default", {}))}
-        self.settings = settled(self._owner, default, read_values(self._rules.get("ceiling", {})))
-        self.policy = policy_of(self.settings)
+        default = {**self._surface.built_in, **parse_fields(self._rules.get("default", {}))}
+        self.settings = resolve_settings(self._owner, default, parse_fields(self._rules.get("ceiling", {})))
+        self.policy = build_policy(self.settings)
         self.standing = judged_anew(self.policy, self._sample, self.standing)
 
     def shown(self) -> dict[str, tuple[str, str]]:
         """Return each field's value and its source in words."""
-        return {name: (line.value, line.source) for name, line in in_lines(self.settings).items()}
+        return {name: (line.value, line.source) for name, line in format_settings(self.settings).items()}
 
     # ------------------------------------------------------------ the owner's word
 
@@ -226,17 +226,17 @@ def _last_good(file: Path) -> dict[str, Any]:
     """Return the policy that counted before; without one nothing is lent: nobody knows what the owner allows."""
     if file.exists():
         try:
-            return read_text(load(file), str(file))
+            return parse_policy(read_policy_file(file), str(file))
         except ConfigurationError as error:
             logger.warning("%s", error)
-    return read_values({"calendar": "never"})
+    return parse_fields({"calendar": "never"})
 
 
 def _kept_rules(file: Path) -> dict[str, dict[str, Any]]:
     try:
         rules: dict[str, dict[str, Any]] = json.loads(file.read_text("utf-8"))
         for section in ("default", "ceiling"):
-            read_values(rules.get(section, {}))
+            parse_fields(rules.get(section, {}))
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, TypeError, AttributeError, ConfigurationError) as error:

@@ -54,7 +54,7 @@ def explanation(policy: Policy, signs: Signs, standing: Standing, now: Moment, p
             until = f" until {_clock(change, now)}" if change is not None else ""
             return "Lent: it is dedicated to the mesh." if signs.dedicated else f"Lent{until}: nobody uses it."
         case Harvest.SUSPENDED:
-            left = max(0.0, policy.evict - (now.seconds - standing.since))
+            left = max(0.0, policy.evict_after - (now.seconds - standing.since))
             head = f"Not lent, and its tasks are frozen for {left:.0f} s more before they move elsewhere"
         case Harvest.EVICTING:
             left = max(0.0, standing.grace - (now.seconds - standing.since))
@@ -94,10 +94,10 @@ def _when(policy: Policy, signs: Signs, standing: Standing, now: Moment, reasons
         return None
     last = max(ends)
     if standing.state is Harvest.SUSPENDED and signs.input_age is not None:
-        given_back = now.wall + dt.timedelta(seconds=policy.evict - (now.seconds - standing.since))
+        given_back = now.wall + dt.timedelta(seconds=policy.evict_after - (now.seconds - standing.since))
         if last >= given_back:
             # By then the tasks have moved, and the machine is lent anew only after its owner's longer patience.
-            last = max(last, now.wall + dt.timedelta(seconds=policy.idle - signs.input_age))
+            last = max(last, now.wall + dt.timedelta(seconds=policy.idle_after - signs.input_age))
     if signs.dedicated or policy.calendar.is_open(last):
         return last
     return policy.calendar.next_change(last)
@@ -128,33 +128,33 @@ def _reason(
             return Reason(signs.in_use, unless="when that ends")
         case Cause.LOAD:
             return Reason(
-                f"its owner's programs use {sample.cpu_others:.0f} % of the CPU (ceiling {policy.others_cpu:g} %)",
-                unless=f"below {policy.others_cpu * LOAD_LOWER:.0f} %",
+                f"its owner's programs use {sample.cpu_others:.0f} % of the CPU (ceiling {policy.owner_cpu_threshold:g} %)",
+                unless=f"below {policy.owner_cpu_threshold * LOAD_LOWER:.0f} %",
             )
         case Cause.BATTERY:
             charge = f" at {sample.battery:.0f} %" if sample.battery is not None else ""
             if policy.only_on_charger:
                 return Reason(f"on battery{charge}, and lent on the charger only", unless="when plugged in")
-            enough = policy.battery + CHARGE_UPPER
+            enough = policy.min_battery + CHARGE_UPPER
             above = f" or from {enough:.0f} %" if enough <= 100 else ""
             return Reason(f"on battery{charge}", unless=f"on the charger{above}")
         case Cause.HEAT:
             return Reason(
-                f"{sample.temperature or 0:.0f} °C hot (ceiling {policy.temperature:g} °C)",
-                unless=f"below {policy.temperature - HEAT_LOWER:g} °C",
+                f"{sample.temperature or 0:.0f} °C hot (ceiling {policy.max_temperature:g} °C)",
+                unless=f"below {policy.max_temperature - HEAT_LOWER:g} °C",
             )
         case Cause.MEMORY:
-            return _scarce(f"{in_words(sample.ram_free)} of memory", policy.keep_ram)
+            return _scarce(f"{in_words(sample.ram_free)} of memory", policy.reserved_memory)
         case Cause.DISK:
-            return _scarce(f"{in_words(sample.disk_free or 0)} of disk", policy.keep_disk)
+            return _scarce(f"{in_words(sample.disk_free or 0)} of disk", policy.reserved_disk)
         case Cause.VRAM:
             least = min((gpu.vram_free for gpu in sample.gpus), default=0)
-            return _scarce(f"{in_words(least)} of a GPU's memory", policy.keep_vram)
+            return _scarce(f"{in_words(least)} of a GPU's memory", policy.reserved_vram)
         case Cause.CALENDAR:
             change = policy.calendar.next_change(now.wall)
-            return Reason(f"its calendar lends it {policy.calendar.words}", change)
+            return Reason(f"its calendar lends it {policy.calendar.text}", change)
         case Cause.NETWORK:
-            metered = signs.metered and not policy.metered
+            metered = signs.metered and not policy.allow_metered
             fact = "on a metered network" if metered else "on a network that its policy does not name"
             return Reason(fact, unless="on another network")
 

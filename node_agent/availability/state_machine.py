@@ -127,7 +127,7 @@ def decide(policy: Policy, signs: Signs, standing: Standing, now: Moment) -> Sta
         case Harvest.LENDING:
             return _while_lending(policy, found, now.seconds, signs.input_age if used else None)
         case Harvest.SUSPENDED:
-            if Cause.PAUSE in causes or now.seconds - standing.since >= policy.evict:
+            if Cause.PAUSE in causes or now.seconds - standing.since >= policy.evict_after:
                 return _turned(found, Harvest.EVICTING, now.seconds)
             return found if causes else _turned(found, Harvest.LENDING, now.seconds)
         case Harvest.EVICTING if not signs.cleared:
@@ -144,10 +144,10 @@ def _while_lending(policy: Policy, found: Standing, now: float, input_age: float
     if Cause.PAUSE in causes:
         return _turned(found, Harvest.EVICTING, now)
     if all(cause in GENTLE for cause in causes):
-        return replace(_turned(found, Harvest.EVICTING, now), grace=policy.evict)
-    if causes == (Cause.INPUT,) and policy.suspend and input_age is not None:
+        return replace(_turned(found, Harvest.EVICTING, now), grace=policy.evict_after)
+    if causes == (Cause.INPUT,) and policy.suspend_after and input_age is not None:
         since = now if found.present_since is None else found.present_since
-        if now - since < policy.suspend:
+        if now - since < policy.suspend_after:
             return replace(found, present_since=since)
         if input_age > STILL_THERE:
             return replace(found, present_since=None)
@@ -178,26 +178,26 @@ def _looks(policy: Policy, sample: Sample) -> dict[Cause, tuple[bool, bool, floa
 
     A fact that nobody knows turns nothing on.
     """
-    low = sample.battery is not None and not sample.charging and sample.battery < policy.battery
+    low = sample.battery is not None and not sample.charging and sample.battery < policy.min_battery
     unplugged = policy.only_on_charger and sample.charging is False
-    charged = sample.battery is None or bool(sample.charging) or sample.battery >= policy.battery + CHARGE_UPPER
+    charged = sample.battery is None or bool(sample.charging) or sample.battery >= policy.min_battery + CHARGE_UPPER
     heat = sample.temperature
     vram = min((gpu.vram_free for gpu in sample.gpus), default=None)
     return {
         Cause.LOAD: (
-            sample.cpu_others >= policy.others_cpu < 100,
-            sample.cpu_others < policy.others_cpu * LOAD_LOWER,
+            sample.cpu_others >= policy.owner_cpu_threshold < 100,
+            sample.cpu_others < policy.owner_cpu_threshold * LOAD_LOWER,
             LOAD_RISES,
         ),
         Cause.BATTERY: (low or unplugged, charged and not unplugged, 0.0),
         Cause.HEAT: (
-            heat is not None and heat > policy.temperature,
-            heat is None or heat < policy.temperature - HEAT_LOWER,
+            heat is not None and heat > policy.max_temperature,
+            heat is None or heat < policy.max_temperature - HEAT_LOWER,
             0.0,
         ),
-        Cause.MEMORY: (*_scarce(sample.ram_free or None, policy.keep_ram), LOAD_RISES),
-        Cause.DISK: (*_scarce(sample.disk_free, policy.keep_disk), 0.0),
-        Cause.VRAM: (*_scarce(vram, policy.keep_vram), LOAD_RISES),
+        Cause.MEMORY: (*_scarce(sample.ram_free or None, policy.reserved_memory), LOAD_RISES),
+        Cause.DISK: (*_scarce(sample.disk_free, policy.reserved_disk), 0.0),
+        Cause.VRAM: (*_scarce(vram, policy.reserved_vram), LOAD_RISES),
     }
 
 
@@ -225,7 +225,7 @@ def _causes(
     found += [cause for cause, latch in latches.items() if latch.on]
     if not policy.calendar.is_open(now.wall):
         found.append(Cause.CALENDAR)
-    if (signs.metered and not policy.metered) or not signs.network_allowed:
+    if (signs.metered and not policy.allow_metered) or not signs.network_allowed:
         found.append(Cause.NETWORK)
     return tuple(found)
 
@@ -240,5 +240,5 @@ def _recent_input(policy: Policy, signs: Signs, state: Harvest) -> bool:
 def patience(policy: Policy, state: Harvest) -> float:
     """Return for how many seconds after the last input the owner counts as present."""
     if state is Harvest.SUSPENDED:
-        return policy.resume
-    return min(policy.resume, policy.idle) if state is Harvest.LENDING else policy.idle
+        return policy.resume_after
+    return min(policy.resume_after, policy.idle_after) if state is Harvest.LENDING else policy.idle_after

@@ -14,9 +14,9 @@ from typing import Any
 import click
 
 from computemesh.node_agent.cli.doctor import doctor
-from computemesh.utils.cli_options import USUAL_HOME, home_option, with_home, with_json
+from computemesh.utils.cli_options import DEFAULT_HOME_HELP, home_option, with_home, with_json
 
-with_agent_home = home_option(f"Home of the agent.  {USUAL_HOME}")
+with_agent_home = home_option(f"Home of the agent.  {DEFAULT_HOME_HELP}")
 
 
 def _ask(home: Path | None, what: str, **about: Any) -> dict[str, Any]:
@@ -46,11 +46,11 @@ def pause(duration: tuple[str, ...], home: Path | None) -> None:
     """
     seconds = None
     if duration:
-        from computemesh.policy.values import read_duration
+        from computemesh.policy.values import parse_period
 
         words = " ".join(duration)
         try:
-            seconds = read_duration(words)
+            seconds = parse_period(words)
         except ValueError as error:
             raise click.BadParameter(f"{words!r} cannot be used: {error}", param_hint="DURATION") from None
         if seconds <= 0:
@@ -121,9 +121,9 @@ def show(as_json: bool, home: Path | None) -> None:
     from rich.console import Console
     from rich.table import Table
 
-    from computemesh.policy.model import in_lines, settled
+    from computemesh.policy.model import format_settings, resolve_settings
 
-    about = {name: line.about for name, line in in_lines(settled({}, {}, {})).items()}
+    about = {name: line.description for name, line in format_settings(resolve_settings({}, {}, {})).items()}
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in ("FIELD", "VALUE", "FROM", ""):
         table.add_column(column)
@@ -147,9 +147,9 @@ def set_field(field: str, value: tuple[str, ...], home: Path | None) -> None:
     mesh policy set calendar "weekdays 18:00-08:00" weekends
     mesh policy set users ada,grace
     """
-    from computemesh.policy.parser import from_words
+    from computemesh.policy.parser import parse_cli_value
 
-    _change(home, field, from_words(field, value))
+    _change(home, field, parse_cli_value(field, value))
 
 
 @policy.command()
@@ -158,10 +158,10 @@ def set_field(field: str, value: tuple[str, ...], home: Path | None) -> None:
 def unset(field: str, home: Path | None) -> None:
     """Let the administrator's default, or what is built in, count for FIELD again."""
     from computemesh.exceptions import ConfigurationError
-    from computemesh.policy.model import BESIDE_CALENDAR, BY_NAME
+    from computemesh.policy.model import CALENDAR_OPTIONS, FIELDS_BY_NAME
 
-    if field not in BY_NAME and field not in BESIDE_CALENDAR:
-        raise ConfigurationError(f"There is no field {field!r}; there are {', '.join([*BY_NAME, *BESIDE_CALENDAR])}")
+    if field not in FIELDS_BY_NAME and field not in CALENDAR_OPTIONS:
+        raise ConfigurationError(f"There is no field {field!r}; there are {', '.join([*FIELDS_BY_NAME, *CALENDAR_OPTIONS])}")
     _change(home, field, None)
 
 
@@ -174,18 +174,18 @@ def check(file: Path | None, home: Path | None) -> None:
     An administrator's, with [default] and [ceiling], is checked as one.
     """
     from computemesh.exceptions import ConfigurationError
-    from computemesh.policy.parser import is_administrators, load, read_sections, read_text
+    from computemesh.policy.parser import is_admin_policy, read_policy_file, parse_admin_policy, parse_policy
 
     chosen = file or _file(home)
     if file is not None and not file.exists():
         raise ConfigurationError(f"{file} does not exist")
-    text = load(chosen)
-    if is_administrators(text):
-        sections = read_sections(text, str(chosen))
+    text = read_policy_file(chosen)
+    if is_admin_policy(text):
+        sections = parse_admin_policy(text, str(chosen))
         said = ", ".join(f"{len(fields)} in [{section}]" for section, fields in sections.items())
         click.echo(f"{chosen} is good, as an administrator's: {said}.")
         return
-    found = read_text(text, str(chosen))
+    found = parse_policy(text, str(chosen))
     click.echo(f"{chosen} is good: {len(found)} field{'s' * (len(found) != 1)} set.")
 
 
@@ -254,14 +254,14 @@ def _file(home: Path | None) -> Path:
 def _settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path, str]:
     """Return the fields in words, from the agent where one runs, else from the file alone."""
     from computemesh.exceptions import AgentNotRunningError
-    from computemesh.policy.model import in_lines, settled
-    from computemesh.policy.parser import load, read_text
+    from computemesh.policy.model import format_settings, resolve_settings
+    from computemesh.policy.parser import read_policy_file, parse_policy
 
     try:
         said = _ask(home, "policy")
     except AgentNotRunningError:
         file = _file(home)
-        found = in_lines(settled(read_text(load(file), str(file)), {}, {}))
+        found = format_settings(resolve_settings(parse_policy(read_policy_file(file), str(file)), {}, {}))
         return {name: (line.value, line.source) for name, line in found.items()}, file, ""
     return (
         {name: (value, source) for name, (value, source) in said["settings"].items()},
@@ -272,10 +272,10 @@ def _settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path, str]
 
 def _change(home: Path | None, field: str, value: Any) -> None:
     from computemesh.exceptions import AgentNotRunningError
-    from computemesh.policy.parser import load, save, with_field
+    from computemesh.policy.parser import read_policy_file, write_policy_file, update_field
 
     file = _file(home)
-    save(file, with_field(load(file), field, value))
+    write_policy_file(file, update_field(read_policy_file(file), field, value))
     try:
         settings = _ask(home, "policy")["settings"]
     except AgentNotRunningError:

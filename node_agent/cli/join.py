@@ -23,7 +23,7 @@ from computemesh.exceptions import (
     ComputeMeshError,
     ConfigurationError,
     NotConnectedError,
-    Refused,
+    RequestRejectedError,
 )
 from computemesh.models.requirements import requirement_from
 from computemesh.net.api_client import enroll, parse_address, with_driver_address
@@ -52,7 +52,7 @@ from computemesh.security.credentials import (
     load_identity,
     write_private,
 )
-from computemesh.utils.concurrency import LockHeldError, held
+from computemesh.utils.concurrency import LockHeldError, file_lock
 
 logger = logging.getLogger("computemesh.node_agent")
 
@@ -142,7 +142,7 @@ def join_in_background(asked: Asked, home: Path | None) -> str:
 @contextmanager
 def _alone(folder: Path) -> Iterator[None]:
     try:
-        with held(folder / "node" / "agent.lock"):
+        with file_lock(folder / "node" / "agent.lock"):
             yield
     except LockHeldError as other:
         raise ConfigurationError(
@@ -252,7 +252,7 @@ def identity_for(asked: Asked, folder: Path) -> Identity:
                 lambda address: enroll(address, asked.ca, asked.token, folder, name, (Role.NODE,)),
                 "is among Tailscale's peers" if asked.tailscale else "announces itself on this network",
             )
-        except Refused as error:
+        except RequestRejectedError as error:
             if stored is None or (asked.host and parse_address(stored.driver) != parse_address(asked.host)):
                 raise
             # The join command was used a second time, as people do: its token is spent, the machine is in the mesh.
@@ -322,7 +322,7 @@ def leave(home: Path, *, forget: bool) -> str:
     deadline = time.monotonic() + END_SECONDS
     while True:
         try:
-            with held(folder / "agent.lock"):
+            with file_lock(folder / "agent.lock"):
                 break
         except LockHeldError:
             if time.monotonic() > deadline:

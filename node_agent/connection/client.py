@@ -16,7 +16,7 @@ import msgspec
 from tornado.httpclient import HTTPClientError, HTTPRequest
 from tornado.websocket import WebSocketClientConnection, WebSocketClosedError, WebSocketError, websocket_connect
 
-from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, Refused
+from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, RequestRejectedError
 from computemesh.models.node import NodeFacts, Sample
 from computemesh.net.api_client import parse_address
 from computemesh.protocol import control as protocol
@@ -209,7 +209,7 @@ class Link:
         code = self._socket.close_code if self._socket is not None else None
         reason = self._socket.close_reason if self._socket is not None else None
         if code == REFUSED_CODE:
-            return Refused(f"The driver at {self._identity.driver} turned this node away: {reason or 'no reason'}", 403)
+            return RequestRejectedError(f"The driver at {self._identity.driver} turned this node away: {reason or 'no reason'}", 403)
         return DriverUnreachable(f"The connection to the driver at {self._identity.driver} broke")
 
     def _take(self, order: protocol.Message | None) -> None:
@@ -227,7 +227,7 @@ class Link:
         if isinstance(order, protocol.Welcome):
             self._beat_seconds = order.beat_seconds
         if isinstance(order, protocol.Leave):
-            raise Refused(f"The driver sent this node away: {order.reason}", 403)
+            raise RequestRejectedError(f"The driver sent this node away: {order.reason}", 403)
         self._ordered(order)
 
     async def _read_for_ever(self) -> None:
@@ -282,7 +282,7 @@ def _refusal(error: HTTPClientError, host: str, port: int) -> DriverError:
         return DriverUnreachable(f"No answer from the driver at {host}:{port}: {error.message}")
     if error.code >= 500:
         return DriverUnreachable(f"The driver at {host}:{port} answered with status {error.code}")
-    return Refused(said or f"The driver at {host}:{port} answered with status {error.code}", error.code)
+    return RequestRejectedError(said or f"The driver at {host}:{port} answered with status {error.code}", error.code)
 
 
 def smoothed(mean: float, newest: float) -> float:

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random
 
-from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, Refused
+from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, RequestRejectedError
 from computemesh.net.api_client import renew
 from computemesh.net.discovery import rediscover_driver
 from computemesh.node_agent.connection.backoff import BackOff
@@ -63,7 +63,7 @@ class Reaching:
             self._hurry.clear()
             try:
                 await self._link.converse()
-            except Refused:
+            except RequestRejectedError:
                 raise
             except (AuthenticationError, DriverUnreachable) as error:
                 failed = error

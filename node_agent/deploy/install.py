@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.environments.venv import make_environment, python_of
+from computemesh.environments.venv import create_environment, get_interpreter
 from computemesh.exceptions import ComputeMeshError, ConfigurationError
 
 FOLDER_VARIABLE = "COMPUTEMESH_INSTALLATION"
@@ -54,11 +54,11 @@ class Installation:
         version = wheel.name.split("-")[1]
         environment = self.folder / f"{version}-{hashlib.sha256(wheel.read_bytes()).hexdigest()[:8]}"
         new = environment not in self.environments()
-        pip = [str(python_of(environment)), "-m", "pip", "--disable-pip-version-check", "install", "--quiet"]
+        pip = [str(get_interpreter(environment)), "-m", "pip", "--disable-pip-version-check", "install", "--quiet"]
         try:
             if new:
                 say(f"Installing ComputeMesh {version} into {environment} (a minute or two)")
-                make_environment(environment, say)
+                create_environment(environment, say)
                 _run([*pip, str(wheel)], "pip could not install it")
             if further := self._further_than(environment):
                 _run([*pip, "--no-deps", *further], "what tasks need could not be installed again")
@@ -134,7 +134,7 @@ def program_of(environment: Path, name: str) -> Path:
 
 def frozen(environment: Path) -> list[str]:
     """Return what is installed in an environment as `pip freeze` says it, without ComputeMesh."""
-    pip = [str(python_of(environment)), "-m", "pip"]
+    pip = [str(get_interpreter(environment)), "-m", "pip"]
     said = _run([*pip, "freeze", "--local", "--exclude", "computemesh"], "pip does not answer")
     return [line for line in said.splitlines() if line and not line.startswith(("#", "-e"))]
 

@@ -25,7 +25,7 @@ from computemesh.net.api_client import local_versions
 from computemesh.node_agent.monitor.gpu import Gpus
 from computemesh.node_agent.resources.allocation import Share
 from computemesh.policy.model import Policy
-from computemesh.policy.schedule import Calendar, check_zone
+from computemesh.policy.schedule import Calendar, validate_timezone
 from computemesh.security.credentials import write_private
 
 
@@ -217,14 +217,14 @@ def _card(addresses: Iterable[object]) -> Card | None:
 
 def waking_of(policy: Policy, paused: bool, found: tuple[Card, ...]) -> Waking | None:
     """Return how the mesh may wake this machine; None when its owner does not let it, or has paused it."""
-    if not policy.wake or paused or not found:
+    if not policy.wake_on_lan or paused or not found:
         return None
     return Waking(found, _placed(policy.calendar, local_zone()))
 
 
 def _placed(calendar: Calendar, zone: str) -> Calendar:
     """Return a calendar that means the same on a machine in another time zone."""
-    return replace(calendar, zone=calendar.zone or zone, also=tuple(_placed(each, zone) for each in calendar.also))
+    return replace(calendar, zone=calendar.zone or zone, constraints=tuple(_placed(each, zone) for each in calendar.constraints))
 
 
 def local_zone(link: Path = Path("/etc/localtime")) -> str:
@@ -232,7 +232,7 @@ def local_zone(link: Path = Path("/etc/localtime")) -> str:
     _, _, linked = str(link.resolve()).partition("zoneinfo/")
     for name in (os.environ.get("TZ", "").removeprefix(":"), linked):
         with suppress(ValueError):
-            check_zone(name)
+            validate_timezone(name)
             if name:
                 return name
     return ""

@@ -111,7 +111,7 @@ def held_to(lent: Lent, policy: Policy, total_memory: int) -> Lent:
         # An owner may have asked for more threads than there are cores, for tasks that wait: a lesser share ends that.
         threads = min(threads, max(1, math.ceil(part * lent.share.cores)))
     share = replace(lent.share, share=part, threads=threads)
-    memory = min(lent.memory, int(total_memory * policy.ram / 100))
+    memory = min(lent.memory, int(total_memory * policy.memory / 100))
     gpus = lent.facts.gpus[: math.floor(len(lent.facts.gpus) * policy.gpu / 100)]
     core_speed = lent.facts.core_speed * share.thread_speed / lent.share.thread_speed
     facts = replace(lent.facts, cores=float(threads), ram=memory, core_speed=core_speed, gpus=gpus)

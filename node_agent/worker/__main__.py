@@ -121,9 +121,9 @@ class _Serving:
         from computemesh.security.dask_authorization import RpcAuthorizer
         from computemesh.security.dask_tls import MeshSecurity
         from computemesh.security.peer_verification import PeerVerifier
-        from computemesh.utils.time import keep_steady
+        from computemesh.utils.time import install_steady_clock
 
-        keep_steady()
+        install_steady_clock()
         close_network_on_fork()
         multiprocessing_pickle.install()
         when_shuffles_find_it_full(self._leave_full_disk)

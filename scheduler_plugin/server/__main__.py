@@ -33,7 +33,7 @@ from computemesh.security.credentials import load_identity
 from computemesh.security.dask_authorization import RpcAuthorizer
 from computemesh.security.dask_tls import MeshSecurity
 from computemesh.security.peer_verification import PeerVerifier
-from computemesh.utils.time import keep_steady
+from computemesh.utils.time import install_steady_clock
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
@@ -95,7 +95,7 @@ async def serve(
         ComputeMeshError: the identity cannot be used, or the Dask installed is another one.
         OSError: the address cannot be listened on, or no driver connects.
     """
-    keep_steady()
+    install_steady_clock()
     plugin = MeshPlugin(foreign_sampling=False)
     guard = RpcAuthorizer("scheduler", lambda kind, node, text: link.report(kind, text, node, {}))
     verifier = PeerVerifier(Allowlist(), guard.report, unpickle_from=(Role.USER, Role.ADMIN))

@@ -12,7 +12,7 @@ import pytest
 from computemesh.exceptions import DriverError
 from computemesh.net.api_client import Versions, local_versions
 from computemesh.protocol.control import AgentMessage, DriverOrder, encode, heard
-from computemesh.versions import difference
+from computemesh.versions import check_versions
 
 OURS = Versions("1.4.2", "2026.8.0", "3.11", 1)
 
@@ -34,19 +34,19 @@ OURS = Versions("1.4.2", "2026.8.0", "3.11", 1)
     ],
 )
 def test_neighbours_work_together_and_others_are_told_why_not(theirs, speaks, works, says):
-    found = difference(replace(OURS, **theirs), OURS)
-    assert (not found.text or found.mendable, not found.text) == (speaks, works)
+    found = check_versions(replace(OURS, **theirs), OURS)
+    assert (not found.text or found.upgradable, not found.text) == (speaks, works)
     assert says in found.text
 
 
 def test_a_version_works_with_itself():
-    assert not difference(local_versions(), local_versions()).text
+    assert not check_versions(local_versions(), local_versions()).text
 
 
 def test_agent_without_scheduler_role_refused():
-    found = difference(replace(local_versions(), protocol=1), local_versions())
+    found = check_versions(replace(local_versions(), protocol=1), local_versions())
     assert found.text
-    assert not found.mendable
+    assert not found.upgradable
 
 
 SAID = """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.jupyterlab_ext.handlers import order
 
 
@@ -32,5 +32,5 @@ def test_an_order_is_one_request_of_a_fixed_list(asked, path, body):
     ],
 )
 def test_anything_else_is_refused(asked):
-    with pytest.raises(Refused):
+    with pytest.raises(RequestRejectedError):
         order(asked)

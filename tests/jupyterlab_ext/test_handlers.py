@@ -13,7 +13,7 @@ from jupyter_server.serverapp import ServerApp
 from tornado import httpclient, websocket
 from traitlets.config import Config
 
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.jupyterlab_ext import handlers as acting
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import HOME_VARIABLE
@@ -43,7 +43,7 @@ class Driver:
 
     def post(self, path: str, body: Any) -> dict[str, str]:
         if path.endswith("/cordon"):
-            raise Refused("A user certificate may not do this", 403)
+            raise RequestRejectedError("A user certificate may not do this", 403)
         return {"asked": path}
 
 

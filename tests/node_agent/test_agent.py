@@ -10,7 +10,7 @@ import signal
 import psutil
 import pytest
 
-from computemesh.exceptions import Interrupted, TaskDied
+from computemesh.exceptions import TaskInterruptedError, TaskDied
 from computemesh.models.node import Harvest
 from computemesh.node_agent.platforms.linux.cgroups import OWN, ROOT, Wanted, group_name, make_group, mechanism, places
 from computemesh.protocol import control as protocol
@@ -112,7 +112,7 @@ async def test_interrupt_reaches_a_node(mesh: Mesh) -> None:
     await async_wait_for(lambda: mesh.scheduler.workers[address].metrics.get("mesh", {}).get("capsules") == 1)
     order = {"op": "mesh-capsule-signal", "key": future.key, "how": "interrupt", "stimulus_id": "test"}
     mesh.scheduler.worker_send(address, order)
-    with pytest.raises(Interrupted, match="Interrupted on n1"):
+    with pytest.raises(TaskInterruptedError, match="Interrupted on n1"):
         await future
 
 

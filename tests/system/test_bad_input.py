@@ -15,8 +15,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, Refused
-from computemesh.net.api_client import DriverClient, enroll, parse_address
+from computemesh.exceptions import AuthenticationError
+from computemesh.exceptions import DriverError
+from computemesh.exceptions import DriverUnreachable
+from computemesh.exceptions import RequestRejectedError
+from computemesh.net.api_client import DriverClient
+from computemesh.net.api_client import enroll
+from computemesh.net.api_client import parse_address
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
@@ -73,17 +78,17 @@ def test_wrong_tokens_and_cas_are_refused(up: MeshHarness, tmp_path, spoil, says
 def test_a_token_is_used_once_and_revoked_ones_and_expired_ones_are_worthless(up: MeshHarness, tmp_path):
     made = up.token("user", name="alice")
     enroll(up.address, made["ca"], made["token"], tmp_path / "first")
-    with pytest.raises(Refused, match="used already"):
+    with pytest.raises(RequestRejectedError, match="used already"):
         enroll(up.address, made["ca"], made["token"], tmp_path / "second")
     revoked = up.token("user", name="bob")
     assert run_cli("token", "revoke", revoked["identifier"], "--home", str(up.home)).returncode == 0
-    with pytest.raises(Refused, match="not known"):
+    with pytest.raises(RequestRejectedError, match="not known"):
         enroll(up.address, made["ca"], revoked["token"], tmp_path / "third")
     brief = token_from_cli(up, "--name", "carol", "--expires", "1 ms")
-    with pytest.raises(Refused, match="expired"):
+    with pytest.raises(RequestRejectedError, match="expired"):
         enroll(up.address, made["ca"], brief["token"], tmp_path / "fourth")
     elsewhere = token_from_cli(up, "--name", "dave", "--from", "10.9.0.0/16")
-    with pytest.raises(Refused, match="may not be used from 127.0.0.1"):
+    with pytest.raises(RequestRejectedError, match="may not be used from 127.0.0.1"):
         enroll(up.address, made["ca"], elsewhere["token"], tmp_path / "fifth")
 
 
@@ -93,7 +98,7 @@ def test_a_guesser_is_slowed_down(tmp_path):
         pin = cluster.api.status().mesh
         statuses = []
         for _ in range(5):
-            with pytest.raises(Refused) as refused:
+            with pytest.raises(RequestRejectedError) as refused:
                 enroll(cluster.address, pin, "abcdef.guess", tmp_path / "x")
             statuses.append(refused.value.status)
         assert statuses == [403, 403, 403, 429, 429]
@@ -116,15 +121,15 @@ def test_another_version_or_clock_is_named(up: MeshHarness, tmp_path, monkeypatc
     made = up.token("user", name="old")
     ours = client_module.local_versions()
     monkeypatch.setattr(client_module, "local_versions", lambda: type(ours)("0.9.9", ours.distributed, ours.python))
-    with pytest.raises(Refused, match=rf"0\.9\.9 there and {ours.computemesh} at the driver"):
+    with pytest.raises(RequestRejectedError, match=rf"0\.9\.9 there and {ours.computemesh} at the driver"):
         enroll(up.address, made["ca"], made["token"], tmp_path / "a")
     monkeypatch.setattr(client_module, "local_versions", lambda: type(ours)(ours.computemesh, ours.distributed, "3.8"))
-    with pytest.raises(Refused, match=rf"Python 3\.8 there and {ours.python} at the driver"):
+    with pytest.raises(RequestRejectedError, match=rf"Python 3\.8 there and {ours.python} at the driver"):
         enroll(up.address, made["ca"], made["token"], tmp_path / "a")
     monkeypatch.undo()
     real = client_module.time.time
     monkeypatch.setattr(client_module.time, "time", lambda: real() - 7200)
-    with pytest.raises(Refused, match=r"7200 s behind"):
+    with pytest.raises(RequestRejectedError, match=r"7200 s behind"):
         enroll(up.address, made["ca"], made["token"], tmp_path / "a")
     monkeypatch.undo()
     # None of the refusals has used the token up.
@@ -271,9 +276,9 @@ def test_a_nodes_certificate_cannot_be_used_as_a_client(up: MeshHarness, tmp_pat
 
     made = up.token("node")
     node = enroll(up.address, made["ca"], made["token"], tmp_path / "node", "spy")
-    with pytest.raises(Refused, match="node certificate may not"):
+    with pytest.raises(RequestRejectedError, match="node certificate may not"):
         DriverClient(node).nodes()
-    with pytest.raises(Refused, match="node certificate may not"):
+    with pytest.raises(RequestRejectedError, match="node certificate may not"):
         DriverClient(node).post("/v1/tokens", {"role": "admin", "lifetime": 60})
     scheduler = up.api.status().scheduler
     with pytest.raises((OSError, TimeoutError)):

@@ -9,7 +9,7 @@ import nbformat
 import pytest
 
 import computemesh as mesh
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.kernel.client.connection import disconnect
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration import self_test as proving
@@ -141,7 +141,7 @@ def test_dask_submit(client, notebook):
 
 @pytest.mark.parametrize("call", [(mesh.connect,), (mesh.submit, abs, 1)], ids=["connect", "submit"])
 def test_child_cannot_use_mesh(client, notebook, call):
-    with pytest.raises(Refused, match="child process .*cannot use the mesh"):
+    with pytest.raises(RequestRejectedError, match="child process .*cannot use the mesh"):
         mesh.task(notebook["call_in_child"], executor="capsule").submit(*call).result(90)
 
 

@@ -18,7 +18,7 @@ import dask
 import psutil
 import pytest
 
-from computemesh.exceptions import Interrupted, Refused
+from computemesh.exceptions import TaskInterruptedError, RequestRejectedError
 from computemesh.models.node import Harvest, Health
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.control import encode
@@ -152,7 +152,7 @@ def test_a_node_its_work_and_what_was_lost_are_looked_at_and_acted_on(
         running.get_by_text("paused").wait_for(timeout=SOON)
         running.get_by_role("button").click()
         ordered(panel, "^Stop waiting_for on", "Stop it?")
-        with pytest.raises(Interrupted):
+        with pytest.raises(TaskInterruptedError):
             future.result(60)
         panel.get_by_text("called off").or_(panel.get_by_text("erred")).first.wait_for(timeout=SOON)
         page.keyboard.press("Escape")
@@ -477,11 +477,11 @@ def test_a_look_needs_a_login_to_jupyter_and_an_order_the_role_for_it(lab: Jupyt
     person = DriverClient(load_identity(lab.home / "user"))
     assert "exceptions" not in person.get("/v1/plots/")["plots"], "what others' tasks raised"
     for path in ("individual-exceptions", "individual-exceptions/ws"):
-        with pytest.raises(Refused, match="to administrators alone"):
+        with pytest.raises(RequestRejectedError, match="to administrators alone"):
             person.get(f"/v1/plots/{path}")
     node = DriverClient(load_identity(watched.directory / "desk" / "node"))
     for path in paths:
-        with pytest.raises(Refused, match="may not do this"):
+        with pytest.raises(RequestRejectedError, match="may not do this"):
             node.get(f"/v1/{path}")
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import nbformat
 import pytest
 
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.net.api_client import renew
 from computemesh.security.certificates import create_csr, generate_key, key_pem
 from computemesh.security.credentials import HOME_VARIABLE, Identity, Role, save_identity
@@ -119,7 +119,7 @@ print(mesh.submit(lent).result())
     assert not Path(folder).exists()
     stolen = Identity(tmp_path / "user", Role.USER, "ann", driver)
     save_identity(stolen, authority.encode(), certificate.encode(), key.encode())
-    with pytest.raises(Refused, match="lent to a task"):
+    with pytest.raises(RequestRejectedError, match="lent to a task"):
         renew(stolen)
     [event] = [event for event in shared_cluster.events("certificate-issued") if event["data"].get("delegated")][-1:]
     assert "Certificate of ann for the task" in event["text"]

@@ -11,7 +11,10 @@ import pytest
 from tornado import httpclient, websocket
 
 from computemesh.dashboard.feed_client import FeedClient
-from computemesh.exceptions import ComputeMeshError, Interrupted, NotConnectedError, Refused
+from computemesh.exceptions import ComputeMeshError
+from computemesh.exceptions import NotConnectedError
+from computemesh.exceptions import RequestRejectedError
+from computemesh.exceptions import TaskInterruptedError
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.control import decode, encode
 from computemesh.protocol.dashboard import (
@@ -115,11 +118,11 @@ async def test_work_failures_savings_and_a_node_are_told_to_who_looks_at_them(sh
         assert stages["len"]["dependencies"] == ["forever"]
         assert stages["forever"]["tasks"]["running"] == stages["len"]["tasks"]["waiting"] == 1
         stop = DriverClient(identity).post
-        with pytest.raises(Refused, match="is not looker's"):
+        with pytest.raises(RequestRejectedError, match="is not looker's"):
             await asyncio.to_thread(stop, "/v1/stop", {"key": future.key})
         said = await asyncio.to_thread(shared_cluster.api.post, "/v1/stop", {"key": future.key})
         assert said == {"key": future.key, "node": row["node"]}
-        with pytest.raises(Interrupted):
+        with pytest.raises(TaskInterruptedError):
             await asyncio.to_thread(after.result, 30)
     await read_until(lambda: {"savings", "failures", "node:desk", "no"} <= told.keys())
     assert told["node:desk"].data["history"]["load"]
@@ -161,7 +164,7 @@ async def test_a_task_is_looked_into_held_back_and_killed_by_its_owner_and_admin
         about = await read_until("running", lambda data: any(row["cpu"] is not None for row in data["tasks"]))
         (row,) = about.data["tasks"]
         assert (row["user"], row["duty_cycle"], row["memory"] > 10**6) == ("ada", 1.0, True)
-        with pytest.raises(Refused, match="is not eve's"):
+        with pytest.raises(RequestRejectedError, match="is not eve's"):
             await ask(eve, "pause", key=future.key)
         assert await ask(ada, "pause", key=future.key) == {"key": future.key, "node": "desk"}
         await read_until("running", lambda data: data["tasks"] and data["tasks"][0]["duty_cycle"] == 0)
@@ -193,7 +196,7 @@ async def test_a_task_is_looked_into_held_back_and_killed_by_its_owner_and_admin
             second = client.submit(forever, str(tmp_path / "never"), pure=False)
         await read_until("running", lambda data: data["tasks"])
         await ask(ada, "kill", key=second.key)
-        with pytest.raises(Interrupted):
+        with pytest.raises(TaskInterruptedError):
             await asyncio.to_thread(second.result, 30)
     said = [event["text"] for event in shared_cluster.events() if event["kind"].startswith("task-")]
     for words in ("ada paused", "ada throttled", "ada let", "ada killed"):
@@ -205,9 +208,9 @@ async def test_an_administrator_labels_a_node_and_its_owner_alone_pauses_it_from
     shared_cluster: MeshHarness, tmp_path
 ):
     eve = DriverClient(shared_cluster.login("eva", tmp_path)).post
-    with pytest.raises(Refused, match="admin"):
+    with pytest.raises(RequestRejectedError, match="admin"):
         await asyncio.to_thread(eve, "/v1/nodes/rack/label", {"site": "here"})
-    with pytest.raises(Refused, match="Only the owner of rack may pause"):
+    with pytest.raises(RequestRejectedError, match="Only the owner of rack may pause"):
         await asyncio.to_thread(eve, "/v1/nodes/rack/pause")
     done = await asyncio.to_thread(
         run_cli, "label", "rack", "--site", "london/floor2", "--pool", "night", "--home", str(shared_cluster.home)
@@ -315,7 +318,7 @@ async def test_what_is_wrong_is_said_in_words_and_ends_by_itself(shared_cluster:
     assert "Nobody listens" in (await panel.read_until(notice("unreachable"))).text
     found[0] = load_identity(shared_cluster.directory / "desk" / "node")
     assert "may not watch" in (await panel.read_until(notice("refused"))).text
-    found[0] = Refused("no")
+    found[0] = RequestRejectedError("no")
     await panel.read_until(lambda message: notice("refused")(message) and message.text == "no")
     found[0] = load_identity(shared_cluster.home / "admin")
     await panel.read_until(is_snapshot)

@@ -6,8 +6,10 @@ from contextlib import closing
 
 import pytest
 
-from computemesh.exceptions import AuthenticationError, Refused
-from computemesh.net.api_client import DriverClient, enroll
+from computemesh.exceptions import AuthenticationError
+from computemesh.exceptions import RequestRejectedError
+from computemesh.net.api_client import DriverClient
+from computemesh.net.api_client import enroll
 from computemesh.testing import run_cli
 from tests.system.conftest import new_cluster
 from tests.system.test_allowlist import issue
@@ -21,7 +23,7 @@ def test_restore_and_recover(cluster, tmp_path):
         source.backup(target)
     late = issue(cluster, "user", "late")
     cluster.api.post("/v1/revoke", {"name": "eve"})
-    with pytest.raises(Refused):
+    with pytest.raises(RequestRejectedError):
         enroll(cluster.address, cluster.api.status().mesh, spare, tmp_path / "again")
 
     cluster.stop("driver", signal.SIGKILL)
@@ -38,7 +40,7 @@ def test_restore_and_recover(cluster, tmp_path):
     for identity in (eve, late):
         with pytest.raises(AuthenticationError):
             DriverClient(identity).status()
-    with pytest.raises(Refused):
+    with pytest.raises(RequestRejectedError):
         enroll(cluster.address, cluster.api.status().mesh, spare, tmp_path / "again")
     with cluster.dask_client(bob) as client:
         assert client.nthreads() == {}

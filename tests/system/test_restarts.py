@@ -231,14 +231,14 @@ def test_revoking_the_local_administrator_replaces_its_certificate_and_nobody_re
 ):
     import shutil
 
-    from computemesh.exceptions import AuthenticationError, Refused
+    from computemesh.exceptions import AuthenticationError, RequestRejectedError
     from computemesh.net.api_client import DriverClient, enroll
     from computemesh.security.credentials import load_identity
 
     shutil.copytree(cluster.home / "admin", tmp_path / "stolen")
     made = cluster.token("admin", name="grace")
     grace = enroll(cluster.address, made["ca"], made["token"], tmp_path / "grace")
-    with pytest.raises(Refused, match="lock you out"):
+    with pytest.raises(RequestRejectedError, match="lock you out"):
         DriverClient(grace).post("/v1/revoke", {"name": "grace"})
     assert run_cli("revoke", "admin", "--home", str(cluster.home)).returncode == 0
     assert cluster.api.nodes() == ()

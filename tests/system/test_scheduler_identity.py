@@ -6,9 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from computemesh.exceptions import AuthenticationError, Refused
-from computemesh.net.api_client import DriverClient, enroll, renew
-from computemesh.security.certificates import Role, dns_names
+from computemesh.exceptions import AuthenticationError
+from computemesh.exceptions import RequestRejectedError
+from computemesh.net.api_client import DriverClient
+from computemesh.net.api_client import enroll
+from computemesh.net.api_client import renew
+from computemesh.security.certificates import Role
+from computemesh.security.certificates import dns_names
 from computemesh.security.credentials import load_identity
 
 
@@ -16,11 +20,11 @@ def test_api_refuses_scheduler(cluster):
     identity = load_identity(cluster.home / "scheduler")
     assert identity.role is Role.SCHEDULER
     for path in ("/v1/status", "/v1/nodes", "/v1/tokens", "/v1/events", "/v1/agent", "/v1/feed", "/metrics"):
-        with pytest.raises(Refused, match="A scheduler certificate"):
+        with pytest.raises(RequestRejectedError, match="A scheduler certificate"):
             DriverClient(identity).get(path)
-    with pytest.raises(Refused, match="A scheduler certificate"):
+    with pytest.raises(RequestRejectedError, match="A scheduler certificate"):
         renew(identity)
-    with pytest.raises(Refused, match="A token is for a node, user or admin"):
+    with pytest.raises(RequestRejectedError, match="A token is for a node, user or admin"):
         cluster.api.post("/v1/tokens", {"role": "scheduler", "lifetime": 60})
 
 

@@ -25,8 +25,8 @@ from computemesh.driver.nodes.registry import HeartbeatConfig, NodeRegistry
 from computemesh.driver.state.model import EnrolledNode
 from computemesh.models.node import Harvest, Node, NodeFacts, Sample
 from computemesh.node_agent.availability.state_machine import Moment, Signs, Standing, decide
-from computemesh.policy.model import Policy, policy_of, settled
-from computemesh.policy.parser import read_text
+from computemesh.policy.model import Policy, build_policy, resolve_settings
+from computemesh.policy.parser import parse_policy
 from computemesh.protocol.control import Beat, nodes_after, nodes_changed
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.testing import async_wait_for
@@ -195,7 +195,7 @@ class Machine:
 def machines(random: Random) -> list[Machine]:
     found = []
     for kind, count, text in KINDS:
-        policy = policy_of(settled(read_text(text), {}, {}))
+        policy = build_policy(resolve_settings(parse_policy(text), {}, {}))
         for number in range(count):
             leaves = random.uniform(16.0, 17.5) if kind == "desktop" else random.uniform(18.0, 22.5)
             found.append(Machine(f"{kind}-{number}", len(found), policy, kind == "server", leaves))

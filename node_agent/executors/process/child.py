@@ -33,7 +33,7 @@ from computemesh.node_agent.executors.process.channel import (
 from computemesh.node_agent.executors.process.forkserver import wanted
 from computemesh.node_agent.executors.process.output import Telling
 from computemesh.node_agent.platforms.processes import forget_peak_memory, peak_memory
-from computemesh.utils.time import keep_steady
+from computemesh.utils.time import install_steady_clock
 
 # The keeper of the task in a capsule: it hands checkpoints to the worker, and asks it for the newest.
 
@@ -170,12 +170,12 @@ def serve(channel: Channel) -> None:
     import computemesh.runtime.multiprocessing_pickle
     import computemesh.runtime.output
     import computemesh.security.delegation
-    from computemesh.exceptions import Refused
+    from computemesh.exceptions import RequestRejectedError
     from computemesh.protocol.control import typed
     from computemesh.runtime.process_state import SavedProcessState
 
     distributed.worker._worker_cvar = _NoWorker()  # type: ignore[assignment]
-    keep_steady()
+    install_steady_clock()
     _install_client()
     computemesh.runtime.multiprocessing_pickle.install()
     sending = threading.Lock()
@@ -184,7 +184,7 @@ def serve(channel: Channel) -> None:
     def reject_forked_child() -> None:
         # A forked child has no channel, and its copies of the locks may be held forever.
         if os.getpid() != capsule_pid:
-            raise Refused("A child process of a task cannot use the mesh. Make this call in the task itself.")
+            raise RequestRejectedError("A child process of a task cannot use the mesh. Make this call in the task itself.")
 
     def emit(topic: str, message: Mapping[str, Any]) -> None:
         send(Kind.EMIT, [msgspec.msgpack.encode((topic, dict(message)))])
@@ -210,7 +210,7 @@ def serve(channel: Channel) -> None:
                 answered, said = answers.get()
         answer = json.loads(bytes(said))
         if answer.get("error"):
-            raise Refused(f"This task may not use the mesh: {answer['error']}")
+            raise RequestRejectedError(f"This task may not use the mesh: {answer['error']}")
         # A worker that cannot write where this task can leaves it to us.
         return typed(
             {**answer, "home": answer["home"] or tempfile.mkdtemp()},

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from computemesh.config import number, seconds
-from computemesh.exceptions import ComputeMeshError, Interrupted, TaskDied
+from computemesh.exceptions import ComputeMeshError, TaskInterruptedError, TaskDied
 from computemesh.models.task_options import task_spec_from
 from computemesh.models.usage import TOPIC, Used, told
 from computemesh.node_agent.checkpoints.plugin import Checkpoints
@@ -536,7 +536,7 @@ class CapsuleExecutor(Executor):
         return message
 
     def _failed(self, error: ComputeMeshError, start: float) -> dict[str, Any]:
-        self.counts["ended" if isinstance(error, Interrupted) else "failed"] += 1
+        self.counts["ended" if isinstance(error, TaskInterruptedError) else "failed"] += 1
         return _erred(error, start)
 
     def _rescheduled(self, start: float) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import signal
 from dataclasses import dataclass
 from enum import StrEnum
 
-from computemesh.exceptions import ComputeMeshError, Interrupted, TaskDied
+from computemesh.exceptions import ComputeMeshError, TaskInterruptedError, TaskDied
 
 
 class Wish(StrEnum):
@@ -94,22 +94,22 @@ def verdict(end: End, wish: Wish, node: str, limit: float | None, grace: float) 
     if isinstance(end, Returned):
         return Deliver()
     if isinstance(end, NeverStarted):
-        return Fail(Interrupted(f"Interrupted on {node} before it had started"))
+        return Fail(TaskInterruptedError(f"Interrupted on {node} before it had started"))
     if isinstance(end, Unusable):
         return Fail(TaskDied(f"The task on {node} {end.why}"))
     if isinstance(end, Unwound):
         if wish is Wish.TIMEOUT:
-            return Fail(Interrupted(f"Ran out of its time on {node}: stopped after {limit:g} s"))
+            return Fail(TaskInterruptedError(f"Ran out of its time on {node}: stopped after {limit:g} s"))
         if wish is Wish.NONE:
-            return Fail(Interrupted(f"The task on {node} raised KeyboardInterrupt by itself"))
-        return Fail(Interrupted(f"Interrupted on {node}"))
+            return Fail(TaskInterruptedError(f"The task on {node} raised KeyboardInterrupt by itself"))
+        return Fail(TaskInterruptedError(f"Interrupted on {node}"))
     if wish is Wish.INTERRUPT:
-        return Fail(Interrupted(f"Interrupted on {node}; it did not stop within {grace:g} s and was ended: {LOST}"))
+        return Fail(TaskInterruptedError(f"Interrupted on {node}; it did not stop within {grace:g} s and was ended: {LOST}"))
     if wish is Wish.KILL:
-        return Fail(Interrupted(f"Ended on {node} at once, as asked: {LOST}"))
+        return Fail(TaskInterruptedError(f"Ended on {node} at once, as asked: {LOST}"))
     if wish is Wish.TIMEOUT:
         text = f"Ran out of its time on {node}: after {limit:g} s it did not stop within {grace:g} s and was ended"
-        return Fail(Interrupted(f"{text}: {LOST}"))
+        return Fail(TaskInterruptedError(f"{text}: {LOST}"))
     return Fail(TaskDied(f"The task's process on {node} {how_it_died(end.code if isinstance(end, Died) else None)}"))
 
 

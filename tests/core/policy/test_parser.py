@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.exceptions import ConfigurationError
-from computemesh.policy.model import FIELDS, Policy, in_lines, policy_of, read_value, read_values, settled, stricter
-from computemesh.policy.parser import from_words, read_sections, read_text, with_field
-from computemesh.policy.schedule import calendar_of
+from computemesh.policy.model import FIELDS, Policy, format_settings, build_policy, parse_field, parse_fields, resolve_settings, intersect_policies
+from computemesh.policy.parser import parse_cli_value, parse_admin_policy, parse_policy, update_field
+from computemesh.policy.schedule import parse_calendar
 from computemesh.policy.values import is_subnet
 
 FILE = """\
@@ -28,20 +28,20 @@ users = ["ada"]
 
 
 def test_a_file_reads_as_it_is_written():
-    policy = policy_of(settled(read_text(FILE), {}, {}))
-    assert (policy.idle, policy.battery, policy.users) == (600, 50, frozenset({"ada"}))
+    policy = build_policy(resolve_settings(parse_policy(FILE), {}, {}))
+    assert (policy.idle_after, policy.min_battery, policy.users) == (600, 50, frozenset({"ada"}))
     assert policy.calendar.is_open(dt.datetime.fromisoformat("2026-12-25 12:00+01:00"))
     assert not policy.calendar.is_open(dt.datetime.fromisoformat("2026-12-23 12:00+01:00"))
-    assert policy.evict == Policy().evict
+    assert policy.evict_after == Policy().evict_after
 
 
 def test_every_field_has_a_value_that_its_example_shows():
     assert {each.attribute for each in FIELDS} == {each.name for each in fields(Policy)}
     for each in FIELDS:
-        value = each.read(each.example)
+        value = each.parse(each.example)
         if each.name == "calendar":
-            value = calendar_of(value)
-        assert each.show(value)
+            value = parse_calendar(value)
+        assert each.format(value)
         if each.name not in ("calendar", "network-rate", "networks", "users", "pools", "executors"):
             assert value == getattr(Policy(), each.attribute), each.name
 
@@ -70,30 +70,30 @@ def test_every_field_has_a_value_that_its_example_shows():
 )
 def test_a_wrong_line_is_named_with_what_is_allowed(text, says):
     with pytest.raises(ConfigurationError, match=says):
-        read_text(text)
+        parse_policy(text)
 
 
 def test_a_network_is_named_by_its_addresses_or_by_any_name():
-    found = read_text('networks = ["10.1.0.0/16", "fd00:1::/32", "Office", "london/floor2"]')["networks"]
+    found = parse_policy('networks = ["10.1.0.0/16", "fd00:1::/32", "Office", "london/floor2"]')["networks"]
     assert [name for name in sorted(found) if is_subnet(name)] == ["10.1.0.0/16", "fd00:1::/32"]
 
 
 def test_the_administrators_file_has_two_sections():
-    rules = read_sections('[default]\nidle = "1 min"\n[ceiling]\ncpu = "50 %"\n')
+    rules = parse_admin_policy('[default]\nidle = "1 min"\n[ceiling]\ncpu = "50 %"\n')
     assert rules == {"default": {"idle": "1 min"}, "ceiling": {"cpu": "50 %"}}
     with pytest.raises(ConfigurationError, match=r"line 4: cpu = '500 %'"):
-        read_sections('[default]\ncpu = "40 %"\n[ceiling]\ncpu = "500 %"\n')
+        parse_admin_policy('[default]\ncpu = "40 %"\n[ceiling]\ncpu = "500 %"\n')
     with pytest.raises(ConfigurationError, match=r"line 2: 'maximum' is not known here"):
-        read_sections('\n[maximum]\ncpu = "50 %"\n')
+        parse_admin_policy('\n[maximum]\ncpu = "50 %"\n')
     with pytest.raises(ConfigurationError, match="'idle' is not known here"):
-        read_sections('idle = "1 min"')
+        parse_admin_policy('idle = "1 min"')
 
 
 def test_the_owner_counts_over_the_default_and_a_stricter_ceiling_over_both():
-    found = settled(
-        read_values({"idle": "1 min", "cpu": "80 %"}),
-        read_values({"idle": "9 min", "battery": "70 %"}),
-        read_values({"cpu": "50 %", "battery": "40 %", "calendar": "weekends"}),
+    found = resolve_settings(
+        parse_fields({"idle": "1 min", "cpu": "80 %"}),
+        parse_fields({"idle": "9 min", "battery": "70 %"}),
+        parse_fields({"cpu": "50 %", "battery": "40 %", "calendar": "weekends"}),
     )
     assert {name: (found[name].value, found[name].source) for name in ("idle", "cpu", "battery", "ram")} == {
         "idle": (60, "owner"),
@@ -105,24 +105,24 @@ def test_the_owner_counts_over_the_default_and_a_stricter_ceiling_over_both():
 
 
 def test_a_calendars_holidays_and_zone_are_shown_beside_it():
-    lines = in_lines(settled(read_text(FILE), {}, {}))
+    lines = format_settings(resolve_settings(parse_policy(FILE), {}, {}))
     assert list(lines)[list(lines).index("calendar") :][:3] == ["calendar", "holidays", "zone"]
     assert [(lines[name].value, lines[name].source) for name in ("holidays", "zone")] == [
         ("2026-12-25", "owner"),
         ("Europe/Berlin", "owner"),
     ]
-    assert in_lines(settled({}, {}, {}))["zone"].value == "the machine's own"
+    assert format_settings(resolve_settings({}, {}, {}))["zone"].value == "the machine's own"
 
 
 def test_a_field_is_set_where_it_stands_and_comments_stay():
-    changed = with_field(FILE, "battery", "40 %")
+    changed = update_field(FILE, "battery", "40 %")
     assert changed == FILE.replace("50 %", "40 %")
-    assert with_field(FILE, "battery", None) == FILE.replace('battery = "50 %"\n', "")
-    assert read_text(with_field("", "evict", "2 min")) == {"evict": 120}
+    assert update_field(FILE, "battery", None) == FILE.replace('battery = "50 %"\n', "")
+    assert parse_policy(update_field("", "evict", "2 min")) == {"evict": 120}
     with pytest.raises(ConfigurationError, match="no field 'evicted'"):
-        with_field(FILE, "evicted", "2 min")
+        update_field(FILE, "evicted", "2 min")
     with pytest.raises(ConfigurationError, match="only beside a calendar"):
-        with_field(FILE, "calendar", None)
+        update_field(FILE, "calendar", None)
 
 
 @pytest.mark.parametrize(
@@ -138,8 +138,8 @@ def test_a_field_is_set_where_it_stands_and_comments_stay():
     ],
 )
 def test_words_of_a_command_become_values(key, words, value):
-    assert from_words(key, words) == value
-    read_value(key, value)
+    assert parse_cli_value(key, words) == value
+    parse_field(key, value)
 
 
 percents = st.floats(0, 100)
@@ -147,7 +147,7 @@ durations = st.floats(0, 1e6)
 sizes = st.floats(0, 1e12)
 allowed = st.one_of(st.none(), st.frozensets(st.sampled_from(["a", "b", "c"])))
 WINDOWS = ["weekdays 18:00-08:00", "weekends", "daily 12:00-20:00", "never"]
-calendars = st.lists(st.sampled_from(WINDOWS), max_size=2).map(lambda lines: calendar_of(lines, zone="UTC"))
+calendars = st.lists(st.sampled_from(WINDOWS), max_size=2).map(lambda lines: parse_calendar(lines, zone="UTC"))
 policies = st.builds(
     Policy,
     idle=durations, others_cpu=percents, battery=percents, only_on_charger=st.booleans(), temperature=percents,
@@ -183,18 +183,18 @@ def laxer(one: Policy, other: Policy) -> list[str]:
 
 @given(policies, policies)
 def test_the_stricter_of_two_is_no_laxer_than_either(one, other):
-    joined = stricter(one, other)
+    joined = intersect_policies(one, other)
     assert not laxer(joined, one)
     assert not laxer(joined, other)
 
 
 @given(policies, policies)
 def test_it_does_not_matter_whose_is_first(one, other):
-    first, second = stricter(one, other), stricter(other, one)
+    first, second = intersect_policies(one, other), intersect_policies(other, one)
     assert not laxer(first, second)
     assert not laxer(second, first)
 
 
 @given(policies)
 def test_a_policy_beside_itself_is_itself(policy):
-    assert stricter(policy, policy) == policy
+    assert intersect_policies(policy, policy) == policy

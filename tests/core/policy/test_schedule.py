@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.exceptions import ConfigurationError
-from computemesh.policy.schedule import calendar_of
+from computemesh.policy.schedule import parse_calendar
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -45,18 +45,18 @@ def at(text: str, zone: ZoneInfo = BERLIN, fold: int = 0) -> dt.datetime:
     ],
 )
 def test_it_reads_as_it_is_written(calendar, moment, is_open):
-    assert calendar_of(calendar, zone="Europe/Berlin").is_open(at(moment)) is is_open
+    assert parse_calendar(calendar, zone="Europe/Berlin").is_open(at(moment)) is is_open
 
 
 def test_a_holiday_is_no_weekday_and_counts_as_a_weekend():
     for line, is_open in {"weekdays": False, "weekends": True, "holidays": True, "fri": True, "daily": True}.items():
-        calendar = calendar_of(line, ["2026-12-25"], "Europe/Berlin")
+        calendar = parse_calendar(line, ["2026-12-25"], "Europe/Berlin")
         assert calendar.is_open(at("2026-12-25 12:00")) is is_open, line
-    assert not calendar_of("holidays", (), "Europe/Berlin").is_open(at("2026-12-25 12:00"))
+    assert not parse_calendar("holidays", (), "Europe/Berlin").is_open(at("2026-12-25 12:00"))
 
 
 def test_any_of_several_windows_opens_it():
-    calendar = calendar_of(["weekdays 18:00-08:00", "weekends"], zone="Europe/Berlin")
+    calendar = parse_calendar(["weekdays 18:00-08:00", "weekends"], zone="Europe/Berlin")
     assert calendar.is_open(at("2026-12-05 19:00"))
     assert calendar.is_open(at("2026-12-01 19:00"))
     assert not calendar.is_open(at("2026-12-01 12:00"))
@@ -65,13 +65,13 @@ def test_any_of_several_windows_opens_it():
 
 
 def test_the_zone_is_the_calendars_and_not_the_askers():
-    calendar = calendar_of("daily 18:00-20:00", zone="Asia/Tokyo")
+    calendar = parse_calendar("daily 18:00-20:00", zone="Asia/Tokyo")
     assert calendar.is_open(at("2026-12-01 10:00"))
     assert not calendar.is_open(at("2026-12-01 18:30"))
 
 
 def test_a_window_over_a_clock_change_ends_at_the_wall_clocks_time():
-    calendar = calendar_of("daily 22:00-06:00", zone="Europe/Berlin")
+    calendar = parse_calendar("daily 22:00-06:00", zone="Europe/Berlin")
     spring = at("2027-03-27 23:00")
     assert calendar.next_change(spring) == at("2027-03-28 06:00")
     assert calendar.next_change(spring) - spring == dt.timedelta(hours=6)
@@ -80,27 +80,27 @@ def test_a_window_over_a_clock_change_ends_at_the_wall_clocks_time():
 
 
 def test_an_hour_that_comes_twice_counts_for_the_owner():
-    calendar = calendar_of("daily 02:30-04:00", zone="Europe/Berlin")
+    calendar = parse_calendar("daily 02:30-04:00", zone="Europe/Berlin")
     assert not calendar.is_open(at("2026-10-25 02:45", fold=0))
     assert calendar.is_open(at("2026-10-25 02:45", fold=1))
-    ending = calendar_of("daily 01:00-02:30", zone="Europe/Berlin")
+    ending = parse_calendar("daily 01:00-02:30", zone="Europe/Berlin")
     assert ending.is_open(at("2026-10-25 02:15", fold=0))
     assert not ending.is_open(at("2026-10-25 02:15", fold=1))
 
 
 def test_an_hour_that_does_not_come_counts_for_the_owner():
-    calendar = calendar_of("daily 02:30-06:00", zone="Europe/Berlin")
+    calendar = parse_calendar("daily 02:30-06:00", zone="Europe/Berlin")
     # At 2:00 it becomes 3:00: half past two is read as 3:30.
     assert not calendar.is_open(at("2026-03-29 03:15"))
     assert calendar.is_open(at("2026-03-29 03:30"))
-    ending = calendar_of("daily 00:00-02:30", zone="Europe/Berlin")
+    ending = parse_calendar("daily 00:00-02:30", zone="Europe/Berlin")
     assert ending.is_open(at("2026-03-29 01:15"))
     assert not ending.is_open(at("2026-03-29 03:00"))
 
 
 def test_two_calendars_are_open_together_when_both_are():
-    both = calendar_of("weekdays 18:00-08:00", zone="Europe/Berlin").both(
-        calendar_of("daily 20:00-22:00", zone="Europe/Berlin")
+    both = parse_calendar("weekdays 18:00-08:00", zone="Europe/Berlin").intersect(
+        parse_calendar("daily 20:00-22:00", zone="Europe/Berlin")
     )
     assert not both.is_open(at("2026-12-01 19:00"))
     assert both.is_open(at("2026-12-01 21:00"))
@@ -111,8 +111,8 @@ def test_two_calendars_are_open_together_when_both_are():
 
 def test_what_never_changes_says_so():
     for line in ("always", "never", "daily 00:00-24:00"):
-        assert calendar_of(line, zone="UTC").next_change(at("2026-12-01 12:00")) is None
-    assert calendar_of("2026-01-01", zone="UTC").next_change(at("2026-12-01 12:00")) is None
+        assert parse_calendar(line, zone="UTC").next_change(at("2026-12-01 12:00")) is None
+    assert parse_calendar("2026-01-01", zone="UTC").next_change(at("2026-12-01 12:00")) is None
 
 
 @pytest.mark.parametrize(
@@ -130,12 +130,12 @@ def test_what_never_changes_says_so():
 )
 def test_what_cannot_be_read_is_named(line, says):
     with pytest.raises(ConfigurationError, match=says):
-        calendar_of(line)
+        parse_calendar(line)
 
 
 def test_an_unknown_zone_is_named():
     with pytest.raises(ConfigurationError, match="'Europe/Berlim' is no time zone"):
-        calendar_of("weekdays", zone="Europe/Berlim")
+        parse_calendar("weekdays", zone="Europe/Berlim")
 
 
 LINES = st.sampled_from(
@@ -148,7 +148,7 @@ MOMENTS = st.datetimes(dt.datetime.fromisoformat("2026-03-20"), dt.datetime.from
 
 @given(st.lists(LINES, min_size=1, max_size=3), MOMENTS)
 def test_until_the_next_change_nothing_changes(lines, now):
-    calendar = calendar_of(lines, ["2026-12-25"], "Europe/Berlin")
+    calendar = parse_calendar(lines, ["2026-12-25"], "Europe/Berlin")
     change = calendar.next_change(now)
     if change is None:
         return

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
-from computemesh.utils.concurrency import LockHeldError, held
+from computemesh.utils.concurrency import LockHeldError, file_lock
 
 HOLD = (
     "import sys, pathlib, time\nfrom computemesh.utils.concurrency import held\n"
@@ -25,14 +25,14 @@ def holder(tmp_path):
 
 
 def test_another_process_is_named(holder, tmp_path):
-    with pytest.raises(LockHeldError) as refused, held(tmp_path / "lock"):
+    with pytest.raises(LockHeldError) as refused, file_lock(tmp_path / "lock"):
         pytest.fail("held twice")
     assert refused.value.holder == str(holder.pid)
 
 
 def test_a_killed_holder_gives_it_back_and_who_waits_gets_it(holder, tmp_path):
     def acquire():
-        with held(tmp_path / "lock", wait=True):
+        with file_lock(tmp_path / "lock", wait=True):
             return "acquired"
 
     with ThreadPoolExecutor() as pool:
@@ -45,5 +45,5 @@ def test_a_killed_holder_gives_it_back_and_who_waits_gets_it(holder, tmp_path):
 
 def test_it_can_be_taken_again_after_release(tmp_path):
     for _ in range(2):
-        with held(tmp_path / "lock"):
+        with file_lock(tmp_path / "lock"):
             pass

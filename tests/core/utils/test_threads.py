@@ -5,15 +5,15 @@ import threading
 
 import pytest
 
-from computemesh.exceptions import Refused
-from computemesh.utils.concurrency import in_a_thread
+from computemesh.exceptions import RequestRejectedError
+from computemesh.utils.concurrency import run_in_daemon_thread
 
 
 def test_an_order_that_takes_long_does_not_keep_the_process_from_ending():
     ended = threading.Event()
 
     async def main() -> None:
-        waiting = asyncio.create_task(in_a_thread(ended.wait))
+        waiting = asyncio.create_task(run_in_daemon_thread(ended.wait))
         await asyncio.sleep(0)
         assert not waiting.done()
 
@@ -23,8 +23,8 @@ def test_an_order_that_takes_long_does_not_keep_the_process_from_ending():
 
 async def test_answers_and_refusals_come_through():
     def refuse() -> None:
-        raise Refused("no", 403)
+        raise RequestRejectedError("no", 403)
 
-    assert await in_a_thread(lambda: 7) == 7
-    with pytest.raises(Refused, match="no"):
-        await in_a_thread(refuse)
+    assert await run_in_daemon_thread(lambda: 7) == 7
+    with pytest.raises(RequestRejectedError, match="no"):
+        await run_in_daemon_thread(refuse)

@@ -9,9 +9,13 @@ from hypothesis import strategies as st
 from computemesh.driver.auth.service import EnrollmentRequest, check_enrollment
 from computemesh.driver.auth.tokens import RateLimiter, Token, check_token, hash_secret, new_token, split_token
 from computemesh.driver.nodes.history import History, Past
-from computemesh.driver.nodes.registry import HeartbeatConfig, NodeRegistry, compute_health
-from computemesh.driver.state.model import ClusterState, EnrolledNode, JournalRecord
-from computemesh.exceptions import Refused
+from computemesh.driver.nodes.registry import HeartbeatConfig
+from computemesh.driver.nodes.registry import NodeRegistry
+from computemesh.driver.nodes.registry import compute_health
+from computemesh.driver.state.model import ClusterState
+from computemesh.driver.state.model import EnrolledNode
+from computemesh.driver.state.model import JournalRecord
+from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import GpuSample, Harvest, Health, Network, Sample, Terms
 from computemesh.net.api_client import Versions
 from computemesh.protocol.control import Beat, plain
@@ -102,7 +106,7 @@ def books_with(*tokens):
     ],
 )
 def test_enrolment_is_refused_with_the_reason(asked, status, says):
-    with pytest.raises(Refused, match=says) as refused:
+    with pytest.raises(RequestRejectedError, match=says) as refused:
         check_enrollment(asked, books_with(token()), OURS, NOW, "10.0.0.1", 300)
     assert refused.value.status == status
 
@@ -118,7 +122,7 @@ def test_a_taken_name_is_refused_until_it_is_revoked():
     books = books_with(token())
     data = {"serial": "7", "role": "node", "name": "laptop-7", "expires": NOW + 1000}
     books.apply(JournalRecord(2, NOW, "certificate-issued", "", data=data))
-    with pytest.raises(Refused, match="already in the mesh"):
+    with pytest.raises(RequestRejectedError, match="already in the mesh"):
         check_enrollment(application(), books, OURS, NOW, "10.0.0.1", 300)
     books.apply(JournalRecord(3, NOW, "certificates-revoked", "", data={"serials": ["7"]}))
     assert check_enrollment(application(), books, OURS, NOW, "10.0.0.1", 300).name == "laptop-7"

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from computemesh.driver.cli import drain as draining
-from computemesh.exceptions import DriverUnreachable, Refused
+from computemesh.exceptions import DriverUnreachable, RequestRejectedError
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
@@ -32,9 +32,9 @@ def test_what_is_left_is_told_when_it_changes_and_the_answer_is_returned():
 
 def test_a_refusal_is_raised_where_it_is_waited_for():
     def act() -> None:
-        raise Refused("desk still runs 2 tasks after 60 s", 504)
+        raise RequestRejectedError("desk still runs 2 tasks after 60 s", 504)
 
-    with pytest.raises(Refused, match="still runs 2 tasks"):
+    with pytest.raises(RequestRejectedError, match="still runs 2 tasks"):
         draining.wait_and_tell(act, lambda: "", print)
 
 

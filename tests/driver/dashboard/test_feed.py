@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from computemesh.driver.dashboard import feed as feed_module
 from computemesh.driver.dashboard.feed import Feed, Painter, Running, row_of
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import GpuFacts, GpuSample, Harvest, Health, Node, NodeFacts, Sample
 from computemesh.placement.filters import Limits
 from computemesh.protocol.control import decode, encode
@@ -131,14 +131,14 @@ class Mesh:
         assert what == "running"
         self.asked += 1
         if self.answer is None:
-            raise Refused("The scheduler is being started", 503)
+            raise RequestRejectedError("The scheduler is being started", 503)
         return self.answer
 
     async def topic(self, name):
         self.made.append(name)
         if name == "jobs":
             return {"round": len(self.made)}
-        raise Refused(f"No node is named {name}", 404)
+        raise RequestRejectedError(f"No node is named {name}", 404)
 
 
 @pytest.fixture

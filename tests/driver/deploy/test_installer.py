@@ -11,9 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.driver.auth.ca import ensure_identity, open_authority
-from computemesh.driver.deploy.installer import InstallerService, Wheel, name_of
-from computemesh.exceptions import ConfigurationError, Refused
+from computemesh.driver.auth.ca import ensure_identity
+from computemesh.driver.auth.ca import open_authority
+from computemesh.driver.deploy.installer import InstallerService
+from computemesh.driver.deploy.installer import Wheel
+from computemesh.driver.deploy.installer import name_of
+from computemesh.exceptions import ConfigurationError
+from computemesh.exceptions import RequestRejectedError
 from computemesh.net.api_client import local_versions
 from computemesh.security.certificates import Role
 
@@ -82,7 +86,7 @@ def test_a_driver_that_cannot_build_itself_says_so_where_the_script_runs(tmp_pat
 
 @pytest.mark.parametrize("host", ["", "driver;reboot", "$(reboot)", "driver:8790\nreboot", "a b"])
 def test_no_word_of_a_request_is_run(tmp_path, host):
-    with pytest.raises(Refused, match="names no host"):
+    with pytest.raises(RequestRejectedError, match="names no host"):
         asyncio.run(offer_in(tmp_path).script(host))
 
 

@@ -12,7 +12,7 @@ from computemesh.driver.deploy.rolling_upgrade import Outcome, UpgradeService, r
 from computemesh.driver.nodes.history import History
 from computemesh.driver.nodes.registry import NodeRuntime
 from computemesh.driver.state.model import JournalRecord
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Node, NodeFacts
 from computemesh.protocol.control import Message
 
@@ -88,7 +88,7 @@ class Mesh:
     async def empty(self, name: str, timeout: float) -> None:
         assert self.desk.refused, "its gate is closed before it is emptied"
         if not self._empties:
-            raise Refused("the scheduler did not answer", 504)
+            raise RequestRejectedError("the scheduler did not answer", 504)
 
 
 @pytest.mark.parametrize(
@@ -119,12 +119,12 @@ async def test_whatever_becomes_of_a_node_is_said_and_its_gate_is_open_again(ans
 async def test_one_upgrade_at_a_time_and_only_of_nodes_that_are_there():
     mesh = Mesh(["upgrade-declined"])
     upgrades = UpgradeService(mesh)
-    with pytest.raises(Refused, match="No node is named 'dsek'"):
+    with pytest.raises(RequestRejectedError, match="No node is named 'dsek'"):
         upgrades.start(["dsek"], 1)
     mesh.desk.connected = False
     assert upgrades.start([], 1)["offline"] == ["desk"]
     mesh.desk.connected = True
     upgrades.start([], 1)
-    with pytest.raises(Refused, match="under way"):
+    with pytest.raises(RequestRejectedError, match="under way"):
         upgrades.start([], 1)
     upgrades.stop()

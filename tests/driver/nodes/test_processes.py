@@ -10,8 +10,11 @@ from computemesh.driver.accounting.savings import Prices, by_day_and, day_of
 from computemesh.driver.accounting.usage import Place, Usage
 from computemesh.driver.dashboard.feed import POINTS, plotted
 from computemesh.driver.nodes.history import History
-from computemesh.driver.nodes.processes import WATCH_SECONDS, ProcessService, others, with_resource_usage
-from computemesh.exceptions import Refused
+from computemesh.driver.nodes.processes import ProcessService
+from computemesh.driver.nodes.processes import WATCH_SECONDS
+from computemesh.driver.nodes.processes import others
+from computemesh.driver.nodes.processes import with_resource_usage
+from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Sample
 from computemesh.protocol.control import Obeyed, PaceTask, Process, ProcessesSeen, WatchProcesses
 
@@ -78,10 +81,10 @@ async def test_an_order_is_answered_by_the_agent_that_was_told():
     await asyncio.sleep(0)
     assert not order.done()
     agents.processes.handle_message("desk", Obeyed(number=told.number, error="it has ended"))
-    with pytest.raises(Refused, match="it has ended"):
+    with pytest.raises(RequestRejectedError, match="it has ended"):
         await order
     agents.connected = False
-    with pytest.raises(Refused, match="desk is not connected"):
+    with pytest.raises(RequestRejectedError, match="desk is not connected"):
         await agents.processes.throttle("desk", "sum-1", 0.0)
 
 

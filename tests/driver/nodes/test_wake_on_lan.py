@@ -18,11 +18,11 @@ from computemesh.driver.nodes.wake_on_lan import (
     steady,
     to_wake,
 )
-from computemesh.exceptions import Refused
+from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Card, Health, Node, NodeFacts, Terms, Waking
 from computemesh.models.requirements import NOTHING, Requirement
 from computemesh.net.wake_on_lan import magic_packet
-from computemesh.policy.schedule import calendar_of
+from computemesh.policy.schedule import parse_calendar
 
 CARD = Card("52:54:00:12:34:56", "10.1.2.0/24")
 NIGHT = dt.datetime(2026, 12, 1, 23, tzinfo=dt.UTC)
@@ -30,7 +30,7 @@ NOON = dt.datetime(2026, 12, 1, 12, tzinfo=dt.UTC)
 
 
 def asleep(name: str, cores: int = 4, calendar: str = "always", **about: object) -> Node:
-    facts = NodeFacts(name, cores=cores, ram=8 * 10**9, waking=Waking((CARD,), calendar_of(calendar, zone="UTC")))
+    facts = NodeFacts(name, cores=cores, ram=8 * 10**9, waking=Waking((CARD,), parse_calendar(calendar, zone="UTC")))
     return Node(facts, health=Health.DEAD, **about)
 
 
@@ -93,9 +93,9 @@ def test_nodes_that_are_awake_on_the_same_network_can_send_the_packet():
     )
     assert waking.wake("desk", "ada said so") == "near"
     assert said == [("near", CARD), "node-wake-requested"]
-    with pytest.raises(Refused, match="mesh policy set wake yes"):
+    with pytest.raises(RequestRejectedError, match="mesh policy set wake yes"):
         waking.wake("asleep", "")
-    with pytest.raises(Refused, match="is awake"):
+    with pytest.raises(RequestRejectedError, match="is awake"):
         waking.wake("near", "")
 
 

@@ -13,7 +13,7 @@ import time
 import pytest
 
 import computemesh as mesh
-from computemesh.exceptions import DriverUnreachable, Interrupted
+from computemesh.exceptions import DriverUnreachable, TaskInterruptedError
 from computemesh.kernel.client.connection import connect
 from computemesh.kernel.client.futures import scheduler_gone
 from computemesh.kernel.client.renewal import Renewal
@@ -70,9 +70,9 @@ def test_a_restarted_scheduler_fails_open_futures_with_one_clear_error_and_new_w
         futures = mesh.map(time.sleep, [60, 60])
         first.kill()
         first.wait()
-        with pytest.raises(Interrupted, match="scheduler was restarted at .*submit again"):
+        with pytest.raises(TaskInterruptedError, match="scheduler was restarted at .*submit again"):
             futures[0].result(timeout=DEFAULT_TIMEOUT)
-        with pytest.raises(Interrupted, match="scheduler was restarted at .*submit again"):
+        with pytest.raises(TaskInterruptedError, match="scheduler was restarted at .*submit again"):
             mesh.gather(futures)
         with scheduler(port), worker(port):
             assert mesh.submit(pow, 2, 5).result(timeout=60) == 32

@@ -12,7 +12,7 @@ import dask
 import pytest
 
 import computemesh as mesh
-from computemesh.exceptions import Interrupted, InvalidRequirementError
+from computemesh.exceptions import TaskInterruptedError, InvalidRequirementError
 from computemesh.kernel.client.decorator import spec_of, split_keywords
 from computemesh.kernel.remote.call import FUNCTION, packed_arguments, run_here
 from computemesh.kernel.serialization.pickler import pack
@@ -163,7 +163,7 @@ def test_cancelled_futures_say_so(mesh, gate):
 
     futures = face.map(lambda _: wait_for(gate.exists), range(6))
     face.cancel(futures)
-    with pytest.raises(Interrupted, match="cancelled"):
+    with pytest.raises(TaskInterruptedError, match="cancelled"):
         futures[-1].result(timeout=DEFAULT_TIMEOUT)
 
 

@@ -10,7 +10,7 @@ import time
 import pytest
 
 import computemesh as face
-from computemesh.exceptions import Interrupted, InvalidRequirementError, JobNotFoundError
+from computemesh.exceptions import TaskInterruptedError, InvalidRequirementError, JobNotFoundError
 from computemesh.kernel.client import jobs
 from computemesh.kernel.client import jobs as kept_jobs
 from computemesh.kernel.client.connection import connect
@@ -81,7 +81,7 @@ def test_a_job_can_be_cancelled_and_says_so(mesh, gate):
     assert job.status in {"running", "waiting"}
     job.cancel()
     wait_for(lambda: face.jobs() == ())
-    with pytest.raises((Interrupted, JobNotFoundError), match="cancelled"):
+    with pytest.raises((TaskInterruptedError, JobNotFoundError), match="cancelled"):
         job.result()
     assert futures[-1].cancelled()
 

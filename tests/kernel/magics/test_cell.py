@@ -9,7 +9,7 @@ import pytest
 from distributed import KilledWorker, Status
 from distributed.scheduler import WorkerState
 
-from computemesh.exceptions import Interrupted, MultipleTasksFailedError, SerializationError, TaskDied
+from computemesh.exceptions import TaskInterruptedError, MultipleTasksFailedError, SerializationError, TaskDied
 from computemesh.kernel.magics.failures import raised_from
 from computemesh.testing import wait_for
 from tests.kernel.conftest import blocked_on
@@ -212,7 +212,7 @@ def test_retries(notebook, tmp_path):
 
 def test_a_timeout_stops_the_run(notebook):
     ran = notebook.cell("%%mesh --timeout 0.3\nwhile True: pass")
-    assert isinstance(ran.error, Interrupted)
+    assert isinstance(ran.error, TaskInterruptedError)
     assert "0.3 s" in str(ran.error)
     assert len(notebook.value("%%mesh --each\n1")) == 2, "the workers live on"
 

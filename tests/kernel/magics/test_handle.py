@@ -9,7 +9,7 @@ import traceback
 import psutil
 import pytest
 
-from computemesh.exceptions import Interrupted
+from computemesh.exceptions import TaskInterruptedError
 from computemesh.kernel.magics.handle import MeshJob
 from computemesh.testing import wait_for
 
@@ -61,7 +61,7 @@ def test_cancel_stops_what_runs(notebook):
     job = notebook.value("%%mesh for i in range(5) --no-wait\nimport time\nfor _ in range(3000): time.sleep(0.01)")
     wait_for(lambda: job.status == "running")
     job.cancel()
-    with pytest.raises(Interrupted, match="was cancelled"):
+    with pytest.raises(TaskInterruptedError, match="was cancelled"):
         job.result(timeout=60)
     assert job.status == "cancelled"
     assert notebook.value("%%mesh for i in range(2)\ni") == [0, 1], "the workers are free again"
@@ -142,7 +142,7 @@ def test_a_waiting_cell_can_be_cancelled_from_elsewhere(notebook):
     canceller.start()
     ran = notebook.cell("%%mesh\nimport time\nfor _ in range(3000): time.sleep(0.01)")
     canceller.join()
-    assert isinstance(ran.error, Interrupted)
+    assert isinstance(ran.error, TaskInterruptedError)
     assert "was cancelled" in ran.out
     assert notebook.names["_mesh"].status == "cancelled"
 

@@ -13,10 +13,10 @@ from computemesh.models.node import GpuSample, Harvest, Sample
 from computemesh.node_agent.availability.reasons import explanation
 from computemesh.node_agent.availability.state_machine import Cause, Latch, Moment, Signs, Standing, decide
 from computemesh.policy.model import Policy
-from computemesh.policy.schedule import calendar_of
+from computemesh.policy.schedule import parse_calendar
 
 START = dt.datetime.fromisoformat("2026-12-01 12:00+00:00")
-POLICY = Policy(idle=300, resume=30, evict=60)
+POLICY = Policy(idle_after=300, resume_after=30, evict_after=60)
 QUIET = Sample(0.0, ram_free=8 * 10**9, disk_free=10**11)
 
 
@@ -99,7 +99,7 @@ def test_an_owner_who_stays_gets_all_of_it_back():
 
 
 def test_with_a_suspend_delay_a_single_key_changes_nothing_and_staying_does():
-    machine = lending(replace(POLICY, suspend=5))
+    machine = lending(replace(POLICY, suspend_after=5))
     machine.touch()
     assert machine.after(29) is Harvest.LENDING
     for _ in range(5):
@@ -171,20 +171,20 @@ def test_only_on_the_charger_means_that():
 
 
 def test_free_memory_of_a_gpu_is_kept():
-    machine = lending(replace(POLICY, keep_vram=2e9))
+    machine = lending(replace(POLICY, reserved_vram=2e9))
     machine.after(2, gpus=(GpuSample(10**9, 5.0),))
     assert machine.standing.causes == (Cause.VRAM,)
 
 
 def test_when_the_calendar_ends_what_runs_may_end_within_the_grace():
-    machine = lending(replace(POLICY, calendar=calendar_of("daily 10:00-12:01", zone="UTC")))
+    machine = lending(replace(POLICY, calendar=parse_calendar("daily 10:00-12:01", zone="UTC")))
     assert machine.after(59) is Harvest.LENDING
     assert machine.after(1) is Harvest.EVICTING
     assert machine.standing.grace == 60
     machine.touch()
     assert machine.standing.grace == 0, "the owner has come meanwhile"
     for bad, _, within in CAUSES.values():
-        other = lending(replace(POLICY, calendar=calendar_of("daily 10:00-12:01", zone="UTC")))
+        other = lending(replace(POLICY, calendar=parse_calendar("daily 10:00-12:01", zone="UTC")))
         other.after(61)
         other.after(within, **bad)
         assert other.standing.grace == 0, "the machine needs its strength meanwhile"
@@ -194,7 +194,7 @@ def test_a_metered_network_is_like_a_closed_calendar():
     machine = lending()
     assert machine.now(metered=True) is Harvest.EVICTING
     assert machine.standing.grace == 60
-    assert lending(replace(POLICY, metered=True)).now(metered=True) is Harvest.LENDING
+    assert lending(replace(POLICY, allow_metered=True)).now(metered=True) is Harvest.LENDING
     assert lending().now(network_allowed=False) is Harvest.EVICTING
     assert lending().now(metered=None) is Harvest.LENDING
 
@@ -204,7 +204,7 @@ def test_it_says_why_and_until_when():
     machine.touch()
     machine.after(40)
     assert machine.words().startswith("Not lent: used 40 s ago; lent again at ")
-    closed = Machine(replace(POLICY, calendar=calendar_of("daily 18:00-20:00", zone="UTC")))
+    closed = Machine(replace(POLICY, calendar=parse_calendar("daily 18:00-20:00", zone="UTC")))
     closed.now()
     assert closed.words() == f"Not lent: its calendar lends it daily 18:00-20:00; lent again at {clock(18)}."
     assert lending(dedicated=True).words() == "Lent: it is dedicated to the mesh."
@@ -217,7 +217,7 @@ def clock(hour: int, minute: int = 0, second: int | None = None) -> str:
     return f"{local:%H:%M}" if second is None else f"{local:%H:%M:%S}"
 
 
-EVENING = replace(POLICY, calendar=calendar_of("daily 18:00-20:00", zone="UTC"))
+EVENING = replace(POLICY, calendar=parse_calendar("daily 18:00-20:00", zone="UTC"))
 
 
 def test_it_promises_no_time_at_which_something_else_still_holds_it_back():
@@ -275,7 +275,7 @@ def test_tasks_that_will_have_moved_by_then_are_not_said_to_go_on():
 
 @given(st.lists(st.floats(20, 40), min_size=60, max_size=60))
 def test_load_around_the_ceiling_does_not_flap(loads):
-    machine = lending(replace(POLICY, evict=1e6))
+    machine = lending(replace(POLICY, evict_after=1e6))
     for load in loads:
         machine.after(1, cpu=load)
     # Back to lending takes the dwell time: within a minute that is possible only a few times.
@@ -284,7 +284,7 @@ def test_load_around_the_ceiling_does_not_flap(loads):
 
 @given(st.lists(st.floats(55, 66), min_size=50, max_size=50))
 def test_charge_around_the_minimum_changes_the_state_once_at_most(charges):
-    machine = lending(replace(POLICY, evict=1e6))
+    machine = lending(replace(POLICY, evict_after=1e6))
     for charge in charges:
         machine.after(1, battery=charge, charging=False)
     assert len(machine.seen) <= 2

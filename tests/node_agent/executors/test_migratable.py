@@ -15,7 +15,7 @@ import pytest
 from distributed import Worker
 
 import computemesh.runtime.output
-from computemesh.exceptions import Interrupted, TaskDied
+from computemesh.exceptions import TaskInterruptedError, TaskDied
 from computemesh.node_agent.executors.process.channel import (
     CapsuleEnd,
     Kind,
@@ -108,12 +108,12 @@ async def test_it_stops_when_it_is_told_to(travelling: Travelling, tmp_path_fact
     travelling.capsules.grace = DEFAULT_TIMEOUT
     timed = travelling.moving(time.sleep, 600, timeout=0.2)
     stuck = travelling.moving(stubborn)
-    with pytest.raises(Interrupted, match=r"Ran out of its time on n1: stopped after 0\.2 s"):
+    with pytest.raises(TaskInterruptedError, match=r"Ran out of its time on n1: stopped after 0\.2 s"):
         await timed
     await async_wait_for(lambda: len(travelling.said) == 2 and started.exists())
     travelling.capsules.grace = 0.3
     travelling.capsules.signal(stuck.key)
-    with pytest.raises(Interrupted, match=r"did not stop within 0\.3 s and was ended"):
+    with pytest.raises(TaskInterruptedError, match=r"did not stop within 0\.3 s and was ended"):
         await stuck
     cancelled = travelling.moving(time.sleep, 600)
     await async_wait_for(lambda: len(travelling.said) == 3)

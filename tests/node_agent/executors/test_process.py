@@ -24,7 +24,7 @@ import pytest
 from distributed import CancelledError, Client, Reschedule, get_client, get_worker, worker_client
 
 import computemesh.runtime.output
-from computemesh.exceptions import Interrupted, Refused, TaskDied
+from computemesh.exceptions import TaskInterruptedError, RequestRejectedError, TaskDied
 from computemesh.node_agent.executors.process.channel import Kind, read_frame
 from computemesh.node_agent.executors.process.pool import Spares
 from computemesh.protocol.control import CAPSULE_SIGNAL
@@ -228,7 +228,7 @@ async def test_interrupt_raises_in_a_spinning_task(cluster: Cluster) -> None:
     future = cluster.submit(spin)
     await cluster.running(future.key)
     send(cluster, future.key, "interrupt")
-    with pytest.raises(Interrupted, match=r"^Interrupted on n1$"):
+    with pytest.raises(TaskInterruptedError, match=r"^Interrupted on n1$"):
         await future
 
 
@@ -237,7 +237,7 @@ async def test_interrupt_reaches_sleep_and_subprocess(cluster: Cluster) -> None:
         future = cluster.submit(call)
         await cluster.running(future.key)
         send(cluster, future.key, "interrupt")
-        with pytest.raises(Interrupted):
+        with pytest.raises(TaskInterruptedError):
             await future
         assert "lost" not in str(await future.exception())
 
@@ -276,7 +276,7 @@ async def test_task_that_ignores_the_interrupt_is_ended_and_says_what_is_lost(cl
     future = cluster.submit(stubborn)
     await async_wait_for(started.exists)
     send(cluster, future.key, "interrupt")
-    with pytest.raises(Interrupted, match=r"did not stop within 0\.3 s and was ended: what it had bound is lost"):
+    with pytest.raises(TaskInterruptedError, match=r"did not stop within 0\.3 s and was ended: what it had bound is lost"):
         await future
 
 
@@ -284,7 +284,7 @@ async def test_kill_ends_at_once(cluster: Cluster) -> None:
     future = cluster.submit(spin)
     capsule = await cluster.running(future.key)
     send(cluster, future.key, "kill")
-    with pytest.raises(Interrupted, match="at once, as asked: what it had bound is lost"):
+    with pytest.raises(TaskInterruptedError, match="at once, as asked: what it had bound is lost"):
         await future
     assert not psutil.pid_exists(capsule)
 
@@ -300,7 +300,7 @@ async def test_interrupt_before_the_start_keeps_it_from_starting(own_cluster: Cl
     await async_wait_for(lambda: future.key in own_cluster.capsules.running)
     own_cluster.capsules.signal(future.key)
     zygote.resume()
-    with pytest.raises(Interrupted, match="before it had started"):
+    with pytest.raises(TaskInterruptedError, match="before it had started"):
         await future
     assert not (tmp_path / "ran").exists()
 
@@ -316,7 +316,7 @@ async def test_signals_to_nobody_and_nonsense_are_ignored(cluster: Cluster, tmp_
 
 
 async def test_timeout_interrupts_and_says_so(cluster: Cluster) -> None:
-    with pytest.raises(Interrupted, match=r"Ran out of its time on n1: stopped after 0\.2 s"):
+    with pytest.raises(TaskInterruptedError, match=r"Ran out of its time on n1: stopped after 0\.2 s"):
         await cluster.submit(spin, timeout=0.2)
     assert await cluster.submit(increment, 1, timeout=30) == 2
 
@@ -331,7 +331,7 @@ async def test_keyboard_interrupt_and_reschedule_of_the_task_itself(cluster: Clu
             raise Reschedule
         return "moved"
 
-    with pytest.raises(Interrupted, match="by itself"):
+    with pytest.raises(TaskInterruptedError, match="by itself"):
         await cluster.submit(own_interrupt)
     assert await cluster.submit(second_time, tmp_path / "mark") == "moved"
 
@@ -372,7 +372,7 @@ async def test_worker_and_client_are_refused_in_words(cluster: Cluster) -> None:
     with pytest.raises(ValueError, match=r"runs in a capsule.*get_worker\(\) is not available"):
         await cluster.submit(get_worker)
     for call in (get_client, with_worker_client):
-        with pytest.raises(Refused, match="this scheduler grants no rights to tasks"):
+        with pytest.raises(RequestRejectedError, match="this scheduler grants no rights to tasks"):
             await cluster.submit(call)
 
 
@@ -416,7 +416,7 @@ async def test_running_capsules_are_in_the_workers_metrics(cluster: Cluster) -> 
         lambda: cluster.scheduler.workers[cluster.worker.address].metrics.get("mesh", {}).get("capsules") == 1
     )
     send(cluster, future.key, "kill")
-    with pytest.raises(Interrupted):
+    with pytest.raises(TaskInterruptedError):
         await future
 
 

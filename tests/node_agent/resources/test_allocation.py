@@ -19,7 +19,7 @@ def whole(cores: int = 8, gpus: int = 2) -> Lent:
 
 
 def test_half_of_it_is_half_of_everything():
-    lent = held_to(whole(), Policy(cpu=50, ram=25, gpu=50), TOTAL)
+    lent = held_to(whole(), Policy(cpu=50, memory=25, gpu=50), TOTAL)
     assert (lent.share.share, lent.share.threads, lent.memory, lent.gpus) == (0.5, 4, 8 * 10**9, 1)
     assert (lent.facts.cores, lent.facts.ram, lent.facts.core_speed) == (4.0, 8 * 10**9, 3.0)
 
@@ -44,7 +44,7 @@ def test_more_threads_than_cores_stay_until_the_policy_lends_less():
 @given(st.integers(1, 128), st.integers(0, 8), st.floats(0, 100), st.floats(0, 100), st.floats(0, 100))
 def test_never_more_than_either_says(cores, gpus, cpu, ram, gpu):
     before = whole(cores, gpus)
-    lent = held_to(before, Policy(cpu=cpu, ram=ram, gpu=gpu), TOTAL)
+    lent = held_to(before, Policy(cpu=cpu, memory=ram, gpu=gpu), TOTAL)
     assert lent.share.lent <= max(cores * cpu / 100, 0.01 * cores) + 1e-9
     assert lent.share.threads <= before.share.threads
     assert lent.memory <= TOTAL * ram / 100
