@@ -65,7 +65,7 @@ class Roomy(Mesh):
 
     def start_node(self, name: str, /, *options: str, **environment: str) -> subprocess.Popen[bytes]:
         """Let the memory follow from one of them alone."""
-        follows = {"DASK_COMPUTEMESH__AGENT__FOLLOW": str(name == NODES[0])}
+        follows = {"DASK_COMPUTEMESH__AGENT__POST_COPY": str(name == NODES[0])}
         return super().start_node(name, *options, **follows, **environment)
 
 

@@ -93,8 +93,8 @@ def _sent(shell: Any, client: Any, array_bytes: int) -> Result:
 
     shell.user_ns["big"] = np.random.default_rng(0).random(array_bytes // 8)
     before = _network_bytes()
-    seconds, _ = ran(shell, f"%%mesh for part in range({RUNS}) --ship-limit 1GB\nfloat(big[part])")
-    again, _ = ran(shell, f"%%mesh for part in range({RUNS}) --ship-limit 1GB\nfloat(big[part])")
+    seconds, _ = ran(shell, f"%%mesh for part in range({RUNS}) --max-input-size 1GB\nfloat(big[part])")
+    again, _ = ran(shell, f"%%mesh for part in range({RUNS}) --max-input-size 1GB\nfloat(big[part])")
     crossed = _network_bytes() - before
     nodes = len(client.scheduler_info(n_workers=-1)["workers"])
     # The notebook sends it to the scheduler's side once, and each node gets it once.

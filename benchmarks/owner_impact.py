@@ -29,7 +29,7 @@ from computemesh.node_agent.platforms.processes import freeze, thaw, tree_of
 from computemesh.testing import wait_for
 
 GOAL = 1.03
-POLICY = 'idle = "0 s"\nothers-cpu = "100 %"\nkeep-disk = "0 B"\nkeep-ram = "0 B"\n'
+POLICY = 'idle-after = "0 s"\nowner-cpu-threshold = "100 %"\nreserved-disk = "0 B"\nreserved-memory = "0 B"\n'
 Pair = tuple[list[float], list[float]]
 """What a work took beside the busy node, and without."""
 
@@ -152,7 +152,7 @@ def busy_node(means: Means, display: str) -> Iterator[int]:
 
     import computemesh
 
-    surroundings = {"DASK_COMPUTEMESH__AGENT__CONTROL_GROUPS": str(means.group), "DISPLAY": display}
+    surroundings = {"DASK_COMPUTEMESH__AGENT__CGROUPS": str(means.group), "DISPLAY": display}
     with desktop_node(POLICY, **surroundings) as (home, agent):
         client = computemesh.connect(home=home).client
         cores = os.cpu_count() or 1

@@ -1,138 +1,429 @@
+# Types, ranges and descriptions of the configuration keys. computemesh.yaml has the defaults.
+#
+# computemesh.config enforces this subset of JSON Schema, with these extensions:
+# - An object with `properties` rejects unknown keys.
+# - Bounds apply to the parsed value: seconds for `format: duration`, bytes for `format: bytes`.
+# - `x-at-most` and `x-differs-from` compare a value with another key of the same section.
 properties:
   computemesh:
     type: object
-    additionalProperties: false
     properties:
+      log-level:
+        description: >-
+          Log level of the driver, the scheduler, the agent and the worker. The `--log-level` option overrides it.
+        enum: [debug, info, warning, error]
       driver:
+        description: Settings of the driver, read by `mesh up`.
         type: object
-        additionalProperties: false
         properties:
-          host: {type: string}
-          port: {type: integer}
-          scheduler-port: {type: integer}
-          alone: {type: string}
-          sandbox: {type: [string, boolean]}
-          beat: {type: string}
-          suspected-after: {type: integer}
-          dead-after: {type: integer}
-          history: {type: string}
-          events-kept: {type: string}
-          certificate-lifetime: {type: string}
-          delegation-lifetime: {type: string}
-          token-lifetime: {type: string}
-          enrol-per-minute: {type: integer}
-          clock-skew: {type: string}
-          announce: {type: boolean}
+          host:
+            description: Address to listen on. An empty string means all addresses.
+            type: string
+          port:
+            description: Port of the HTTPS and WebSocket API.
+            type: integer
+            minimum: 0
+            maximum: 65535
+          scheduler-port:
+            description: TLS port of the Dask scheduler. Must differ from `port`.
+            type: integer
+            minimum: 0
+            maximum: 65535
+            x-differs-from: port
+          announce:
+            description: >-
+              Announce the driver with multicast DNS, so that `mesh join` needs no address on the local network.
+            type: boolean
+          scheduler-orphan-timeout:
+            description: How long the scheduler and its tasks keep running after the driver has crashed.
+            type: [string, number]
+            format: duration
+            minimum: 0
+          sandbox:
+            description: Sandbox of the scheduler process. `auto` selects the strongest one that works.
+            enum: [auto, bubblewrap, landlock, seccomp, "off", false]
+          heartbeat-interval:
+            description: Time between two heartbeats of an agent.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          suspected-after:
+            description: >-
+              Number of missed heartbeats after which a node gets no new tasks. Must not exceed `dead-after`.
+            type: integer
+            minimum: 1
+            x-at-most: dead-after
+          dead-after:
+            description: Number of missed heartbeats after which a node is declared dead and its tasks are rescheduled.
+            type: integer
+            minimum: 1
+          metrics-retention:
+            description: How long the metrics of each node are retained.
+            type: [string, number]
+            format: duration
+            minimum: 1
+          event-retention:
+            description: >-
+              How long events stay in the journal, which holds at most 100,000. The cluster state derived from them does
+              not expire.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          certificate-lifetime:
+            description: >-
+              Validity of node and user certificates. They are renewed automatically, but a machine that is offline for
+              longer must join again.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          delegation-lifetime:
+            description: >-
+              Validity of the certificate with which a task submits other tasks. It is renewed automatically.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          token-lifetime:
+            description: Default validity of an enrollment token.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          enrollments-per-minute:
+            description: Maximum number of enrollment attempts per minute from one address.
+            type: integer
+            minimum: 1
+          max-clock-skew:
+            description: Maximum difference between the clocks of the driver and an enrolling machine.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
       pools:
+        description: >-
+          Membership rules by pool name, such as `gpu: "vram >= 8GB"` or `night: "calendar('weekdays 18:00-08:00')"`.
         type: object
         additionalProperties: {type: string}
       sites:
+        description: >-
+          Subnets or Tailscale tags by site name, such as `london/floor2: 10.1.2.0/24`. `mesh join --site` takes
+          precedence.
         type: object
-        additionalProperties: {type: [string, array]}
+        additionalProperties: {type: [string, array], items: {type: string}}
       savings:
+        description: Reference prices with which `mesh savings` values the used capacity.
         type: object
-        additionalProperties: false
         properties:
-          kept: {type: string}
-          currency: {type: string}
-          core-hour: {type: number}
-          gpu-hour: {type: number}
+          retention:
+            description: How long usage records are retained.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          currency:
+            description: Currency of the prices.
+            type: string
+          core-hour:
+            description: Price of one CPU core for one hour.
+            type: number
+            minimum: 0
+          gpu-hour:
+            description: Price of one GPU for one hour, unless `gpus` lists its model.
+            type: number
+            minimum: 0
           gpus:
+            description: >-
+              Hourly prices by a substring of the GPU name, such as `A100: 3.0`.
             type: object
-            additionalProperties: {type: number}
-      gates:
-        type: object
-        additionalProperties: false
-        properties:
-          battery: {type: number}
-          temperature: {type: number}
+            additionalProperties: {type: number, minimum: 0}
       scores:
+        description: >-
+          Node ranking. The score is the weighted sum of `cpu`, `memory`, `gpu`, `reliability` and `network`. It is
+          multiplied by an availability factor, the weighted sum of `base`, `battery` and `idleness`. The weights of
+          each group should add up to 1.
         type: object
-        additionalProperties: false
         properties:
-          cpu: {type: number}
-          memory: {type: number}
-          gpu: {type: number}
-          reliability: {type: number}
-          network: {type: number}
-          base: {type: number}
-          battery: {type: number}
-          idleness: {type: number}
-          seconds: {type: number}
+          cpu:
+            description: Weight of free CPU capacity in the score.
+            type: number
+            minimum: 0
+            maximum: 1
+          memory:
+            description: Weight of free memory in the score.
+            type: number
+            minimum: 0
+            maximum: 1
+          gpu:
+            description: Weight of free GPU memory in the score.
+            type: number
+            minimum: 0
+            maximum: 1
+          reliability:
+            description: >-
+              Weight of reliability, the fraction of availability periods that ended as planned, in the score.
+            type: number
+            minimum: 0
+            maximum: 1
+          network:
+            description: Weight of network latency and throughput in the score.
+            type: number
+            minimum: 0
+            maximum: 1
+          base:
+            description: Constant term of the availability factor.
+            type: number
+            minimum: 0
+            maximum: 1
+          battery:
+            description: Weight of the battery charge in the availability factor.
+            type: number
+            minimum: 0
+            maximum: 1
+          idleness:
+            description: Weight of the CPU fraction that the owner leaves unused in the availability factor.
+            type: number
+            minimum: 0
+            maximum: 1
+          max-penalty:
+            description: Seconds added to the estimated start time of a task on a node with the worst possible score.
+            type: number
+            minimum: 0
       placement:
+        description: Selection of a node for each task, read by the driver and the scheduler.
         type: object
-        additionalProperties: false
         properties:
-          sample: {type: integer}
-          remembered: {type: integer}
-          every-task: {type: object}
-          rebalance: {type: boolean}
-          foreign-sampling: {type: boolean}
-      speculation:
-        type: object
-        additionalProperties: false
-        properties:
-          factor: {type: number}
-          least: {type: string}
-          all-tasks: {type: boolean}
-      results:
-        type: object
-        additionalProperties: false
-        properties:
-          copies: {type: integer, minimum: 1}
-          small: {type: string}
-          compared: {type: string}
-          worth: {type: string}
-      agent:
-        type: object
-        additionalProperties: false
-        properties:
-          owner: {type: [string, "null"]}
-          sample: {type: string}
-          idle-after: {type: string}
-          displays: {type: [array, "null"], items: {type: string}}
-          capsule-spares: {type: integer}
-          migration: {type: boolean}
-          follow: {type: boolean}
-          lower-priority: {type: boolean}
-          control-groups: {type: boolean}
-          upgrade: {type: boolean}
-          sandbox: {type: [string, boolean]}
-          guests:
+          min-battery:
+            description: Minimum charge, in percent, at which a node on battery power gets tasks.
+            type: number
+            minimum: 0
+            maximum: 100
+          max-temperature:
+            description: Maximum temperature, in degrees Celsius, at which a node gets tasks.
+            type: number
+            exclusiveMinimum: 0
+          max-candidates:
+            description: Maximum number of nodes compared in one placement decision.
+            type: integer
+            minimum: 1
+          history-size:
+            description: Number of recent placement decisions that `mesh why` can explain.
+            type: integer
+            minimum: 1
+          task-defaults:
+            description: >-
+              Default requirements and options of all tasks, including plain Dask tasks, such as `{migrate: true}`.
             type: object
-            additionalProperties: false
+            format: task-options
+          rebalance:
+            description: Migrate running tasks to free capacity for waiting tasks, or to use a much faster node.
+            type: boolean
+          monitor-external-workers:
+            description: On an external Dask cluster, collect machine metrics with a worker plugin.
+            type: boolean
+      speculation:
+        description: >-
+          Speculative execution. A straggler gets a duplicate attempt on an idle node, and the first result is used.
+        type: object
+        properties:
+          factor:
+            description: A task is a straggler once its runtime exceeds this multiple of the median of similar tasks.
+            type: number
+            minimum: 1
+          min-runtime:
+            description: Minimum runtime before a task can be a straggler.
+            type: [string, number]
+            format: duration
+            minimum: 0
+          all-tasks:
+            description: Also duplicate plain Dask tasks, not only those from `@mesh.task` and `%%mesh`.
+            type: boolean
+      results:
+        description: Automatic replication of small results, which avoids recomputing them when a node is lost.
+        type: object
+        properties:
+          replicas:
+            description: Number of nodes that store each result. 1 disables automatic replication.
+            type: integer
+            minimum: 1
+          max-size:
+            description: Maximum size of a result that is replicated automatically.
+            type: [string, number]
+            format: bytes
+            minimum: 0
+          min-runtime:
+            description: >-
+              Minimum runtime of a task whose result is replicated automatically. Shorter tasks are cheaper to
+              recompute.
+            type: [string, number]
+            format: duration
+            minimum: 0
+      quorum:
+        description: Comparison of the results of a task that runs on several nodes.
+        type: object
+        properties:
+          max-compare-size:
+            description: Maximum size of a result that is transferred for comparison by an `agree` function.
+            type: [string, number]
+            format: bytes
+            minimum: 0
+      agent:
+        description: Settings of the node agent, read by `mesh join`.
+        type: object
+        properties:
+          owner:
+            description: >-
+              Mesh user who owns this machine and may pause it remotely. `null` means the name of the local user.
+            type: [string, "null"]
+          sample-interval:
+            description: Time between two samples of the machine's metrics.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          idle-after:
+            description: >-
+              Time without keyboard or mouse input before the machine is shared, unless a policy sets `idle-after`.
+            type: [string, number]
+            format: duration
+            minimum: 0
+          displays:
+            description: X displays to monitor for input, such as `[":0"]`. `null` means all displays.
+            type: [array, "null"]
+            items: {type: string, format: x-display}
+          warm-processes:
+            description: Number of idle processes that the process executor starts in advance.
+            type: integer
+            minimum: 0
+          migration:
+            description: >-
+              Allow running tasks to migrate to and from this node. `mesh doctor` checks whether the node supports it.
+            type: boolean
+          post-copy:
+            description: Let a large task that leaves this node resume before all of its memory is transferred.
+            type: boolean
+          lower-priority:
+            description: Run the worker and its tasks at low CPU and I/O priority instead of the agent's priority.
+            type: boolean
+          cgroups:
+            description: Limit tasks with a cgroup if the agent can create one.
+            type: boolean
+          upgrade:
+            description: Allow `mesh upgrade` to change the version of this agent.
+            type: boolean
+          sandbox:
+            description: Sandbox of the worker and its tasks. `auto` selects the strongest one that works.
+            enum: [auto, bubblewrap, landlock, seccomp, "off", false]
+          task-limits:
+            description: File access and resource limits of the tasks on this node.
+            type: object
             properties:
-              read: {type: [array, string]}
-              write: {type: [array, string]}
-              disk: {type: [string, integer]}
-              open-files: {type: integer}
-              processes: {type: integer}
+              read:
+                description: Additional directories that tasks may read, as absolute paths.
+                type: [string, array]
+                format: absolute-path
+                items: {type: string, format: absolute-path}
+              write:
+                description: Additional directories that tasks may write to, as absolute paths.
+                type: [string, array]
+                format: absolute-path
+                items: {type: string, format: absolute-path}
+              disk:
+                description: Total disk space for working directories, spilled results and temporary files.
+                type: [string, number]
+                format: bytes
+                exclusiveMinimum: 0
+              open-files:
+                description: Maximum number of open files per process.
+                type: integer
+                minimum: 1
+              processes:
+                description: Maximum total number of processes and threads.
+                type: integer
+                minimum: 1
       checkpoints:
+        description: >-
+          Storage of checkpoints (`mesh.checkpoint`, `mesh.resume`) and process snapshots, read on each node.
         type: object
-        additionalProperties: false
         properties:
-          url: {type: string}
-          disk: {type: [string, integer]}
-          images: {type: [string, integer]}
-          age: {type: string}
+          url:
+            description: >-
+              Directory shared by all nodes, or an fsspec URL such as `s3://bucket/path`. If empty, a checkpoint is
+              stored on the task's node and on one other node.
+            type: [string, "null"]
+          quota:
+            description: >-
+              Disk space per node for checkpoints, including replicas. It counts toward `agent.task-limits.disk`.
+            type: [string, number]
+            format: bytes
+            minimum: 0
+          snapshot-quota:
+            description: Disk space per node for process snapshots. They use at most half of the free space.
+            type: [string, number]
+            format: bytes
+            minimum: 0
+          retention:
+            description: Age at which the checkpoints of a task that never reported completion are deleted.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
       tasks:
+        description: Default options of `mesh.submit`, `mesh.map` and related functions, read by the client.
         type: object
-        additionalProperties: false
         properties:
-          executor: {type: string}
-          retries: {type: integer}
+          executor:
+            description: Executor that runs a task. An empty string selects it automatically.
+            enum: ["", thread, process]
+          retries:
+            description: Number of retries after a task raises an exception.
+            type: integer
+            minimum: 0
       notebook:
+        description: Settings of the client, the `%%mesh` magic and the papermill engine.
         type: object
-        additionalProperties: false
         properties:
-          connect-timeout: {type: string}
-          progress-after: {type: string}
-          ship-limit: {type: string}
-          ship-cache: {type: [string, integer]}
-          output-cap: {type: integer}
-          output-cap-size: {type: [string, integer]}
-          job-ttl: {type: string}
-          interrupt-grace: {type: string}
-          checkpoint: {type: boolean}
-          checkpoint-limit: {type: [string, integer]}
-          files: {type: [string, array]}
+          connect-timeout:
+            description: Timeout for connecting to the mesh.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          progress-after:
+            description: Delay before a running cell shows its progress. -1 disables the progress display.
+            type: [string, number]
+            format: duration
+            minimum: -1
+          max-input-size:
+            description: Maximum size of the variables and files sent with one cell or upload.
+            type: [string, number]
+            format: bytes
+            minimum: 0
+          upload-cache-size:
+            description: Total size of the large inputs that stay on the mesh for later cells.
+            type: [string, number]
+            format: bytes
+            minimum: 0
+          max-output-lines:
+            description: Maximum number of output lines shown per run of a cell with several runs. -1 shows all lines.
+            type: integer
+            minimum: -1
+          max-output-size:
+            description: Maximum size of the output shown per run of a cell with several runs.
+            type: [string, number]
+            format: bytes
+            minimum: 0
+          job-ttl:
+            description: How long the results of a named job stay on the mesh.
+            type: [string, number]
+            format: duration
+            exclusiveMinimum: 0
+          interrupt-grace:
+            description: Time between interrupting a task and killing its process. Nodes also read this key.
+            type: [string, number]
+            format: duration
+            minimum: 0
+          checkpoint:
+            description: Checkpoint a papermill notebook between cells, so that it resumes if its node is lost.
+            type: boolean
+          max-checkpoint-size:
+            description: Maximum size of a notebook checkpoint.
+            type: [string, number]
+            format: bytes
+            minimum: 0
+          files:
+            description: Files and directories to upload with a papermill notebook.
+            type: [string, array]
+            items: {type: string}

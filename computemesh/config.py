@@ -28,7 +28,7 @@ def _defaults() -> dict[str, Any]:
     return defaults
 
 
-def value(key: str) -> Any:
+def get(key: str) -> Any:
     """Return the value of `key`, such as ``driver.port``, as configured.
 
     Defaults count also where Dask's configuration was cleared after they had been added, as test suites do.
@@ -50,26 +50,26 @@ def number(key: str) -> float:
     Raises:
         ConfigurationError: the configured value is none.
     """
-    found = value(key)
+    found = get(key)
     if isinstance(found, bool) or not isinstance(found, int | float):
         raise ConfigurationError(f"computemesh.{key} is {found!r}: set it to a number")
     return found
 
 
-def seconds(key: str) -> float:
+def get_seconds(key: str) -> float:
     """Return a duration such as ``2 s`` in seconds.
 
     Raises:
         ConfigurationError: the configured value is none.
     """
-    found = value(key)
+    found = get(key)
     try:
         return parse_duration(found)
     except ValueError:
         raise ConfigurationError(f"computemesh.{key} is {found!r}: set it to a duration such as '2 s'") from None
 
 
-def size(key: str) -> int:
+def get_bytes(key: str) -> int:
     """Return a size such as ``100 MB`` in bytes.
 
     Raises:
@@ -77,26 +77,26 @@ def size(key: str) -> int:
     """
     from dask.utils import parse_bytes
 
-    found = value(key)
+    found = get(key)
     try:
         return int(parse_bytes(found))
     except (TypeError, ValueError):
         raise ConfigurationError(f"computemesh.{key} is {found!r}: set it to a size such as '100 MB'") from None
 
 
-def asked(key: str) -> TaskSpec:
+def get_task_options(key: str) -> TaskSpec:
     """Return what tasks ask for by a section such as ``{migrate: true}``.
 
     Raises:
         ConfigurationError: no task can ask for that.
     """
     try:
-        return task_spec_from(value(key) or {})
+        return task_spec_from(get(key) or {})
     except InvalidRequirementError as error:
         raise ConfigurationError(f"computemesh.{key}: {error}") from None
 
 
-def section(key: str) -> dict[str, Any]:
+def get_section(key: str) -> dict[str, Any]:
     """Return a whole section, such as ``scores``."""
-    found: dict[str, Any] = value(key)
+    found: dict[str, Any] = get(key)
     return {name.replace("-", "_"): entry for name, entry in found.items()}

@@ -4,7 +4,7 @@
     ├── InvalidRequirementError          a value in @mesh.task, mesh.submit or dask.annotate(mesh=…) is not usable
     ├── ConfigurationError        a configuration value or file is not usable
     ├── DriverError             something between this machine and the driver
-    │   ├── DriverUnreachable   nobody answers at the address, or not a driver
+    │   ├── DriverUnreachableError   nobody answers at the address, or not a driver
     │   ├── AuthenticationError          a certificate is missing, foreign, expired, revoked or of the wrong role
     │   └── Refused             the driver answered and said no (token, version, clock, rights, …)
     ├── NotConnectedError                  no mesh is known here: neither logged in nor given
@@ -12,7 +12,7 @@
     ├── JobNotFoundError               a job is unknown on this mesh, or its results have been let go
     ├── SerializationError              a variable, function or file cannot travel to a node
     ├── Interrupted             a cell was interrupted, cancelled or ran out of its time
-    ├── TaskDied                the process of a task ended without a result, or its result cannot be sent
+    ├── TaskDiedError                the process of a task ended without a result, or its result cannot be sent
     ├── QuorumError             the machines that ran a task with quorum came to different results
     └── MultipleTasksFailedError               several runs of one cell or map failed
 
@@ -41,7 +41,7 @@ class DriverError(ComputeMeshError):
     """Something between this machine and the driver."""
 
 
-class DriverUnreachable(DriverError, ConnectionError):
+class DriverUnreachableError(DriverError, ConnectionError):
     """Nobody answers at the driver's address, or what answers is no driver."""
 
 
@@ -81,7 +81,7 @@ class TaskInterruptedError(ComputeMeshError):
     """A cell or task was interrupted, cancelled or ran out of its time."""
 
 
-class TaskDied(ComputeMeshError, RuntimeError):
+class TaskDiedError(ComputeMeshError, RuntimeError):
     """The process that ran a task ended without a result, or has none that can be sent."""
 
 

@@ -202,7 +202,7 @@ def create_driver(place: ListenConfig, now: datetime.datetime) -> Driver:
 
     first = renew_own(now, None)
     identity = load_identity(folder)
-    beat = config.seconds("driver.beat")
+    beat = config.get_seconds("driver.heartbeat-interval")
     scheduler_log = logging.getLogger("computemesh.scheduler_log")
     scheduler_log.propagate = False
     if not scheduler_log.handlers:
@@ -218,9 +218,9 @@ def create_driver(place: ListenConfig, now: datetime.datetime) -> Driver:
             name=identity.name,
             address=identity.driver,
             authority=authority,
-            certificate_lifetime=datetime.timedelta(seconds=config.seconds("driver.certificate-lifetime")),
-            clock_skew=config.seconds("driver.clock-skew"),
-            enrol_per_minute=int(config.number("driver.enrol-per-minute")),
+            certificate_lifetime=datetime.timedelta(seconds=config.get_seconds("driver.certificate-lifetime")),
+            clock_skew=config.get_seconds("driver.max-clock-skew"),
+            enrol_per_minute=config.get("driver.enrollments-per-minute"),
         ),
         child=ChildSettings(
             place.home / "scheduler",
@@ -230,15 +230,13 @@ def create_driver(place: ListenConfig, now: datetime.datetime) -> Driver:
             sandbox,
             folder / STATE_FILE,
         ),
-        patience=HeartbeatConfig(
-            beat, int(config.number("driver.suspected-after")), int(config.number("driver.dead-after"))
-        ),
-        history=int(config.seconds("driver.history")),
+        patience=HeartbeatConfig(beat, config.get("driver.suspected-after"), config.get("driver.dead-after")),
+        history=int(config.get_seconds("driver.metrics-retention")),
         ledger=place.home / "driver" / "ledger.sqlite",
         owner_rules=place.home / "driver" / "policy.toml",
     )
     # The scheduler reads it, where nobody would hear what is wrong.
-    config.asked("placement.every-task")
+    config.get_task_options("placement.task-defaults")
     driver = Driver(settings, journal, renew_own)
     driver.rights.took_over(first)
     return driver
@@ -288,7 +286,7 @@ async def serve(place: ListenConfig, ready: Callable[[Driver], None], stop: asyn
             servers[-1].add_sockets(page_sockets)
         await driver.start()
         announcing = contextlib.AsyncExitStack()
-        if config.value("driver.announce"):
+        if config.get("driver.announce"):
             pin = driver.settings.rights.authority.pin
             # A network such as Tailscale's carries no multicast: its address is told on the others.
             listening = "" if place.name else place.host

@@ -101,8 +101,11 @@ class Driver:
         )
         self.registry = NodeRegistry(settings.patience, settings.history)
         self.ledger = UsageStore(settings.ledger)
-        self._ledger_kept, self._events_kept = config.seconds("savings.kept"), config.seconds("driver.events-kept")
-        self.prices = parse_prices(config.value("savings"))
+        self._ledger_kept, self._events_kept = (
+            config.get_seconds("savings.retention"),
+            config.get_seconds("driver.event-retention"),
+        )
+        self.prices = parse_prices(config.get("savings"))
         self.owner_rules = AdminPolicy(settings.owner_rules, self.record)
         self._versions = local_versions()
         self._listeners: set[Callable[[JournalRecord], None]] = set()
@@ -128,11 +131,11 @@ class Driver:
         """Nodes of which only the scheduler knows how they are: they have not spoken since the driver started."""
         self._rounds: list[asyncio.Task[None]] = []
         self._probes: set[asyncio.Task[None]] = set()
-        self.limits = Limits(**config.section("gates"))
-        self.pool_rules = parse_pool_rules(config.value("pools"))
+        self.limits = Limits(config.get("placement.min-battery"), config.get("placement.max-temperature"))
+        self.pool_rules = parse_pool_rules(config.get("pools"))
         self.wake_on_lan = WakeOnLan(self.nodes, self.agents.send, self.child.ask, self.record)
-        self.sites = SiteResolver(site_rules(config.value("sites")))
-        self.weights = scores.Weights(**config.section("scores"))
+        self.sites = SiteResolver(site_rules(config.get("sites")))
+        self.weights = scores.Weights(**config.get_section("scores"))
         self._read_journal()
         self._seen = self.nodes()
 
@@ -216,7 +219,9 @@ class Driver:
             Refused: nobody of that name holds a certificate that counts, or it is the caller's own.
         """
         if name == by and name != LOCAL_ADMIN:
-            raise RequestRejectedError(f"You are {name}: revoking yourself would lock you out; ask another administrator", 409)
+            raise RequestRejectedError(
+                f"You are {name}: revoking yourself would lock you out; ask another administrator", 409
+            )
         serials = self.rights.revoke(name, by)
         if name in self.books.nodes:
             self._end_loan(name, kept=True)
@@ -302,7 +307,9 @@ class Driver:
         self._tell_nodes()
         answer = await self.child.ask("drain", name, timeout + 10, seconds=timeout)
         if running := answer.get("running", 0):
-            raise RequestRejectedError(f"{name} still runs {running} task{'s' * (running != 1)} after {timeout:g} s", 504)
+            raise RequestRejectedError(
+                f"{name} still runs {running} task{'s' * (running != 1)} after {timeout:g} s", 504
+            )
         return answer
 
     def rules_for_agents(self) -> dict[str, dict[str, Any]]:

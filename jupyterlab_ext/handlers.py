@@ -15,16 +15,11 @@ from jupyter_server.base.handlers import APIHandler, JupyterHandler
 from jupyter_server.base.websocket import WebSocketMixin
 from tornado import web
 
-from computemesh.dashboard.bokeh_proxy import PlotServer
-from computemesh.dashboard.bokeh_proxy import PlotSocket
-from computemesh.dashboard.bokeh_proxy import driver_plot_server
-from computemesh.dashboard.bokeh_proxy import proxy_request
-from computemesh.exceptions import ComputeMeshError
-from computemesh.exceptions import RequestRejectedError
+from computemesh.dashboard.bokeh_proxy import PlotServer, PlotSocket, driver_plot_server, proxy_request
+from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, TASK_ACTIONS, allowed_actions
-from computemesh.security.credentials import find_identity
-from computemesh.security.credentials import home_directory
+from computemesh.security.credentials import find_identity, home_directory
 from computemesh.utils.concurrency import run_in_daemon_thread
 
 RESOURCE = "computemesh"

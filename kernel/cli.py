@@ -58,7 +58,9 @@ def install(where: str) -> None:
 @click.option(
     "--max-parallel", type=click.IntRange(min=1), help="Most notebooks at a time.  [default: as the mesh has room]"
 )
-@click.option("--retry", type=click.IntRange(min=0), default=0, help="Run a notebook that failed again, so many times.")
+@click.option(
+    "--retries", type=click.IntRange(min=0), default=0, help="Run a notebook that failed again, so many times."
+)
 @click.option(
     "--checkpoint",
     is_flag=True,
@@ -82,7 +84,7 @@ def batch(
     given: tuple[tuple[str, str], ...],
     file: Path | None,
     max_parallel: int | None,
-    retry: int,
+    retries: int,
     checkpoint: bool,
     files: tuple[str, ...],
     resume: bool,
@@ -111,7 +113,7 @@ def batch(
         kernel=kernel,
         timeout=timeout,
         at_once=max_parallel or MOST_AT_ONCE,
-        retries=retry,
+        retries=retries,
         checkpoint=checkpoint,
         files=files or None,
     )

@@ -102,7 +102,9 @@ class Agent:
         self._outbox = Outbox(plan.news)
         self.upgrading = Upgrading(plan.identity, plan.dedicated, self._accounting, self._note)
         self._lending = Lending(
-            Surface(plan.home / "node", plan.dedicated, partial(has_desktop, plan.displays), {"idle": plan.idle_after}),
+            Surface(
+                plan.home / "node", plan.dedicated, partial(has_desktop, plan.displays), {"idle_after": plan.idle_after}
+            ),
             clock,
             self._note,
         )

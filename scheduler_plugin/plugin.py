@@ -71,7 +71,7 @@ class MeshPlugin(SchedulerPlugin):
     scheduler --preload computemesh.scheduler_plugin``. While no node is known it changes nothing.
 
     `foreign_sampling` says whether to sample the workers' machines through a worker plugin; by default as configured
-    (``computemesh.placement.foreign-sampling``). `random` picks the nodes that a decision looks at.
+    (``computemesh.placement.monitor-external-workers``). `random` picks the nodes that a decision looks at.
     """
 
     name = "computemesh"
@@ -119,7 +119,7 @@ class MeshPlugin(SchedulerPlugin):
     def _samples_foreign(self) -> bool:
         if self._foreign_sampling is not None:
             return self._foreign_sampling
-        return bool(config.value("placement.foreign-sampling"))
+        return bool(config.get("placement.monitor-external-workers"))
 
     def _attach(self, scheduler: Scheduler) -> None:
         extensions = [
@@ -137,13 +137,16 @@ class MeshPlugin(SchedulerPlugin):
         self._overrides = PatchSet()
         self.speeds = SpeedModel()
         self.roster = WorkerRegistry(
-            Limits(**config.section("gates")), Weights(**config.section("scores")), self.speeds, self._changed
+            Limits(config.get("placement.min-battery"), config.get("placement.max-temperature")),
+            Weights(**config.get_section("scores")),
+            self.speeds,
+            self._changed,
         )
         self.needs = ConstraintIndex(self.roster)
         self._constrained_keys = self.needs.of
-        sample = int(config.number("placement.sample"))
+        sample = config.get("placement.max-candidates")
         self.decisions = PlacementPolicy(scheduler, self.roster, self.needs, sample, self._random)
-        self.placements = PlacementHistory(int(config.number("placement.remembered")))
+        self.placements = PlacementHistory(config.get("placement.history-size"))
         self.observing = TaskObserver(scheduler, self.roster, self.speeds, self.decisions, self.placements)
         self.gating = EligibilityFilter(scheduler, self.roster, self._on_gate_closed)
         self.draining = NodeDrainer(scheduler, self.roster, self.decisions, lambda: self.stealing.needed())
@@ -187,7 +190,7 @@ class MeshPlugin(SchedulerPlugin):
             partial(self._soon, "replicas"),
         )
         self.taking_up = TaskReattachment(scheduler, self.shadows, self.losses, self.replication.may_go_on_twice)
-        agreeing = ResultComparator(scheduler, config.size("results.compared"))
+        agreeing = ResultComparator(scheduler, config.get_bytes("quorum.max-compare-size"))
         self.quorum = QuorumValidator(
             scheduler, self.roster, self.needs, self.shadows, self.replication, agreeing, self.report
         )

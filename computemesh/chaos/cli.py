@@ -52,7 +52,9 @@ def chaos(
     from computemesh.testing import network
 
     if min_healthy >= nodes:
-        raise ConfigurationError(f"--spared {min_healthy} of {nodes} nodes leaves none to strike: give more --nodes")
+        raise ConfigurationError(
+            f"--min-healthy {min_healthy} of {nodes} nodes leaves none to strike: give more --nodes"
+        )
     config = ChaosConfig(
         nodes=nodes,
         minutes=minutes,

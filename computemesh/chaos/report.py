@@ -21,7 +21,7 @@ class ChaosPrinter:
         self._console = Console(highlight=False, soft_wrap=True)
 
     def print_message(self, text: str) -> None:
-        """Print a sentence; programs are spared it."""
+        """Print a sentence; programs are min_healthy it."""
         if not self._json:
             self._console.print(Text(text))
 

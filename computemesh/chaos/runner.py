@@ -96,7 +96,7 @@ class ChaosRunner:
             self._on_event(event)
 
     def run(self, seconds: float, min_healthy: int) -> ChaosReport:
-        """Run for so long, at least; `spared` nodes are whole at any time.
+        """Run for so long, at least; `min_healthy` nodes are whole at any time.
 
         Raises:
             ComputeMeshError: the mesh did not come up, so there was nothing to disturb.

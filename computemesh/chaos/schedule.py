@@ -85,14 +85,14 @@ def build_schedule(
         nodes: how many there are.
         seconds: how long the run takes.
         faults: which may happen. Each happens once before any happens twice.
-        spared: so many nodes are whole at any time.
+        min_healthy: so many nodes are whole at any time.
 
     Raises:
         ValueError: no node could ever be struck, or there is no fault to strike with.
     """
     selected = sorted(set(faults))
     if not selected or not 0 <= min_healthy < nodes:
-        raise ValueError(f"{len(selected)} faults for {nodes} nodes of which {min_healthy} are spared")
+        raise ValueError(f"{len(selected)} faults for {nodes} nodes of which {min_healthy} are min_healthy")
     return tuple(
         takewhile(
             lambda injection: injection.start + injection.duration <= seconds,
@@ -109,7 +109,7 @@ def _generate_injections(seed: int, nodes: int, faults: list[Fault], min_healthy
         remaining = remaining or random.sample(faults, len(faults))
         fault = remaining.pop()
         spec = FAULT_SPECS[fault]
-        # When the last but `spared` is whole again, one more may be struck.
+        # When the last but `min_healthy` is whole again, one more may be struck.
         now = max(now, sorted(healthy_at)[min_healthy])
         node = random.choice([number for number, time in enumerate(healthy_at) if time <= now])
         duration = round(random.uniform(spec.min_duration, spec.max_duration), 1)

@@ -44,7 +44,7 @@ class ChaosConfig:
         if len(self.workloads) != len(WORKLOADS):
             parts.append(f"--workload {','.join(workload.name for workload in self.workloads)}")
         if self.min_healthy != 1:
-            parts.append(f"--spared {self.min_healthy}")
+            parts.append(f"--min-healthy {self.min_healthy}")
         return " ".join(parts)
 
 

@@ -16,9 +16,7 @@ from typing import Any
 from tornado import httpclient, netutil, web, websocket
 from tornado.simple_httpclient import SimpleAsyncHTTPClient
 
-from computemesh.exceptions import ComputeMeshError
-from computemesh.exceptions import DriverUnreachable
-from computemesh.exceptions import RequestRejectedError
+from computemesh.exceptions import ComputeMeshError, DriverUnreachableError, RequestRejectedError
 from computemesh.net.api_client import driver_url
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
@@ -55,7 +53,7 @@ class PlotServer:
         """Return the answer to a GET.
 
         Raises:
-            DriverUnreachable: nobody answers.
+            DriverUnreachableError: nobody answers.
             Refused: the answer is no, in its own words.
         """
         client = SimpleAsyncHTTPClient(force_instance=True, resolver=self._resolver())
@@ -73,7 +71,7 @@ class PlotServer:
         """Open a WebSocket.
 
         Raises:
-            DriverUnreachable: it does not open.
+            DriverUnreachableError: it does not open.
         """
         request = self._request(self.url.replace("http", "ws", 1), path)
         try:
@@ -90,8 +88,8 @@ class PlotServer:
     def _resolver(self) -> netutil.Resolver | None:
         return _UnixResolver(self.socket) if self.socket else None
 
-    def _unreachable(self, error: Exception) -> DriverUnreachable:
-        return DriverUnreachable(f"Dask's plots cannot be reached ({error}): is the driver up?")
+    def _unreachable(self, error: Exception) -> DriverUnreachableError:
+        return DriverUnreachableError(f"Dask's plots cannot be reached ({error}): is the driver up?")
 
 
 def _error_message(response: httpclient.HTTPResponse) -> str:

@@ -15,15 +15,15 @@ from typing import Any
 
 from tornado import httpclient, iostream, websocket
 
-from computemesh.dashboard.broadcast import Broadcaster
-from computemesh.dashboard.broadcast import Subscriber
-from computemesh.exceptions import AuthenticationError
-from computemesh.exceptions import ComputeMeshError
-from computemesh.exceptions import DriverUnreachable
-from computemesh.exceptions import NotConnectedError
-from computemesh.exceptions import RequestRejectedError
-from computemesh.net.api_client import DriverClient
-from computemesh.net.api_client import driver_url
+from computemesh.dashboard.broadcast import Broadcaster, Subscriber
+from computemesh.exceptions import (
+    AuthenticationError,
+    ComputeMeshError,
+    DriverUnreachableError,
+    NotConnectedError,
+    RequestRejectedError,
+)
+from computemesh.net.api_client import DriverClient, driver_url
 from computemesh.protocol.control import Message, decode, encode
 from computemesh.protocol.dashboard import (
     FEED_VERSION,
@@ -180,7 +180,7 @@ async def _read_feed(identity: Identity, on_connect: Callable[[websocket.WebSock
             yield decode(text, FeedMessage)
         if connection.close_reason:
             raise AuthenticationError(connection.close_reason)
-        raise DriverUnreachable(f"The driver at {identity.driver} ended the connection: is it being restarted?")
+        raise DriverUnreachableError(f"The driver at {identity.driver} ended the connection: is it being restarted?")
     finally:
         connection.close()
 
@@ -195,4 +195,4 @@ async def _diagnose_failure(identity: Identity, error: Exception) -> ComputeMesh
             return rejection
     except ComputeMeshError as reason:
         return reason
-    return DriverUnreachable(f"The driver at {identity.driver} answers, but its feed does not: {error}")
+    return DriverUnreachableError(f"The driver at {identity.driver} answers, but its feed does not: {error}")

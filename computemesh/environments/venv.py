@@ -62,7 +62,8 @@ def _install_system_pip(python: Path) -> bool:
     """Let a pip that is already on this machine install itself into the environment."""
     candidates = [[sys.executable, "-m", "pip"], *([path] for path in map(shutil.which, ("pip3", "pip")) if path)]
     return any(
-        _run_quietly(*pip, "--python", str(python), "install", "--quiet", "pip") and has_pip(python) for pip in candidates
+        _run_quietly(*pip, "--python", str(python), "install", "--quiet", "pip") and has_pip(python)
+        for pip in candidates
     )
 
 

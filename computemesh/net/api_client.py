@@ -21,7 +21,7 @@ from typing import Any
 from urllib.parse import quote
 
 from computemesh import __version__
-from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, RequestRejectedError
+from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
 from computemesh.net import discovery as whereabouts
 from computemesh.security.certificates import (
     MeshSSLContext,
@@ -128,16 +128,20 @@ def translate_connection_error(error: OSError, host: str, port: int) -> DriverEr
                 f"The driver at {address} turned this machine's certificate away ({error.reason}): it is expired, "
                 "revoked or of another mesh; join or log in again with a new token"
             )
-        return DriverUnreachable(f"What answers at {address} speaks no TLS ({error.reason}): is it the driver's port?")
+        return DriverUnreachableError(
+            f"What answers at {address} speaks no TLS ({error.reason}): is it the driver's port?"
+        )
     if isinstance(error, ConnectionRefusedError):
-        return DriverUnreachable(f"Nobody listens at {address}: is the driver up (`mesh up`) and the port right?")
+        return DriverUnreachableError(f"Nobody listens at {address}: is the driver up (`mesh up`) and the port right?")
     if isinstance(error, socket.gaierror):
-        return DriverUnreachable(f"The name {host!r} cannot be resolved ({error.strerror}): give an address or fix DNS")
+        return DriverUnreachableError(
+            f"The name {host!r} cannot be resolved ({error.strerror}): give an address or fix DNS"
+        )
     if isinstance(error, TimeoutError):
-        return DriverUnreachable(
+        return DriverUnreachableError(
             f"No answer from {address} within {REQUEST_TIMEOUT:g} s: is it up, and does a firewall block it?"
         )
-    return DriverUnreachable(f"The driver at {address} cannot be reached: {error}")
+    return DriverUnreachableError(f"The driver at {address} cannot be reached: {error}")
 
 
 def _open_connection(host: str, port: int, context: ssl.SSLContext, timeout: float) -> http.client.HTTPSConnection:
@@ -160,7 +164,7 @@ def _request(connection: http.client.HTTPSConnection, method: str, path: str, bo
         text = response.read()
     except (OSError, http.client.HTTPException) as error:
         if isinstance(error, http.client.HTTPException):
-            raise DriverUnreachable(f"What answers at {host}:{port} is no driver: {error!r}") from None
+            raise DriverUnreachableError(f"What answers at {host}:{port} is no driver: {error!r}") from None
         raise translate_connection_error(error, host, port) from None
     finally:
         connection.close()
@@ -176,7 +180,7 @@ def _parse_response(status: int, text: bytes, address: str) -> Any:
     try:
         payload = json.loads(text) if text else None
     except ValueError:
-        raise DriverUnreachable(f"What answers at {address} is no driver: its answer is not JSON") from None
+        raise DriverUnreachableError(f"What answers at {address} is no driver: its answer is not JSON") from None
     if status >= 400:
         detail = payload.get("error") if isinstance(payload, dict) else None
         kind = AuthenticationError if status == 401 else None
@@ -195,7 +199,7 @@ def fetch_pinned_ca(host: str, port: int, pin: str) -> bytes:
 
     Raises:
         AuthenticationError: the driver shows another CA.
-        DriverUnreachable: nobody answers.
+        DriverUnreachableError: nobody answers.
     """
     from cryptography import x509
 
@@ -297,7 +301,7 @@ class DriverClient:
     def _connect(self, timeout: float | None) -> http.client.HTTPSConnection:
         try:
             return self._connect_directly(timeout)
-        except (DriverUnreachable, AuthenticationError):
+        except (DriverUnreachableError, AuthenticationError):
             result = whereabouts.rediscover_driver(self.identity) if self._rediscover else None
             if result is None:
                 raise
@@ -356,7 +360,7 @@ class DriverClient:
             while line := response.readline():
                 if line.strip():
                     yield json.loads(line)
-            raise DriverUnreachable(f"The driver at {host}:{port} has stopped, or ended this connection")
+            raise DriverUnreachableError(f"The driver at {host}:{port} has stopped, or ended this connection")
         except OSError as error:
             raise translate_connection_error(error, host, port) from None
         finally:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from computemesh.exceptions import ConfigurationError, DriverError, DriverUnreachable
+from computemesh.exceptions import ConfigurationError, DriverError, DriverUnreachableError
 from computemesh.security.certificates import fingerprint
 from computemesh.security.credentials import Identity, save_identity_metadata
 
@@ -80,7 +80,7 @@ def nearby(identity: Identity) -> Iterator[str]:
     from computemesh.net.api_client import parse_address
     from computemesh.net.enrollment import marked_peers, mdns_drivers, tailscale_status
 
-    with suppress(DriverUnreachable):
+    with suppress(DriverUnreachableError):
         pin = fingerprint(x509.load_pem_x509_certificate(identity.authority.read_bytes()))
         yield from mdns_drivers(pin, LISTEN_SECONDS)
     if shutil.which("tailscale"):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from computemesh.exceptions import AuthenticationError, ConfigurationError, DriverUnreachable
+from computemesh.exceptions import AuthenticationError, ConfigurationError, DriverUnreachableError
 from computemesh.net.api_client import DEFAULT_PORT, parse_address
 from computemesh.net.discovery import SERVICE_TYPE, Announcement, matching_addresses
 
@@ -33,7 +33,7 @@ def mdns_drivers(pin: str, timeout: float = MDNS_TIMEOUT, interfaces: Sequence[s
     """Return the addresses of drivers of the mesh of `pin` that announce themselves here.
 
     Raises:
-        DriverUnreachable: this machine has no network to listen on.
+        DriverUnreachableError: this machine has no network to listen on.
     """
     from zeroconf import InterfaceChoice, ServiceBrowser, ServiceListener, Zeroconf
 
@@ -61,7 +61,7 @@ def mdns_drivers(pin: str, timeout: float = MDNS_TIMEOUT, interfaces: Sequence[s
     try:
         zeroconf = Zeroconf(interfaces=list(interfaces) if interfaces else InterfaceChoice.Default)
     except OSError as error:
-        raise DriverUnreachable(f"This machine cannot listen for announcements: {error}") from None
+        raise DriverUnreachableError(f"This machine cannot listen for announcements: {error}") from None
     try:
         ServiceBrowser(zeroconf, SERVICE_TYPE, Listener())
         if matched.wait(timeout):
@@ -185,15 +185,15 @@ def try_candidates(addresses: Iterable[str], request: Callable[[str], T], source
     """Return what the first candidate answers that can be asked and is of this mesh; others are passed over.
 
     Raises:
-        DriverUnreachable, AuthenticationError: none was; what was wrong with the last.
+        DriverUnreachableError, AuthenticationError: none was; what was wrong with the last.
         Refused: the driver said no.
     """
     last_error: Exception | None = None
     for address in addresses:
         try:
             return request(address)
-        except (DriverUnreachable, AuthenticationError) as error:
+        except (DriverUnreachableError, AuthenticationError) as error:
             last_error = error
     if last_error is not None:
         raise last_error
-    raise DriverUnreachable(f"No driver of this mesh {source}: give its address, as `mesh join HOST[:PORT] …`")
+    raise DriverUnreachableError(f"No driver of this mesh {source}: give its address, as `mesh join HOST[:PORT] …`")

@@ -14,7 +14,7 @@ from computemesh.models.requirements import Requirement
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The bounds that gates look at, from configuration (``computemesh.gates``)."""
+    """The bounds that gates look at, from configuration (``computemesh.placement``)."""
 
     battery: float = 60.0
     """Least charge in percent of a node that is not on mains power."""

@@ -24,7 +24,7 @@ class Weights:
     base: float = 0.8
     battery: float = 0.1
     idleness: float = 0.1
-    seconds: float = 2.0
+    max_penalty: float = 2.0
     """Penalty in seconds of the worst possible node against the best possible."""
 
 
@@ -128,4 +128,4 @@ def _share(amount: float, best: float) -> float:
 
 def penalty(order: float, weights: Weights) -> float:
     """Return the seconds that placement adds to a node's estimated start for its place in the order."""
-    return weights.seconds * (1.0 - min(1.0, max(0.0, order)))
+    return weights.max_penalty * (1.0 - min(1.0, max(0.0, order)))

@@ -16,18 +16,18 @@ from computemesh.policy.schedule import Calendar, parse_calendar
 from computemesh.policy.values import (
     UNLIMITED,
     NameFilter,
-    parse_windows,
+    parse_bool,
     parse_dates,
-    parse_temperature,
-    parse_period,
     parse_executors,
     parse_names,
     parse_networks,
     parse_percent,
+    parse_period,
     parse_rate,
     parse_size,
-    parse_bool,
+    parse_temperature,
     parse_timezone,
+    parse_windows,
 )
 
 
@@ -127,16 +127,27 @@ def _format_percent(value: float) -> str:
 
 
 FIELDS: tuple[PolicyField, ...] = (
-    PolicyField("idle", "without input, before the machine is lent", "5 min", parse_period, max, _format_duration),
-    PolicyField("others-cpu", "load of your own programs that counts as use", "30 %", parse_percent, min, _format_percent),
-    PolicyField("battery", "least charge while not on mains power", "60 %", parse_percent, max, _format_percent),
-    PolicyField("only-on-charger", "never on battery", False, parse_bool, lambda one, other: one or other, _format_bool),
-    PolicyField("temperature", "hottest sensor", "90 °C", parse_temperature, min, lambda value: f"{value:g} °C"),
-    PolicyField("keep-ram", "memory that stays free for you", "1 GB", parse_size, max, in_words),
-    PolicyField("keep-disk", "disk space that stays free for you", "5 GB", parse_size, max, in_words),
-    PolicyField("keep-vram", "memory of each GPU that stays free for you", "0 B", parse_size, max, in_words),
+    PolicyField(
+        "idle-after", "without input, before the machine is lent", "5 min", parse_period, max, _format_duration
+    ),
+    PolicyField(
+        "owner-cpu-threshold",
+        "load of your own programs that counts as use",
+        "30 %",
+        parse_percent,
+        min,
+        _format_percent,
+    ),
+    PolicyField("min-battery", "least charge while not on mains power", "60 %", parse_percent, max, _format_percent),
+    PolicyField(
+        "only-on-charger", "never on battery", False, parse_bool, lambda one, other: one or other, _format_bool
+    ),
+    PolicyField("max-temperature", "hottest sensor", "90 °C", parse_temperature, min, lambda value: f"{value:g} °C"),
+    PolicyField("reserved-memory", "memory that stays free for you", "1 GB", parse_size, max, in_words),
+    PolicyField("reserved-disk", "disk space that stays free for you", "5 GB", parse_size, max, in_words),
+    PolicyField("reserved-vram", "memory of each GPU that stays free for you", "0 B", parse_size, max, in_words),
     PolicyField("cpu", "share of the CPU to lend", "100 %", parse_percent, min, _format_percent),
-    PolicyField("ram", "share of the memory to lend", "100 %", parse_percent, min, _format_percent),
+    PolicyField("memory", "share of the memory to lend", "100 %", parse_percent, min, _format_percent),
     PolicyField("gpu", "share of the GPUs to lend", "100 %", parse_percent, min, _format_percent),
     PolicyField("network-rate", "what tasks may send and receive", "50 Mbit/s", parse_rate, min, _format_rate),
     PolicyField(
@@ -144,11 +155,11 @@ FIELDS: tuple[PolicyField, ...] = (
         "when it may be lent",
         ["weekdays 18:00-08:00", "weekends"],
         parse_windows,
-        lambda one, other: one.both(other),
-        lambda value: value.words,
+        lambda one, other: one.intersect(other),
+        lambda value: value.text,
     ),
     PolicyField(
-        "wake",
+        "wake-on-lan",
         "the mesh may wake the machine from sleep within the calendar",
         False,
         parse_bool,
@@ -156,7 +167,7 @@ FIELDS: tuple[PolicyField, ...] = (
         _format_bool,
     ),
     PolicyField(
-        "metered",
+        "allow-metered",
         "lent on a metered or roaming network too",
         False,
         parse_bool,
@@ -173,24 +184,40 @@ FIELDS: tuple[PolicyField, ...] = (
     ),
     PolicyField("users", "whose tasks may run here", ["ada", "grace"], parse_names, _intersect, _format_allowlist),
     PolicyField("pools", "for which pools' tasks", ["night"], parse_names, _intersect, _format_allowlist),
-    PolicyField("executors", "which kinds of tasks: thread, capsule", ["capsule"], parse_executors, _intersect, _format_allowlist),
     PolicyField(
-        "movable",
+        "executors",
+        "which kinds of tasks: thread, capsule",
+        ["capsule"],
+        parse_executors,
+        _intersect,
+        _format_allowlist,
+    ),
+    PolicyField(
+        "migratable",
         "every task runs so that it can leave at any moment",
         False,
         parse_bool,
         lambda one, other: one or other,
         _format_bool,
     ),
-    PolicyField("suspend", "how long you must be back before tasks are frozen", "0 s", parse_period, min, _format_duration),
-    PolicyField("resume", "without input, before frozen tasks go on", "30 s", parse_period, max, _format_duration),
     PolicyField(
-        "evict", "how long tasks stay frozen before they move elsewhere", "1 min", parse_period, min, _format_duration
+        "suspend-after", "how long you must be back before tasks are frozen", "0 s", parse_period, min, _format_duration
+    ),
+    PolicyField(
+        "resume-after", "without input, before frozen tasks go on", "30 s", parse_period, max, _format_duration
+    ),
+    PolicyField(
+        "evict-after",
+        "how long tasks stay frozen before they move elsewhere",
+        "1 min",
+        parse_period,
+        min,
+        _format_duration,
     ),
 )
 """In the order in which they are shown."""
 
-CALENDAR_OPTIONS: dict[str, Callable[[Any], Any]] = {"holidays": parse_dates, "zone": parse_timezone}
+CALENDAR_OPTIONS: dict[str, Callable[[Any], Any]] = {"holidays": parse_dates, "timezone": parse_timezone}
 """What the calendar's windows are read with."""
 
 FIELDS_BY_NAME = {each.name: each for each in FIELDS}
@@ -221,7 +248,7 @@ def parse_fields(written: Mapping[str, Any]) -> dict[str, Any]:
         ConfigurationError: a field or a value is wrong.
     """
     found = {name: parse_field(name, value) for name, value in written.items()}
-    holidays, zone = found.pop("holidays", []), found.pop("zone", "")
+    holidays, zone = found.pop("holidays", []), found.pop("timezone", "")
     if "calendar" in found:
         found["calendar"] = parse_calendar(found["calendar"], holidays, zone)
     elif holidays or zone:
@@ -240,7 +267,9 @@ class PolicySetting:
 BUILT_IN, DEFAULT, OWNER, CEILING = "built-in", "default", "owner", "ceiling"
 
 
-def resolve_settings(owner: Mapping[str, Any], default: Mapping[str, Any], ceiling: Mapping[str, Any]) -> dict[str, PolicySetting]:
+def resolve_settings(
+    owner: Mapping[str, Any], default: Mapping[str, Any], ceiling: Mapping[str, Any]
+) -> dict[str, PolicySetting]:
     """Return what counts for each field, by attribute; the arguments are what `read_values` returns.
 
     The owner's word counts over the default; a ceiling counts where it is stricter than either.
@@ -281,7 +310,9 @@ def format_settings(settings: Mapping[str, PolicySetting]) -> dict[str, SettingR
         if each.name == "calendar":
             dates = ", ".join(str(date) for date in sorted(found.value.holidays)) or "none"
             lines["holidays"] = SettingRow(dates, found.source, "dates that are no weekdays")
-            lines["zone"] = SettingRow(found.value.zone or "the machine's own", found.source, "of the calendar's times")
+            lines["timezone"] = SettingRow(
+                found.value.zone or "the machine's own", found.source, "of the calendar's times"
+            )
     return lines
 
 

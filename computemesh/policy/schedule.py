@@ -90,7 +90,11 @@ class Calendar:
         state, moment = self.is_open(now), now
         horizon = now + dt.timedelta(days=LOOKAHEAD_DAYS)
         while True:
-            changes = [change for calendar in (self, *self.constraints) if (change := calendar._next_window_change(moment)) is not None]
+            changes = [
+                change
+                for calendar in (self, *self.constraints)
+                if (change := calendar._next_window_change(moment)) is not None
+            ]
             if not changes or min(changes) > horizon:
                 return None
             moment = min(changes)

@@ -7,7 +7,7 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.config import value
+from computemesh import config
 from computemesh.exceptions import ConfigurationError
 from computemesh.sandbox import landlock, seccomp
 from computemesh.sandbox.landlock import LINUX
@@ -82,7 +82,7 @@ def configured_layer(key: str) -> str:
     ConfigurationError
         The setting has any other value.
     """
-    setting = value(key)
+    setting = config.get(key)
     name = "off" if setting is False else str(setting)  # YAML reads a bare off as False
     if name not in (AUTO, *Layer):
         raise ConfigurationError(f"computemesh.{key} is {name!r}: set it to auto, bubblewrap, landlock, seccomp or off")
@@ -103,9 +103,11 @@ def configured_directories(access: str) -> tuple[str, ...]:
     Raises:
         ConfigurationError: a value is no list of absolute paths.
     """
-    paths: object = value(f"agent.guests.{access}")
+    paths: object = config.get(f"agent.task-limits.{access}")
     if isinstance(paths, str):
         paths = [paths]
     if not isinstance(paths, list | tuple) or not all(isinstance(path, str) and path[:1] == "/" for path in paths):
-        raise ConfigurationError(f"computemesh.agent.guests.{access} is {paths!r}: set it to a list of absolute paths")
+        raise ConfigurationError(
+            f"computemesh.agent.task-limits.{access} is {paths!r}: set it to a list of absolute paths"
+        )
     return tuple(paths)

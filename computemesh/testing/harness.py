@@ -30,7 +30,7 @@ DRIVER = "driver"
 SETTINGS = {
     "DASK_COMPUTEMESH__DRIVER__ANNOUNCE": "False",
     # All nodes and users enroll from one address.
-    "DASK_COMPUTEMESH__DRIVER__ENROL_PER_MINUTE": "1000",
+    "DASK_COMPUTEMESH__DRIVER__ENROLLMENTS_PER_MINUTE": "1000",
     # Workers with a low priority starve while anything else uses this machine.
     "DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY": "False",
 }
@@ -84,7 +84,7 @@ class MeshHarness(ProcessGroup):
             self.shared.mkdir(exist_ok=True)
             self.shared.chmod(0o777)  # Tasks may run under another user ID.
             writable = [self.shared]
-        self.environment["DASK_COMPUTEMESH__AGENT__GUESTS__WRITE"] = repr([str(path) for path in writable])
+        self.environment["DASK_COMPUTEMESH__AGENT__TASK_LIMITS__WRITE"] = repr([str(path) for path in writable])
         if DRIVER in self.hosts:
             self.port, self.scheduler_port = DEFAULT_PORT, DEFAULT_PORT + 1
         else:
@@ -156,7 +156,7 @@ class MeshHarness(ProcessGroup):
         if not (home / "node" / "identity.json").exists():
             token = self.token()
             enrollment = (self.address, "--token", token["token"], "--ca", token["ca"], "--name", name)
-        arguments = (*enrollment, *self.node_options, "--service", "--home", str(home), *options)
+        arguments = (*enrollment, *self.node_options, "--plain-logs", "--home", str(home), *options)
         return self.start_cli(name, "join", *arguments, **environment)
 
     def start_nodes(self, *names: str) -> None:

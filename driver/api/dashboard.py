@@ -8,9 +8,7 @@ from computemesh.driver.api.rest import Handler, Migrate, NodeAction
 from computemesh.driver.core import Driver
 from computemesh.driver.nodes.processes import with_resource_usage
 from computemesh.exceptions import RequestRejectedError
-from computemesh.protocol.dashboard import DETAIL_KINDS
-from computemesh.protocol.dashboard import NODE_ACTIONS
-from computemesh.protocol.dashboard import OWNER_ACTIONS
+from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS
 from computemesh.security.certificates import Role
 
 SLOWED = 0.25
@@ -65,7 +63,9 @@ class OwnersWord(Handler):
         """Tell the machine's agent, and write it down."""
         owner = self.driver.about(name)["facts"]["owner"]
         if not owner or owner != self.peer.name:
-            raise RequestRejectedError(f"Only the owner of {name} may {what} its lending: `mesh cordon {name}` is for others", 403)
+            raise RequestRejectedError(
+                f"Only the owner of {name} may {what} its lending: `mesh cordon {name}` is for others", 403
+            )
         await self.driver.processes.send_owner_command(name, what == "pause")
         self.driver.record(f"node-{what}-requested", f"{owner} {what}d the lending of {name}, from elsewhere", name)
         self.write_json({"node": name, "action": what})

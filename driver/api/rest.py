@@ -15,8 +15,7 @@ from computemesh.driver.core import Driver
 from computemesh.driver.nodes.labels import label
 from computemesh.driver.scheduler.migration_relay import migrate
 from computemesh.driver.state.model import JournalRecord
-from computemesh.exceptions import AuthenticationError
-from computemesh.exceptions import RequestRejectedError
+from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.protocol.control import plain
 from computemesh.security.certificates import Peer, Role, parse_peer
 
@@ -65,7 +64,9 @@ class Handler(JsonHandler):
             self.peer = self.driver.rights.authenticate(self.caller())
             if self.peer.role not in self.allowed:
                 needed = "/".join(sorted(self.allowed))
-                raise RequestRejectedError(f"A {self.peer.role} certificate may not do this; it needs one of role {needed}", 403)
+                raise RequestRejectedError(
+                    f"A {self.peer.role} certificate may not do this; it needs one of role {needed}", 403
+                )
 
     def count(self) -> str:
         """Return how many the peer asks for.
@@ -194,7 +195,9 @@ class NodeAction(Handler):
         if action == "drain":
             seconds = self.json_body().get("timeout", DRAIN_SECONDS)
             if not isinstance(seconds, int | float) or not 0 < seconds <= DRAIN_SECONDS:
-                raise RequestRejectedError(f"timeout={seconds!r} is not usable: give 1 to {DRAIN_SECONDS:g} seconds", 400)
+                raise RequestRejectedError(
+                    f"timeout={seconds!r} is not usable: give 1 to {DRAIN_SECONDS:g} seconds", 400
+                )
             self.write_json(await draining.drain(self.driver, name, seconds, self.peer.name))
             return
         if action == "cordon":
@@ -278,7 +281,9 @@ class Tokens(Handler):
         except (ValueError, TypeError, KeyError) as error:
             raise RequestRejectedError(f"The token asked for is not usable: {error}", 400) from None
         if role in (Role.DRIVER, Role.SCHEDULER) or lifetime <= 0 or uses < 1:
-            raise RequestRejectedError("A token is for a node, user or admin, lives for a while and has at least one use", 400)
+            raise RequestRejectedError(
+                "A token is for a node, user or admin, lives for a while and has at least one use", 400
+            )
         made = self.driver.rights.create_token(role, lifetime, uses, name, networks, pools)
         self.write_json({**made, "install": self.driver.offer.command(made["token"]) if role is Role.NODE else ""})
 

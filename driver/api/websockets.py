@@ -14,8 +14,7 @@ from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.feed import Feed
 from computemesh.driver.state.event_kinds import resolve_node_kind
 from computemesh.driver.state.model import JournalRecord
-from computemesh.exceptions import ComputeMeshError
-from computemesh.exceptions import RequestRejectedError
+from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.protocol.control import (
     WORKER_DIED,
     AgentMessage,

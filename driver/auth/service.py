@@ -10,26 +10,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from computemesh import config
-from computemesh.driver.auth.ca import CertificateAuthority
-from computemesh.driver.auth.ca import SignedCertificate
-from computemesh.driver.auth.tokens import RateLimiter
-from computemesh.driver.auth.tokens import Token
-from computemesh.driver.auth.tokens import check_token
-from computemesh.driver.auth.tokens import new_token
-from computemesh.driver.auth.tokens import split_token
-from computemesh.driver.state.model import ClusterState
-from computemesh.driver.state.model import JournalRecord
-from computemesh.exceptions import AuthenticationError
-from computemesh.exceptions import RequestRejectedError
-from computemesh.net.api_client import Versions
-from computemesh.net.api_client import local_versions
+from computemesh.driver.auth.ca import CertificateAuthority, SignedCertificate
+from computemesh.driver.auth.tokens import RateLimiter, Token, check_token, new_token, split_token
+from computemesh.driver.state.model import ClusterState, JournalRecord
+from computemesh.exceptions import AuthenticationError, RequestRejectedError
+from computemesh.net.api_client import Versions, local_versions
 from computemesh.protocol.control import DelegateAnswer, DelegateRequest, plain, typed
-from computemesh.security.certificates import Peer
-from computemesh.security.certificates import Role
-from computemesh.security.certificates import create_csr
-from computemesh.security.certificates import generate_key
-from computemesh.security.credentials import NAME_PATTERN
-from computemesh.security.credentials import NAME_RULE
+from computemesh.security.certificates import Peer, Role, create_csr, generate_key
+from computemesh.security.credentials import NAME_PATTERN, NAME_RULE
 from computemesh.versions import check_versions
 
 # Decides whether a machine or person may enrol, and under which name. Pure, but for the books it reads.
@@ -215,7 +203,9 @@ class AuthService:
             raise RequestRejectedError("A renewal needs a signing request", 400)
         issued = self._books.certificates.get(peer.serial)
         if issued is not None and issued.delegated:
-            raise RequestRejectedError("This certificate was lent to a task for an hour: the task asks for another", 403)
+            raise RequestRejectedError(
+                "This certificate was lent to a task for an hour: the task asks for another", 403
+            )
         granted = self._sign(request, peer.role, peer.name, address)
         self._issued(granted, peer.role, peer.name, f"Certificate for {peer.role} {peer.name}, from {address}")
         return {"certificate": granted.certificate.decode()}
@@ -226,7 +216,7 @@ class AuthService:
             return DelegateAnswer(error=f"{asked.user} is not in this mesh any more")
         if self._books.get_role(asked.node, self._wall()) is not Role.NODE:
             return DelegateAnswer(error=f"The node {asked.node} is not in this mesh any more")
-        lifetime = datetime.timedelta(seconds=config.seconds("driver.delegation-lifetime"))
+        lifetime = datetime.timedelta(seconds=config.get_seconds("driver.delegation-lifetime"))
         try:
             granted = self._sign(asked.request, Role.USER, asked.user, "", lifetime)
         except RequestRejectedError as refusal:

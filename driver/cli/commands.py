@@ -196,9 +196,9 @@ def up(
     folder = home_directory(home)
     usual = load_listen_config(folder) or ListenConfig(
         folder,
-        config.value("driver.host"),
-        int(config.number("driver.port")),
-        int(config.number("driver.scheduler-port")),
+        config.get("driver.host"),
+        config.get("driver.port"),
+        config.get("driver.scheduler-port"),
     )
     place = ListenConfig(
         folder,
@@ -269,7 +269,7 @@ def _lifetime(given: str | None) -> float:
     from computemesh.exceptions import ConfigurationError
 
     if given is None:
-        return config.seconds("driver.token-lifetime")
+        return config.get_seconds("driver.token-lifetime")
     try:
         return float(parse_timedelta(given))
     except (TypeError, ValueError, KeyError):
@@ -505,9 +505,11 @@ def uncordon(node: str, home: Path | None) -> None:
 
 @commands.command()
 @click.option("--node", "names", multiple=True, help="Only this node; repeatable.  [default: all]")
-@click.option("--at-once", type=click.IntRange(1), default=1, show_default=True, help="How many may change at a time.")
+@click.option(
+    "--max-unavailable", type=click.IntRange(1), default=1, show_default=True, help="How many may change at a time."
+)
 @with_home
-def upgrade(names: tuple[str, ...], at_once: int, home: Path | None) -> None:
+def upgrade(names: tuple[str, ...], max_unavailable: int, home: Path | None) -> None:
     """Bring nodes to the driver's version, each emptied first, the next when the one before serves again.
 
     Whose new version the driver does not welcome goes on with its old one, and then no other node begins. Ctrl-C stops
@@ -517,7 +519,7 @@ def upgrade(names: tuple[str, ...], at_once: int, home: Path | None) -> None:
     from computemesh.exceptions import RequestRejectedError
 
     client = administer(home)
-    began = client.post("/v1/upgrade", {"nodes": list(names), "max_unavailable": at_once})
+    began = client.post("/v1/upgrade", {"nodes": list(names), "max_unavailable": max_unavailable})
     for word, found in (("already there", began["up_to_date"]), ("away, and as they are", began["offline"])):
         if found:
             click.echo(f"{word}: {', '.join(found)}")

@@ -15,11 +15,9 @@ from computemesh.dashboard.broadcast import Broadcaster, Subscriber
 from computemesh.driver.accounting.savings import DAY_SECONDS, by_day_and, summarize
 from computemesh.driver.core import Driver
 from computemesh.driver.nodes.history import History, Past
-from computemesh.driver.nodes.processes import others
-from computemesh.driver.nodes.processes import with_resource_usage
+from computemesh.driver.nodes.processes import others, with_resource_usage
 from computemesh.driver.state.model import JournalRecord
-from computemesh.exceptions import ComputeMeshError
-from computemesh.exceptions import RequestRejectedError
+from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.models.node import Health, Node
 from computemesh.placement.filters import Limits, closed_gates
 from computemesh.protocol.control import encode

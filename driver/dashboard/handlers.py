@@ -63,7 +63,9 @@ async def drawn(driver: Driver) -> PlotServer:
 def check_plot(path: str, peer: Peer | None) -> None:
     """Raise `Refused` where `path` is of a plot that `peer` may not see."""
     if path.startswith(f"individual-{ERRORS}") and (peer is None or peer.role is not Role.ADMIN):
-        raise RequestRejectedError("What tasks have raised is shown to administrators alone, and on a task's page to its owner", 403)
+        raise RequestRejectedError(
+            "What tasks have raised is shown to administrators alone, and on a task's page to its owner", 403
+        )
 
 
 class Glance(Handler):

@@ -16,8 +16,7 @@ from tornado import web
 
 from computemesh.driver.api.base import JsonHandler
 from computemesh.driver.auth.sessions import SessionStore
-from computemesh.exceptions import AuthenticationError
-from computemesh.exceptions import RequestRejectedError
+from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.protocol.dashboard import allowed_actions
 from computemesh.security.certificates import Peer
 

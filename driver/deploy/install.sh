@@ -46,7 +46,7 @@ END
 }
 
 main() {
-    how=--background
+    how=--install-service
     for word; do
         shift
         if [ "$word" = --no-service ]; then how=; else set -- "$@" "$word"; fi

@@ -26,9 +26,7 @@ from urllib.request import url2pathname
 
 from computemesh import __version__
 from computemesh.driver.auth.tokens import RateLimiter
-from computemesh.exceptions import ComputeMeshError
-from computemesh.exceptions import ConfigurationError
-from computemesh.exceptions import RequestRejectedError
+from computemesh.exceptions import ComputeMeshError, ConfigurationError, RequestRejectedError
 from computemesh.net.api_client import local_versions
 from computemesh.security.credentials import Identity
 

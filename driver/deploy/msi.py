@@ -1,7 +1,7 @@
 """Builds, on Linux, the Windows package that installs ComputeMesh and joins this mesh: ``msiexec /i FILE TOKEN=…``.
 
 It does there what the install script does elsewhere: Python's launcher runs the installation out of the wheel, and
-`mesh join --background` makes the task at logon. Properties and tables are Windows Installer's; `wixl` (Debian has it
+`mesh join --install-service` makes the task at logon. Properties and tables are Windows Installer's; `wixl` (Debian has it
 under that name) writes them from a source in the language of WiX 3.
 """
 
@@ -26,7 +26,7 @@ py -{python} -P -m computemesh.node_agent.deploy.install "%PYTHONPATH%" > "%TEMP
 set PYTHONPATH=
 set /p mesh=<"%TEMP%\\computemesh-command"
 del "%TEMP%\\computemesh-command"
-call "%mesh%" join {driver} --ca {ca} --token %1 --background
+call "%mesh%" join {driver} --ca {ca} --token %1 --install-service
 """
 
 SOURCE = """<?xml version="1.0" encoding="utf-8"?>

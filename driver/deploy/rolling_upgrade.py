@@ -16,8 +16,7 @@ from typing import Any
 from computemesh import __version__
 from computemesh.driver.core import Driver
 from computemesh.driver.state.model import JournalRecord
-from computemesh.exceptions import ComputeMeshError
-from computemesh.exceptions import RequestRejectedError
+from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.models.node import Harvest
 from computemesh.net.api_client import local_versions
 from computemesh.protocol.control import ChangeVersion, Message, Upgrade

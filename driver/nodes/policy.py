@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from computemesh.exceptions import ConfigurationError
-from computemesh.policy.parser import read_policy_file, parse_admin_policy
+from computemesh.policy.parser import parse_admin_policy, read_policy_file
 from computemesh.protocol.control import plain
 
 logger = logging.getLogger("computemesh.driver")

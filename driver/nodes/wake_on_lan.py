@@ -159,13 +159,17 @@ class WakeOnLan:
         if node.health is not Health.DEAD:
             raise RequestRejectedError(f"{name} is awake: `mesh node {name}` says why it does or does not lend", 409)
         if node.facts.waking is None:
-            raise RequestRejectedError(f"{name} may not be woken: its owner allows it there with `mesh policy set wake yes`", 403)
+            raise RequestRejectedError(
+                f"{name} may not be woken: its owner allows it there with `mesh policy set wake-on-lan yes`", 403
+            )
         before = self._attempts.get(name)
         self._attempts[name] = Attempt(time.monotonic(), before.count + 1 if before else 1)
         senders = sorted({sender for card in node.facts.waking.cards for sender in self._send(card, nodes)})
         if not senders:
             networks = ", ".join(card.network for card in node.facts.waking.cards)
-            raise RequestRejectedError(f"{name} cannot be woken: neither the driver nor a node that is awake is on {networks}", 409)
+            raise RequestRejectedError(
+                f"{name} cannot be woken: neither the driver nor a node that is awake is on {networks}", 409
+            )
         self._record(
             "node-wake-requested", f"{name} was sent a packet that wakes it, by {' and '.join(senders)}: {why}", name
         )

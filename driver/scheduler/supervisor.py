@@ -175,7 +175,9 @@ class SchedulerChild:
         try:
             return await self._channel.request(request, dict[str, Any], timeout)
         except TimeoutError:
-            raise RequestRejectedError(f"The scheduler did not answer within {timeout:g} s: it is busy; try again", 504) from None
+            raise RequestRejectedError(
+                f"The scheduler did not answer within {timeout:g} s: it is busy; try again", 504
+            ) from None
         except ChannelClosedError:
             raise RequestRejectedError("The scheduler was restarted while it was asked: try again", 503) from None
         except PeerError as error:

@@ -18,7 +18,7 @@ from computemesh import config
 from computemesh.exceptions import (
     ConfigurationError,
     DriverError,
-    DriverUnreachable,
+    DriverUnreachableError,
     InvalidRequirementError,
     NotConnectedError,
     RequestRejectedError,
@@ -223,7 +223,9 @@ class Mesh:
         """
         if self._pid != os.getpid():
             # The client's event loop thread does not exist after a fork, so every call would hang.
-            raise RequestRejectedError("A forked child process cannot use the mesh connection. Make this call in the parent.")
+            raise RequestRejectedError(
+                "A forked child process cannot use the mesh connection. Make this call in the parent."
+            )
         with self._lock:
             deadline = time.monotonic() + RECONNECT_SECONDS
             # With a driver to ask, a new client is open before Dask's has waited for its old address long enough.
@@ -408,7 +410,7 @@ def connect(
     global _current, _failed
     if address is None and client is None and home is None and (own := own_of_thread_task()) is not None:
         return own
-    wait = config.seconds("notebook.connect-timeout") if timeout is None else float(timeout)
+    wait = config.get_seconds("notebook.connect-timeout") if timeout is None else float(timeout)
     with _lock:
         if client is not None:
             if address is not None:
@@ -508,7 +510,7 @@ def _open_address(address: str, wait: float) -> Any:
     try:
         return _patient(MeshClient(address, timeout=wait))
     except (OSError, ValueError) as error:
-        raise DriverUnreachable(
+        raise DriverUnreachableError(
             f"No Dask scheduler answers at {address} within {wait:g} s ({error}): is it up and the address right?"
         ) from None
 
@@ -522,7 +524,7 @@ def _open(identity: Identity, wait: float) -> Any:
     status = driver.status()
     while not status.scheduler:
         if time.monotonic() > deadline:
-            raise DriverUnreachable(
+            raise DriverUnreachableError(
                 f"The driver at {identity.driver} is up, but its scheduler does not run yet: try again in a moment"
             )
         time.sleep(0.1)
@@ -539,7 +541,7 @@ def _open(identity: Identity, wait: float) -> Any:
         security = client_security(driver.identity, status)
         return _patient(MeshClient(status.scheduler, identity=identity, security=security, timeout=wait))
     except OSError as error:
-        raise DriverUnreachable(
+        raise DriverUnreachableError(
             f"The driver at {identity.driver} answers, but its scheduler at {status.scheduler} does not within "
             f"{wait:g} s ({error}): does a firewall block the port?"
         ) from None

@@ -364,7 +364,7 @@ def check_name(name: Any) -> None:
 def seconds_of(ttl: float | str | None) -> float:
     """Return how long a job is kept. Raises `InvalidRequirementError` for what is no time."""
     if ttl is None:
-        return config.seconds("notebook.job-ttl")
+        return config.get_seconds("notebook.job-ttl")
     from dask.utils import parse_timedelta
 
     try:

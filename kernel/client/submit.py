@@ -200,7 +200,7 @@ class Call:
         from computemesh.kernel.client.connection import current
         from computemesh.kernel.client.upload_cache import Shipment
 
-        usual = {name: value for name, value in config.section("tasks").items() if value}
+        usual = {name: value for name, value in config.get_section("tasks").items() if value}
         spec = checked({**usual, **spec_of(function), **asked})
         mesh = current()
         if spec.get("migrate") or not isinstance(spec.get("checkpoint", False), bool):

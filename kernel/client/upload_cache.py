@@ -64,7 +64,7 @@ class ShipCache:
             # A copy: Dask sends later, and the notebook may go on to change the original.
             blob = Blob(bytes(content), writable)
             with dask.annotate(mesh={}, **{SHARED: True}), warnings.catch_warnings():
-                # The size was weighed against notebook.ship-limit; Dask's advice is for other graphs.
+                # The size was weighed against notebook.max-input-size; Dask's advice is for other graphs.
                 warnings.filterwarnings("ignore", message="Sending large graph")
                 # A new key each time: news of a former one's end may still be under way.
                 self._made += 1
@@ -95,7 +95,7 @@ class ShipCache:
             self._of_name.clear()
 
     def _shrink(self, keep: str) -> None:
-        limit = config.size("notebook.ship-cache") if self._limit is None else self._limit
+        limit = config.get_bytes("notebook.upload-cache-size") if self._limit is None else self._limit
         while self.size > limit and len(self._kept) > 1:
             oldest = next(iter(self._kept))
             if oldest == keep:

@@ -90,7 +90,7 @@ def upload(paths: Paths, to: str | None = None, *, limit: int | str | None = Non
     Args:
         paths: a file or folder, or several; in a folder ``.git``, ``__pycache__`` and their like stay here.
         to: a folder on the node to put them in, by their own names.
-        limit: bytes in all that may go, such as ``"2GB"`` (``notebook.ship-limit``).
+        limit: bytes in all that may go, such as ``"2GB"`` (``notebook.max-input-size``).
 
     Returns:
         What was uploaded; ``.forget()`` ends it.
@@ -110,7 +110,7 @@ def upload_paths(mesh: Mesh, paths: Paths, to: str | None = None, *, limit: int 
     """Read files and folders for one run, without making them go with others. Arguments and errors as `upload`."""
     from dask.utils import parse_bytes
 
-    allowed = config.size("notebook.ship-limit") if limit is None else int(parse_bytes(limit))
+    allowed = config.get_bytes("notebook.max-input-size") if limit is None else int(parse_bytes(limit))
     return read_paths(paths, to, allowed, Path.cwd())
 
 
@@ -150,7 +150,7 @@ def read_paths(paths: Paths, to: str | None, limit: int, base: Path) -> Uploads:
                     f"Cannot upload {str(path)!r}: with {name} it comes to {in_words(total)}, more than the "
                     f"{in_words(limit)} that may go. Upload fewer files, read them from shared storage (an fsspec URL "
                     "such as s3://… works on the nodes), or allow it: `mesh.upload(…, limit='2GB')`, "
-                    "`%%mesh --ship-limit 2GB`"
+                    "`%%mesh --max-input-size 2GB`"
                 )
             files[name] = SentFile(name, _content(source, str(path)), os.access(source, os.X_OK))
     return Uploads(tuple(files.values()), tuple(folders))

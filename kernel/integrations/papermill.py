@@ -68,7 +68,7 @@ class MeshEngine(Engine):
         from computemesh.kernel.notebook.monitor import Follower, Replayed
 
         mesh = current()
-        keeps = bool(config.value("notebook.checkpoint")) if checkpoint is None else checkpoint
+        keeps = config.get("notebook.checkpoint") if checkpoint is None else checkpoint
         state_file = _state_file(nb_man.output_path) if keeps else None
         replayed = Replayed(nb_man, log_output, {"stdout": stdout_file, "stderr": stderr_file})
         if watch is not None:

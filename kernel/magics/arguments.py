@@ -173,11 +173,11 @@ def parse_line(text: str) -> Line:
         no_wait=found.no_wait,
         keep=found.keep,
         where=found.where or "",
-        ship=_names("--ship", found.ship),
+        ship=_names("--input", found.input),
         returns=_names("--return", found.returns),
         files=tuple(found.file or ()),
-        ship_limit=None if found.ship_limit is None else _bytes("--ship-limit", found.ship_limit),
-        cap=-1 if found.show_all else _cap(found.cap),
+        ship_limit=None if found.max_input_size is None else _bytes("--max-input-size", found.max_input_size),
+        cap=-1 if found.show_all else _cap(found.max_output_lines),
         checkpoint=task_spec_from({"checkpoint": found.checkpoint}).checkpoint,
         migrate=found.migrate,
         help=found.help,
@@ -253,7 +253,7 @@ def parser() -> argparse.ArgumentParser:
     names = made.add_argument_group("what goes in and comes back").add_argument
     names("-o", "--output", metavar="NAME", help="put the result into NAME instead of showing it")
     names("--keep", action="store_true", help="leave what it binds and its value on the mesh, as futures")
-    names("--ship", metavar="NAME", nargs="+", help="send these names and no others; 'none' for none")
+    names("--input", metavar="NAME", nargs="+", help="send these names and no others; 'none' for none")
     names(
         "--return",
         dest="returns",
@@ -262,10 +262,14 @@ def parser() -> argparse.ArgumentParser:
         help="bring back these names and no others; 'none' for none",
     )
     names("--file", metavar="PATH", nargs="+", help="send files and folders along; they lie there as they lie here")
-    names("--ship-limit", metavar="SIZE", help="most that the cell may send along, such as 2GB")
+    names("--max-input-size", metavar="SIZE", help="most that the cell may send along, such as 2GB")
     shows = made.add_argument_group("what it shows").add_argument
     shows("--progress-after", metavar="TIME", help="show progress after TIME; -1 for never")
-    shows("--cap", metavar="LINES", help="lines shown of each run when there are several; _mesh.output() has all")
+    shows(
+        "--max-output-lines",
+        metavar="LINES",
+        help="lines shown of each run when there are several; _mesh.output() has all",
+    )
     shows("--show-all", action="store_true", help="show all lines of each run")
     needs = made.add_argument_group("what the node must have")
     needs.add_argument("--cpu", metavar="N", help="cores")
@@ -300,7 +304,7 @@ def help_text() -> str:
 
 
 def _names(option: str, words: list[str] | None) -> tuple[str, ...] | None:
-    """Return the names of ``--ship a b`` or ``--ship a,b``; the word ``none`` alone gives none."""
+    """Return the names of ``--input a b`` or ``--input a,b``; the word ``none`` alone gives none."""
     if words is None:
         return None
     found = tuple(name for word in words for name in word.split(",") if name)
@@ -320,7 +324,7 @@ def _cap(text: str | None) -> int | None:
     if text is None:
         return None
     if not text.isdecimal():
-        raise InvalidCellError(f"%%mesh --cap {text}: give a number of lines, or use --show-all")
+        raise InvalidCellError(f"%%mesh --max-output-lines {text}: give a number of lines, or use --show-all")
     return int(text)
 
 

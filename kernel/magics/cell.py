@@ -308,7 +308,7 @@ def _checked_names(said: Line, raw: str, source: CellSource, notebook: Notebook)
     if said.ship is not None:
         for name in said.ship:
             if name not in known:
-                raise InvalidCellError(f"%%mesh --ship {name}: the notebook has no `{name}`")
+                raise InvalidCellError(f"%%mesh --input {name}: the notebook has no `{name}`")
         names = replace(names, reads=frozenset(said.ship))
     loop_names = frozenset(target_names(said.target)) if said.target else frozenset()
     sent = {name: known[name] for name in names.reads - loop_names if name in known}
@@ -336,7 +336,7 @@ def _packed(
     said: Line, names: CellNames, code: CodeType, items: Sequence[Any] | None, notebook: Notebook
 ) -> tuple[Packed, list[Item]]:
     """Pack what goes in: the names that all runs share, and each run's item."""
-    limit = config.size("notebook.ship-limit") if said.ship_limit is None else said.ship_limit
+    limit = config.get_bytes("notebook.max-input-size") if said.ship_limit is None else said.ship_limit
     check_names(names.reads, notebook.home)
     try:
         shared = pack_names(names.reads, notebook.home, limit, code)
@@ -379,7 +379,7 @@ def _each(mesh: Mesh, options: Options) -> list[str]:
 
 
 def _options(said: Line, mesh: Mesh) -> Options:
-    after = config.seconds("notebook.progress-after") if said.progress_after is None else said.progress_after
+    after = config.get_seconds("notebook.progress-after") if said.progress_after is None else said.progress_after
     return Options(
         requirement=said.requirement,
         checkpoint=said.checkpoint,
@@ -390,7 +390,7 @@ def _options(said: Line, mesh: Mesh) -> Options:
         # A handle shows progress from the beginning.
         progress_after=0.0 if said.no_wait else after,
         workers=tuple(matching(said.where, mesh.nodes())) if said.where else (),
-        cap_lines=int(config.number("notebook.output-cap")) if said.cap is None else said.cap,
-        cap_characters=config.size("notebook.output-cap-size") if said.cap is None else sys.maxsize,
+        cap_lines=config.get("notebook.max-output-lines") if said.cap is None else said.cap,
+        cap_characters=config.get_bytes("notebook.max-output-size") if said.cap is None else sys.maxsize,
         handle=(said.output or "job") if said.no_wait else "_mesh",
     )

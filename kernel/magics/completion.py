@@ -100,7 +100,7 @@ def completions(text: str, token: str, names: Mapping[str, Any], known: Callable
     found: Sequence[str] | None = None
     if before == "--pool":
         found = known().pools
-    elif _option_of(words) in {"--ship", "--return"}:
+    elif _option_of(words) in {"--input", "--return"}:
         found = ["none", *(name for name in names if not name.startswith("_"))]
     elif _option_of(words) == "--where":
         from computemesh.kernel.magics.arguments import FACTS

@@ -15,7 +15,7 @@ from dask.utils import key_split
 from distributed import KilledWorker
 
 from computemesh import config
-from computemesh.exceptions import ComputeMeshError, TaskInterruptedError, TaskDied
+from computemesh.exceptions import ComputeMeshError, TaskDiedError, TaskInterruptedError
 from computemesh.kernel.client.connection import Mesh
 from computemesh.kernel.client.futures import scheduler_gone
 from computemesh.kernel.display.progress import Progress, finished_text, lost_text
@@ -92,7 +92,7 @@ class CellRun:
         self._messages = self._listening.enter_context(self._mesh.outputs.listening(self._client, self._cell.run))
         try:
             with warnings.catch_warnings():
-                # The size was weighed against notebook.ship-limit; Dask's advice is for other graphs.
+                # The size was weighed against notebook.max-input-size; Dask's advice is for other graphs.
                 warnings.filterwarnings("ignore", message="Sending large graph")
                 self._watch(self._tasks.send())
             self._stage = key_split(self._tasks.keys[0])
@@ -202,8 +202,10 @@ class CellRun:
             if left and found and not found[-1].interrupted:
                 self._watch(self._tasks.send_again(left, len(found)))
             else:
-                yield from ((index, TaskInterruptedError("It had not begun when the cell was stopped")) for index in left)
-        elif len(indices) > 1 and isinstance(found, TaskDied | KilledWorker):
+                yield from (
+                    (index, TaskInterruptedError("It had not begun when the cell was stopped")) for index in left
+                )
+        elif len(indices) > 1 and isinstance(found, TaskDiedError | KilledWorker):
             # One of them did it: alone, each answers for itself.
             self._watch(self._tasks.send_again(indices, 1))
         else:
@@ -268,7 +270,7 @@ class CellRun:
             self._client.cancel(idle)
         if busy:
             interrupt_runs(self._mesh, self._cell.run, sorted(busy))
-        deadline = time.monotonic() + config.seconds("notebook.interrupt-grace") + 1.0
+        deadline = time.monotonic() + config.get_seconds("notebook.interrupt-grace") + 1.0
         left = set(started)
         while left and time.monotonic() < deadline:
             self._show_waiting()

@@ -9,7 +9,7 @@ from typing import Any
 
 from distributed import KilledWorker
 
-from computemesh.exceptions import TaskInterruptedError, MultipleTasksFailedError, TaskDied
+from computemesh.exceptions import MultipleTasksFailedError, TaskDiedError, TaskInterruptedError
 from computemesh.kernel.remote.cell import Outcome
 from computemesh.kernel.remote.tracebacks import Rendered, render
 from computemesh.kernel.serialization.pickler import unpack
@@ -58,7 +58,7 @@ def _error(found: Outcome | BaseException, home: dict[str, Any], timeout: float 
         return _in_our_words(found)
     failure = found.failure
     if failure is None:
-        return TaskDied(f"A run on node {found.node} ended without a result")
+        return TaskDiedError(f"A run on node {found.node} ended without a result")
     if found.timed_out:
         return TaskInterruptedError(f"A run on node {found.node} took longer than its {timeout:g} s and was stopped")
     if found.interrupted:
@@ -77,9 +77,9 @@ def _error(found: Outcome | BaseException, home: dict[str, Any], timeout: float 
 
 def _in_our_words(error: BaseException) -> BaseException:
     if isinstance(error, KilledWorker):
-        return TaskDied(_of_killer(error))
+        return TaskDiedError(_of_killer(error))
     if isinstance(error, ModuleNotFoundError) and "computemesh" in str(error):
-        return TaskDied("The nodes of this cluster have no computemesh installed: install it there as here")
+        return TaskDiedError("The nodes of this cluster have no computemesh installed: install it there as here")
     return error
 
 

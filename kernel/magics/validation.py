@@ -144,7 +144,7 @@ def _too_big(name: str, size: int, total: int, limit: int) -> SerializationError
     whole = f" of {in_words(total)} in all" if total != size else ""
     return SerializationError(
         f"`{name}` is {in_words(size)}{whole}, more than the {in_words(limit)} that a cell may send: make or load it "
-        f"inside the mesh cell, send a smaller part, or allow it with `--ship-limit {in_words(total * 1.1)}`"
+        f"inside the mesh cell, send a smaller part, or allow it with `--max-input-size {in_words(total * 1.1)}`"
     )
 
 

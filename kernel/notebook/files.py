@@ -50,7 +50,7 @@ def configured_files() -> tuple[str, ...]:
     Raises:
         ConfigurationError: it is neither a path nor a list of paths.
     """
-    found = config.value("notebook.files")
+    found = config.get("notebook.files")
     if isinstance(found, str):
         return (found,)
     if not isinstance(found, list | tuple) or not all(isinstance(each, str) for each in found):

@@ -53,7 +53,7 @@ def save(file: str, folder: str, limit: int) -> dict[str, Any]:
     files = _files_of(Path(folder), came_along(Path(file).parent))
     size = len(data) + sum(path.stat().st_size for path in files)
     if not unsaved and size > limit:
-        most = f"{size:,} bytes are more than the {limit:,} of computemesh.notebook.checkpoint-limit"
+        most = f"{size:,} bytes are more than the {limit:,} of computemesh.notebook.max-checkpoint-size"
         unsaved = {"(everything)": most}
     if unsaved:
         return {"bytes": 0, "unsaved": unsaved}

@@ -236,7 +236,7 @@ class Follower:
         from computemesh.exceptions import TaskInterruptedError
 
         if self._state_file is not None:
-            job = replace(job, state_limit=config.size("notebook.checkpoint-limit"))
+            job = replace(job, state_limit=config.get_bytes("notebook.max-checkpoint-size"))
         deaths: dict[int, int] = {}
         starts: dict[int, int] = {}
         with _terminable():
@@ -248,7 +248,9 @@ class Follower:
                     cell = self._kept.cell if self._kept else 0
                     starts[cell] = starts.get(cell, 0) + 1
                     if starts[cell] > STARTS:
-                        raise TaskInterruptedError(f"The notebook lost its node {STARTS} times after cell {cell}") from None
+                        raise TaskInterruptedError(
+                            f"The notebook lost its node {STARTS} times after cell {cell}"
+                        ) from None
                     logger.warning("The notebook goes on after cell %d", cell)
                 except DeadKernelError as death:
                     cell = self._kept.cell if self._kept else -1
@@ -390,7 +392,7 @@ class Follower:
 
         if threading.current_thread() is threading.main_thread():
             print("Interrupted: stopping the notebook on its node", file=sys.stderr)
-        deadline = time.monotonic() + config.seconds("notebook.interrupt-grace") + ENDING
+        deadline = time.monotonic() + config.get_seconds("notebook.interrupt-grace") + ENDING
         with contextlib.suppress(Exception):  # the mesh may be gone, which stops nobody from stopping
             interrupt_runs(self._mesh, job.run, [future.key])
             while not future.done() and time.monotonic() < deadline:

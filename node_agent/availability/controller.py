@@ -15,8 +15,15 @@ from computemesh.models.node import Harvest, Sample, Terms
 from computemesh.node_agent.availability.reasons import explanation
 from computemesh.node_agent.availability.state_machine import Moment, Signs, Standing, decide, judged_anew
 from computemesh.node_agent.monitor.network import Networks, allowed, look
-from computemesh.policy.model import Policy, PolicySetting, format_settings, build_policy, parse_fields, resolve_settings
-from computemesh.policy.parser import read_policy_file, parse_policy
+from computemesh.policy.model import (
+    Policy,
+    PolicySetting,
+    build_policy,
+    format_settings,
+    parse_fields,
+    resolve_settings,
+)
+from computemesh.policy.parser import parse_policy, read_policy_file
 from computemesh.security.credentials import write_private
 
 logger = logging.getLogger("computemesh.node_agent")

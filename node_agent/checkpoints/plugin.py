@@ -240,7 +240,7 @@ class Checkpoints:
     async def _remove_old(self) -> None:
         """Begun with the first checkpoint here: most workers never have one, and need not look at a shared store."""
         while True:
-            await asyncio.to_thread(self.store.remove_old, config.seconds("checkpoints.age"))
+            await asyncio.to_thread(self.store.remove_old, config.get_seconds("checkpoints.retention"))
             await asyncio.sleep(HOUR)
 
 
@@ -331,10 +331,10 @@ def _keep_for_capsule(running: Running, parts: Sequence[Buffer], answer: Answer)
 
 def _store(folder: str) -> tuple[Store, bool]:
     """Return the configured store and True, else one in `folder`."""
-    url = str(config.value("checkpoints.url") or "")
+    url = str(config.get("checkpoints.url") or "")
     if url:
         try:
             return Store(url), True
         except (ImportError, ValueError, OSError) as error:
             logger.error("computemesh.checkpoints.url %r cannot be used, checkpoints stay on the nodes: %s", url, error)  # noqa: TRY400
-    return Store(folder, config.size("checkpoints.disk")), False
+    return Store(folder, config.get_bytes("checkpoints.quota")), False

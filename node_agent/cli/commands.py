@@ -140,10 +140,10 @@ def show(as_json: bool, home: Path | None) -> None:
 @click.argument("value", nargs=-1, required=True)
 @with_agent_home
 def set_field(field: str, value: tuple[str, ...], home: Path | None) -> None:
-    """Set FIELD of this machine's policy, such as `mesh policy set idle 10 min`; it counts within a second.
+    """Set FIELD of this machine's policy, such as `mesh policy set idle-after 10 min`; it counts within a second.
 
     \b
-    mesh policy set battery 50%
+    mesh policy set min-battery 50%
     mesh policy set calendar "weekdays 18:00-08:00" weekends
     mesh policy set users ada,grace
     """
@@ -161,7 +161,9 @@ def unset(field: str, home: Path | None) -> None:
     from computemesh.policy.model import CALENDAR_OPTIONS, FIELDS_BY_NAME
 
     if field not in FIELDS_BY_NAME and field not in CALENDAR_OPTIONS:
-        raise ConfigurationError(f"There is no field {field!r}; there are {', '.join([*FIELDS_BY_NAME, *CALENDAR_OPTIONS])}")
+        raise ConfigurationError(
+            f"There is no field {field!r}; there are {', '.join([*FIELDS_BY_NAME, *CALENDAR_OPTIONS])}"
+        )
     _change(home, field, None)
 
 
@@ -174,7 +176,7 @@ def check(file: Path | None, home: Path | None) -> None:
     An administrator's, with [default] and [ceiling], is checked as one.
     """
     from computemesh.exceptions import ConfigurationError
-    from computemesh.policy.parser import is_admin_policy, read_policy_file, parse_admin_policy, parse_policy
+    from computemesh.policy.parser import is_admin_policy, parse_admin_policy, parse_policy, read_policy_file
 
     chosen = file or _file(home)
     if file is not None and not file.exists():
@@ -214,7 +216,7 @@ def _with_system(command: Callable[..., Any]) -> Callable[..., Any]:
 @_with_system
 @with_agent_home
 def install_service(system: bool, home: Path | None) -> None:
-    """Install and start the service of a machine that has joined; `mesh join --background` does both."""
+    """Install and start the service of a machine that has joined; `mesh join --install-service` does both."""
     from computemesh.node_agent.platforms.services import install, this_service
     from computemesh.security.credentials import home_directory
 
@@ -255,7 +257,7 @@ def _settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path, str]
     """Return the fields in words, from the agent where one runs, else from the file alone."""
     from computemesh.exceptions import AgentNotRunningError
     from computemesh.policy.model import format_settings, resolve_settings
-    from computemesh.policy.parser import read_policy_file, parse_policy
+    from computemesh.policy.parser import parse_policy, read_policy_file
 
     try:
         said = _ask(home, "policy")
@@ -272,7 +274,7 @@ def _settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path, str]
 
 def _change(home: Path | None, field: str, value: Any) -> None:
     from computemesh.exceptions import AgentNotRunningError
-    from computemesh.policy.parser import read_policy_file, write_policy_file, update_field
+    from computemesh.policy.parser import read_policy_file, update_field, write_policy_file
 
     file = _file(home)
     write_policy_file(file, update_field(read_policy_file(file), field, value))
@@ -316,9 +318,9 @@ for owners in (pause, resume, leave, status, policy, service, doctor):
 @click.option("--memory", default="", help="Memory to lend, such as 8GB or 50%.  [default: 75%]")
 @click.option("--site", default="", help="Where the machine stands, such as london/floor2.")
 @click.option("--pool", "pools", multiple=True, help="Pool that this node is in; may be repeated.")
-@click.option("--background", is_flag=True, help="Join, and leave the agent to a service of the system.")
-@click.option("--service", is_flag=True, help="Plain logs instead of the status line.")
-@click.option("--trial", is_flag=True, hidden=True, help="End as soon as the driver has welcomed this agent.")
+@click.option("--install-service", is_flag=True, help="Join, and leave the agent to a service of the system.")
+@click.option("--plain-logs", is_flag=True, help="Plain logs instead of the status line.")
+@click.option("--self-test", is_flag=True, hidden=True, help="End as soon as the driver has welcomed this agent.")
 @with_home
 def join(
     host: str | None,
@@ -332,9 +334,9 @@ def join(
     memory: str,
     site: str,
     pools: tuple[str, ...],
-    background: bool,
-    service: bool,
-    trial: bool,
+    install_service: bool,
+    plain_logs: bool,
+    self_test: bool,
     home: Path | None,
 ) -> None:
     """Lend this machine to the mesh at HOST[:PORT], until stopped. Without HOST the driver is looked for nearby.
@@ -344,8 +346,10 @@ def join(
     """
     from computemesh.node_agent.cli.join import Asked, join_in_background, run_agent
 
-    asked = Asked(host or "", token, ca, name, dedicated, threads, cpu, memory, site, pools, service, tailscale, trial)
-    if background:
+    asked = Asked(
+        host or "", token, ca, name, dedicated, threads, cpu, memory, site, pools, plain_logs, tailscale, self_test
+    )
+    if install_service:
         node = join_in_background(asked, home)
         click.echo(f"{node} has joined, and is lent while nobody uses it. `mesh status` says what it does now.")
     else:

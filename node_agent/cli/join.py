@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
 
-from computemesh.config import seconds, value
+from computemesh import config
 from computemesh.exceptions import (
     AgentNotRunningError,
     ComputeMeshError,
@@ -213,9 +213,9 @@ def _run(given: Asked, folder: Path) -> Path | None:
         total_memory=psutil.virtual_memory().total,
         sandbox=house,
         dedicated=dedicated,
-        sample_seconds=seconds("agent.sample"),
-        idle_after=seconds("agent.idle-after"),
-        displays=displays_from(value("agent.displays")),
+        sample_seconds=config.get_seconds("agent.sample-interval"),
+        idle_after=config.get_seconds("agent.idle-after"),
+        displays=displays_from(config.get("agent.displays")),
         news=() if given.trial else news_of(folder),
         trial=given.trial,
     )

@@ -16,7 +16,7 @@ import msgspec
 from tornado.httpclient import HTTPClientError, HTTPRequest
 from tornado.websocket import WebSocketClientConnection, WebSocketClosedError, WebSocketError, websocket_connect
 
-from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, RequestRejectedError
+from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
 from computemesh.models.node import NodeFacts, Sample
 from computemesh.net.api_client import parse_address
 from computemesh.protocol import control as protocol
@@ -78,7 +78,7 @@ class Link:
         Raises:
             Refused: the driver wants nothing of this node, with its reason.
             AuthenticationError: one of the two certificates does not count.
-            DriverUnreachable: nobody answers, or the connection broke.
+            DriverUnreachableError: nobody answers, or the connection broke.
         """
         self._hung_up.clear()
         self._conversing = True
@@ -88,7 +88,7 @@ class Link:
             await asyncio.wait({speaking, hung_up}, return_when=asyncio.FIRST_COMPLETED)
             if speaking.done():
                 speaking.result()
-            raise DriverUnreachable(f"The connection to the driver at {self._identity.driver} is made anew")
+            raise DriverUnreachableError(f"The connection to the driver at {self._identity.driver} is made anew")
         finally:
             speaking.cancel()
             hung_up.cancel()
@@ -116,7 +116,7 @@ class Link:
                 if isinstance(error, Exception):
                     raise error
         except TimeoutError:
-            raise DriverUnreachable(f"The driver at {host}:{port} took the connection but says nothing") from None
+            raise DriverUnreachableError(f"The driver at {host}:{port} took the connection but says nothing") from None
         except WebSocketClosedError:
             raise self._why_closed() from None
         finally:
@@ -209,8 +209,10 @@ class Link:
         code = self._socket.close_code if self._socket is not None else None
         reason = self._socket.close_reason if self._socket is not None else None
         if code == REFUSED_CODE:
-            return RequestRejectedError(f"The driver at {self._identity.driver} turned this node away: {reason or 'no reason'}", 403)
-        return DriverUnreachable(f"The connection to the driver at {self._identity.driver} broke")
+            return RequestRejectedError(
+                f"The driver at {self._identity.driver} turned this node away: {reason or 'no reason'}", 403
+            )
+        return DriverUnreachableError(f"The connection to the driver at {self._identity.driver} broke")
 
     def _take(self, order: protocol.Message | None) -> None:
         if order is None:
@@ -244,7 +246,7 @@ class Link:
             self._write(self._beat(sequence))
             silent = [moment for moment in self._sent.values() if time.monotonic() - moment > self._beat_seconds / 2]
             if len(silent) > SILENT_BEATS:
-                raise DriverUnreachable(f"The driver at {self._identity.driver} has stopped answering")
+                raise DriverUnreachableError(f"The driver at {self._identity.driver} has stopped answering")
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._beat_seconds):
                     await self._hurry.wait()
@@ -262,7 +264,7 @@ async def _open(identity: Identity, host: str, port: int) -> WebSocketClientConn
     except HTTPClientError as error:
         raise _refusal(error, host, port) from None
     except WebSocketError:
-        raise DriverUnreachable(f"What answers at {host}:{port} is no driver") from None
+        raise DriverUnreachableError(f"What answers at {host}:{port} is no driver") from None
     except (OSError, TimeoutError) as error:
         from computemesh.net.api_client import translate_connection_error
 
@@ -279,9 +281,9 @@ def _refusal(error: HTTPClientError, host: str, port: int) -> DriverError:
             said or f"The driver at {host}:{port} does not accept this node's certificate: join again"
         )
     if error.code == 599:
-        return DriverUnreachable(f"No answer from the driver at {host}:{port}: {error.message}")
+        return DriverUnreachableError(f"No answer from the driver at {host}:{port}: {error.message}")
     if error.code >= 500:
-        return DriverUnreachable(f"The driver at {host}:{port} answered with status {error.code}")
+        return DriverUnreachableError(f"The driver at {host}:{port} answered with status {error.code}")
     return RequestRejectedError(said or f"The driver at {host}:{port} answered with status {error.code}", error.code)
 
 
@@ -294,7 +296,7 @@ def measure_throughput(identity: Identity, size: int = PROBE_BYTES) -> float:
     """Return bits per second between this machine and the driver, the slower direction; blocks meanwhile.
 
     Raises:
-        DriverUnreachable: it could not be measured.
+        DriverUnreachableError: it could not be measured.
     """
     host, port = parse_address(identity.driver)
     connection = http.client.HTTPSConnection(
@@ -307,7 +309,7 @@ def measure_throughput(identity: Identity, size: int = PROBE_BYTES) -> float:
             _timed(connection, "GET", f"/v1/throughput?bytes={size}", None, 200),
         ]
     except (OSError, http.client.HTTPException) as error:
-        raise DriverUnreachable(f"The throughput to {host}:{port} could not be measured: {error}") from None
+        raise DriverUnreachableError(f"The throughput to {host}:{port} could not be measured: {error}") from None
     finally:
         connection.close()
     return 8 * size / max(*times, 1e-6)

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random
 
-from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachable, RequestRejectedError
+from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
 from computemesh.net.api_client import renew
 from computemesh.net.discovery import rediscover_driver
 from computemesh.node_agent.connection.backoff import BackOff
@@ -65,7 +65,7 @@ class Reaching:
                 await self._link.converse()
             except RequestRejectedError:
                 raise
-            except (AuthenticationError, DriverUnreachable) as error:
+            except (AuthenticationError, DriverUnreachableError) as error:
                 failed = error
             self._broke()
             if self.connected:

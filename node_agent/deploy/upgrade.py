@@ -20,9 +20,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from computemesh import __version__
-from computemesh.config import value
-from computemesh.exceptions import ComputeMeshError, ConfigurationError, DriverUnreachable
+from computemesh import __version__, config
+from computemesh.exceptions import ComputeMeshError, ConfigurationError, DriverUnreachableError
 from computemesh.net.api_client import parse_address
 from computemesh.node_agent.deploy.install import own_installation, program_of
 from computemesh.node_agent.monitor.accounting import Accounting
@@ -55,7 +54,7 @@ class Upgrading:
     async def prepare(self, order: protocol.Upgrade) -> None:
         """Make a version ready, and report that, or why not."""
         installation = own_installation()
-        if not value("agent.upgrade"):
+        if not config.get("agent.upgrade"):
             self._report("upgrade-declined", "its owner upgrades it: computemesh.agent.upgrade is false there")
         elif installation is None:
             where = f"it runs from {sys.prefix}, which the driver's install script did not make"
@@ -75,7 +74,7 @@ class Upgrading:
         """Fetch the wheel and make its environment; return that."""
         data = await asyncio.to_thread(fetched, self._identity, f"/install/{order.wheel}")
         if hashlib.sha256(data).hexdigest() != order.digest:
-            raise DriverUnreachable("what arrived has another SHA-256 than the driver's order says")
+            raise DriverUnreachableError("what arrived has another SHA-256 than the driver's order says")
         with tempfile.TemporaryDirectory() as folder:
             wheel = Path(folder, Path(order.wheel).name)
             wheel.write_bytes(data)  # noqa: ASYNC240 - half a megabyte
@@ -112,11 +111,11 @@ def fetched(identity: Identity, path: str) -> bytes:
         response = connection.getresponse()
         data = response.read()
     except (OSError, http.client.HTTPException) as error:
-        raise DriverUnreachable(f"it cannot be fetched from {identity.driver}: {error}") from None
+        raise DriverUnreachableError(f"it cannot be fetched from {identity.driver}: {error}") from None
     finally:
         connection.close()
     if response.status != 200:
-        raise DriverUnreachable(f"{identity.driver} answered with status {response.status}")
+        raise DriverUnreachableError(f"{identity.driver} answered with status {response.status}")
     return data
 
 
@@ -127,9 +126,9 @@ def change_to(successor: Path, home: Path, *, service: bool) -> NoReturn:
     """Become the version in the environment `successor` if the driver welcomes it, else start as this one again."""
     installation = own_installation()
     assert installation is not None  # noqa: S101 - else nothing was made ready
-    options = ["join", *(["--service"] if service else []), "--home", str(home)]
+    options = ["join", *(["--plain-logs"] if service else []), "--home", str(home)]
     version, own = successor.name.partition("-")[0], Path(sys.prefix)
-    fault = tried([str(program_of(successor, "mesh")), "join", "--service", "--trial", "--home", str(home)])
+    fault = tried([str(program_of(successor, "mesh")), "join", "--plain-logs", "--self-test", "--home", str(home)])
     if not fault:
         try:
             installation.choose(successor)

@@ -21,7 +21,7 @@ from random import Random
 from typing import Any
 from weakref import WeakSet
 
-from computemesh.config import value
+from computemesh import config
 from computemesh.node_agent.migration import Held, MigrationError, Refused
 from computemesh.node_agent.migration import self_test as proving
 from computemesh.node_agent.migration.helper import settings as enabled
@@ -328,7 +328,7 @@ class Carrier:
 
     def _may_follow(self, found: dict[str, Any], order: protocol.Depart) -> bool:
         """Return whether the memory of a capsule that was examined may stay a while, and follow it."""
-        if found["graphics"] or not found["follows"] or not value("agent.follow"):
+        if found["graphics"] or not found["follows"] or not config.get("agent.post-copy"):
             return False
         return order.follows or found["memory"] < SOON
 

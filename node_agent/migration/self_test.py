@@ -13,7 +13,7 @@ import time
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from computemesh.config import value
+from computemesh import config
 from computemesh.node_agent.executors.process.channel import OUT
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import NOBODYS, House, house_of
@@ -97,7 +97,7 @@ def might() -> bool:
 def _hopeless() -> str:
     if not LINUX:
         return "only Linux can save running processes"
-    if not value("agent.migration"):
+    if not config.get("agent.migration"):
         return "its owner has turned that off (computemesh.agent.migration)"
     if not Path("/proc/self/ns/time").exists():
         return "this machine's kernel has no clock for each process (time namespaces, Linux 5.6)"

@@ -19,7 +19,7 @@ from dataclasses import replace
 from importlib.metadata import distributions
 from pathlib import Path
 
-from computemesh.config import value
+from computemesh import config
 from computemesh.models.node import Card, NodeFacts, Waking
 from computemesh.net.api_client import local_versions
 from computemesh.node_agent.monitor.gpu import Gpus
@@ -87,7 +87,7 @@ def installed_packages() -> dict[str, str]:
 
 def owner() -> str:
     """Return whose machine this is: who was configured, else the user under whom it was joined; empty: not known."""
-    if configured := value("agent.owner"):
+    if configured := config.get("agent.owner"):
         return str(configured)
     try:
         return getpass.getuser()
@@ -224,7 +224,9 @@ def waking_of(policy: Policy, paused: bool, found: tuple[Card, ...]) -> Waking |
 
 def _placed(calendar: Calendar, zone: str) -> Calendar:
     """Return a calendar that means the same on a machine in another time zone."""
-    return replace(calendar, zone=calendar.zone or zone, constraints=tuple(_placed(each, zone) for each in calendar.constraints))
+    return replace(
+        calendar, zone=calendar.zone or zone, constraints=tuple(_placed(each, zone) for each in calendar.constraints)
+    )
 
 
 def local_zone(link: Path = Path("/etc/localtime")) -> str:

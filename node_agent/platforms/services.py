@@ -44,7 +44,7 @@ class Service:
     def command(self) -> list[str]:
         """The agent's command."""
         program = [self.mesh] if self.mesh else [self.python, "-m", "computemesh"]
-        return [*program, "join", "--service", "--home", str(self.home)]
+        return [*program, "join", "--plain-logs", "--home", str(self.home)]
 
 
 def run(command: Sequence[str]) -> tuple[int, str]:
@@ -179,7 +179,7 @@ def install(service: Service, manager: Manager, execute: Run = run) -> None:
     """
     if not (service.home / "node" / "identity.json").exists():
         raise NotConnectedError(
-            f"This machine is in no mesh yet (home {service.home}): `mesh join HOST --token … --ca … --background` "
+            f"This machine is in no mesh yet (home {service.home}): `mesh join HOST --token … --ca … --install-service` "
             "joins and installs the service"
         )
     if manager.file is not None:
@@ -241,7 +241,7 @@ def usual_service(home: Path, execute: Run = run) -> tuple[Service, Manager]:
     if code:
         raise ConfigurationError(
             f"This machine runs no services for you ({said.splitlines()[0] if said else manager.there[0]}): add "
-            "--no-service to the install command, or leave --background out, and the agent runs until you stop it"
+            "--no-service to the install command, or leave --install-service out, and the agent runs until you stop it"
         )
     return service, manager
 

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.config import value
+from computemesh import config
 from computemesh.node_agent.monitor.inventory import outward
 from computemesh.node_agent.platforms.linux.cgroups import OWN, ROOT, Group, remove_stale
 from computemesh.node_agent.platforms.linux.ebpf_rate_limit import RateProgram
@@ -85,7 +85,7 @@ class Traffic:
         self.release()
         folders = group.folders if group is not None else ()
         self._group = next((folder for folder in folders if (folder / "cgroup.controllers").exists()), None)
-        if self._group is None and LINUX and os.geteuid() == 0 and value("agent.control-groups"):
+        if self._group is None and LINUX and os.geteuid() == 0 and config.get("agent.cgroups"):
             with contextlib.suppress(OSError):
                 self._group = self._made()
                 folders = (*folders, self._group)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from computemesh.config import number, size
+from computemesh import config
 from computemesh.exceptions import ConfigurationError
 from computemesh.node_agent.migration.helper import settings as enabled
 from computemesh.sandbox.confinement import Confinement
@@ -55,10 +55,10 @@ def choose(home: Path, memory: int, attempt: Try | None = None, have: SandboxSup
     asked = configured_layer("agent.sandbox")
     have = have or detect_support()
     limits = SandboxLimits(
-        disk=size("agent.guests.disk"),
+        disk=config.get_bytes("agent.task-limits.disk"),
         memory=memory,
-        open_files=int(number("agent.guests.open-files")),
-        processes=int(number("agent.guests.processes")),
+        open_files=config.get("agent.task-limits.open-files"),
+        processes=config.get("agent.task-limits.processes"),
     )
     off = Sandbox(Layer.OFF, home / "work", limits)
     if asked == Layer.OFF:
@@ -93,7 +93,7 @@ def _expose_paths(sandbox: Sandbox, home: Path, have: SandboxSupport) -> Sandbox
     for folder in configured_directories("write"):
         if exclude([folder], private)[0] != [Path(folder)]:
             raise ConfigurationError(
-                f"computemesh.agent.guests.write lists {folder}, so tasks could change the mesh's keys or state. "
+                f"computemesh.agent.task-limits.write lists {folder}, so tasks could change the mesh's keys or state. "
                 f"List only directories that do not overlap with a mesh home, such as {home}"
             )
     system, split_system = exclude(SYSTEM, private)

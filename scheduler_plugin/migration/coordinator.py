@@ -19,7 +19,7 @@ from typing import Any
 from dask.typing import Key
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
-from computemesh.config import value
+from computemesh import config
 from computemesh.exceptions import ComputeMeshError
 from computemesh.models.node import Harvest, Health
 from computemesh.protocol.control import CAPSULE_AT, Message, MoveHeard, MoveSettledFor, MoveWanted
@@ -259,7 +259,7 @@ class MigrationCoordinator:
         self.images = SnapshotCoordinator(scheduler, roster, needs, self.of, self.going, report, self._say, clock)
         self._targets = TargetSelector(scheduler, roster, decisions, shadows, self.of, self.going, clock)
         self._rebalancing = Rebalancer(scheduler, roster, needs, self._targets.where, self._targets.elsewhere)
-        self._rebalances = bool(value("placement.rebalance"))
+        self._rebalances = config.get("placement.rebalance")
 
     def install(
         self,

@@ -47,7 +47,7 @@ class ConstrainedQueue:
         self._scheduler, self._roster, self._needs, self._people = scheduler, roster, needs, people
         self._report, self._soon = report, soon
         self._reader = Reader()
-        self._usual = config.asked("placement.every-task").to_spec()
+        self._usual = config.get_task_options("placement.task-defaults").to_spec()
         self._stock_bulk = scheduler.bulk_schedule_unrunnable_after_adding_worker
 
     # ------------------------------------------------------------ a graph comes

@@ -86,7 +86,7 @@ class ResultComparator:
         if small.size > self._largest:
             raise QuorumError(
                 f"agree={name} would need a copy of {in_words(small.size)} to compare what {key} came to, and at most "
-                f"{in_words(self._largest)} are copied for that (computemesh.results.compared): return something "
+                f"{in_words(self._largest)} are copied for that (computemesh.quorum.max-compare-size): return something "
                 "smaller, or leave agree out, which compares without copying"
             )
         # The smaller one travels; where it cannot, the other.

@@ -44,7 +44,11 @@ class ReplicationConfig:
     @classmethod
     def configured(cls) -> ReplicationConfig:
         """Return what is configured."""
-        return cls(int(config.number("results.copies")), config.size("results.small"), config.seconds("results.worth"))
+        return cls(
+            config.get("results.replicas"),
+            config.get_bytes("results.max-size"),
+            config.get_seconds("results.min-runtime"),
+        )
 
     def covers(self, size: int, seconds: float) -> bool:
         """Return whether a result of so many bytes, computed in `seconds`, is copied."""

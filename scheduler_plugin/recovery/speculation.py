@@ -42,8 +42,8 @@ class SpeculationConfig:
     @classmethod
     def configured(cls) -> SpeculationConfig:
         """Return what is configured."""
-        factor, least = config.number("speculation.factor"), config.seconds("speculation.least")
-        return cls(factor, least, bool(config.value("speculation.all-tasks")))
+        factor, least = config.get("speculation.factor"), config.get_seconds("speculation.min-runtime")
+        return cls(factor, least, config.get("speculation.all-tasks"))
 
 
 def is_straggler(elapsed: float, known: Iterable[float], patience: SpeculationConfig) -> bool:

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from computemesh.config import seconds
+from computemesh import config
 from computemesh.exceptions import ComputeMeshError
 from computemesh.protocol.channel import AsyncChannel
 from computemesh.protocol.control import (
@@ -95,7 +95,7 @@ class Link:
         self._plugin.has_driver = True
 
     async def _accept(self) -> None:
-        timeout = seconds("driver.alone")
+        timeout = config.get_seconds("driver.scheduler-orphan-timeout")
         try:
             async with asyncio.timeout(timeout):
                 connection, _ = await asyncio.get_running_loop().sock_accept(self._listener)
@@ -145,7 +145,7 @@ class Link:
     async def _found_again(self) -> bool:
         """Wait for the next driver; return whether one has come."""
         _ToDriver(self._send).replace_stderr()
-        patience = seconds("driver.alone")
+        patience = config.get_seconds("driver.scheduler-orphan-timeout")
         logger.warning("The driver has gone; what runs goes on, and waits %g s for the next one", patience)
         with contextlib.suppress(TimeoutError):
             await self._accept()

@@ -54,8 +54,8 @@ SAID = """
 {"op":"beat","sequence":3,"samples":[{"time":1765000000.0,"cpu":12.5,"cpu_ours":0.0,"ram_free":4000000000,"disk_free":null,"disk_read":null,"disk_write":null,"net_in":null,"net_out":null,"gpus":[{"vram_free":40000000000,"load":3.0,"temperature":41.0}],"battery":null,"charging":null,"temperature":null,"input_age":null,"users":[],"number":0,"seconds":0.0,"lent":false}],"harvest":"lending","reason":"Lent: nobody is here.","terms":{"users":["ada"],"pools":null,"executors":null},"network":{"round_trip":0.002,"throughput":940000000.0},"worker":"tls://10.0.0.7:41234"}
 {"op":"report","kind":"worker-died","text":"the worker was killed","data":{"code":9}}
 {"op":"leaving","reason":"the agent was stopped"}
-{"op":"welcome","scheduler":"tls://10.0.0.1:8791","beat_seconds":2.0,"allowlist":{"op":"allowlist","valid":{},"revoked":[7]},"rules":{"default":{"idle":"10 min"}}}
-{"op":"rules","rules":{"ceiling":{"battery":"70 %"}}}
+{"op":"welcome","scheduler":"tls://10.0.0.1:8791","beat_seconds":2.0,"allowlist":{"op":"allowlist","valid":{},"revoked":[7]},"rules":{"default":{"idle-after":"10 min"}}}
+{"op":"rules","rules":{"ceiling":{"min-battery":"70 %"}}}
 {"op":"beat-reply","sequence":3,"gates":["is cordoned"],"kept":2}
 {"op":"allowlist","valid":{"9f86":"desk"},"revoked":[7,8],"incremental":false}
 {"op":"leave","reason":"it was revoked by an administrator"}

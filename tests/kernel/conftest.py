@@ -84,7 +84,7 @@ def load_tolerant_config() -> Iterator[None]:
     seconds = f"{DEFAULT_TIMEOUT} s"
     settings = {"computemesh.notebook.connect-timeout": seconds, "computemesh.notebook.progress-after": seconds}
     # Load the defaults first. Otherwise leaving `dask.config.set` would remove them.
-    config.value("notebook")
+    config.get("notebook")
     with pytest.MonkeyPatch.context() as patch, dask.config.set(settings):
         patch.setenv("DASK_COMPUTEMESH__NOTEBOOK__CONNECT_TIMEOUT", seconds)
         patch.setenv("DASK_COMPUTEMESH__NOTEBOOK__PROGRESS_AFTER", seconds)

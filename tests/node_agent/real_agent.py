@@ -85,7 +85,7 @@ class Mesh:
         self.folder.chmod(0o777)
         environment = {
             **SETTINGS,
-            "DASK_COMPUTEMESH__AGENT__GUESTS__WRITE": repr([str(self.folder)]),
+            "DASK_COMPUTEMESH__AGENT__TASK_LIMITS__WRITE": repr([str(self.folder)]),
             # Keys that another test presses are none of this one's owner's.
             "DASK_COMPUTEMESH__AGENT__DISPLAYS": repr([display] if (display := environment.get("DISPLAY")) else []),
             **environment,
@@ -107,7 +107,7 @@ class Mesh:
 
     def policy(self, name: str, **fields: str) -> Path:
         """Write an owner's policy that this machine's own load and disk do not disturb; return its file."""
-        written = {"others-cpu": "100 %", "keep-disk": "0 B", "keep-ram": "0 B"}
+        written = {"owner-cpu-threshold": "100 %", "reserved-disk": "0 B", "reserved-memory": "0 B"}
         written |= {field.replace("_", "-"): value for field, value in fields.items()}
         file = self.homes / name / "policy.toml"
         file.parent.mkdir(exist_ok=True)

@@ -10,7 +10,7 @@ import signal
 import psutil
 import pytest
 
-from computemesh.exceptions import TaskInterruptedError, TaskDied
+from computemesh.exceptions import TaskDiedError, TaskInterruptedError
 from computemesh.models.node import Harvest
 from computemesh.node_agent.platforms.linux.cgroups import OWN, ROOT, Wanted, group_name, make_group, mechanism, places
 from computemesh.protocol import control as protocol
@@ -28,7 +28,7 @@ def square(value: int) -> int:
 
 
 async def test_joined_node_lends_a_worker_and_leaves_in_order(mesh: Mesh) -> None:
-    agent = await mesh.join("n1", "--service", "--dedicated", "--site", "lab/1", "--pool", "gpu")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--site", "lab/1", "--pool", "gpu")
     await mesh.worker_of(agent)
     hello = mesh.driver.of(protocol.Hello)[0]
     assert hello.version == protocol.VERSION
@@ -59,7 +59,7 @@ async def test_joined_node_lends_a_worker_and_leaves_in_order(mesh: Mesh) -> Non
 
 
 async def test_killed_agent_takes_everything_with_it(mesh: Mesh) -> None:
-    agent = await mesh.join("n1", "--service", "--dedicated")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.worker_of(agent)
     future = mesh.submit(_spin_with_child)
     await async_wait_for(lambda: _sleeping(agent.see()) == 2)
@@ -89,7 +89,7 @@ def _spin_with_child() -> None:
 
 
 async def test_killed_worker_is_started_again_and_reported(mesh: Mesh) -> None:
-    agent = await mesh.join("n1", "--service", "--dedicated")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     worker = await mesh.worker_of(agent)
     future = mesh.submit(_spin_with_child)
     await async_wait_for(lambda: _sleeping(agent.see()) == 2)
@@ -104,7 +104,7 @@ async def test_killed_worker_is_started_again_and_reported(mesh: Mesh) -> None:
 
 
 async def test_interrupt_reaches_a_node(mesh: Mesh) -> None:
-    agent = await mesh.join("n1", "--service", "--dedicated")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.worker_of(agent)
     future = mesh.submit(_spin)
     await async_wait_for(lambda: any(ws.processing for ws in mesh.scheduler.workers.values()))
@@ -123,7 +123,7 @@ def _spin() -> None:
 
 async def test_driver_away_leaves_the_worker_running_and_loses_no_sample(mesh: Mesh) -> None:
     mesh.driver.beat_seconds = 0.1
-    agent = await mesh.join("n1", "--service", "--dedicated")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     worker = await mesh.worker_of(agent)
     await mesh.driver.close()
     before = len(mesh.driver.heard)
@@ -141,7 +141,7 @@ async def test_driver_away_leaves_the_worker_running_and_loses_no_sample(mesh: M
 
 async def test_silent_driver_is_left_and_tried_again(mesh: Mesh) -> None:
     mesh.driver.beat_seconds = 0.1
-    agent = await mesh.join("n1", "--service", "--dedicated")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await async_wait_for(lambda: mesh.driver.of(protocol.Beat))
     mesh.driver.silent = True
     await async_wait_for(lambda: mesh.driver.connections >= 2)
@@ -149,7 +149,7 @@ async def test_silent_driver_is_left_and_tried_again(mesh: Mesh) -> None:
 
 
 async def test_new_scheduler_gets_the_worker(mesh: Mesh) -> None:
-    agent = await mesh.join("n1", "--service", "--dedicated")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     worker = await mesh.worker_of(agent)
     async with tls_cluster(mesh.driver) as second:
         mesh.driver.tell(mesh.driver.welcome())
@@ -158,7 +158,7 @@ async def test_new_scheduler_gets_the_worker(mesh: Mesh) -> None:
 
 
 async def test_lost_scheduler_ends_the_worker_which_comes_back(mesh: Mesh) -> None:
-    agent = await mesh.join("n1", "--service", "--dedicated")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.worker_of(agent)
     mesh.driver.scheduler_address = ""
     mesh.driver.tell(mesh.driver.welcome())
@@ -174,7 +174,7 @@ async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) ->
     from cryptography import x509
     from distributed.core import rpc
 
-    agent = await mesh.join("n1", "--service", "--dedicated")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.worker_of(agent)
     (address,) = mesh.scheduler.workers
     other = mesh.driver.authority.identity(mesh.homes / "other", Role.NODE, "n2", mesh.driver.address)
@@ -200,15 +200,15 @@ async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) ->
 async def test_certificate_is_renewed_at_half_its_life(mesh: Mesh) -> None:
     identity = mesh.driver.node(mesh.homes / "n1", "n1", age=2000, life=3600)
     before = validity_period(identity.certificate.read_bytes())
-    await mesh.join("n1", "--service", "--dedicated")
+    await mesh.join("n1", "--plain-logs", "--dedicated")
     await async_wait_for(lambda: mesh.driver.renewals == 1)
     await async_wait_for(lambda: validity_period(identity.certificate.read_bytes()) > before)
 
 
 async def test_too_much_memory_ends_the_capsule_and_not_the_worker(mesh: Mesh) -> None:
-    agent = await mesh.join("n1", "--service", "--dedicated", "--memory", "700MB")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--memory", "700MB")
     worker = await mesh.worker_of(agent)
-    with pytest.raises(TaskDied, match="killed by SIGKILL"):
+    with pytest.raises(TaskDiedError, match="killed by SIGKILL"):
         await mesh.submit(_hoard)
     reports = await async_wait_for(lambda: mesh.driver.of(protocol.Report))
     assert reports[0].kind == "memory-exceeded"
@@ -229,7 +229,7 @@ async def test_a_worker_that_is_slow_to_begin_is_no_stranger(mesh: Mesh) -> None
     site = mesh.folder / "site"
     site.mkdir()
     (site / "sitecustomize.py").write_text(SLOW_TO_KNOW)
-    agent = await mesh.join("n1", "--service", "--dedicated", PYTHONPATH=str(site))
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated", PYTHONPATH=str(site))
     await mesh.worker_of(agent)
     assert not mesh.driver.of(protocol.Report), "the first worker lives"
 
@@ -275,7 +275,9 @@ async def test_share_of_the_cpu_is_kept(mesh: Mesh, by: str) -> None:
         pytest.skip("this user cannot create a cgroup")
     setup = WITHOUT_CGROUP if by == "turns" else ""
     cores = psutil.cpu_count() or 1
-    agent = await mesh.join("n1", "--service", "--dedicated", "--cpu", f"{40 / cores}%", "--threads", "1", setup=setup)
+    agent = await mesh.join(
+        "n1", "--plain-logs", "--dedicated", "--cpu", f"{40 / cores}%", "--threads", "1", setup=setup
+    )
     worker = await mesh.worker_of(agent)
     hello = mesh.driver.of(protocol.Hello)[0]
     full = hello.facts.core_speed / 0.4
@@ -309,11 +311,11 @@ def _burn(seconds: float) -> tuple[float, float]:
 async def test_first_join_enrols_and_the_second_needs_no_token(mesh: Mesh) -> None:
     mesh.driver.tokens.add("id.secret")
     ask = [mesh.driver.address, "--token", "id.secret", "--ca", mesh.driver.authority.pin, "--name", "desk-1"]
-    agent = await mesh.join("n1", "--service", "--dedicated", *ask, enrolled=False)
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated", *ask, enrolled=False)
     await async_wait_for(lambda: mesh.driver.of(protocol.Hello))
     agent.process.send_signal(signal.SIGINT)
     assert (await agent.ends())[0] == 0
-    again = await mesh.join("n1", "--service", "--dedicated", enrolled=False)
+    again = await mesh.join("n1", "--plain-logs", "--dedicated", enrolled=False)
     await async_wait_for(lambda: len(mesh.driver.of(protocol.Hello)) == 2)
     first, second = mesh.driver.of(protocol.Hello)
     assert first.facts.name == second.facts.name == "desk-1"
@@ -327,7 +329,7 @@ async def test_the_same_join_command_a_second_time_goes_on(mesh: Mesh) -> None:
     mesh.driver.tokens.add("id.secret")
     ask = [mesh.driver.address, "--token", "id.secret", "--ca", mesh.driver.authority.pin, "--name", "desk-1"]
     for start in (1, 2):
-        agent = await mesh.join("n1", "--service", "--dedicated", *ask, enrolled=False)
+        agent = await mesh.join("n1", "--plain-logs", "--dedicated", *ask, enrolled=False)
         await async_wait_for(lambda expected=start: len(mesh.driver.of(protocol.Hello)) == expected)
         agent.process.send_signal(signal.SIGTERM)
         code, errors = await agent.ends()
@@ -340,13 +342,13 @@ def _priority(process: int = 0) -> tuple[int, int]:
 
 
 async def test_worker_lowers_priority(mesh: Mesh) -> None:
-    mesh.policy("n1", idle="0 s")
+    mesh.policy("n1", idle_after="0 s")
     # The worker is observed from outside and without an idle cgroup: on a busy machine it may never finish starting.
     agent = await mesh.join(
         "n1",
-        "--service",
+        "--plain-logs",
         DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY="True",
-        DASK_COMPUTEMESH__AGENT__CONTROL_GROUPS="False",
+        DASK_COMPUTEMESH__AGENT__CGROUPS="False",
     )
 
     def worker_is_idle_class() -> bool:
@@ -366,12 +368,12 @@ async def test_tasks_have_idle_priority(mesh: Mesh) -> None:
     if group is None:
         pytest.skip("this user cannot create a cgroup")
     try:
-        mesh.policy("n1", idle="0 s")
+        mesh.policy("n1", idle_after="0 s")
         agent = await mesh.join(
             "n1",
-            "--service",
+            "--plain-logs",
             DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY="True",
-            DASK_COMPUTEMESH__AGENT__CONTROL_GROUPS="False",
+            DASK_COMPUTEMESH__AGENT__CGROUPS="False",
         )
         group.add(agent.process.pid)
         await mesh.worker_of(agent)
@@ -384,15 +386,15 @@ async def test_tasks_have_idle_priority(mesh: Mesh) -> None:
 
 
 async def test_capsules_inherit_lower_priority(mesh: Mesh) -> None:
-    agent = await mesh.join("n1", "--service", "--dedicated", DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY="True")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated", DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY="True")
     worker = await mesh.worker_of(agent)
     in_capsule = await mesh.submit(lambda: (os.sched_getscheduler(0), os.getpriority(os.PRIO_PROCESS, 0)))
     assert in_capsule == _priority(worker.pid) == (os.SCHED_OTHER, max(5, _priority()[1]))
 
 
 async def test_lower_priority_disabled(mesh: Mesh) -> None:
-    mesh.policy("n1", idle="0 s")
-    agent = await mesh.join("n1", "--service", DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY="False")
+    mesh.policy("n1", idle_after="0 s")
+    agent = await mesh.join("n1", "--plain-logs", DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY="False")
     worker = await mesh.worker_of(agent)
     in_capsule = await mesh.submit(lambda: (os.sched_getscheduler(0), os.getpriority(os.PRIO_PROCESS, 0)))
     assert in_capsule == _priority(worker.pid) == _priority()
@@ -419,7 +421,7 @@ async def test_lower_priority_disabled(mesh: Mesh) -> None:
 )
 async def test_what_cannot_work_is_one_clear_message(mesh: Mesh, options: list[str], words: str) -> None:
     filled = [option.format(driver=mesh.driver.address, pin=mesh.driver.authority.pin) for option in options]
-    agent = await mesh.join("n1", "--service", *filled, enrolled=False)
+    agent = await mesh.join("n1", "--plain-logs", *filled, enrolled=False)
     code, errors = await agent.ends()
     assert code == 1
     assert words in errors
@@ -429,7 +431,7 @@ async def test_what_cannot_work_is_one_clear_message(mesh: Mesh, options: list[s
 
 async def test_refusal_of_the_driver_ends_the_agent_with_its_words(mesh: Mesh) -> None:
     mesh.driver.refuse = "computemesh 9.9 there, 0.1.0 here: install the same"
-    agent = await mesh.join("n1", "--service", "--dedicated")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     code, errors = await agent.ends()
     assert code == 1
     assert "computemesh 9.9 there, 0.1.0 here" in errors
@@ -437,7 +439,7 @@ async def test_refusal_of_the_driver_ends_the_agent_with_its_words(mesh: Mesh) -
 
 
 async def test_order_to_leave_ends_agent_and_worker(mesh: Mesh) -> None:
-    agent = await mesh.join("n1", "--service", "--dedicated")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.worker_of(agent)
     tree = agent.see()
     mesh.driver.tell(protocol.Leave(reason="it was revoked by an administrator"))
@@ -451,16 +453,16 @@ async def test_certificate_of_another_mesh_is_turned_away(mesh: Mesh) -> None:
     foreign = FakeDriver(mesh.homes / "foreign")
     foreign.port = mesh.driver.port
     foreign.node(mesh.homes / "n1", "n1")
-    agent = await mesh.join("n1", "--service", "--dedicated", enrolled=False)
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated", enrolled=False)
     code, errors = await agent.ends()
     assert code == 1
     assert f"What answers at {mesh.driver.address} is not the driver of this mesh" in errors
 
 
 async def test_second_agent_of_one_home_is_refused(mesh: Mesh) -> None:
-    first = await mesh.join("n1", "--service", "--dedicated")
+    first = await mesh.join("n1", "--plain-logs", "--dedicated")
     await async_wait_for(lambda: mesh.driver.of(protocol.Hello))
-    second = await mesh.join("n1", "--service", "--dedicated")
+    second = await mesh.join("n1", "--plain-logs", "--dedicated")
     code, errors = await second.ends()
     assert code == 1
     assert f"Another agent (process {first.process.pid}) runs with the home {first.home}" in errors

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.exceptions import ConfigurationError, TaskInterruptedError, TaskDied
+from computemesh.exceptions import ConfigurationError, TaskDiedError, TaskInterruptedError
 from computemesh.models.node import Harvest
 from computemesh.node_agent.cli.join import check_name, default_name
 from computemesh.node_agent.connection.backoff import BackOff
@@ -66,13 +66,18 @@ def test_every_end_has_a_verdict_and_a_cancel_blames_nobody(end: object, wish: W
     [
         (Unwound(""), Wish.INTERRUPT, TaskInterruptedError, "Interrupted on n1"),
         (Unwound(""), Wish.TIMEOUT, TaskInterruptedError, "Ran out of its time on n1: stopped after 5 s"),
-        (Died(-9), Wish.INTERRUPT, TaskInterruptedError, "did not stop within 2 s and was ended: what it had bound is lost"),
+        (
+            Died(-9),
+            Wish.INTERRUPT,
+            TaskInterruptedError,
+            "did not stop within 2 s and was ended: what it had bound is lost",
+        ),
         (Died(-9), Wish.TIMEOUT, TaskInterruptedError, "after 5 s it did not stop within 2 s"),
         (Died(-9), Wish.KILL, TaskInterruptedError, "at once, as asked: what it had bound is lost"),
-        (Died(-9), Wish.NONE, TaskDied, "was killed by SIGKILL: most often the node was out of memory"),
-        (Died(-11), Wish.NONE, TaskDied, "was killed by SIGSEGV"),
-        (Died(7), Wish.NONE, TaskDied, "ended with exit code 7"),
-        (Died(None), Wish.NONE, TaskDied, "is gone without a result"),
+        (Died(-9), Wish.NONE, TaskDiedError, "was killed by SIGKILL: most often the node was out of memory"),
+        (Died(-11), Wish.NONE, TaskDiedError, "was killed by SIGSEGV"),
+        (Died(7), Wish.NONE, TaskDiedError, "ended with exit code 7"),
+        (Died(None), Wish.NONE, TaskDiedError, "is gone without a result"),
     ],
 )
 def test_ends_in_words(end: object, wish: Wish, kind: type[Exception], words: str) -> None:

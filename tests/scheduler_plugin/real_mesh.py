@@ -19,7 +19,7 @@ CHECKED = {
     "distributed.scheduler.active-memory-manager.interval": "100ms",
     "distributed.scheduler.work-stealing-interval": "50ms",
     # Tests tell by the results' places where tasks ran.
-    "computemesh.results.copies": 1,
+    "computemesh.results.replicas": 1,
 }
 
 

@@ -15,13 +15,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from computemesh.exceptions import AuthenticationError
-from computemesh.exceptions import DriverError
-from computemesh.exceptions import DriverUnreachable
-from computemesh.exceptions import RequestRejectedError
-from computemesh.net.api_client import DriverClient
-from computemesh.net.api_client import enroll
-from computemesh.net.api_client import parse_address
+from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
+from computemesh.net.api_client import DriverClient, enroll, parse_address
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
@@ -94,7 +89,7 @@ def test_a_token_is_used_once_and_revoked_ones_and_expired_ones_are_worthless(up
 
 def test_a_guesser_is_slowed_down(tmp_path):
     with new_cluster(tmp_path) as cluster:
-        cluster.start_driver(DASK_COMPUTEMESH__DRIVER__ENROL_PER_MINUTE="3")
+        cluster.start_driver(DASK_COMPUTEMESH__DRIVER__ENROLLMENTS_PER_MINUTE="3")
         pin = cluster.api.status().mesh
         statuses = []
         for _ in range(5):
@@ -215,7 +210,7 @@ def test_what_is_no_driver_is_named(tmp_path):
 
         thread = threading.Thread(target=hang_up)
         thread.start()
-        with pytest.raises((DriverUnreachable, AuthenticationError), match=address):
+        with pytest.raises((DriverUnreachableError, AuthenticationError), match=address):
             enroll(address, "sha256:" + "0" * 64, "a.b", tmp_path / "x")
         thread.join()
 

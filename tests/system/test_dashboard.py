@@ -18,7 +18,7 @@ import dask
 import psutil
 import pytest
 
-from computemesh.exceptions import TaskInterruptedError, RequestRejectedError
+from computemesh.exceptions import RequestRejectedError, TaskInterruptedError
 from computemesh.models.node import Harvest, Health
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.control import encode
@@ -157,7 +157,7 @@ def test_a_node_its_work_and_what_was_lost_are_looked_at_and_acted_on(
         panel.get_by_text("called off").or_(panel.get_by_text("erred")).first.wait_for(timeout=SOON)
         page.keyboard.press("Escape")
         panel.get_by_role("tab", name="Failures").click()
-        panel.get_by_text("it raised Interrupted").wait_for(timeout=SOON)
+        panel.get_by_text("it raised TaskInterruptedError").wait_for(timeout=SOON)
         panel.get_by_role("tab", name="Savings").click()
         panel.get_by_text("saved in 30 days:").wait_for(timeout=SOON)
 

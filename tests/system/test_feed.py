@@ -11,10 +11,7 @@ import pytest
 from tornado import httpclient, websocket
 
 from computemesh.dashboard.feed_client import FeedClient
-from computemesh.exceptions import ComputeMeshError
-from computemesh.exceptions import NotConnectedError
-from computemesh.exceptions import RequestRejectedError
-from computemesh.exceptions import TaskInterruptedError
+from computemesh.exceptions import ComputeMeshError, NotConnectedError, RequestRejectedError, TaskInterruptedError
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.control import decode, encode
 from computemesh.protocol.dashboard import (

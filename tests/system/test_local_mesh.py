@@ -88,7 +88,7 @@ def test_process_failures(monkeypatch):
     with mesh.LocalMesh(n_nodes=1) as cluster:
         cluster._harness.processes["node-1"].terminate()
         wait_for(lambda: not cluster.nodes, "the agent to exit")
-        monkeypatch.setenv("DASK_COMPUTEMESH__AGENT__SAMPLE", "often")
+        monkeypatch.setenv("DASK_COMPUTEMESH__AGENT__SAMPLE_INTERVAL", "often")
         with pytest.raises(ProcessExitedError, match="often"):
             cluster.scale(n=1)
         assert "0 nodes" in repr(cluster)
@@ -97,7 +97,7 @@ def test_process_failures(monkeypatch):
 
 
 def test_failed_start_reports_log(monkeypatch):
-    monkeypatch.setenv("DASK_COMPUTEMESH__DRIVER__BEAT", "often")
+    monkeypatch.setenv("DASK_COMPUTEMESH__DRIVER__HEARTBEAT_INTERVAL", "often")
     before = descendants()
     with pytest.raises(ProcessExitedError, match="often"):
         mesh.LocalMesh()

@@ -155,7 +155,7 @@ def test_a_cell_whose_machine_falls_silent_goes_on_from_its_image(lan: MeshHarne
 
 
 def test_a_plain_task_leaves_a_machine_whose_policy_wants_all_to(lan: MeshHarness):
-    set_so = run_cli("policy", "set", "movable", "yes", "--home", str(lan.directory / "two"))
+    set_so = run_cli("policy", "set", "migratable", "yes", "--home", str(lan.directory / "two"))
     assert set_so.returncode == 0, set_so.stderr
     wait_for(lambda: told(lan, "policy-changed"), "that its agent has read it")
     gate = lan.shared / "plain.gate"

@@ -48,9 +48,9 @@ def lan(wiring: VirtualNetwork, tmp_path_factory: pytest.TempPathFactory) -> Ite
         command = wait_for(lambda: re.findall(r"mesh join \S+ (--token \S+ --ca \S+)", lan.log("driver")))[0].split()
         home = lan.get_home("laptop")
         home.mkdir()
-        (home / "policy.toml").write_text('wake = "yes"\n')
+        (home / "policy.toml").write_text('wake-on-lan = "yes"\n')
         lan.start_cli(
-            "laptop", "join", *command, "--name", "laptop", *lan.node_options, "--service", "--home", str(home)
+            "laptop", "join", *command, "--name", "laptop", *lan.node_options, "--plain-logs", "--home", str(home)
         )
         lan.wait_for_nodes("laptop")
         yield lan

@@ -6,10 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from computemesh.exceptions import AuthenticationError
-from computemesh.exceptions import RequestRejectedError
-from computemesh.net.api_client import DriverClient
-from computemesh.net.api_client import enroll
+from computemesh.exceptions import AuthenticationError, RequestRejectedError
+from computemesh.net.api_client import DriverClient, enroll
 from computemesh.testing import run_cli
 from tests.system.conftest import new_cluster
 from tests.system.test_allowlist import issue

@@ -206,7 +206,7 @@ def test_an_owners_limits_and_a_drivers_ports_are_kept_for_the_next_start(cluste
     made = cluster.token()
     limits = ("--dedicated", "--threads", "1", "--memory", "1GB", "--site", "london/floor2", "--pool", "night")
     folder = str(cluster.directory / "desk")
-    given = ("--token", made["token"], "--ca", made["ca"], "--name", "desk", *limits, "--service", "--home", folder)
+    given = ("--token", made["token"], "--ca", made["ca"], "--name", "desk", *limits, "--plain-logs", "--home", folder)
     cluster.start_cli("desk", "join", cluster.address, *given)
     cluster.wait_for_nodes("desk")
     assert cluster.stop("desk", signal.SIGINT) == 0
@@ -214,7 +214,7 @@ def test_an_owners_limits_and_a_drivers_ports_are_kept_for_the_next_start(cluste
     assert cluster.stop("driver") == 0
     cluster.start_cli("driver", "up", "--home", str(cluster.home))
     wait_for(lambda: cluster.api.status().scheduler, "the driver at the same ports")
-    cluster.start_cli("desk", "join", "--service", "--home", folder)
+    cluster.start_cli("desk", "join", "--plain-logs", "--home", folder)
     cluster.wait_for_nodes("desk")
     facts = cluster.node("desk")["facts"]
     assert facts["ram"] == 1_000_000_000

@@ -6,13 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from computemesh.exceptions import AuthenticationError
-from computemesh.exceptions import RequestRejectedError
-from computemesh.net.api_client import DriverClient
-from computemesh.net.api_client import enroll
-from computemesh.net.api_client import renew
-from computemesh.security.certificates import Role
-from computemesh.security.certificates import dns_names
+from computemesh.exceptions import AuthenticationError, RequestRejectedError
+from computemesh.net.api_client import DriverClient, enroll, renew
+from computemesh.security.certificates import Role, dns_names
 from computemesh.security.credentials import load_identity
 
 

@@ -43,8 +43,8 @@ LOOKS = (0, 120, 1)
 TASK = 110 * 60.0
 """Seconds that each task takes."""
 TASKS = 6_500
-DESKTOP = 'calendar = ["weekdays 18:00-09:00"]\nidle = "15 min"\nzone = "Europe/Berlin"\n'
-WORKSTATION = 'calendar = ["daily 23:00-07:00"]\nidle = "15 min"\nzone = "Europe/Berlin"\n'
+DESKTOP = 'calendar = ["weekdays 18:00-09:00"]\nidle-after = "15 min"\ntimezone = "Europe/Berlin"\n'
+WORKSTATION = 'calendar = ["daily 23:00-07:00"]\nidle-after = "15 min"\ntimezone = "Europe/Berlin"\n'
 KINDS = (("server", 100, ""), ("desktop", 400, DESKTOP), ("workstation", 500, WORKSTATION))
 SETTINGS = {
     "distributed.scheduler.worker-saturation": 1.0,

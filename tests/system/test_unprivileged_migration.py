@@ -72,8 +72,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ordinary]:
                 made = cluster.token()
                 cluster.start_cli(
                     name, "join", cluster.address, "--token", made["token"], "--ca", made["ca"], "--name", name,
-                    "--dedicated", "--threads", "1", "--memory", "1GB", "--service", "--home", f"/home/{USER}/{name}",
-                    HOME=f"/home/{USER}", DASK_COMPUTEMESH__AGENT__GUESTS__WRITE=repr([str(SHARED)]),
+                    "--dedicated", "--threads", "1", "--memory", "1GB", "--plain-logs", "--home", f"/home/{USER}/{name}",
+                    HOME=f"/home/{USER}", DASK_COMPUTEMESH__AGENT__TASK_LIMITS__WRITE=repr([str(SHARED)]),
                 )  # fmt: skip
             wait_for(lambda: [node.get("carries") for node in cluster.api.nodes()] == [True, True], "carriers")
             cluster.wait_for_nodes(*NODES)

@@ -68,7 +68,7 @@ class Machine:
             "UNITS": str(folder / "units"),
             "COMPUTEMESH_HOME": str(self.home),
             "COMPUTEMESH_INSTALLATION": str(folder / "installation"),
-            "DASK_COMPUTEMESH__AGENT__GUESTS__READ": repr(OWN),
+            "DASK_COMPUTEMESH__AGENT__TASK_LIMITS__READ": repr(OWN),
         }
 
     def run(self, command: str) -> str:

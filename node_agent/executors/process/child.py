@@ -184,7 +184,9 @@ def serve(channel: Channel) -> None:
     def reject_forked_child() -> None:
         # A forked child has no channel, and its copies of the locks may be held forever.
         if os.getpid() != capsule_pid:
-            raise RequestRejectedError("A child process of a task cannot use the mesh. Make this call in the task itself.")
+            raise RequestRejectedError(
+                "A child process of a task cannot use the mesh. Make this call in the task itself."
+            )
 
     def emit(topic: str, message: Mapping[str, Any]) -> None:
         send(Kind.EMIT, [msgspec.msgpack.encode((topic, dict(message)))])

@@ -17,8 +17,8 @@ from typing import Any
 
 import msgspec
 
-from computemesh.config import number, seconds
-from computemesh.exceptions import ComputeMeshError, TaskInterruptedError, TaskDied
+from computemesh import config
+from computemesh.exceptions import ComputeMeshError, TaskDiedError, TaskInterruptedError
 from computemesh.models.task_options import task_spec_from
 from computemesh.models.usage import TOPIC, Used, told
 from computemesh.node_agent.checkpoints.plugin import Checkpoints
@@ -213,11 +213,11 @@ class CapsuleExecutor(Executor):
         confinement: Confinement | None = None,
         movables: Movables | None = None,
     ) -> None:
-        wanted = int(number("agent.capsule-spares")) if spares is None else spares
+        wanted = config.get("agent.warm-processes") if spares is None else spares
         self.worker = worker
         self._checkpoints = checkpoints
         self.node = str(worker.name)
-        self.grace = seconds("notebook.interrupt-grace")
+        self.grace = config.get_seconds("notebook.interrupt-grace")
         self._confinement = confinement
         self.spares = Spares(wanted, confinement=confinement)
         self._series = Series()
@@ -361,7 +361,9 @@ class CapsuleExecutor(Executor):
                 head = json.dumps({"path": path, "again": bool(run.series)}).encode()
                 parts = [head, *pack((run_task, (run_spec, data, delay)))] if not run.adopts else []
             except Exception as error:  # whatever the user's objects raise on being pickled
-                return self._failed(TaskDied(f"Cannot be sent to its capsule: {type(error).__name__}: {error}"), start)
+                return self._failed(
+                    TaskDiedError(f"Cannot be sent to its capsule: {type(error).__name__}: {error}"), start
+                )
             try:
                 end, value = self._in_capsule(run, parts)
             except ComputeMeshError as error:
@@ -405,7 +407,7 @@ class CapsuleExecutor(Executor):
                     # The result is here, or there will be none. A thread that the task left running ends with it.
                     capsule.kill()
                     capsule.channel.close()
-        raise TaskDied(
+        raise TaskDiedError(
             f"The task could not be handed to a capsule on {self.node}: {ATTEMPTS} of them ended while they read it; "
             "most often the node has too little memory for its arguments"
         )
@@ -415,7 +417,7 @@ class CapsuleExecutor(Executor):
 
         Raises:
             NotThere: the task was to come from another machine.
-            TaskDied: capsules cannot be started here.
+            TaskDiedError: capsules cannot be started here.
         """
         if run.travels and self._movables is not None:
             if run.adopts:
@@ -531,7 +533,7 @@ class CapsuleExecutor(Executor):
         elif message.pop("reschedule", False):
             return self._rescheduled(start)
         else:
-            message["actual_exception"] = TaskDied(message["exception_text"])
+            message["actual_exception"] = TaskDiedError(message["exception_text"])
             self.counts["failed"] += 1
         return message
 

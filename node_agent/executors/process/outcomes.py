@@ -6,7 +6,7 @@ import signal
 from dataclasses import dataclass
 from enum import StrEnum
 
-from computemesh.exceptions import ComputeMeshError, TaskInterruptedError, TaskDied
+from computemesh.exceptions import ComputeMeshError, TaskDiedError, TaskInterruptedError
 
 
 class Wish(StrEnum):
@@ -96,7 +96,7 @@ def verdict(end: End, wish: Wish, node: str, limit: float | None, grace: float) 
     if isinstance(end, NeverStarted):
         return Fail(TaskInterruptedError(f"Interrupted on {node} before it had started"))
     if isinstance(end, Unusable):
-        return Fail(TaskDied(f"The task on {node} {end.why}"))
+        return Fail(TaskDiedError(f"The task on {node} {end.why}"))
     if isinstance(end, Unwound):
         if wish is Wish.TIMEOUT:
             return Fail(TaskInterruptedError(f"Ran out of its time on {node}: stopped after {limit:g} s"))
@@ -104,13 +104,17 @@ def verdict(end: End, wish: Wish, node: str, limit: float | None, grace: float) 
             return Fail(TaskInterruptedError(f"The task on {node} raised KeyboardInterrupt by itself"))
         return Fail(TaskInterruptedError(f"Interrupted on {node}"))
     if wish is Wish.INTERRUPT:
-        return Fail(TaskInterruptedError(f"Interrupted on {node}; it did not stop within {grace:g} s and was ended: {LOST}"))
+        return Fail(
+            TaskInterruptedError(f"Interrupted on {node}; it did not stop within {grace:g} s and was ended: {LOST}")
+        )
     if wish is Wish.KILL:
         return Fail(TaskInterruptedError(f"Ended on {node} at once, as asked: {LOST}"))
     if wish is Wish.TIMEOUT:
         text = f"Ran out of its time on {node}: after {limit:g} s it did not stop within {grace:g} s and was ended"
         return Fail(TaskInterruptedError(f"{text}: {LOST}"))
-    return Fail(TaskDied(f"The task's process on {node} {how_it_died(end.code if isinstance(end, Died) else None)}"))
+    return Fail(
+        TaskDiedError(f"The task's process on {node} {how_it_died(end.code if isinstance(end, Died) else None)}")
+    )
 
 
 def how_it_died(code: int | None) -> str:

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from computemesh.exceptions import TaskDied
+from computemesh.exceptions import TaskDiedError
 from computemesh.node_agent.executors.process.channel import Buffer, Frame, Kind, read_frame, write_frame
 from computemesh.node_agent.executors.process.forkserver import FORK, LATER
 from computemesh.node_agent.platforms.descriptors import close_on_fork
@@ -129,16 +129,16 @@ class Spares:
         """Return a warm capsule, waiting for one when none is ready.
 
         Raises:
-            TaskDied: capsules cannot be started here, and why.
+            TaskDiedError: capsules cannot be started here, and why.
         """
         with self._changed:
             self._waiting += 1
             try:
                 while not self._ready:
                     if self._closing:
-                        raise TaskDied("The worker is closing and starts no more capsules")
+                        raise TaskDiedError("The worker is closing and starts no more capsules")
                     if self._failure:
-                        raise TaskDied(self._failure)
+                        raise TaskDiedError(self._failure)
                     self._wake()
                     self._changed.wait(1.0)
                 capsule = self._ready.popleft()

@@ -23,7 +23,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from computemesh.config import size
+from computemesh import config
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.compatibility import Manifest
 from computemesh.node_agent.migration.container import mounts as capsule_folder
@@ -207,7 +207,9 @@ class Saving:
         """Return how many bytes images may still take here; blocks."""
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         free = shutil.disk_usage(self._folder).free * SPARE_DISK
-        return max(0, min(size("checkpoints.images") - directory_size(str(self._folder)), int(free)))
+        return max(
+            0, min(config.get_bytes("checkpoints.snapshot-quota") - directory_size(str(self._folder)), int(free))
+        )
 
     def _say(self, ticket: str, what: str, text: str = "", **data: Any) -> None:
         self._tell(protocol.MoveSaid(ticket=ticket, what=what, text=text, data=data))

@@ -124,7 +124,9 @@ class Tape:
     def _write(self, data: bytes, blocks: int) -> None:
         self.kept += len(data)
         if self.kept > self._room:
-            raise MigrationError("there is no room for it where images are kept (computemesh.checkpoints.images)")
+            raise MigrationError(
+                "there is no room for it where images are kept (computemesh.checkpoints.snapshot-quota)"
+            )
         write(self._blocks, data, self._next * BLOCK)
         self._next += blocks
 

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.config import value
+from computemesh import config
 from computemesh.exceptions import ConfigurationError
 from computemesh.node_agent.platforms.processes import KILL, LINUX, tree_of
 
@@ -54,7 +54,7 @@ def lowers_priority() -> bool:
     ConfigurationError
         If the value is not a boolean.
     """
-    found = value("agent.lower-priority")
+    found = config.get("agent.lower-priority")
     if not isinstance(found, bool):
         raise ConfigurationError(f"computemesh.agent.lower-priority is {found!r}: set it to true or false")
     return found
@@ -142,8 +142,8 @@ def make_group(name: str, wanted: Wanted, root: Path = ROOT, own: Path = OWN) ->
     priority = "low priority" if wanted.lower_priority else "normal priority"
     if not LINUX:
         return None, Mechanism(priority, "this system has no control groups")
-    if not value("agent.control-groups"):
-        return None, Mechanism(f"{priority} of each process", "computemesh.agent.control-groups is off")
+    if not config.get("agent.cgroups"):
+        return None, Mechanism(f"{priority} of each process", "computemesh.agent.cgroups is off")
     why: list[str] = []
     for place in places(root, own, why):
         remove_stale(place.folder)

@@ -27,11 +27,11 @@ def faulty_nodes(injections: tuple[Injection, ...], time: float) -> list[int]:
 
 @given(SEEDS, NODES, SECONDS, FAULTS, st.data())
 def test_min_healthy_and_no_overlap(seed, nodes, seconds, faults, data):
-    spared = data.draw(st.integers(0, nodes - 1))
-    injections = build_schedule(seed, nodes, seconds, faults, spared)
+    min_healthy = data.draw(st.integers(0, nodes - 1))
+    injections = build_schedule(seed, nodes, seconds, faults, min_healthy)
     for injection in injections:
         down = faulty_nodes(injections, injection.start)
-        assert len(down) == len(set(down)) <= nodes - spared
+        assert len(down) == len(set(down)) <= nodes - min_healthy
 
 
 @given(SEEDS, NODES, SECONDS, SECONDS, FAULTS)
@@ -59,7 +59,9 @@ def test_all_faults_before_repeat(seed, nodes, faults):
     assert set(first) == faults
 
 
-@pytest.mark.parametrize(("nodes", "faults", "spared"), [(3, (), 1), (3, (Fault.KILL,), 3), (3, (Fault.KILL,), -1)])
-def test_invalid_parameters(nodes, faults, spared):
-    with pytest.raises(ValueError, match="spared"):
-        build_schedule(1, nodes, 60, faults, spared)
+@pytest.mark.parametrize(
+    ("nodes", "faults", "min_healthy"), [(3, (), 1), (3, (Fault.KILL,), 3), (3, (Fault.KILL,), -1)]
+)
+def test_invalid_parameters(nodes, faults, min_healthy):
+    with pytest.raises(ValueError, match="min_healthy"):
+        build_schedule(1, nodes, 60, faults, min_healthy)

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from computemesh.driver.nodes.announcement import announce
-from computemesh.exceptions import AuthenticationError, ConfigurationError, DriverUnreachable
+from computemesh.exceptions import AuthenticationError, ConfigurationError, DriverUnreachableError
 from computemesh.net.discovery import Announcement, announcement_properties, matching_addresses
 from computemesh.net.enrollment import (
     local_tailscale_address,
@@ -99,16 +99,16 @@ def test_local_tailscale_address():
 def test_bad_candidates_skipped():
     def request(address: str) -> str:
         if address == "away":
-            raise DriverUnreachable("nobody listens")
+            raise DriverUnreachableError("nobody listens")
         if address == "foreign":
             raise AuthenticationError("another CA")
         return address
 
     assert try_candidates(["away", "here"], request, "announces itself") == "here"
-    with pytest.raises(DriverUnreachable, match="nobody listens"):
+    with pytest.raises(DriverUnreachableError, match="nobody listens"):
         try_candidates(["away"], request, "announces itself")
     assert try_candidates(["foreign", "here"], request, "announces itself") == "here"
     with pytest.raises(AuthenticationError):
         try_candidates(["away", "foreign"], request, "announces itself")
-    with pytest.raises(DriverUnreachable, match="No driver of this mesh announces itself: give its address"):
+    with pytest.raises(DriverUnreachableError, match="No driver of this mesh announces itself: give its address"):
         try_candidates([], request, "announces itself")

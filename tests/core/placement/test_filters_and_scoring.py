@@ -147,6 +147,6 @@ def test_broken_loans_lower_reliability_and_a_new_node_starts_in_between():
 
 
 def test_the_penalty_runs_from_nothing_to_the_configured_seconds():
-    weights = scores.Weights(seconds=3.0)
+    weights = scores.Weights(max_penalty=3.0)
     assert scores.penalty(1.0, weights) == 0
     assert scores.penalty(0.0, weights) == 3.0

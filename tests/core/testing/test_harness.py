@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.exceptions import DriverUnreachable
+from computemesh.exceptions import DriverUnreachableError
 from computemesh.testing import ProcessGroup, WaitTimeoutError, async_wait_for, is_alive, reserved_port, wait_for
 
 PARENT = """
@@ -30,7 +30,7 @@ ORPHANER = "import subprocess, time; subprocess.Popen(['sleep', '600']); time.sl
 
 def test_timeout_reports_last_error():
     def unreachable():
-        raise DriverUnreachable("port closed")
+        raise DriverUnreachableError("port closed")
 
     with pytest.raises(WaitTimeoutError, match="waiting for the driver.*port closed"):
         wait_for(unreachable, "the driver", timeout=0.01)

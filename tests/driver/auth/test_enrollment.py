@@ -9,12 +9,8 @@ from hypothesis import strategies as st
 from computemesh.driver.auth.service import EnrollmentRequest, check_enrollment
 from computemesh.driver.auth.tokens import RateLimiter, Token, check_token, hash_secret, new_token, split_token
 from computemesh.driver.nodes.history import History, Past
-from computemesh.driver.nodes.registry import HeartbeatConfig
-from computemesh.driver.nodes.registry import NodeRegistry
-from computemesh.driver.nodes.registry import compute_health
-from computemesh.driver.state.model import ClusterState
-from computemesh.driver.state.model import EnrolledNode
-from computemesh.driver.state.model import JournalRecord
+from computemesh.driver.nodes.registry import HeartbeatConfig, NodeRegistry, compute_health
+from computemesh.driver.state.model import ClusterState, EnrolledNode, JournalRecord
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import GpuSample, Harvest, Health, Network, Sample, Terms
 from computemesh.net.api_client import Versions

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from computemesh.driver.cli import drain as draining
-from computemesh.exceptions import DriverUnreachable, RequestRejectedError
+from computemesh.exceptions import DriverUnreachableError, RequestRejectedError
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
@@ -23,7 +23,7 @@ def test_what_is_left_is_told_when_it_changes_and_the_answer_is_returned():
         news = next(seen, "")
         if not news:
             done.set()
-            raise DriverUnreachable("busy just now")
+            raise DriverUnreachableError("busy just now")
         return news
 
     assert draining.wait_and_tell(lambda: done.wait(DEFAULT_TIMEOUT), look, told.append) is True

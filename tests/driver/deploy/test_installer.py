@@ -11,13 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.driver.auth.ca import ensure_identity
-from computemesh.driver.auth.ca import open_authority
-from computemesh.driver.deploy.installer import InstallerService
-from computemesh.driver.deploy.installer import Wheel
-from computemesh.driver.deploy.installer import name_of
-from computemesh.exceptions import ConfigurationError
-from computemesh.exceptions import RequestRejectedError
+from computemesh.driver.auth.ca import ensure_identity, open_authority
+from computemesh.driver.deploy.installer import InstallerService, Wheel, name_of
+from computemesh.exceptions import ConfigurationError, RequestRejectedError
 from computemesh.net.api_client import local_versions
 from computemesh.security.certificates import Role
 

@@ -54,4 +54,4 @@ def test_its_script_does_what_the_install_script_does_elsewhere(package, tmp_pat
     subprocess.run(["msiextract", "-C", tmp_path, package], capture_output=True, check=True)
     (script,) = tmp_path.rglob("install.cmd")
     assert (script.parent / WHEEL.name).read_bytes() == WHEEL.data
-    assert b"join driver.example:8790 --ca sha256:abc --token %1 --background\r\n" in script.read_bytes()
+    assert b"join driver.example:8790 --ca sha256:abc --token %1 --install-service\r\n" in script.read_bytes()

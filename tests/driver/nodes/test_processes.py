@@ -10,10 +10,7 @@ from computemesh.driver.accounting.savings import Prices, by_day_and, day_of
 from computemesh.driver.accounting.usage import Place, Usage
 from computemesh.driver.dashboard.feed import POINTS, plotted
 from computemesh.driver.nodes.history import History
-from computemesh.driver.nodes.processes import ProcessService
-from computemesh.driver.nodes.processes import WATCH_SECONDS
-from computemesh.driver.nodes.processes import others
-from computemesh.driver.nodes.processes import with_resource_usage
+from computemesh.driver.nodes.processes import WATCH_SECONDS, ProcessService, others, with_resource_usage
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Sample
 from computemesh.protocol.control import Obeyed, PaceTask, Process, ProcessesSeen, WatchProcesses

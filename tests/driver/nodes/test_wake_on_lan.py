@@ -93,7 +93,7 @@ def test_nodes_that_are_awake_on_the_same_network_can_send_the_packet():
     )
     assert waking.wake("desk", "ada said so") == "near"
     assert said == [("near", CARD), "node-wake-requested"]
-    with pytest.raises(RequestRejectedError, match="mesh policy set wake yes"):
+    with pytest.raises(RequestRejectedError, match="mesh policy set wake-on-lan yes"):
         waking.wake("asleep", "")
     with pytest.raises(RequestRejectedError, match="is awake"):
         waking.wake("near", "")

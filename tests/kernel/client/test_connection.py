@@ -13,7 +13,7 @@ import time
 import pytest
 
 import computemesh as mesh
-from computemesh.exceptions import DriverUnreachable, TaskInterruptedError
+from computemesh.exceptions import DriverUnreachableError, TaskInterruptedError
 from computemesh.kernel.client.connection import connect
 from computemesh.kernel.client.futures import scheduler_gone
 from computemesh.kernel.client.renewal import Renewal
@@ -125,7 +125,7 @@ def test_a_renewal_happens_unattended(identity):
 
 def test_a_driver_that_is_away_leaves_the_old_certificate_in_use(identity):
     def renew(_identity: Identity) -> None:
-        raise DriverUnreachable("away")
+        raise DriverUnreachableError("away")
 
     before = identity.certificate.read_bytes()
     Renewal(identity, renew, now=lambda: time.time() + 13 * 3600).check()
@@ -134,7 +134,7 @@ def test_a_driver_that_is_away_leaves_the_old_certificate_in_use(identity):
 
 def test_a_driver_that_does_not_answer_is_named(identity, monkeypatch):
     monkeypatch.setenv("COMPUTEMESH_HOME", str(identity.directory.parent))
-    with pytest.raises(DriverUnreachable, match="127.0.0.1:1"):
+    with pytest.raises(DriverUnreachableError, match="127.0.0.1:1"):
         mesh.connect()
 
 

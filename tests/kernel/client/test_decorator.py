@@ -12,7 +12,7 @@ import dask
 import pytest
 
 import computemesh as mesh
-from computemesh.exceptions import TaskInterruptedError, InvalidRequirementError
+from computemesh.exceptions import InvalidRequirementError, TaskInterruptedError
 from computemesh.kernel.client.decorator import spec_of, split_keywords
 from computemesh.kernel.remote.call import FUNCTION, packed_arguments, run_here
 from computemesh.kernel.serialization.pickler import pack

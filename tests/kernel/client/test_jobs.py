@@ -10,7 +10,7 @@ import time
 import pytest
 
 import computemesh as face
-from computemesh.exceptions import TaskInterruptedError, InvalidRequirementError, JobNotFoundError
+from computemesh.exceptions import InvalidRequirementError, JobNotFoundError, TaskInterruptedError
 from computemesh.kernel.client import jobs
 from computemesh.kernel.client import jobs as kept_jobs
 from computemesh.kernel.client.connection import connect

@@ -9,7 +9,7 @@ import pytest
 from distributed import Client
 
 import computemesh as mesh
-from computemesh.exceptions import DriverUnreachable, NotConnectedError
+from computemesh.exceptions import DriverUnreachableError, NotConnectedError
 from computemesh.kernel.client import connection
 from computemesh.kernel.magics.extension import LazyMeshClient, unload_ipython_extension
 
@@ -48,7 +48,7 @@ def test_connect_says_how_to_log_in():
 
 
 def test_connect_to_nobody_says_which_address():
-    with pytest.raises(DriverUnreachable, match="tcp://127.0.0.1:1"):
+    with pytest.raises(DriverUnreachableError, match="tcp://127.0.0.1:1"):
         mesh.connect("tcp://127.0.0.1:1", timeout=0.5)
 
 

@@ -48,9 +48,9 @@ def test_options():
         ("nonsense", "nonsense"),
         ("--pool 'x", "quotation"),
         ("for x[0].y.z() in y", "for x"),
-        ("--ship 3x", "3x"),
+        ("--input 3x", "3x"),
         ("--return a.b", "a.b"),
-        ("--cap few", "few"),
+        ("--max-output-lines few", "few"),
         ("--where memory>3", "memory"),
     ],
 )
@@ -60,7 +60,9 @@ def test_a_bad_line_names_what_is_wrong(line, said):
 
 
 def test_more_options():
-    found = parse_line("--no-wait --keep --where 'ram > 32' --ship a b,c --return none --cap 5 --file x.csv data")
+    found = parse_line(
+        "--no-wait --keep --where 'ram > 32' --input a b,c --return none --max-output-lines 5 --file x.csv data"
+    )
     assert (found.no_wait, found.keep, found.where) == (True, True, "ram > 32")
     assert (found.ship, found.returns, found.cap) == (("a", "b", "c"), (), 5)
     assert found.files == ("x.csv", "data")
@@ -100,5 +102,5 @@ def test_help_reads_well():
     assert text.startswith("usage: %%mesh [for NAME in ITEMS] [options]")
     assert "%%mesh for seed in range(8)" in text
     assert max(map(len, text.splitlines())) <= 110
-    for option in ("--no-wait", "--keep", "--where", "--ship", "--return", "--file", "--show-all", "--pool"):
+    for option in ("--no-wait", "--keep", "--where", "--input", "--return", "--file", "--show-all", "--pool"):
         assert option in text

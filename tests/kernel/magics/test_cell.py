@@ -9,7 +9,7 @@ import pytest
 from distributed import KilledWorker, Status
 from distributed.scheduler import WorkerState
 
-from computemesh.exceptions import TaskInterruptedError, MultipleTasksFailedError, SerializationError, TaskDied
+from computemesh.exceptions import MultipleTasksFailedError, SerializationError, TaskDiedError, TaskInterruptedError
 from computemesh.kernel.magics.failures import raised_from
 from computemesh.testing import wait_for
 from tests.kernel.conftest import blocked_on
@@ -259,10 +259,10 @@ def test_a_variable_that_cannot_travel_is_named(notebook):
 
 def test_a_big_variable_is_refused_with_its_size_and_can_be_allowed(notebook):
     notebook.value("import numpy as np\nbig = np.ones(3_000_000)\ntext = 'x' * 3_000_000")
-    ran = notebook.cell("%%mesh --ship-limit 2MB\nbig.sum()")
+    ran = notebook.cell("%%mesh --max-input-size 2MB\nbig.sum()")
     assert isinstance(ran.error, SerializationError)
     assert "`big` is 24 MB" in ran.out
-    assert "`text` is 3 MB" in notebook.cell("%%mesh --ship-limit 2MB\nlen(text)").out
+    assert "`text` is 3 MB" in notebook.cell("%%mesh --max-input-size 2MB\nlen(text)").out
     assert notebook.value("%%mesh\nbig.sum()") == 3_000_000
 
 
@@ -326,7 +326,7 @@ def test_a_cell_that_ends_every_worker_says_how_many_and_where_to_look():
     about = {"pid": 1, "memory_limit": 1, "local_directory": "", "nanny": None, "server_id": ""}
     last = WorkerState(address="tcp://10.0.0.5:1", status=Status.running, name="desk", **about)
     error = raised_from([(0, KilledWorker("cell-1", last, 3))], 1, str, {}, None)
-    assert isinstance(error, TaskDied)
+    assert isinstance(error, TaskDiedError)
     assert "4 in a row. The last one was on node desk" in str(error)
     assert "`mesh task cell-1`" in str(error)
     killed = KilledWorker("cell-1", last, 0)

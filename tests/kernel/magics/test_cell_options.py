@@ -11,15 +11,15 @@ from computemesh.testing.waiting import DEFAULT_TIMEOUT
 def test_ship_sends_these_names_and_no_others(notebook):
     notebook.value("a, b = 1, 2\ncode = 'a + b'")
     assert isinstance(notebook.cell("%%mesh\neval(code)").error, NameError), "what only exec reads cannot be seen"
-    assert notebook.value("%%mesh --ship a b code\neval(code)") == 3
-    assert isinstance(notebook.cell("%%mesh --ship none\na").error, NameError)
-    ran = notebook.cell("%%mesh --ship a nothing\n1")
-    assert "--ship nothing: the notebook has no `nothing`" in ran.err
+    assert notebook.value("%%mesh --input a b code\neval(code)") == 3
+    assert isinstance(notebook.cell("%%mesh --input none\na").error, NameError)
+    ran = notebook.cell("%%mesh --input a nothing\n1")
+    assert "--input nothing: the notebook has no `nothing`" in ran.err
 
 
 def test_ship_takes_along_what_its_functions_use(notebook):
     notebook.value("k = 4\ndef f(x): return x * k")
-    assert notebook.value("%%mesh --ship f\nf(2)") == 8
+    assert notebook.value("%%mesh --input f\nf(2)") == 8
 
 
 def test_return_brings_back_these_names_and_no_others(notebook):

@@ -26,7 +26,7 @@ def test_options():
 def test_pools_nodes_names_and_commands():
     assert complete("%%mesh --pool ") == ["big", "gpu"]
     assert complete("%%mesh --pool g") == ["gpu"]
-    assert complete("%%mesh --ship d") == ["data"]
+    assert complete("%%mesh --input d") == ["data"]
     assert complete("%%mesh --where si") == ["site"]
     assert "'anna'" in complete("%%mesh --where name == ")
     assert complete("%mesh ca") == ["cancel"]

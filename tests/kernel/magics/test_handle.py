@@ -78,7 +78,7 @@ def test_mesh_is_the_last_job(notebook):
 
 
 def test_output_shows_all_that_a_run_printed(notebook):
-    ran = notebook.cell("%%mesh for i in range(3) --cap 2\nfor k in range(5): print('line', i, k)")
+    ran = notebook.cell("%%mesh for i in range(3) --max-output-lines 2\nfor k in range(5): print('line', i, k)")
     assert len([line for line in ran.out.splitlines() if "line" in line]) == 6
     assert ran.err.count("`_mesh.output(") == 3
     assert notebook.value("_mesh.output(1)").splitlines() == [f"line 1 {k}" for k in range(5)]
@@ -95,7 +95,7 @@ def test_show_all_and_the_configured_cap(notebook):
     text = "\nfor k in range(300): print(k)"
     assert len(notebook.cell("%%mesh for i in range(2)" + text).out.splitlines()) == 400
     assert len(notebook.cell("%%mesh for i in range(2) --show-all" + text).out.splitlines()) == 600
-    with dask.config.set({"computemesh.notebook.output-cap": 10}):
+    with dask.config.set({"computemesh.notebook.max-output-lines": 10}):
         assert len(notebook.cell("%%mesh for i in range(2)" + text).out.splitlines()) == 20
     ran = notebook.cell("%%mesh for i in range(2)\nfor k in range(100): print('x' * 10_000)")
     assert len(ran.out) < 200_000, "64 kB a run"

@@ -207,11 +207,11 @@ def test_packing_and_hashing_copy_nothing_and_sending_once(mesh):
 def test_too_big_is_refused_by_name_before_it_is_pickled():
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     with pytest.raises(
-        SerializationError, match=r"`big` is 2.* more than the 100.* that a cell may send.*--ship-limit"
+        SerializationError, match=r"`big` is 2.* more than the 100.* that a cell may send.*--max-input-size"
     ):
         pack_names({"big", "small"}, {"big": np.zeros(25_000_000), "small": 1}, 100_000_000)
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 100_000
-    with pytest.raises(SerializationError, match=r"`rows`.*--ship-limit"):
+    with pytest.raises(SerializationError, match=r"`rows`.*--max-input-size"):
         pack_names({"rows", "small"}, {"rows": [str(n) for n in range(50_000)], "small": 1}, 200_000)
 
 

@@ -72,9 +72,9 @@ def test_what_a_changed_policy_allows_is_lent_at_once(tmp_path: Path) -> None:
     lending = Lending(surface, clock, lambda _kind, _text: None, Networks)
     on_battery = replace(UNREADABLE, battery=50.0, charging=False)
     assert lending.decide(on_battery, "", cleared=True) is Harvest.IDLE
-    lending.file.write_text('battery = "51 %"\n')
+    lending.file.write_text('min-battery = "51 %"\n')
     assert lending.decide(on_battery, "", cleared=True) is Harvest.IDLE
-    lending.file.write_text('battery = "49 %"\n')
+    lending.file.write_text('min-battery = "49 %"\n')
     assert lending.decide(on_battery, "", cleared=True) is Harvest.LENDING
 
 
@@ -94,16 +94,16 @@ def test_a_pause_that_cannot_be_understood_is_none(tmp_path: Path, words: list[s
 
 def test_an_administrator_checks_a_file_before_it_counts(tmp_path: Path) -> None:
     file = tmp_path / "rules.toml"
-    file.write_text('[default]\nidle = "10 min"\n\n[ceiling]\nbattery = "70 %"\ncpu = "50 %"\n')
+    file.write_text('[default]\nidle-after = "10 min"\n\n[ceiling]\nmin-battery = "70 %"\ncpu = "50 %"\n')
     assert CliRunner().invoke(policy, ["check", str(file)]).output == (
         f"{file} is good, as an administrator's: 1 in [default], 2 in [ceiling].\n"
     )
-    file.write_text('[ceiling]\nbattery = "170 %"\n')
+    file.write_text('[ceiling]\nmin-battery = "170 %"\n')
     refused = CliRunner().invoke(policy, ["check", str(file)])
     assert f"{file}, line 2: battery = '170 %' cannot be used" in str(refused.exception)
 
 
-@pytest.mark.parametrize("words", [["leave"], ["policy", "set", "idle", "1 min"], ["policy", "show"]])
+@pytest.mark.parametrize("words", [["leave"], ["policy", "set", "idle-after", "1 min"], ["policy", "show"]])
 def test_who_sits_at_a_machine_that_the_system_lends_is_told_how_to_speak_with_its_agent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: list[str]
 ) -> None:

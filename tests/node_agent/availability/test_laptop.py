@@ -44,9 +44,9 @@ async def test_a_laptop_that_is_unplugged_and_hot_freezes_what_it_lent_and_says_
         power_supply__BAT0__type="Battery", power_supply__BAT0__capacity=40, power_supply__BAT0__status="Charging",
         thermal__thermal_zone0__temp=50_000,
     )  # fmt: skip
-    mesh.policy("n1", idle="0 s", evict="1 h")
+    mesh.policy("n1", idle_after="0 s", evict_after="1 h")
     under = [needed("unshare"), "--mount", "sh", "-c", WITH_SENSORS, "sh", str(sensors)]
-    agent = await mesh.join("n1", "--service", under=under)
+    agent = await mesh.join("n1", "--plain-logs", under=under)
     await mesh.worker_of(agent)
     write(
         sensors,

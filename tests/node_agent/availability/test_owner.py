@@ -101,8 +101,8 @@ def number_in(file: Path) -> int:
 async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
     mesh: Mesh, display: str, tmp_path: Path
 ) -> None:
-    mesh.policy("n1", idle="1 s", resume="1 h", evict="10 min")
-    agent = await mesh.join("n1", "--service", "--threads", "2", DISPLAY=display)
+    mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="10 min")
+    agent = await mesh.join("n1", "--plain-logs", "--threads", "2", DISPLAY=display)
     await mesh.worker_of(agent)
     task = mesh.submit(counts, str(tmp_path))
     await async_wait_for(lambda: number_in(tmp_path / "count") > 5, "the task counts")
@@ -117,7 +117,7 @@ async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
     await async_wait_for(lambda: len(mesh.driver.of(protocol.Beat)) > beats, "another heartbeat")
     assert number_in(tmp_path / "count") == frozen_at
 
-    mesh.policy("n1", idle="1 s", resume="1 s", evict="10 min")
+    mesh.policy("n1", idle_after="1 s", resume_after="1 s", evict_after="10 min")
     await async_wait_for(lambda: number_in(tmp_path / "count") > frozen_at, "the task to resume")
     (tmp_path / "gate").touch()
     assert await task > frozen_at
@@ -129,11 +129,11 @@ async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
 
 
 async def test_what_had_not_begun_runs_elsewhere_at_once_and_once(mesh: Mesh, display: str, tmp_path: Path) -> None:
-    mesh.policy("n1", idle="1 s", resume="1 h", evict="10 min")
+    mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="10 min")
     mesh.scheduler.WORKER_SATURATION = math.inf
     # On a busy machine, the worker may need more than the usual 0.1 s to return its queue.
     setup = "from computemesh.node_agent.worker import supervisor; supervisor.HOLD_SECONDS = 3600"
-    agent = await mesh.join("n1", "--service", "--threads", "1", setup=setup, DISPLAY=display)
+    agent = await mesh.join("n1", "--plain-logs", "--threads", "1", setup=setup, DISPLAY=display)
     await mesh.worker_of(agent)
     first = mesh.submit(waits, str(tmp_path))
     await async_wait_for((tmp_path / "starts").exists, "the first runs")
@@ -141,7 +141,7 @@ async def test_what_had_not_begun_runs_elsewhere_at_once_and_once(mesh: Mesh, di
     (home,) = mesh.scheduler.workers.values()
     await async_wait_for(lambda: len(home.processing) == 6, "all are sent there")
     await mesh.scheduler.extensions["stealing"].stop()
-    await mesh.join("n2", "--service", "--dedicated")
+    await mesh.join("n2", "--plain-logs", "--dedicated")
     await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "another node")
 
     await use_keyboard(display, until=lambda: all_frozen(agent))
@@ -155,13 +155,13 @@ async def test_what_had_not_begun_runs_elsewhere_at_once_and_once(mesh: Mesh, di
 async def test_an_owner_who_stays_has_the_machine_back_and_the_work_is_done_elsewhere(
     mesh: Mesh, display: str, tmp_path: Path
 ) -> None:
-    mesh.policy("n1", idle="1 s", resume="1 h", evict="1 s")
-    agent = await mesh.join("n1", "--service", "--threads", "1", DISPLAY=display)
+    mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="1 s")
+    agent = await mesh.join("n1", "--plain-logs", "--threads", "1", DISPLAY=display)
     await mesh.worker_of(agent)
     task = mesh.submit(waits, str(tmp_path))
     await async_wait_for((tmp_path / "starts").exists, "it runs")
     tree = agent.see()
-    await mesh.join("n2", "--service", "--dedicated")
+    await mesh.join("n2", "--plain-logs", "--dedicated")
     await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "another node")
 
     await use_keyboard(display, until=lambda: all_frozen(agent) or not tree[0].is_running())
@@ -178,8 +178,8 @@ async def test_an_owner_who_stays_has_the_machine_back_and_the_work_is_done_else
 
 
 async def test_the_owner_is_obeyed_while_the_driver_is_away(mesh: Mesh, display: str, tmp_path: Path) -> None:
-    mesh.policy("n1", idle="1 s", resume="1 h")
-    agent = await mesh.join("n1", "--service", DISPLAY=display)
+    mesh.policy("n1", idle_after="1 s", resume_after="1 h")
+    agent = await mesh.join("n1", "--plain-logs", DISPLAY=display)
     await mesh.worker_of(agent)
     task = mesh.submit(counts, str(tmp_path))
     await async_wait_for(lambda: number_in(tmp_path / "count") > 5, "the task counts")
@@ -212,11 +212,11 @@ def test_a_core_is_free_for_an_owner_who_is_there_if_there_are_two(cores: frozen
 async def test_a_core_stays_free_while_the_owner_is_present_for_each_worker_anew(mesh: Mesh, display: str) -> None:
     everywhere = frozenset(os.sched_getaffinity(0))
     assert len(everywhere) > 1, "this test needs two cores"
-    mesh.policy("n1", idle="1 s")
+    mesh.policy("n1", idle_after="1 s")
     press(display)
     # The owner must count as present however long two workers take to start.
     setup = "from computemesh.node_agent import agent; agent.PRESENT_SECONDS = 3600"
-    agent = await mesh.join("n1", "--service", "--threads", "2", setup=setup, DISPLAY=display)
+    agent = await mesh.join("n1", "--plain-logs", "--threads", "2", setup=setup, DISPLAY=display)
     process = await mesh.worker_of(agent)
     (worker,) = mesh.scheduler.workers
     held = {everywhere - {max(everywhere)}}
@@ -229,8 +229,8 @@ async def test_a_core_stays_free_while_the_owner_is_present_for_each_worker_anew
 
 
 async def test_a_worker_that_dies_while_its_owner_is_there_is_not_started_again(mesh: Mesh, display: str) -> None:
-    mesh.policy("n1", idle="1 s", resume="1 h", evict="1 h")
-    agent = await mesh.join("n1", "--service", DISPLAY=display)
+    mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="1 h")
+    agent = await mesh.join("n1", "--plain-logs", DISPLAY=display)
     await mesh.worker_of(agent)
     await use_keyboard(display, until=lambda: all_frozen(agent))
     # The first of its processes: below one that is frozen nobody would notice an end.
@@ -239,7 +239,7 @@ async def test_a_worker_that_dies_while_its_owner_is_there_is_not_started_again(
     before = len(mesh.driver.of(protocol.Beat))
     await async_wait_for(lambda: len(mesh.driver.of(protocol.Beat)) > before + 2 or below(agent), "some beats")
     assert harvest(mesh) is not Harvest.SUSPENDED or not below(agent)
-    mesh.policy("n1", idle="1 s", resume="1 s", evict="1 h")
+    mesh.policy("n1", idle_after="1 s", resume_after="1 s", evict_after="1 h")
     await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING and below(agent), "lent again, with a new worker")
 
 
@@ -261,8 +261,8 @@ async def said(home: Path, *words: str) -> str:
 
 
 async def test_a_pause_is_obeyed_at_once_kept_over_a_restart_and_ended_by_the_owner_alone(mesh: Mesh) -> None:
-    mesh.policy("n1", idle="0 s")
-    agent = await mesh.join("n1", "--service")
+    mesh.policy("n1", idle_after="0 s")
+    agent = await mesh.join("n1", "--plain-logs")
     await mesh.worker_of(agent)
     await mesh.driver.close()
     assert (await said(agent.home, "pause")).endswith("paused by its owner until `mesh resume`.")
@@ -272,7 +272,7 @@ async def test_a_pause_is_obeyed_at_once_kept_over_a_restart_and_ended_by_the_ow
     await agent.ends()
 
     mesh.driver.open()
-    again = await mesh.join("n1", "--service")
+    again = await mesh.join("n1", "--plain-logs")
     await async_wait_for(lambda: harvest(mesh) is Harvest.IDLE, "the driver knows")
     assert "paused" in mesh.driver.of(protocol.Beat)[-1].reason
     assert below(again) == []
@@ -290,8 +290,8 @@ async def test_a_pause_is_obeyed_at_once_kept_over_a_restart_and_ended_by_the_ow
 
 
 async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mesh: Mesh) -> None:
-    mesh.policy("n1", idle="0 s")
-    agent = await mesh.join("n1", "--service")
+    mesh.policy("n1", idle_after="0 s")
+    agent = await mesh.join("n1", "--plain-logs")
     await mesh.worker_of(agent)
     assert await said(agent.home, "policy", "set", "calendar", "never") == "calendar is never now."
     await async_wait_for(lambda: harvest(mesh) in (Harvest.EVICTING, Harvest.IDLE), "it is not lent")
@@ -308,7 +308,7 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     assert (code, "line 7" in text) == (1, True)
     agent.process.terminate()
     await agent.ends()
-    agent = await mesh.join("n1", "--service")
+    agent = await mesh.join("n1", "--plain-logs")
 
     async def uses_last_good_policy() -> bool:
         return "lends it never" in (await asyncio.to_thread(mesh_command, agent.home, "status"))[1]
@@ -316,25 +316,25 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     await async_wait_for(uses_last_good_policy, "the last good policy")
     assert below(agent) == [], "over a restart too"
 
-    mesh.policy("n1", idle="0 s")
+    mesh.policy("n1", idle_after="0 s")
     await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING, "lent again")
-    mesh.driver.tell(protocol.Rules(rules={"default": {"evict": "9 s"}, "ceiling": {"calendar": "never"}}))
+    mesh.driver.tell(protocol.Rules(rules={"default": {"evict-after": "9 s"}, "ceiling": {"calendar": "never"}}))
     await async_wait_for(lambda: harvest(mesh) is not Harvest.LENDING, "the ceiling counts")
     shown: dict[str, Any] = {
         line.split()[0]: line for line in (await said(agent.home, "policy", "show")).splitlines() if line.strip()
     }
     assert "never" in shown["calendar"]
     assert "ceiling" in shown["calendar"]
-    assert "default" in shown["evict"]
-    assert "owner" in shown["idle"]
+    assert "default" in shown["evict-after"]
+    assert "owner" in shown["idle-after"]
 
 
 async def test_a_smaller_share_counts_from_the_next_loan(mesh: Mesh) -> None:
-    mesh.policy("n1", idle="0 s")
-    agent = await mesh.join("n1", "--service", "--threads", "2", "--memory", "2GB")
+    mesh.policy("n1", idle_after="0 s")
+    agent = await mesh.join("n1", "--plain-logs", "--threads", "2", "--memory", "2GB")
     await mesh.worker_of(agent)
     total = psutil.virtual_memory().total
-    await said(agent.home, "policy", "set", "ram", f"{100e9 / total:.3f} %")
+    await said(agent.home, "policy", "set", "memory", f"{100e9 / total:.3f} %")
     await said(agent.home, "pause")
     await async_wait_for(lambda: not mesh.scheduler.workers, "the worker has gone")
     await said(agent.home, "resume")

@@ -40,7 +40,7 @@ def test_each_sleep_is_noticed_once():
 
 
 async def test_a_stopped_machine_is_back_at_once_when_it_goes_on(mesh: Mesh) -> None:
-    agent = await mesh.join("n1", "--service", "--dedicated")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.worker_of(agent)
     stopped = freeze([agent.process.pid])
     await async_wait_for(lambda: all(map(stands_still, stopped)), "all processes to stop")
@@ -59,7 +59,7 @@ async def test_how_long_a_task_ran_is_right_though_the_clock_is_set_meanwhile(
     mesh: Mesh, tmp_path: Path, executor: str
 ) -> None:
     clock = OffsetClock(tmp_path / "clock")
-    await mesh.join("n1", "--service", "--dedicated", **clock.environment)
+    await mesh.join("n1", "--plain-logs", "--dedicated", **clock.environment)
     await async_wait_for(lambda: mesh.scheduler.workers, "a worker")
     task = mesh.submit(takes, str(tmp_path), executor=executor)
     await async_wait_for((tmp_path / "runs").exists, "it runs")

@@ -15,7 +15,7 @@ import pytest
 from distributed import Worker
 
 import computemesh.runtime.output
-from computemesh.exceptions import TaskInterruptedError, TaskDied
+from computemesh.exceptions import TaskDiedError, TaskInterruptedError
 from computemesh.node_agent.executors.process.channel import (
     CapsuleEnd,
     Kind,
@@ -88,7 +88,7 @@ async def test_it_runs_a_task_as_any_capsule_does(travelling: Travelling) -> Non
     assert [message["place"][1] for message in events] == sorted({message["place"][1] for message in events})
     large, died = travelling.moving(lambda: np.ones(3_000_000)), travelling.moving(lambda: os._exit(3))
     assert float((await large).sum()) == 3_000_000
-    with pytest.raises(TaskDied, match=r"ended with exit code 3"):
+    with pytest.raises(TaskDiedError, match=r"ended with exit code 3"):
         await died
     await async_wait_for(lambda: not list(travelling.carrier.folder.iterdir()), "nothing is left of them")
     assert not travelling.capsules.running

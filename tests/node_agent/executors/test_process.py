@@ -24,7 +24,7 @@ import pytest
 from distributed import CancelledError, Client, Reschedule, get_client, get_worker, worker_client
 
 import computemesh.runtime.output
-from computemesh.exceptions import TaskInterruptedError, RequestRejectedError, TaskDied
+from computemesh.exceptions import RequestRejectedError, TaskDiedError, TaskInterruptedError
 from computemesh.node_agent.executors.process.channel import Kind, read_frame
 from computemesh.node_agent.executors.process.pool import Spares
 from computemesh.protocol.control import CAPSULE_SIGNAL
@@ -97,7 +97,7 @@ async def test_a_zygote_that_is_killed_is_replaced(own_cluster: Cluster) -> None
     future = own_cluster.submit(time.sleep, 600)
     capsule = await own_cluster.running(future.key)
     zygote.kill()
-    with pytest.raises(TaskDied, match="SIGKILL"):
+    with pytest.raises(TaskDiedError, match="SIGKILL"):
         await future
     await async_wait_for(lambda: not psutil.pid_exists(capsule))
     assert await own_cluster.submit(increment, 1) == 2
@@ -147,7 +147,7 @@ async def test_error_that_cannot_be_read_back_does_no_harm(cluster: Cluster) -> 
 
 
 async def test_result_that_cannot_be_sent_names_its_type(cluster: Cluster) -> None:
-    with pytest.raises(TaskDied, match=r"n1 returned a _thread\.lock, which cannot be sent back"):
+    with pytest.raises(TaskDiedError, match=r"n1 returned a _thread\.lock, which cannot be sent back"):
         await cluster.submit(threading.Lock)
 
 
@@ -156,7 +156,7 @@ async def test_result_that_cannot_be_read_back_is_an_error(cluster: Cluster) -> 
         def __reduce__(self) -> tuple[object, ...]:
             return int, ("no number",)
 
-    with pytest.raises(TaskDied, match="cannot be read back: ValueError"):
+    with pytest.raises(TaskDiedError, match="cannot be read back: ValueError"):
         await cluster.submit(Sour)
 
 
@@ -173,7 +173,7 @@ async def test_result_that_cannot_be_read_back_is_an_error(cluster: Cluster) -> 
     ids=["kill", "segv", "bad-pointer", "abort", "os-exit", "sys-exit"],
 )
 async def test_death_of_the_process_is_named(cluster: Cluster, end: object, words: str) -> None:
-    with pytest.raises(TaskDied, match=words):
+    with pytest.raises(TaskDiedError, match=words):
         await cluster.submit(end)
     assert await cluster.submit(increment, 1) == 2
     assert cluster.worker.status.name == "running"
@@ -186,7 +186,7 @@ async def test_death_is_seen_though_a_grandchild_holds_the_channel(cluster: Clus
             time.sleep(600)
         os.kill(os.getpid(), signal.SIGKILL)
 
-    with pytest.raises(TaskDied, match="SIGKILL"):
+    with pytest.raises(TaskDiedError, match="SIGKILL"):
         await cluster.submit(fork_and_die)
 
 
@@ -276,7 +276,9 @@ async def test_task_that_ignores_the_interrupt_is_ended_and_says_what_is_lost(cl
     future = cluster.submit(stubborn)
     await async_wait_for(started.exists)
     send(cluster, future.key, "interrupt")
-    with pytest.raises(TaskInterruptedError, match=r"did not stop within 0\.3 s and was ended: what it had bound is lost"):
+    with pytest.raises(
+        TaskInterruptedError, match=r"did not stop within 0\.3 s and was ended: what it had bound is lost"
+    ):
         await future
 
 

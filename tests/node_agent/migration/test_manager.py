@@ -77,7 +77,7 @@ def tasks_of(node: Node) -> Path:
 
 @pytest.fixture(autouse=True)
 def along() -> Iterator[None]:
-    with dask.config.set({"computemesh.agent.follow": False}):
+    with dask.config.set({"computemesh.agent.post-copy": False}):
         yield
 
 

@@ -42,7 +42,7 @@ def capsules(agent: Joined) -> list[psutil.Process]:
 
 async def test_a_task_that_may_travel_is_frozen_for_the_owner_and_gone_with_the_agent(mesh: Mesh) -> None:
     mesh.scheduler.stream_handlers[CAPSULE_AT] = lambda **_about: None
-    agent = await mesh.join("n1", "--service", "--dedicated", "--threads", "1")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "1")
     await mesh.worker_of(agent)
     await async_wait_for(lambda: any(beat.carrier for beat in mesh.driver.of(protocol.Beat)), "an address for capsules")
     module = mesh.folder / "uploaded_for_all.py"

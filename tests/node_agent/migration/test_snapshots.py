@@ -170,7 +170,7 @@ async def test_a_task_whose_image_finds_no_room_goes_on(nodes: tuple[Node, Node]
     here, there = nodes
     capsule = await here.runs(changes, 20)
     ticket = next(TICKETS)
-    with dask.config.set({"computemesh.checkpoints.images": "10 MB"}):
+    with dask.config.set({"computemesh.checkpoints.snapshot-quota": "10 MB"}):
         here.carrier.hear(protocol.Save(ticket=ticket, name=capsule.name, to=""))
         assert "there is no room" in (await says(here, ticket, "saved", "failed")).text
     assert (await here.result(capsule))[1]

@@ -55,7 +55,7 @@ async def test_the_table_in_the_docs_is_what_happens(nodes: tuple[Node, Node]) -
     moving = list(MOVING)
     if importlib.util.find_spec("torch") is None:  # too large to be installed for one line
         moving = [words for words in moving if "PyTorch" not in words]
-    with dask.config.set({"computemesh.agent.follow": False}):
+    with dask.config.set({"computemesh.agent.post-copy": False}):
         found = dict.fromkeys(moving, await becomes(*nodes, moving))
     with pipes.wide():
         assert await becomes(*nodes, moving, follows=True) == found[moving[0]], "also before their memory is there"

@@ -104,7 +104,7 @@ async def moves(home: Path) -> dict[str, Any]:
     here, there = [await Node(home, authority, name).open(SHARED) for name in ("here", "there")]
     capsule = await begins(here, works, str(home))
     # With its memory along: that is long enough to be cut off.
-    dask.config.set({"computemesh.agent.follow": False})
+    dask.config.set({"computemesh.agent.post-copy": False})
     here.carrier.freeze()
     await async_wait_for(lambda: state_of(here.process_of(capsule.name)) == "T", "a frozen capsule")
     here.carrier.thaw()

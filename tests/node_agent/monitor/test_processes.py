@@ -57,8 +57,8 @@ def stopped(process: int) -> bool:
 async def test_a_tasks_processes_are_shown_while_somebody_looks_and_stand_still_when_somebody_says_so(
     mesh: Mesh, tmp_path: Path
 ) -> None:
-    mesh.policy("n1", idle="0 s", evict="0.2 s")
-    agent = await mesh.join("n1", "--service", "--dedicated", "--threads", "2")
+    mesh.policy("n1", idle_after="0 s", evict_after="0.2 s")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "2")
     await mesh.worker_of(agent)
     task = mesh.submit(counts_up, str(tmp_path / "count"))
     await async_wait_for((tmp_path / "count").exists, "it counts")

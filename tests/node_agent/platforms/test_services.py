@@ -53,7 +53,7 @@ def parsed(unit: str) -> configparser.ConfigParser:
 def test_a_systemd_unit_starts_this_home_and_is_delegated_its_group():
     unit = parsed(systemd_unit(Service("/opt/venv/bin/python", Path("/home/ada/50% $mine"), system=True, user="ada")))
     assert shlex.split(unit["Service"]["ExecStart"]) == [
-        "/opt/venv/bin/python", "-m", "computemesh", "join", "--service", "--home", "/home/ada/50%% $$mine"
+        "/opt/venv/bin/python", "-m", "computemesh", "join", "--plain-logs", "--home", "/home/ada/50%% $$mine"
     ]  # fmt: skip
     assert unit["Service"]["Delegate"] == "yes"
     assert unit["Service"]["User"] == "ada"
@@ -101,7 +101,7 @@ def test_a_system_that_refuses_is_left_as_it_was(platform, word, tmp_path):
 
 def test_a_machine_that_has_not_joined_is_told_how(tmp_path):
     service = Service("python", tmp_path)
-    with pytest.raises(NotConnectedError, match="--background` joins and installs the service"):
+    with pytest.raises(NotConnectedError, match="--install-service` joins and installs the service"):
         install(service, manager_of(service, "linux", tmp_path), System())
 
 

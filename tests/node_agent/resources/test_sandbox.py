@@ -48,9 +48,9 @@ async def join(mesh: Mesh, layer: Layer, *options: str, **environment: str) -> t
     shared.mkdir()
     shared.chmod(0o777)
     (shared / "data").write_text("some data")
-    mesh.policy("n1", idle="0 s")
+    mesh.policy("n1", idle_after="0 s")
     agent = await mesh.join(
-        "n1", "--service", "--dedicated", "--threads", "2", *options,
+        "n1", "--plain-logs", "--dedicated", "--threads", "2", *options,
         **{
             "HOME": str(owners),
             "OWNERS_TOKEN": SECRET,
@@ -68,7 +68,7 @@ Confined = tuple[Mesh, Layer, Joined, Path]
 async def confined(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Confined]:
     """One agent per sandbox layer and its owner's home, shared by the tests that leave the worker running."""
     async with running_mesh(tmp_path_factory.mktemp("confined")) as mesh:
-        agent, owners = await join(mesh, request.param, DASK_COMPUTEMESH__AGENT__GUESTS__DISK="40 MB")
+        agent, owners = await join(mesh, request.param, DASK_COMPUTEMESH__AGENT__TASK_LIMITS__DISK="40 MB")
         yield mesh, request.param, agent, owners
 
 
@@ -206,7 +206,7 @@ async def test_nothing_is_left_on_the_disk(mesh: Mesh) -> None:
 
 @pytest.mark.parametrize("layer", [Layer.BUBBLEWRAP])
 async def test_a_fork_bomb_ends_at_its_limit(mesh: Mesh, layer: Layer) -> None:
-    agent, _ = await join(mesh, layer, DASK_COMPUTEMESH__AGENT__GUESTS__PROCESSES="150")
+    agent, _ = await join(mesh, layer, DASK_COMPUTEMESH__AGENT__TASK_LIMITS__PROCESSES="150")
     await mesh.worker_of(agent)
     count = await mesh.submit(hostile.forks, 1000)
     assert 10 < count < 150
@@ -222,7 +222,7 @@ async def test_one_file_is_no_larger_than_all_may_have(confined: Confined) -> No
 
 
 async def test_the_task_that_fills_the_disk_is_ended(mesh: Mesh) -> None:
-    agent, _ = await join(mesh, Layer.BUBBLEWRAP, DASK_COMPUTEMESH__AGENT__GUESTS__DISK="100 MB")
+    agent, _ = await join(mesh, Layer.BUBBLEWRAP, DASK_COMPUTEMESH__AGENT__TASK_LIMITS__DISK="100 MB")
     worker = await mesh.worker_of(agent)
     with pytest.raises(Exception, match="its process was|ended|died|killed"):
         await mesh.submit(hostile.fills_slowly, 40, retries=0)
@@ -237,7 +237,7 @@ async def test_the_task_that_fills_the_disk_is_ended(mesh: Mesh) -> None:
 
 
 async def test_a_certain_sandbox_that_is_not_there_is_no_lesser_one(mesh: Mesh) -> None:
-    agent = await mesh.join("n1", "--service", PATH="/nowhere", DASK_COMPUTEMESH__AGENT__SANDBOX="bubblewrap")
+    agent = await mesh.join("n1", "--plain-logs", PATH="/nowhere", DASK_COMPUTEMESH__AGENT__SANDBOX="bubblewrap")
     code, errors = await agent.ends()
     assert code != 0
     assert "asks for bubblewrap, and this machine cannot: bubblewrap is not installed" in errors
@@ -336,7 +336,7 @@ def test_mesh_homes_are_hidden(exposed_by: str, tmp_path: Path, monkeypatch: pyt
         monkeypatch.setattr(house, "OWN_SYSTEM", [*house.OWN_SYSTEM, str(tree)])
     elif exposed_by == "python":
         monkeypatch.setenv("PYTHONPATH", str(tree))
-    with dask.config.set({"computemesh.agent.guests.read": [str(tree)] if exposed_by == "configuration" else []}):
+    with dask.config.set({"computemesh.agent.task-limits.read": [str(tree)] if exposed_by == "configuration" else []}):
         sandbox = choose(tree / "homes/n1", 1 << 30)
     assert sandbox.layer is available_sandboxes()[0]
     for readable in (sandbox.confinement.readable, [bind.source for bind in house.binds_of(sandbox)]):
@@ -346,7 +346,7 @@ def test_mesh_homes_are_hidden(exposed_by: str, tmp_path: Path, monkeypatch: pyt
 @pytest.mark.parametrize("folder", ["/", ".", "home", "home/node"])
 def test_writable_home_is_rejected(folder: str, tmp_path: Path) -> None:
     with (
-        dask.config.set({"computemesh.agent.guests.write": [str(tmp_path / folder)]}),
+        dask.config.set({"computemesh.agent.task-limits.write": [str(tmp_path / folder)]}),
         pytest.raises(ConfigurationError, match="could change the mesh's keys"),
     ):
         choose(tmp_path / "home", 1 << 30, lambda _made: "", FULL)

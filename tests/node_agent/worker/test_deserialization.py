@@ -24,7 +24,7 @@ def waits(folder: str) -> str:
 
 @pytest.mark.parametrize("executor", ["capsule", "default"])
 async def test_a_function_of_a_package_that_a_node_lacks_fails_alone(mesh: Mesh, tmp_path: Path, executor: str) -> None:
-    agent = await mesh.join("n1", "--service", "--dedicated", "--threads", "2")
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "2")
     await mesh.worker_of(agent)
     others = mesh.submit(waits, str(tmp_path), executor=executor)
     await async_wait_for((tmp_path / "started").exists, "somebody else's task runs")

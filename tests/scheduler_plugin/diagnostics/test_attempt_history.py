@@ -230,7 +230,7 @@ async def test_a_unique_beginning_names_a_task_and_others_get_one_clear_answer()
 
 
 async def test_the_record_has_a_bound():
-    async with mesh("desk", nodes=(node("desk"),), computemesh__placement__remembered=8) as m:
+    async with mesh("desk", nodes=(node("desk"),), computemesh__placement__history_size=8) as m:
         with dask.annotate(mesh={"cpu": 1}):
             await m.client.gather(m.client.map(int, range(30)))
         assert len(m.plugin.executions.keys()) == 8

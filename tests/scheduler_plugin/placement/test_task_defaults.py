@@ -50,7 +50,7 @@ async def begun(m: Mesh) -> Capsules:
 async def test_plain_dask_runs_in_capsules_and_what_is_dasks_own_does_not():
     pandas = pytest.importorskip("pandas")
     frames = pytest.importorskip("dask.dataframe")
-    with dask.config.set({"computemesh.placement.every-task": {"executor": "capsule"}}):
+    with dask.config.set({"computemesh.placement.task-defaults": {"executor": "capsule"}}):
         async with mesh("a") as m:
             capsules = await begun(m)
             places = [dask.delayed(where)(), dask.delayed(where)(dask.delayed(where)())]
@@ -67,7 +67,7 @@ async def test_plain_dask_runs_in_capsules_and_what_is_dasks_own_does_not():
 
 
 async def test_nonsense_is_named_with_its_option():
-    nonsense = dask.config.set({"computemesh.placement.every-task": {"gpus": 1}})
+    nonsense = dask.config.set({"computemesh.placement.task-defaults": {"gpus": 1}})
     with nonsense, pytest.raises(ConfigurationError, match=r"placement\.every-task: Unknown requirement 'gpus'"):
         async with mesh("a"):
             pass

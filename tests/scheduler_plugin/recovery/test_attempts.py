@@ -179,7 +179,7 @@ async def test_a_straggler_of_ours_gets_a_shadow_on_an_idle_machine(ours):
     if ours:
         brief.__mesh__ = {}
     try:
-        async with mesh("a", nodes=(node("a"), node("b")), computemesh__speculation__least="200 ms") as m:
+        async with mesh("a", nodes=(node("a"), node("b")), computemesh__speculation__min_runtime="200 ms") as m:
             await m.client.gather(m.client.map(brief, [""] * 3, pure=False, key="brief"))
             late = m.client.submit(brief, "late", pure=False, key=("brief", "late"))
             await async_wait_for(lambda: RUNS["a"] == 4)

@@ -86,9 +86,11 @@ async def test_a_function_that_raises_ends_the_task_with_one_clear_error():
 
 
 async def test_results_that_are_too_large_to_copy_say_so_and_equal_ones_need_no_copy():
-    async with mesh("a", "b", nodes=(node("a"), node("b")), computemesh__results__compared="10 B") as m:
+    async with mesh("a", "b", nodes=(node("a"), node("b")), computemesh__quorum__max_compare_size="10 B") as m:
         await quorate(m)
-        with pytest.raises(QuorumError, match=r"at most 10 B are copied for that \(computemesh.results.compared\)"):
+        with pytest.raises(
+            QuorumError, match=r"at most 10 B are copied for that \(computemesh.quorum.max-compare-size\)"
+        ):
             await (await submitted(m, measured, quorum=2, agree=close))
         assert await (await submitted(m, pow, 2, 9, quorum=2, agree=broken)) == 512
 

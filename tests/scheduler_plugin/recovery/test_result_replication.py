@@ -17,7 +17,7 @@ from tests.scheduler_plugin.real_mesh import Mesh, mesh, node
 RUNS: Counter[Any] = Counter()
 """How often each task ran."""
 NODES = tuple(map(node, "abc"))
-PROMPT: dict[str, Any] = {"computemesh__results__copies": 2, "computemesh__results__worth": "30 ms"}
+PROMPT: dict[str, Any] = {"computemesh__results__replicas": 2, "computemesh__results__min_runtime": "30 ms"}
 
 
 @pytest.fixture(autouse=True)

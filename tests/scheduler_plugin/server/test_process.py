@@ -106,7 +106,7 @@ async def start_child(tmp_path, who, stderr):
         return await asyncio.create_subprocess_exec(
             sys.executable, "-m", "computemesh.scheduler_plugin.server", "--link-fd", str(link.fileno()),
             "--listen", "tls://127.0.0.1:0", "--identity", str(who[Role.SCHEDULER].directory),
-            pass_fds=[link.fileno()], stderr=stderr, env={**os.environ, "DASK_COMPUTEMESH__DRIVER__ALONE": "500 ms"},
+            pass_fds=[link.fileno()], stderr=stderr, env={**os.environ, "DASK_COMPUTEMESH__DRIVER__SCHEDULER_ORPHAN_TIMEOUT": "500 ms"},
         )  # fmt: skip
 
 

@@ -108,7 +108,7 @@ async def test_why_reads_a_tuple_key_as_a_person_types_it():
 
 
 async def test_remembered_placements_are_bounded():
-    async with mesh("a", nodes=(node("a"),), computemesh__placement__remembered=10) as m:
+    async with mesh("a", nodes=(node("a"),), computemesh__placement__history_size=10) as m:
         await m.client.gather(m.client.map(plain, range(50)))
         assert 5 <= len(m.plugin.placements) <= 10
 
