@@ -17,7 +17,7 @@ from computemesh.utils.cli_options import with_json
 if TYPE_CHECKING:
     from computemesh.chaos.workloads import Workload
 
-T = TypeVar("Word")
+T = TypeVar("T")
 
 
 @click.group()

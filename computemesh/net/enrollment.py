@@ -18,7 +18,7 @@ from computemesh.exceptions import AuthenticationError, ConfigurationError, Driv
 from computemesh.net.api_client import DEFAULT_PORT, parse_address
 from computemesh.net.discovery import SERVICE_TYPE, Announcement, matching_addresses
 
-T = TypeVar("Answer")
+T = TypeVar("T")
 MDNS_TIMEOUT = 5.0
 """How long announcements are listened for; one that is there is heard within a tenth of a second."""
 MDNS_GRACE_PERIOD = 0.3

@@ -217,7 +217,7 @@ class _PollingClient(DriverClient):
     """Connects from the driver's host, and reuses one connection for reads: the TLS handshake dominates their cost."""
 
     def __init__(self, identity: Identity, group: ProcessGroup) -> None:
-        super().__init__(identity, timeout=30, search=False)
+        super().__init__(identity, timeout=30, rediscover=False)
         self._group = group
         self._lock = threading.RLock()
         self._connection: http.client.HTTPSConnection | None = None

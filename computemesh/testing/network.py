@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from computemesh.testing.relay import FrameRelay, LinkConditions, create_tap
 
-T = TypeVar("Answer")
+T = TypeVar("T")
 CLONE_NEWNET, CLONE_NEWNS = 0x40000000, 0x00020000
 MS_REC, MS_PRIVATE = 0x4000, 0x40000
 PROGRAMS = ("ip", "nsenter")
