@@ -44,7 +44,7 @@ def test_how_an_execution_ended_in_words(about, words):
 
 def test_what_nobody_measured_is_a_dash():
     row = dict(zip(COLUMNS, cells_of(WON), strict=True))
-    assert (row["CPU"], row["peak memory"], row["time_lost"], row["ran"]) == ("-", "-", "-", "12.0 s")
+    assert (row["CPU"], row["peak memory"], row["lost"], row["ran"]) == ("-", "-", "-", "12.0 s")
 
 
 def test_the_notebook_shows_a_table_with_the_time_lost():

@@ -333,7 +333,7 @@ async def test_what_cannot_move_goes_on_elsewhere_once_it_has_saved_where_it_is(
         assert (await drain)["running"] == 0
         assert next(item for name, item in BEGAN if name != first) > 0, "it did not begin anew"
         ended = found.plugin.records.task(future.key)["attempts"][0]
-        assert (ended["node"], ended["end"], ended["why"]) == (first, "lost", f"{first} is being drained")
+        assert (ended["node"], ended["outcome"], ended["reason"]) == (first, "lost", f"{first} is being drained")
         gates[1].set()
 
 

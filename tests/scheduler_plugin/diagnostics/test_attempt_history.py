@@ -202,7 +202,7 @@ async def test_time_lost_is_what_has_to_be_run_again_less_what_a_checkpoint_kept
         address = m.workers["laptop"].address
         await m.scheduler.remove_worker(address, stimulus_id="test")
         [loss] = m.plugin.losses.of("work-1")
-        assert loss.seconds == loss.ran > 0
+        assert loss.seconds == loss.runtime > 0
         saved = time.time()
         assert m.plugin.checkpoints.resumed("work-1", m.workers["desk"].address, saved, 0.001) == 0.001
         gate.set()
