@@ -1,4 +1,4 @@
-"""A driver with many simulated nodes, for the dashboard's benchmark."""
+"""Start a driver with many simulated nodes for the dashboard benchmark."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from computemesh.testing import DRIVER, MeshHarness, wait_for
 
 
 @contextlib.contextmanager
-def crowd(nodes: int) -> Iterator[tuple[Path, int]]:
-    """Give the home and the process of a driver that knows so many nodes."""
+def simulated_driver(nodes: int) -> Iterator[tuple[Path, int]]:
+    """Run a driver with `nodes` simulated nodes. Yield its home directory and process ID."""
     with MeshHarness() as cluster:
         arguments = (cluster.home, cluster.port, cluster.scheduler_port, nodes)
         process = cluster.start(DRIVER, "benchmarks._simulated_driver", *map(str, arguments))

@@ -1,6 +1,6 @@
-"""A real driver that believes in many nodes: agents and work are made up, and every half second a tenth has news.
+"""A real driver with simulated agents and jobs. A tenth of the nodes change every half second.
 
-``python -m benchmarks._simulated_driver HOME PORT SCHEDULER_PORT NODES`` serves until it is ended.
+Usage: ``python -m benchmarks._simulated_driver HOME PORT SCHEDULER_PORT NODES``
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from benchmarks._simulated_jobs import Work, note_savings
+from benchmarks._simulated_jobs import SimulatedJobs, record_usage
 from computemesh.driver.app import ListenConfig, serve
 from computemesh.driver.core import Driver
 from computemesh.driver.nodes.processes import ProcessService
@@ -23,25 +23,25 @@ from computemesh.models.node import GpuFacts, GpuSample, Harvest, Health, NodeFa
 from computemesh.protocol.control import Beat, Message, WatchProcesses
 
 GB = 10**9
-LOOK_SECONDS = 0.5
-"""Between two messages to a screen."""
-SHARE = 10
-"""One in so many nodes has news each time."""
+UPDATE_INTERVAL = 0.5
+"""Seconds between rounds of heartbeats. Equal to the interval of the dashboard feed."""
+ROUNDS_PER_CHANGE = 10
+"""Each node changes once in this many rounds."""
 OFFICES = ("berlin", "lisbon", "london", "oslo", "warsaw")
 FLOORS = 8
 STATES = (
-    (Harvest.LENDING, "Lent: nobody has used it for 24 minutes"),
-    (Harvest.LENDING, "Lent: it is dedicated to the mesh"),
-    (Harvest.LENDING, "Lent: its owner lends it at night, until 07:00"),
-    (Harvest.OWNER, "Not lent: its owner typed 4 s ago"),
-    (Harvest.IDLE, "Not lent yet: nobody has used it for 3 of 10 minutes"),
+    (Harvest.LENDING, "Available: idle for 24 minutes"),
+    (Harvest.LENDING, "Available: dedicated node"),
+    (Harvest.LENDING, "Available: scheduled until 07:00"),
+    (Harvest.OWNER, "Unavailable: keyboard input 4 s ago"),
+    (Harvest.IDLE, "Unavailable: idle for 3 of 10 minutes"),
 )
-PAST = 120
-"""Samples of the last hour that each node begins with."""
+HISTORY_SAMPLES = 120
+"""Number of samples in each node's initial hour of history."""
 
 
-def facts_of(number: int) -> NodeFacts:
-    """Return what a made-up node is."""
+def make_node_info(number: int) -> NodeFacts:
+    """Return the inventory of simulated node `number`."""
     gpus = (GpuFacts("RTX A4000", 16 * GB),) if number % 10 == 0 else ()
     office, floor = OFFICES[number % len(OFFICES)], number // len(OFFICES) % FLOORS + 1
     return NodeFacts(
@@ -51,83 +51,86 @@ def facts_of(number: int) -> NodeFacts:
     )  # fmt: skip
 
 
-def sample_of(facts: NodeFacts, moment: float, number: int, random: Random) -> Sample:
-    """Return how a made-up node is, or was."""
+def make_sample(facts: NodeFacts, timestamp: float, number: int, random: Random) -> Sample:
+    """Return a random resource sample."""
     cpu = random.uniform(0, 100)
     return Sample(
-        time=moment, cpu=cpu, cpu_ours=cpu * 0.8, ram_free=random.randrange(GB, 8 * GB), number=number,
+        time=timestamp, cpu=cpu, cpu_ours=cpu * 0.8, ram_free=random.randrange(GB, 8 * GB), number=number,
         gpus=tuple(GpuSample(GB, random.uniform(0, 100)) for _ in facts.gpus),
     )  # fmt: skip
 
 
-def join(driver: Driver, names: list[NodeFacts], random: Random) -> None:
-    """Have these nodes in the driver's books, alive."""
-    for facts in names:
+def register_nodes(driver: Driver, nodes: list[NodeFacts], random: Random) -> None:
+    """Register the nodes with the driver as connected and alive."""
+    for facts in nodes:
         driver.books.nodes[facts.name] = EnrolledNode(facts.name, time.time(), facts=facts)
         driver.registry.mark_connected(facts.name, 1, time.monotonic())
         live = driver.registry.runtime(facts.name)
         live.health = Health.ALIVE
-        live.history.extend(sample_of(facts, time.time() - 30 * (PAST - past), 0, random) for past in range(PAST))
-        tell(driver, facts, 1, random)
+        live.history.extend(
+            make_sample(facts, time.time() - 30 * (HISTORY_SAMPLES - index), 0, random)
+            for index in range(HISTORY_SAMPLES)
+        )
+        send_heartbeat(driver, facts, 1, random)
 
 
-def tell(driver: Driver, facts: NodeFacts, sequence: int, random: Random) -> None:
-    """Have one node's agent say that much is other than before."""
+def send_heartbeat(driver: Driver, facts: NodeFacts, sequence: int, random: Random) -> None:
+    """Deliver a heartbeat with a random state and load."""
     state, reason = random.choice(STATES)
-    sample = sample_of(facts, time.time(), sequence, random)
-    beat = Beat(sequence=sequence, samples=(sample,), harvest=state, reason=reason, worker="tls://127.0.0.1:1")
-    driver.agent_beat(facts.name, beat)
+    sample = make_sample(facts, time.time(), sequence, random)
+    heartbeat = Beat(sequence=sequence, samples=(sample,), harvest=state, reason=reason, worker="tls://127.0.0.1:1")
+    driver.agent_beat(facts.name, heartbeat)
 
 
-def hear_of(work: Work) -> None:
-    """Have drivers of this process hear of made-up work; what nothing is made up for, their scheduler answers."""
-    stock = SchedulerChild.ask
+def patch_scheduler_queries(jobs: SimulatedJobs) -> None:
+    """Answer the driver's scheduler queries from `jobs`. Other queries still reach the real scheduler."""
+    original = SchedulerChild.ask
 
     async def ask(
-        self: SchedulerChild, what: str, argument: str = "", timeout: float = 10.0, seconds: float = 0, **about: str
+        self: SchedulerChild, query: str, argument: str = "", timeout: float = 10.0, seconds: float = 0, **kwargs: str
     ) -> dict[str, Any]:
-        said = work.answer(what, argument, about.get("node", ""))
-        return await stock(self, what, argument, timeout, seconds, **about) if said is None else said
+        response = jobs.respond(query, argument, kwargs.get("node", ""))
+        return await original(self, query, argument, timeout, seconds, **kwargs) if response is None else response
 
     SchedulerChild.ask = ask  # type: ignore[method-assign]
 
 
-def processes_of(driver: Driver, work: Work) -> ProcessService:
-    """Return what agents tell of their processes, as the made-up work has it."""
+def make_process_monitor(driver: Driver, jobs: SimulatedJobs) -> ProcessService:
+    """Return a process monitor that reports the processes of the simulated tasks."""
 
-    def tell(node: str, message: Message) -> bool:
+    def send(node: str, message: Message) -> bool:
         if isinstance(message, WatchProcesses):
-            asyncio.get_running_loop().call_soon(driver.processes.handle_message, node, work.processes(node))
+            asyncio.get_running_loop().call_soon(driver.processes.handle_message, node, jobs.processes(node))
         return True
 
-    return ProcessService(tell)
+    return ProcessService(send)
 
 
-async def live(driver: Driver, names: list[NodeFacts], random: Random) -> None:
-    """Let the nodes live."""
-    turn = 0
+async def simulate_nodes(driver: Driver, nodes: list[NodeFacts], random: Random) -> None:
+    """Keep all nodes alive, and change some of them in each round."""
+    round_number = 0
     while True:
-        await asyncio.sleep(LOOK_SECONDS)
-        turn += 1
-        for number, facts in enumerate(names):
-            if number % SHARE == turn % SHARE:
-                tell(driver, facts, turn + 1, random)
+        await asyncio.sleep(UPDATE_INTERVAL)
+        round_number += 1
+        for number, facts in enumerate(nodes):
+            if number % ROUNDS_PER_CHANGE == round_number % ROUNDS_PER_CHANGE:
+                send_heartbeat(driver, facts, round_number + 1, random)
             driver.registry.runtime(facts.name).last_heartbeat = time.monotonic()
 
 
 async def main(home: Path, port: int, scheduler_port: int, count: int) -> None:
     """Serve until SIGTERM."""
-    stop, random, names = asyncio.Event(), Random(1), [facts_of(number) for number in range(count)]
+    stop, random, nodes = asyncio.Event(), Random(1), [make_node_info(number) for number in range(count)]
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-    lives: list[asyncio.Task[None]] = []
-    work = Work(names, random)
-    hear_of(work)
+    tasks: list[asyncio.Task[None]] = []
+    jobs = SimulatedJobs(nodes, random)
+    patch_scheduler_queries(jobs)
 
     def ready(driver: Driver) -> None:
-        join(driver, names, random)
-        note_savings(driver, names, random)
-        driver.processes = processes_of(driver, work)
-        lives.append(asyncio.create_task(live(driver, names, random)))
+        register_nodes(driver, nodes, random)
+        record_usage(driver, nodes, random)
+        driver.processes = make_process_monitor(driver, jobs)
+        tasks.append(asyncio.create_task(simulate_nodes(driver, nodes, random)))
         print("ready", flush=True)
 
     await serve(ListenConfig(home, "127.0.0.1", port, scheduler_port), ready, stop)

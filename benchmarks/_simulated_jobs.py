@@ -1,4 +1,4 @@
-"""What the scheduler of a made-up mesh would say of its work: stages, running tasks, losses, and one task whole."""
+"""Simulated scheduler responses for the dashboard: jobs, running tasks, failures and task details."""
 
 from __future__ import annotations
 
@@ -16,65 +16,67 @@ STAGES = {
     "read-csv": (), "clean": ("read-csv",), "read-customers": (), "join-customers": ("clean", "read-customers"),
     "groupby-sum": ("join-customers",), "write-parquet": ("groupby-sum", "clean"), "train_model": (),
 }  # fmt: skip
-"""With those that each reads from."""
+"""The dependencies of each stage."""
 JOBS = {
     "1": ("sales = dd.read_csv('sales/*.csv')", "anna", tuple(STAGES)[:-1]),
     "2": ("%%mesh for rate in rates", "bela", ("train_model",)),
 }
-"""Title, user and stages of each."""
+"""Title, user and stages, by job ID."""
 USERS = ("anna", "bela", "chris")
 CAUSES = (
-    "its owner took the machine back", "its machine fell silent", "its worker died",
-    "it raised MemoryError('Unable to allocate 3.20 GiB for an array')",
+    "the owner reclaimed the node", "the node stopped responding", "the worker died",
+    "the task raised MemoryError('Unable to allocate 3.20 GiB for an array')",
 )  # fmt: skip
-SHOWN = 200
-"""As many running tasks, and losses, as a scheduler tells of."""
+MAX_ROWS = 200
+"""The scheduler's limit on running tasks and failures per response."""
 DAYS, HOURS = 30, 1
-"""Of the ledger, and how many of each day."""
+"""Days of usage history, and recorded hours per day."""
 
 
-class Work:
-    """The work of a mesh of which every third node runs a task."""
+class SimulatedJobs:
+    """A workload with one running task on every third node."""
 
-    def __init__(self, names: Sequence[NodeFacts], random: Random) -> None:
-        self._begun, self._nodes = time.time(), [facts.name for facts in names]
+    def __init__(self, nodes: Sequence[NodeFacts], random: Random) -> None:
+        self._start, self._nodes = time.time(), [facts.name for facts in nodes]
         self._tasks: list[dict[str, Any]] = [
             {
                 "key": f"{stage}-{random.getrandbits(128):032x}", "name": stage, "node": node,
                 "user": random.choice(USERS), "isolated": number % 5 != 4, "migratable": number % 4 == 0,
-                "start_time": self._begun - random.uniform(1, 4000), "progress": random.random() if number % 2 else None,
+                "start_time": self._start - random.uniform(1, 4000),
+                "progress": random.random() if number % 2 else None,
             }
             for number, node in enumerate(self._nodes[::3])
             for stage in [random.choice(list(STAGES))]
         ]  # fmt: skip
-        self._lost = [self._loss(random) for _ in range(min(SHOWN, 2 * len(self._nodes)))]
+        self._failures = [self._make_failure(random) for _ in range(min(MAX_ROWS, 2 * len(self._nodes)))]
 
-    def _loss(self, random: Random) -> dict[str, Any]:
-        node, to = random.choice(self._nodes), random.choice(["", *self._nodes])
+    def _make_failure(self, random: Random) -> dict[str, Any]:
+        node, target = random.choice(self._nodes), random.choice(["", *self._nodes])
         stage = random.choice(list(STAGES))
         return {
             "key": f"{stage}-{random.getrandbits(128):032x}", "node": node, "prefix": stage,
-            "time": self._begun - random.uniform(0, 9000), "cause": random.choice(CAUSES),
-            "seconds": random.uniform(0.1, 900), "recovery_node": to, "recovery_delay": random.uniform(0, 9), "recovery": "ran again",
+            "time": self._start - random.uniform(0, 9000), "cause": random.choice(CAUSES),
+            "seconds": random.uniform(0.1, 900), "recovery_node": target,
+            "recovery_delay": random.uniform(0, 9), "recovery": "restarted",
         }  # fmt: skip
 
-    def answer(self, what: str, argument: str, node: str) -> dict[str, Any] | None:
-        """Return what the scheduler would say to a question of its driver; None: nothing is made up for it."""
-        match what:
+    def respond(self, query: str, argument: str, node: str) -> dict[str, Any] | None:
+        """Return the scheduler's response to a query, or None if the query is not simulated."""
+        match query:
             case "running":
                 return {"running": Counter(task["node"] for task in self._tasks), "waiting": 40 * len(self._nodes)}
             case "stages":
-                return {"jobs": [self._job(*about) for about in JOBS.items()], "omitted": 0}
+                return {"jobs": [self._job(*job) for job in JOBS.items()], "omitted": 0}
             case "titles":
                 return {number: title for number, (title, *_) in JOBS.items()}
             case "working":
-                found = [self._running(task) for task in self._tasks if node in ("", task["node"])]
-                return {"tasks": found[:SHOWN], "omitted": max(0, len(found) - SHOWN)}
+                rows = [self._running(task) for task in self._tasks if node in ("", task["node"])]
+                return {"tasks": rows[:MAX_ROWS], "omitted": max(0, len(rows) - MAX_ROWS)}
             case "failures":
-                return {"failures": sorted(self._lost, key=lambda loss: float(loss["time"]))}
+                return {"failures": sorted(self._failures, key=lambda failure: float(failure["time"]))}
             case "stage":
-                found = [self._running(task) for task in self._tasks if argument.endswith(f" {task['name']}")]
-                return {"tasks": [{**task, "state": "running"} for task in found[:100]], "omitted": 12_400}
+                rows = [self._running(task) for task in self._tasks if argument.endswith(f" {task['name']}")]
+                return {"tasks": [{**task, "state": "running"} for task in rows[:100]], "omitted": 12_400}
             case "whole-task":
                 return self._task(argument)
         return None
@@ -82,19 +84,19 @@ class Work:
     def _running(self, task: dict[str, Any]) -> dict[str, Any]:
         return {**task, "seconds": round(time.time() - task["start_time"], 1)}
 
-    def _job(self, number: str, about: tuple[str, str, tuple[str, ...]]) -> dict[str, Any]:
-        stages = [self._stage(name) for name in about[2]]
+    def _job(self, number: str, job: tuple[str, str, tuple[str, ...]]) -> dict[str, Any]:
+        stages = [self._stage(name) for name in job[2]]
         tasks = Counter[str]()
         for stage in stages:
             tasks.update(stage["tasks"])
         return {
-            "id": number, "user": about[1], "start_time": self._begun - 900, "expires": None, "tasks": tasks, "stages": stages,
-            "omitted": 0,
+            "id": number, "user": job[1], "start_time": self._start - 900, "expires": None, "tasks": tasks,
+            "stages": stages, "omitted": 0,
         }  # fmt: skip
 
     def _stage(self, name: str) -> dict[str, Any]:
         running = sum(task["name"] == name for task in self._tasks)
-        done = int(9 * (time.time() - self._begun)) + 4000
+        done = int(9 * (time.time() - self._start)) + 4000
         return {
             "id": name, "name": name, "median": 4.2, "p95": 11.0,
             "result_bytes": 3_400_000_000, "memory": 1_200_000_000, "cpu": 0.93, "nodes": 41,
@@ -105,7 +107,7 @@ class Work:
         }  # fmt: skip
 
     def _task(self, key: str) -> dict[str, Any]:
-        loss = next((each for each in self._lost if each["key"] == key), self._lost[0])
+        failure = next((entry for entry in self._failures if entry["key"] == key), self._failures[0])
         node = next((task["node"] for task in self._tasks if task["key"] == key), self._nodes[0])
         row = {
             "cpu": 31.0,
@@ -120,40 +122,42 @@ class Work:
             "running": next((self._running(task) for task in self._tasks if task["key"] == key), None),
             "message": f"{key} runs on {node}, the best of {len(self._nodes)} nodes",
             "attempts": [
-                {**row, "node": loss["node"], "start_time": loss["time"] - 40, "seconds": 40.0, "outcome": "lost",
-                 "reason": loss["cause"], "time_lost": 40.0, "recovery_node": node, "recovery": "ran again"},
-                {**row, "node": node, "start_time": loss["time"], "seconds": None, "outcome": "running"},
+                {**row, "node": failure["node"], "start_time": failure["time"] - 40, "seconds": 40.0, "outcome": "lost",
+                 "reason": failure["cause"], "time_lost": 40.0, "recovery_node": node, "recovery": "restarted"},
+                {**row, "node": node, "start_time": failure["time"], "seconds": None, "outcome": "running"},
             ],
-            "eligible": [{"node": name, "weighted_score": 1 / (1 + place)} for place, name in enumerate(self._nodes[:100])],
+            "eligible": [
+                {"node": name, "weighted_score": 1 / (1 + rank)} for rank, name in enumerate(self._nodes[:100])
+            ],
             "excluded": [{"node": name, "reasons": ["has no GPU", "is cordoned"]} for name in self._nodes[-100:]],
             "log": "".join(f"epoch {number}: loss {1 / number:.4f}\n" for number in range(1, 200)),
         }  # fmt: skip
 
     def processes(self, node: str) -> ProcessesSeen:
-        """Return what the node's agent says of its processes."""
-        own = [task["key"] for task in self._tasks if task["node"] == node and task["isolated"]]
+        """Return the process list that the node's agent would report."""
+        keys = [task["key"] for task in self._tasks if task["node"] == node and task["isolated"]]
         return ProcessesSeen(
             processes=(
                 Process(411, command="python3", role="worker", cpu=2.1, memory=91_000_000, seconds=8000),
                 Process(412, 411, "python3", "starter", memory=48_000_000, seconds=8000),
                 *(
                     Process(500 + number, 412, "python3", "task", 97.4, 1_200_000_000, 610.0, key)
-                    for number, key in enumerate(own)
+                    for number, key in enumerate(keys)
                 ),
             )
         )
 
 
-def note_savings(driver: Driver, names: Sequence[NodeFacts], random: Random) -> None:
-    """Have the driver's ledger hold some hours of each of the last days."""
+def record_usage(driver: Driver, nodes: Sequence[NodeFacts], random: Random) -> None:
+    """Fill the driver's usage store for the last `DAYS` days."""
     now, number = time.time(), 0
     for day in range(DAYS, 0, -1):
         for hour in range(HOURS):
-            moment, number = now - 86400 * day + 3600 * hour, number + 1
-            for facts in names:
+            timestamp, number = now - 86400 * day + 3600 * hour, number + 1
+            for facts in nodes:
                 sample = Sample(
-                    time=moment, cpu=60, cpu_ours=random.uniform(0, 60), ram_free=1, seconds=3600, lent=True,
+                    time=timestamp, cpu=60, cpu_ours=random.uniform(0, 60), ram_free=1, seconds=3600, lent=True,
                     number=number, gpus=(),
                 )  # fmt: skip
-                driver.ledger.add_samples(facts, 1, 0, (sample,), moment)
+                driver.ledger.add_samples(facts, 1, 0, (sample,), timestamp)
     driver.ledger.flush()

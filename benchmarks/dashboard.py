@@ -1,7 +1,7 @@
-"""What the mesh on screen costs: a real driver that knows many nodes, a real JupyterLab and a real Chromium.
+"""Dashboard overhead, measured with a real driver, JupyterLab and Chromium and many simulated nodes.
 
-Every half second a tenth of the nodes looks otherwise. The browser's main thread is read from Chromium's own counters,
-the servers' CPU from the system's, with the panel open and closed in the same run.
+A tenth of the nodes change every half second. Main-thread time comes from Chromium's performance counters. Server CPU
+time comes from the operating system, with the panel alternately open and closed.
 """
 
 from __future__ import annotations
@@ -17,106 +17,108 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+from playwright.sync_api import CDPSession, Page
 
-from benchmarks._lab import crowd
+from benchmarks._lab import simulated_driver
 from benchmarks.result import Direction, Result, median, spread_of
 from computemesh.testing.browser import JupyterLab, chromium
 
-SOME, FEW, MANY = 60, 500, 2000
+SMALL_MESH, MEDIUM_MESH, LARGE_MESH = 60, 500, 2000
 ROOT = Path(__file__).parents[1]
 BUNDLES = (ROOT / "jupyterlab_ext" / "labextension", ROOT / "driver" / "page")
 
 FIRST_PAINT = """
-localStorage.setItem('computemesh-as-map', 'yes');
+localStorage.setItem('computemesh-node-view', 'map');
 window.painted = new Promise(done => window.addEventListener('pointerdown', () => {
-  const begun = performance.now();
-  const look = () => document.querySelector('.jp-Mesh-map :is(canvas, button)')
-    ? requestAnimationFrame(() => setTimeout(() => done(performance.now() - begun)))
-    : requestAnimationFrame(look);
-  look();
+  const start = performance.now();
+  const poll = () => document.querySelector('.jp-Mesh-map :is(canvas, button)')
+    ? requestAnimationFrame(() => setTimeout(() => done(performance.now() - start)))
+    : requestAnimationFrame(poll);
+  poll();
 }, { capture: true, once: true }));
 undefined;
 """
 
 
 @dataclass
-class Watch:
-    """What is measured of one page and the servers behind it."""
+class PageProfiler:
+    """Measures one browser page and the servers behind it."""
 
-    page: Any
+    page: Page
     servers: list[psutil.Process]
     seconds: float
     rounds: int
-    devtools: Any = field(init=False)
+    devtools: CDPSession = field(init=False)
 
     def __post_init__(self) -> None:
         self.devtools = self.page.context.new_cdp_session(self.page)
-        # CPU time of the thread: what else the machine does is no cost of the page.
+        # Use thread CPU time to exclude other load on the machine.
         self.devtools.send("Performance.enable", {"timeDomain": "threadTicks"})
 
     def main_thread(self) -> list[float]:
-        """Return how many milliseconds a second the page's main thread works, one figure a round."""
-        return [self._rate(self._tasks, self.seconds) for _ in range(self.rounds)]
+        """Return the main-thread time in milliseconds per second, for each round."""
+        return [self._rate(self._task_duration, self.seconds) for _ in range(self.rounds)]
 
-    def usual_second(self) -> float:
-        """Return the same for a usual second: one in which JupyterLab asks its server nothing."""
-        return median([self._rate(self._tasks, 1) for _ in range(int(2 * self.seconds))])
+    def median_main_thread(self) -> float:
+        """Return the median over one-second windows, which excludes JupyterLab's own periodic polling."""
+        return median([self._rate(self._task_duration, 1) for _ in range(int(2 * self.seconds))])
 
-    def servers_share(self) -> float:
-        """Return how many percent of a core the servers use."""
-        return self._rate(lambda: 100 * sum(sum(each.cpu_times()[:2]) for each in self.servers), self.seconds)
+    def server_cpu(self) -> float:
+        """Return the servers' CPU usage in percent of one core."""
+        return self._rate(lambda: 100 * sum(sum(server.cpu_times()[:2]) for server in self.servers), self.seconds)
 
-    def _rate(self, counted: Callable[[], float], seconds: float) -> float:
-        begun, before = time.perf_counter(), counted()
+    def _rate(self, counter: Callable[[], float], seconds: float) -> float:
+        start, before = time.perf_counter(), counter()
         self.page.wait_for_timeout(1000 * seconds)
-        return (counted() - before) / (time.perf_counter() - begun)
+        return (counter() - before) / (time.perf_counter() - start)
 
-    def _tasks(self) -> float:
-        metrics = {each["name"]: each["value"] for each in self.devtools.send("Performance.getMetrics")["metrics"]}
+    def _task_duration(self) -> float:
+        metrics = {entry["name"]: entry["value"] for entry in self.devtools.send("Performance.getMetrics")["metrics"]}
         return 1000 * float(metrics["TaskDuration"])
 
-    def deltas(self) -> list[float]:
-        """Return how large the feed's messages are on the wire, in kilobytes, compressed as the server does."""
-        wire = zlib.compressobj(6, zlib.DEFLATED, -15)
+    def delta_sizes(self) -> list[float]:
+        """Return the compressed sizes of the feed's delta messages in kilobytes."""
+        compressor = zlib.compressobj(6, zlib.DEFLATED, -15)
         sizes: list[float] = []
 
-        def hear(frame: dict[str, Any]) -> None:
+        def on_frame(frame: dict[str, Any]) -> None:
             text = frame["response"]["payloadData"]
             if '"delta"' in text[:20]:
-                sizes.append(len(wire.compress(text.encode()) + wire.flush(zlib.Z_SYNC_FLUSH)) / 1000)
+                sizes.append(len(compressor.compress(text.encode()) + compressor.flush(zlib.Z_SYNC_FLUSH)) / 1000)
 
-        self.devtools.on("Network.webSocketFrameReceived", hear)
+        self.devtools.on("Network.webSocketFrameReceived", on_frame)
         self.devtools.send("Network.enable")
-        self.page.wait_for_timeout(1000 * max(self.seconds, 2))  # the first message is left out
+        self.page.wait_for_timeout(1000 * max(self.seconds, 2))  # long enough to discard the first message
         self.devtools.send("Network.disable")
         return sizes[1:]
 
     def longest_while_scrolling(self) -> float:
-        """Return how many milliseconds the longest task computes while the nodes are scrolled through."""
+        """Return the CPU milliseconds of the longest main-thread task while scrolling through the nodes."""
         browser = self.page.context.browser
+        assert browser is not None
         browser.start_tracing(page=self.page, categories=["toplevel"])
         self.page.locator(".jp-Mesh-scroll").first.hover()
-        for turn in range(int(30 * self.seconds)):
-            self.page.mouse.wheel(0, 400 if turn % 60 < 40 else -600)
+        for step in range(int(30 * self.seconds)):
+            self.page.mouse.wheel(0, 400 if step % 60 < 40 else -600)
             self.page.wait_for_timeout(16)
         return longest_task(json.loads(browser.stop_tracing())["traceEvents"])
 
 
 def longest_task(events: list[dict[str, Any]]) -> float:
-    """Return the CPU milliseconds of the longest task of a page's main thread in a trace of Chromium's."""
+    """Return the CPU milliseconds of the longest renderer main-thread task in a Chromium trace."""
     names = [event for event in events if event["name"] == "thread_name"]
-    pages = {(each["pid"], each["tid"]) for each in names if each["args"]["name"] == "CrRendererMain"}
+    pages = {(entry["pid"], entry["tid"]) for entry in names if entry["args"]["name"] == "CrRendererMain"}
     tasks = [event for event in events if event["name"].endswith("RunTask") and (event["pid"], event["tid"]) in pages]
     return float(max(task.get("tdur", 0) for task in tasks)) / 1000
 
 
-def show(page: Any, view: str) -> None:
+def select_view(page: Page, view: str) -> None:
     """Show the nodes as ``Table`` or ``Map``."""
     page.locator(".jp-Mesh-choice").get_by_role("button", name=view, exact=True).click()
 
 
-def first_paint(page: Any, lab: JupyterLab) -> float:
-    """Open the panel for the first time; return the milliseconds from the click to the map on screen."""
+def first_paint(page: Page, lab: JupyterLab) -> float:
+    """Open the panel for the first time; return the milliseconds time to first paint of the map on screen."""
     lab.open(page)
     page.wait_for_timeout(2000)
     page.evaluate(FIRST_PAINT)
@@ -125,107 +127,117 @@ def first_paint(page: Any, lab: JupyterLab) -> float:
 
 
 @contextmanager
-def watched(nodes: int, quick: bool) -> Iterator[tuple[JupyterLab, Watch]]:
-    """Give a JupyterLab on a mesh of so many nodes, and what measures its page."""
-    with crowd(nodes) as (home, driver), JupyterLab(home) as lab, chromium() as page:
+def profiled_lab(nodes: int, quick: bool) -> Iterator[tuple[JupyterLab, PageProfiler]]:
+    """Yield a JupyterLab connected to a mesh of `nodes` simulated nodes, and a profiler for its page."""
+    with simulated_driver(nodes) as (home, driver), JupyterLab(home) as lab, chromium() as page:
         servers = [psutil.Process(driver), psutil.Process(lab.pid)]
-        yield lab, Watch(page, servers, 1 if quick else 5, 1 if quick else 3)
+        yield lab, PageProfiler(page, servers, 1 if quick else 5, 1 if quick else 3)
 
 
-def at_most(name: str, figures: list[float], unit: str, goal: float, against: str, **detail: Any) -> Result:
-    """Return the worst a page meets as a result."""
-    return Result(name, median(figures), unit, spread_of(figures), goal, Direction.AT_MOST, against, detail)
+def at_most(name: str, values: list[float], unit: str, goal: float, baseline: str, **detail: Any) -> Result:
+    """Return a result whose median must not exceed `goal`."""
+    return Result(name, median(values), unit, spread_of(values), goal, Direction.AT_MOST, baseline, detail)
 
 
-def closed(lab: JupyterLab, watch: Watch) -> Result:
-    """Compare JupyterLab with the panel closed and without the extension, alternated."""
-    found: dict[bool, list[float]] = {True: [], False: []}
-    for panel in (False, True, True, False)[: 2 * watch.rounds]:
+def measure_closed_panel(lab: JupyterLab, profiler: PageProfiler) -> Result:
+    """Compare JupyterLab with the panel closed to JupyterLab without the extension, in alternating runs."""
+    timings: dict[bool, list[float]] = {True: [], False: []}
+    for panel in (False, True, True, False)[: 2 * profiler.rounds]:
         lab.enable_panel(panel)
-        lab.open(watch.page)
-        watch.page.wait_for_timeout(3000)
-        found[panel].append(watch.usual_second())
+        lab.open(profiler.page)
+        profiler.page.wait_for_timeout(3000)
+        timings[panel].append(profiler.median_main_thread())
     lab.enable_panel(True)
-    without = median(found[False])
-    more = [each - without for each in found[True]]
-    return at_most("closed panel, main thread a second", more, "ms", 3, f"JupyterLab without it: {without:.1f} ms")
+    without = median(timings[False])
+    overhead = [value - without for value in timings[True]]
+    return at_most(
+        "closed panel, main-thread time per second",
+        overhead,
+        "ms",
+        3,
+        f"JupyterLab without the extension: {without:.1f} ms",
+    )
 
 
-def serving(nodes: int, watch: Watch) -> Result:
-    """Compare the servers' work with the panel open and closed, alternated; it is open before and after.
+def measure_servers(nodes: int, profiler: PageProfiler) -> Result:
+    """Compare server CPU usage with the panel open and closed. The panel is open on entry and on return.
 
-    Now and then the driver's garbage is collected, which takes more than a page does in a round: hence more rounds.
+    This needs extra rounds, because one garbage collection in the driver costs more than a round of serving the page.
     """
-    more, closed = [], []
-    for _ in range(3 * watch.rounds):
-        opened = watch.servers_share()
-        watch.page.get_by_role("tab", name="Mesh").click()
-        watch.page.wait_for_timeout(500)
-        closed.append(watch.servers_share())
-        watch.page.get_by_role("tab", name="Mesh").click()
-        watch.page.wait_for_timeout(1500)
-        more.append(opened - closed[-1])
-    against = f"the same with the panel closed: {median(closed):.1f} %"
-    return at_most(f"{nodes} nodes, driver and Jupyter server, of a core for a page", more, "%", 2, against)
+    overhead, closed = [], []
+    for _ in range(3 * profiler.rounds):
+        opened = profiler.server_cpu()
+        profiler.page.get_by_role("tab", name="Mesh").click()
+        profiler.page.wait_for_timeout(500)
+        closed.append(profiler.server_cpu())
+        profiler.page.get_by_role("tab", name="Mesh").click()
+        profiler.page.wait_for_timeout(1500)
+        overhead.append(opened - closed[-1])
+    baseline = f"panel closed: {median(closed):.1f} %"
+    return at_most(f"{nodes} nodes, driver and Jupyter server CPU per page", overhead, "%", 2, baseline)
 
 
-def opened(nodes: int, goal: float, watch: Watch, *, scrolls: bool) -> list[Result]:
+def measure_node_views(nodes: int, goal: float, profiler: PageProfiler, *, scrolls: bool) -> list[Result]:
     """Measure the open panel as a table and as a map."""
     results = []
     for view in ("Table", "Map"):
-        show(watch.page, view)
+        select_view(profiler.page, view)
         name = f"{nodes} nodes as a {view.lower()}"
-        results.append(at_most(f"{name}, main thread a second", watch.main_thread(), "ms", goal, "nothing"))
+        results.append(
+            at_most(f"{name}, main-thread time per second", profiler.main_thread(), "ms", goal, "no baseline")
+        )
         if scrolls:
-            longest = watch.longest_while_scrolling()
-            results.append(at_most(f"{name}, longest task while scrolling", [longest], "ms", 50, "nothing"))
+            longest = profiler.longest_while_scrolling()
+            results.append(at_most(f"{name}, longest task while scrolling", [longest], "ms", 50, "no baseline"))
     return results
 
 
-def others(nodes: int, watch: Watch) -> list[Result]:
-    """Measure what else the panel shows of many nodes and their work: lists, pages, and one of Dask's plots."""
-    panel, results = watch.page.get_by_role("region", name="Mesh", exact=True), []
+def measure_other_views(nodes: int, profiler: PageProfiler) -> list[Result]:
+    """Measure the remaining tabs, the detail pages and a Dask plot."""
+    panel, results = profiler.page.get_by_role("region", name="Mesh", exact=True), []
 
-    def measured(what: str) -> None:
-        watch.page.wait_for_timeout(1000)
-        name = f"{nodes} nodes, {what}, main thread a second"
-        results.append(at_most(name, watch.main_thread(), "ms", 60, "nothing"))
+    def measure(view: str) -> None:
+        profiler.page.wait_for_timeout(1000)
+        name = f"{nodes} nodes, {view}, main-thread time per second"
+        results.append(at_most(name, profiler.main_thread(), "ms", 60, "no baseline"))
 
-    for tab in ("Work", "Tasks", "Failures", "Savings"):
+    for tab in ("Jobs", "Tasks", "Failures", "Savings"):
         panel.get_by_role("tab", name=tab).click()
-        measured(tab.lower())
-    for tab, first in (("Tasks", ".jp-Mesh-lines .jp-Mesh-name"), ("Nodes", ".jp-Mesh-spot")):
+        measure(tab.lower())
+    for tab, selector in (("Tasks", ".jp-Mesh-lines .jp-Mesh-name"), ("Nodes", ".jp-Mesh-spot")):
         panel.get_by_role("tab", name=tab).click()
-        panel.locator(first).first.click()
-        measured(f"the page of one of the {tab.lower()}")
+        panel.locator(selector).first.click()
+        measure(f"{tab.lower()} detail page")
         panel.get_by_role("button", name="Back").click()
     panel.get_by_role("tab", name="Plots").click()
     panel.get_by_role("button", name="Workers memory", exact=True).click()
-    watch.page.frame_locator("iframe[title='Workers memory']").locator("canvas").first.wait_for()
-    measured("one of Dask's plots")
+    profiler.page.frame_locator("iframe[title='Workers memory']").locator("canvas").first.wait_for()
+    measure("Dask plot")
     return results
 
 
-def bundle() -> Result:
-    """Return how much a browser loads, as servers compress it."""
-    sizes = [sum(len(gzip.compress(file.read_bytes())) for file in each.rglob("*.*s*")) / 1000 for each in BUNDLES]
-    return at_most("bundle, the larger of both homes", [max(sizes)], "kB", 250, "nothing")
+def measure_bundle() -> Result:
+    """Measure the gzipped size of the larger JavaScript bundle."""
+    sizes = [sum(len(gzip.compress(file.read_bytes())) for file in path.rglob("*.*s*")) / 1000 for path in BUNDLES]
+    return at_most("largest bundle, gzipped", [max(sizes)], "kB", 250, "no baseline")
 
 
 def run(quick: bool) -> list[Result]:
-    """Measure."""
-    results = [bundle()]
-    for nodes in () if quick else (SOME, FEW):
-        with watched(nodes, quick) as (lab, watch):
-            first_paint(watch.page, lab)
-            results += opened(nodes, 40, watch, scrolls=False)
-    nodes = FEW if quick else MANY
-    with watched(nodes, quick) as (lab, watch):
-        results.append(closed(lab, watch))
-        paints = [first_paint(watch.page, lab) for _ in range(watch.rounds)]
-        results.append(at_most(f"{nodes} nodes, from the click to the map", paints, "ms", 500, "nothing"))
-        results.append(serving(nodes, watch))
-        results.append(at_most(f"{nodes} nodes, a message, compressed", watch.deltas(), "kB", 10, "nothing"))
-        results += opened(nodes, 60, watch, scrolls=True)
-        results += others(nodes, watch)
+    """Run the benchmark."""
+    results = [measure_bundle()]
+    for nodes in () if quick else (SMALL_MESH, MEDIUM_MESH):
+        with profiled_lab(nodes, quick) as (lab, profiler):
+            first_paint(profiler.page, lab)
+            results += measure_node_views(nodes, 40, profiler, scrolls=False)
+    nodes = MEDIUM_MESH if quick else LARGE_MESH
+    with profiled_lab(nodes, quick) as (lab, profiler):
+        results.append(measure_closed_panel(lab, profiler))
+        paints = [first_paint(profiler.page, lab) for _ in range(profiler.rounds)]
+        results.append(at_most(f"{nodes} nodes, time to first paint of the map", paints, "ms", 500, "no baseline"))
+        results.append(measure_servers(nodes, profiler))
+        results.append(
+            at_most(f"{nodes} nodes, compressed delta size", profiler.delta_sizes(), "kB", 10, "no baseline")
+        )
+        results += measure_node_views(nodes, 60, profiler, scrolls=True)
+        results += measure_other_views(nodes, profiler)
     return results

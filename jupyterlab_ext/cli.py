@@ -1,4 +1,4 @@
-"""``mesh lab``: JupyterLab with the mesh in it."""
+"""The ``mesh lab`` command."""
 
 from __future__ import annotations
 
@@ -14,22 +14,26 @@ from computemesh.utils.cli_options import home_option
 
 @click.group()
 def commands() -> None:
-    """JupyterLab's commands."""
+    """JupyterLab commands."""
 
 
 @commands.command(context_settings={"ignore_unknown_options": True})
-@home_option("Which mesh, when there are several.")
+@home_option("ComputeMesh home directory. Selects the mesh if you use several.")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[NOTEBOOK] [JUPYTERLAB OPTIONS]")
 def lab(home: Path | None, arguments: tuple[str, ...]) -> None:
-    """Open JupyterLab on this mesh: new notebooks with the kernel "Python (ComputeMesh)" run their cells on it."""
+    """Start JupyterLab connected to the mesh.
+
+    Notebooks that use the "Python (ComputeMesh)" kernel run their cells on the mesh. Other arguments are passed to
+    JupyterLab.
+    """
     from computemesh.exceptions import ConfigurationError
     from computemesh.security.credentials import HOME_VARIABLE, find_identity, home_directory
 
     if find_spec("jupyterlab") is None:
-        raise ConfigurationError("JupyterLab is not installed here: pip install jupyterlab")
-    folder = home_directory(home)
-    identity = find_identity(folder)
-    click.echo(f"JupyterLab on the mesh at {identity.driver}, as {identity.name}")
+        raise ConfigurationError("JupyterLab is not installed. Run `pip install jupyterlab`.")
+    directory = home_directory(home)
+    identity = find_identity(directory)
+    click.echo(f"Starting JupyterLab for the mesh at {identity.driver} as {identity.name}.")
     sys.stdout.flush()
-    os.environ[HOME_VARIABLE] = str(folder)
-    os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *arguments])  # noqa: S606 - our own interpreter
+    os.environ[HOME_VARIABLE] = str(directory)
+    os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *arguments])  # noqa: S606 - the current interpreter

@@ -1,6 +1,7 @@
-"""What a person orders in the panel: a fixed list of verbs, each one request to the driver with this user's identity.
+"""Jupyter server handlers that forward dashboard requests to the driver with the user's certificate.
 
-The driver decides who may, and writes it into its journal. Jupyter's login, authorisation and XSRF check come first.
+Jupyter's authentication, authorization and XSRF checks apply first. The driver then authorizes and journals each
+action. Polling does not count as activity, so an open dashboard does not prevent the culling of an idle server.
 """
 
 from __future__ import annotations
@@ -23,99 +24,90 @@ from computemesh.security.credentials import find_identity, home_directory
 from computemesh.utils.concurrency import run_in_daemon_thread
 
 RESOURCE = "computemesh"
-"""What an authorizer of Jupyter is asked about."""
-PATIENCE_SECONDS = 900.0
-"""A move reads and writes all of a task's memory."""
-DRAIN_SECONDS = 600.0
-"""After which a node that is being emptied stays as it is then."""
+"""The resource name passed to Jupyter's authorizer."""
+ACTION_TIMEOUT = 900.0
+"""Seconds to wait for an action. A migration transfers all of a task's memory."""
+DRAIN_TIMEOUT = 600.0
+"""Seconds after which a drain is abandoned. The node stays cordoned."""
 
 
-def order(asked: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Return the driver's path and the body for what a panel asks.
+def to_driver_request(request: Mapping[str, Any]) -> tuple[str, dict[str, object]]:
+    """Translate a dashboard request into a path and body for the driver's REST API.
 
-    That is ``do`` with a ``node`` or a ``key`` and what more it needs, or ``about`` with a ``name``.
-
-    Raises:
-        Refused: it is none of the verbs, or names nothing.
+    The request has either ``action`` with a ``node`` or task ``key``, or ``details`` with a ``name``. Anything else is
+    rejected with status 400, so the browser cannot reach other driver routes.
     """
-    verb, node, key, about, name = (asked.get(word, "") for word in ("action", "node", "key", "details", "name"))
-    if not all(isinstance(each, str) for each in (verb, node, key, about, name)):
-        raise RequestRejectedError("Give do with node or key, or about with name, as texts", 400)
-    if about in DETAIL_KINDS and name:
-        return f"/v1/details/{about}", {"name": name}
-    if verb in TASK_ACTIONS and key:
-        return f"/v1/{verb}", {"key": key, "node": node} if verb == "migrate" else {"key": key}
-    if verb in (*NODE_ACTIONS, *OWNER_ACTIONS) and node:
-        more: dict[str, dict[str, Any]] = {
-            "drain": {"timeout": DRAIN_SECONDS},
-            "label": {word: asked.get(word) for word in ("site", "pools")},
+    action, node, key, details, name = (
+        request.get(field, "") for field in ("action", "node", "key", "details", "name")
+    )
+    if not all(isinstance(value, str) for value in (action, node, key, details, name)):
+        raise RequestRejectedError("The fields action, node, key, details and name must be strings.", 400)
+    if details in DETAIL_KINDS and name:
+        return f"/v1/details/{details}", {"name": name}
+    if action in TASK_ACTIONS and key:
+        return f"/v1/{action}", {"key": key, "node": node} if action == "migrate" else {"key": key}
+    if action in (*NODE_ACTIONS, *OWNER_ACTIONS) and node:
+        bodies: dict[str, dict[str, object]] = {
+            "drain": {"timeout": DRAIN_TIMEOUT},
+            "label": {field: request.get(field) for field in ("site", "pools")},
         }
-        return f"/v1/nodes/{quote(node, safe='')}/{verb}", more.get(verb, {})
-    raise RequestRejectedError(f"{verb!r} is nothing that the panel can do, or it names no node or task", 400)
+        return f"/v1/nodes/{quote(node, safe='')}/{action}", bodies.get(action, {})
+    raise RequestRejectedError(f"Action {action!r} is not supported, or its node or task key is missing.", 400)
 
 
-def say_why_not(handler: JupyterHandler, error: ComputeMeshError) -> None:
-    """Answer with what the driver said, or why it said nothing, as ``error`` in words."""
+def send_error(handler: JupyterHandler, error: ComputeMeshError) -> None:
+    """Respond with the driver's error and status, or with 502 if the driver did not respond."""
     handler.set_status(error.status if isinstance(error, RequestRejectedError) else 502)
     handler.finish({"error": str(error)})
 
 
-class ActHandler(APIHandler):
-    """One order of one person."""
+class ActionsProxyHandler(APIHandler):
+    """Forwards actions and detail queries."""
 
     auth_resource = RESOURCE
-    # A page that is left open asks every other second: that is no activity by which a server is kept.
     _track_activity = False
 
     @web.authenticated
     @authorized
     async def get(self) -> None:
-        """Say who this is to the mesh, and so what may be ordered."""
+        """Return the user's name in the mesh and their permitted actions."""
         try:
-            who = find_identity(home_directory(None))
+            identity = find_identity(home_directory(None))
         except ComputeMeshError as error:
             self.finish({"name": "", "actions": [], "error": str(error)})
             return
-        self.finish({"name": who.name, "actions": allowed_actions(who.role)})
+        self.finish({"name": identity.name, "actions": allowed_actions(identity.role)})
 
     @web.authenticated
     @authorized
     async def post(self) -> None:
-        """Have the driver do it; the answer is the driver's, or ``error`` in words."""
+        """Forward the request and return the driver's response."""
         try:
-            asked = self.get_json_body() or {}
-            path, body = order(asked)
-            self._track_activity = "action" in asked
-            client = DriverClient(find_identity(home_directory(None)), timeout=PATIENCE_SECONDS)
+            request = self.get_json_body() or {}
+            path, body = to_driver_request(request)
+            self._track_activity = "action" in request
+            client = DriverClient(find_identity(home_directory(None)), timeout=ACTION_TIMEOUT)
             self.finish(await run_in_daemon_thread(lambda: client.post(path, body)))
         except ComputeMeshError as error:
-            say_why_not(self, error)
+            send_error(self, error)
 
 
-# Who may look at the mesh through this Jupyter server, and what a look costs: one question to the driver.
-
-
-class ForReaders(WebSocketMixin, JupyterHandler):
-    """The beginning of a WebSocket for those who are logged in to Jupyter and may read."""
+class AuthorizedWebSocket(WebSocketMixin, JupyterHandler):
+    """Base class for WebSockets that require a Jupyter login with read permission."""
 
     auth_resource = RESOURCE
-    # A panel that is left open is no activity: Jupyter's culling of idle servers must still find one.
     _track_activity = False
 
     @ws_authenticated
-    async def get(self, *args: Any, **kwargs: Any) -> None:
-        """Open the WebSocket. Jupyter's own check of who may read is not made for that.
-
-        Raises:
-            HTTPError: they may not.
-        """
+    async def get(self, *args: str, **kwargs: str) -> None:
+        """Check read permission and open the WebSocket. Jupyter's `authorized` decorator does not support this."""
         if not await ensure_async(self.authorizer.is_authorized(self, self.current_user, "read", RESOURCE)):
             raise web.HTTPError(403)
         await ensure_async(super().get(*args, **kwargs))
 
 
-class GlanceHandler(APIHandler):
-    """The mesh in two numbers, for the status bar."""
+class SummaryProxyHandler(APIHandler):
+    """Provides the counts for the status bar."""
 
     auth_resource = RESOURCE
     _track_activity = False
@@ -123,7 +115,7 @@ class GlanceHandler(APIHandler):
     @web.authenticated
     @authorized
     async def get(self) -> None:
-        """Return how many nodes are lent, and how many of this user's tasks run; ``error`` when nobody can say."""
+        """Return the numbers of available nodes and of the user's running tasks, or an error message."""
         try:
             client = DriverClient(find_identity(home_directory(None)), rediscover=False)
             self.finish(await run_in_daemon_thread(lambda: client.get("/v1/summary")))
@@ -131,15 +123,12 @@ class GlanceHandler(APIHandler):
             self.finish({"error": str(error)})
 
 
-# Dask's own plots under Jupyter's base URL, as this user: by GET and WebSocket, and from the driver alone.
-
-
-def _plots() -> PlotServer:
+def _get_plot_server() -> PlotServer:
     return driver_plot_server(find_identity(home_directory(None)))
 
 
-class PlotHandler(JupyterHandler):
-    """A plot's page, a file of it, or the plots' names."""
+class JupyterPlotHandler(JupyterHandler):
+    """Proxies Dask dashboard plots, their static files and the list of plots."""
 
     auth_resource = RESOURCE
     _track_activity = False
@@ -147,16 +136,16 @@ class PlotHandler(JupyterHandler):
     @web.authenticated
     @authorized
     async def get(self, path: str) -> None:
-        """Answer what the driver answers, or ``error`` in words."""
+        """Return the driver's response for `path`."""
         try:
-            await proxy_request(self, _plots(), path)
+            await proxy_request(self, _get_plot_server(), path)
         except ComputeMeshError as error:
-            say_why_not(self, error)
+            send_error(self, error)
 
 
-class PlotSocketHandler(ForReaders, PlotSocket):
-    """What changes in one plot."""
+class JupyterPlotSocket(AuthorizedWebSocket, PlotSocket):
+    """Proxies the Bokeh WebSocket of one plot."""
 
     async def plots(self) -> PlotServer:
-        """Return the driver's."""
-        return _plots()
+        """Return the driver's plot endpoint."""
+        return _get_plot_server()

@@ -1,12 +1,12 @@
-"""Builds the views' TypeScript, once for each home; for those who change it, and for the check.
+"""Build the JupyterLab extension and the standalone dashboard from the TypeScript sources.
 
-``jupyterlab_ext/labextension/`` is JupyterLab's panel, ``driver/page/`` the page that the driver serves.
+The bundles are committed in ``jupyterlab_ext/labextension/`` and ``driver/page/``, so installation needs no Node.js.
 
-    python jupyterlab_ext/ui/build.py            build, and put the results there, to be committed
-    python jupyterlab_ext/ui/build.py --check    pass the unit tests, build, and fail if the result is another
+    python jupyterlab_ext/ui/build.py            update the bundles
+    python jupyterlab_ext/ui/build.py --check    run the unit tests, and fail if the bundles are out of date
 
-Needs node.js and the package jupyter_builder (see `make test-packaging`). It works in ``.lab-build/`` at the root of
-the checkout, which git ignores, so that a hundred thousand files of node_modules stay out of the room.
+Requires jupyter_builder and Node.js 22.12 or later. If Playwright is installed, its bundled Node.js is used. The build
+runs in ``.lab-build/`` to keep node_modules out of the Python package.
 """
 
 from __future__ import annotations
@@ -17,76 +17,86 @@ import os
 import shutil
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 SOURCES = Path(__file__).resolve().parent
-WORKSHOP = SOURCES.parents[1] / ".lab-build"
-RESULTS = {"labextension": SOURCES.parent / "labextension", "page": SOURCES.parents[1] / "driver" / "page"}
-"""What is built there, and where it is committed."""
-KEPT = {"node_modules", ".yarn"}
-"""What a later build uses again."""
+BUILD_DIR = SOURCES.parents[1] / ".lab-build"
+OUTPUTS = {"labextension": SOURCES.parent / "labextension", "page": SOURCES.parents[1] / "driver" / "page"}
+"""The destination of each subdirectory of `BUILD_DIR`."""
+CACHED = {"node_modules", ".yarn"}
+"""Directories that are reused between builds."""
 
 
-def lay_out() -> Path:
-    """Copy the sources into the workshop, without what an earlier build left, and return their folder."""
-    place = WORKSHOP / "ui"
-    place.mkdir(parents=True, exist_ok=True)
-    for old in place.iterdir():
-        if old.name not in KEPT:
-            shutil.rmtree(old) if old.is_dir() else old.unlink()
-    for new in SOURCES.iterdir():
-        if new.suffix == ".py" or new.name in {*KEPT, "__pycache__"}:
+def copy_sources() -> Path:
+    """Copy the sources into a clean build directory and return it."""
+    directory = BUILD_DIR / "ui"
+    directory.mkdir(parents=True, exist_ok=True)
+    for path in directory.iterdir():
+        if path.name not in CACHED:
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+    for path in SOURCES.iterdir():
+        if path.suffix == ".py" or path.name in {*CACHED, "__pycache__"}:
             continue
-        (shutil.copytree if new.is_dir() else shutil.copy)(new, place / new.name)
-    return place
+        (shutil.copytree if path.is_dir() else shutil.copy)(path, directory / path.name)
+    return directory
 
 
-def run(place: Path, *command: str) -> None:
-    """Run one command with this interpreter's own tools before all others on the path."""
-    tools = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    done = subprocess.run(command, cwd=place, env={**os.environ, "PATH": tools}, text=True, capture_output=True)
-    if done.returncode != 0:
-        sys.exit(f"{' '.join(command)} failed:\n{done.stdout}{done.stderr}")
+def get_tool_path() -> str:
+    """Return a PATH that prefers this environment's tools. Distributions often ship a Node.js that is too old."""
+    directories = [Path(sys.executable).parent]
+    if (playwright := find_spec("playwright")) and playwright.origin:
+        directories.append(Path(playwright.origin).with_name("driver"))
+    return os.pathsep.join([*map(str, directories), os.environ["PATH"]])
+
+
+def run(directory: Path, *command: str) -> None:
+    """Run a build command, and exit with its output if it fails."""
+    process = subprocess.run(
+        command, cwd=directory, env={**os.environ, "PATH": get_tool_path()}, text=True, capture_output=True
+    )
+    if process.returncode != 0:
+        sys.exit(f"{' '.join(command)} failed:\n{process.stdout}{process.stderr}")
 
 
 def build(check: bool) -> None:
-    """Build all results in the workshop; with `check`, after the unit tests."""
-    for tool, source in (("node", "your system's package nodejs"), ("jlpm", "pip install jupyter_builder")):
-        if shutil.which(tool, path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}") is None:
-            sys.exit(f"{tool} is missing: install it ({source})")
-    place = lay_out()
-    run(place, "jlpm", "install", "--immutable")
+    """Build both bundles in `BUILD_DIR`. With `check`, run the unit tests first."""
+    for tool, requirement in (("node", "Node.js 22.12 or later"), ("jlpm", "the Python package jupyter_builder")):
+        if shutil.which(tool, path=get_tool_path()) is None:
+            sys.exit(f"{tool} was not found. Install {requirement}.")
+    directory = copy_sources()
+    run(directory, "jlpm", "install", "--immutable")
     if check:
-        run(place, "jlpm", "test")
-    for name in RESULTS:
-        shutil.rmtree(WORKSHOP / name, ignore_errors=True)
-    run(place, "jlpm", "build")
-    shutil.copy(SOURCES.parent / "install.json", WORKSHOP / "labextension" / "install.json")
+        run(directory, "jlpm", "test")
+    for name in OUTPUTS:
+        shutil.rmtree(BUILD_DIR / name, ignore_errors=True)
+    run(directory, "jlpm", "build")
+    shutil.copy(SOURCES.parent / "install.json", BUILD_DIR / "labextension" / "install.json")
 
 
-def differences(one: Path, other: Path) -> list[str]:
-    """Return the files that only one of the folders has, or that are not the same in both."""
-    names = [{str(file.relative_to(root)) for file in root.rglob("*") if file.is_file()} for root in (one, other)]
-    alone = names[0] ^ names[1]
-    both = names[0] & names[1]
-    return sorted(alone | {name for name in both if not filecmp.cmp(one / name, other / name, shallow=False)})
+def diff_directories(left: Path, right: Path) -> list[str]:
+    """Return the files that differ between two directories or exist in only one."""
+    names = [{str(file.relative_to(root)) for file in root.rglob("*") if file.is_file()} for root in (left, right)]
+    unmatched = names[0] ^ names[1]
+    common = names[0] & names[1]
+    return sorted(unmatched | {name for name in common if not filecmp.cmp(left / name, right / name, shallow=False)})
 
 
 def main() -> None:
-    """Build or check, as the command line says."""
+    """Update or check the committed bundles."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--check", action="store_true", help="build and compare with what is committed")
+    parser.add_argument("--check", action="store_true", help="run the unit tests and verify the committed bundles")
     check = parser.parse_args().check
     build(check)
-    for name, committed in RESULTS.items():
+    for name, committed in OUTPUTS.items():
         if check:
-            differs = differences(WORKSHOP / name, committed)
-            if differs:
-                sys.exit(f"{committed} is not what its sources build ({', '.join(differs)}): run {Path(__file__).name}")
-            print(f"{committed} is what its sources build")
+            changed = diff_directories(BUILD_DIR / name, committed)
+            if changed:
+                sys.exit(f"{committed} is out of date ({', '.join(changed)}). Run {Path(__file__).name}.")
+            print(f"{committed} is up to date.")
             continue
         shutil.rmtree(committed, ignore_errors=True)
-        shutil.copytree(WORKSHOP / name, committed)
+        shutil.copytree(BUILD_DIR / name, committed)
         size = sum(file.stat().st_size for file in committed.rglob("*") if file.is_file())
         print(f"{committed}: {size / 1000:.0f} kB")
 

@@ -1,15 +1,15 @@
-"""The panel can order what is on its list, and nothing else."""
+"""Only the supported dashboard actions are forwarded to the driver."""
 
 from __future__ import annotations
 
 import pytest
 
 from computemesh.exceptions import RequestRejectedError
-from computemesh.jupyterlab_ext.handlers import order
+from computemesh.jupyterlab_ext.handlers import to_driver_request
 
 
 @pytest.mark.parametrize(
-    ("asked", "path", "body"),
+    ("payload", "path", "body"),
     [
         ({"action": "cordon", "node": "desk"}, "/v1/nodes/desk/cordon", {}),
         ({"action": "drain", "node": "../tokens?x"}, "/v1/nodes/..%2Ftokens%3Fx/drain", {"timeout": 600.0}),
@@ -17,12 +17,12 @@ from computemesh.jupyterlab_ext.handlers import order
         ({"action": "migrate", "key": "sum-1"}, "/v1/migrate", {"key": "sum-1", "node": ""}),
     ],
 )
-def test_an_order_is_one_request_of_a_fixed_list(asked, path, body):
-    assert order(asked) == (path, body)
+def test_action_maps_to_driver_request(payload, path, body):
+    assert to_driver_request(payload) == (path, body)
 
 
 @pytest.mark.parametrize(
-    "asked",
+    "payload",
     [
         {},
         {"action": "revoke", "node": "desk"},
@@ -31,6 +31,6 @@ def test_an_order_is_one_request_of_a_fixed_list(asked, path, body):
         {"action": "stop"},
     ],
 )
-def test_anything_else_is_refused(asked):
+def test_invalid_action_rejected(payload):
     with pytest.raises(RequestRejectedError):
-        order(asked)
+        to_driver_request(payload)

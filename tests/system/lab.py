@@ -7,57 +7,58 @@ import re
 import urllib.error
 import urllib.request
 from pathlib import Path
-from typing import Any
+
+from playwright.sync_api import Locator, Page
 
 from computemesh.security.certificates import Role, certificate_pem, create_ca, create_csr, generate_key, key_pem, sign
 from computemesh.testing import MeshHarness
 
 
-def barriers(page: Any) -> list[str]:
-    """Return what axe-core finds in the mesh's views that keeps people out, in light and in dark."""
+def accessibility_violations(page: Page) -> list[str]:
+    """Return axe-core's reports for the dashboard in the light and dark themes."""
     from axe_playwright_python.sync_playwright import Axe
 
-    found = []
+    reports = []
     for scheme in ("light", "dark"):
         page.emulate_media(color_scheme=scheme)
-        # JupyterLab loads the other theme; the page of its own has both.
+        # JupyterLab loads themes asynchronously. The standalone page switches immediately.
         page.wait_for_function("(light) => [undefined, light].includes(document.body.dataset.jpThemeLight)",
                                arg=str(scheme == "light").lower())  # fmt: skip
         report = Axe().run(page, context=".jp-Mesh")
-        found += [f"{scheme}: {report.generate_report()}"] if report.violations_count else []
-    return found
+        reports += [f"{scheme}: {report.generate_report()}"] if report.violations_count else []
+    return reports
 
 
 def log_in(cluster: MeshHarness, home: Path) -> None:
-    """Log in as a user, once."""
+    """Log in as a regular user, unless already logged in."""
     if not (home / "user").exists():
         cluster.login("lab-user", home)
 
 
-def show_panel(page: Any) -> Any:
+def show_panel(page: Page) -> Locator:
     page.get_by_role("tab", name="Mesh").click()
     panel = page.get_by_role("region", name="Mesh", exact=True)
     panel.wait_for(state="visible")
     return panel
 
 
-def show_all(page: Any) -> Any:
-    show_panel(page).get_by_role("button", name="Show all of the mesh").click()
+def open_in_main_area(page: Page) -> Locator:
+    show_panel(page).get_by_role("button", name="Open in main area").click()
     return page.get_by_role("tabpanel", name="Mesh")
 
 
-def row(panel: Any, name: str, *words: str) -> Any:
+def row(panel: Locator | Page, name: str, *words: str) -> Locator:
     return panel.get_by_role("row", name=re.compile(rf"^{name}\b.*" + ".*".join(words)))
 
 
-def ordered(panel: Any, name: str, sure: str) -> None:
-    """Press an order's button, and say that it is meant."""
+def click_and_confirm(panel: Locator | Page, name: str, confirmation: str) -> None:
+    """Click an action button, then its confirmation."""
     panel.get_by_role("button", name=re.compile(name)).click()
-    panel.get_by_role("button", name=sure).click()
+    panel.get_by_role("button", name=confirmation).click()
 
 
-def answer_to(url: str, method: str = "GET", body: bytes = b"{}", **headers: str) -> tuple[int, str]:
-    """Return the status and text that a request gets, without a browser's help or hindrance."""
+def http_request(url: str, method: str = "GET", body: bytes = b"{}", **headers: str) -> tuple[int, str]:
+    """Send a request without a browser. Return the response's status and text."""
     request = urllib.request.Request(url, body if method == "POST" else None, headers, method=method)
     try:
         with urllib.request.urlopen(request, timeout=20) as response:
@@ -71,12 +72,14 @@ def read(url: str, headers: dict[str, str]) -> bytes:
         return response.read()
 
 
-def known_certificate(folder: Path, port: int) -> tuple[str, ...]:
-    """Make a certificate for localhost, as from an authority that browsers know; return what `mesh up` is given."""
+def create_ui_certificate(directory: Path, port: int) -> tuple[str, ...]:
+    """Create a localhost certificate from a separate CA. Return the `mesh up` options that use it."""
     now = datetime.datetime.now(datetime.UTC)
     authority, key = create_ca(now), generate_key()
-    made = sign(authority, create_csr(key, "page"), Role.USER, "page", ["localhost"], now, datetime.timedelta(days=1))
-    for name, content in (("authority", authority[1]), ("page", made)):
-        (folder / f"{name}.crt").write_bytes(certificate_pem(content))
-    (folder / "page.key").write_bytes(key_pem(key))
-    return "--ui-cert", str(folder / "page.crt"), "--ui-key", str(folder / "page.key"), "--ui-port", str(port)
+    certificate = sign(
+        authority, create_csr(key, "page"), Role.USER, "page", ["localhost"], now, datetime.timedelta(days=1)
+    )
+    for name, content in (("authority", authority[1]), ("page", certificate)):
+        (directory / f"{name}.crt").write_bytes(certificate_pem(content))
+    (directory / "page.key").write_bytes(key_pem(key))
+    return "--ui-cert", str(directory / "page.crt"), "--ui-key", str(directory / "page.key"), "--ui-port", str(port)

@@ -1,4 +1,4 @@
-"""The mesh on screen as a person meets it: JupyterLab's panel and the page of its own, in a real Chromium."""
+"""Browser tests of the JupyterLab panel and the standalone dashboard."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from typing import Any
 import dask
 import psutil
 import pytest
+from playwright.sync_api import Page, WebSocketRoute
 
 from computemesh.exceptions import RequestRejectedError, TaskInterruptedError
 from computemesh.models.node import Harvest, Health
@@ -27,174 +28,185 @@ from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
 from computemesh.testing.browser import BASE_URL, JupyterLab, chromium
 from tests.system.conftest import new_cluster, restore_nodes, waiting_for, warns
-from tests.system.lab import answer_to, barriers, known_certificate, log_in, ordered, read, row, show_all, show_panel
+from tests.system.lab import (
+    accessibility_violations,
+    click_and_confirm,
+    create_ui_certificate,
+    http_request,
+    log_in,
+    open_in_main_area,
+    read,
+    row,
+    show_panel,
+)
 
 pytestmark = pytest.mark.browser
 
 
 SECOND = 1000.0
-SOON = 60 * SECOND
-HOSTILE = "<img src=x onerror=document.title='hit'>"
-"""A name that somebody chose."""
-DEAR = {"DASK_COMPUTEMESH__SAVINGS__CORE_HOUR": "10000"}
-"""Enough for what a few seconds save to be seen."""
+TIMEOUT = 60 * SECOND
+XSS_PAYLOAD = "<img src=x onerror=document.title='hit'>"
+HIGH_PRICES = {"DASK_COMPUTEMESH__SAVINGS__CORE_HOUR": "10000"}
+"""Makes the savings of a few seconds visible."""
 
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[JupyterLab]:
-    """A JupyterLab of somebody who has not logged in to any mesh yet."""
-    folder = tmp_path_factory.mktemp("lab")
-    with JupyterLab(folder / "mesh-home", folder) as found:
-        yield found
+    """A JupyterLab server whose user has not logged in to a mesh yet."""
+    directory = tmp_path_factory.mktemp("lab")
+    with JupyterLab(directory / "mesh-home", directory) as server:
+        yield server
 
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
-    with new_cluster(tmp_path_factory.mktemp("cluster")) as found:
-        found.start_driver(*known_certificate(found.directory, found.reserve_port()), **DEAR)
-        found.start_node("desk", "--site", "london/floor2")
-        found.start_node("rack", "--site", HOSTILE)
-        found.wait_for_nodes("desk", "rack")
-        yield found
+    with new_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        cluster.start_driver(*create_ui_certificate(cluster.directory, cluster.reserve_port()), **HIGH_PRICES)
+        cluster.start_node("desk", "--site", "london/floor2")
+        cluster.start_node("rack", "--site", XSS_PAYLOAD)
+        cluster.wait_for_nodes("desk", "rack")
+        yield cluster
 
 
 @pytest.fixture
-def watched(shared_cluster: MeshHarness) -> MeshHarness:
+def mesh(shared_cluster: MeshHarness) -> MeshHarness:
     restore_nodes(shared_cluster, "desk", "rack")
     return shared_cluster
 
 
-def driver_connections(lab: JupyterLab, cluster: MeshHarness) -> list[Any]:
+def driver_connections(lab: JupyterLab, cluster: MeshHarness) -> list[object]:
     """Return the Jupyter server's open connections to the driver."""
-    found = psutil.Process(lab.pid).net_connections("tcp")
-    return [each for each in found if each.raddr and each.raddr.port == cluster.port and each.status == "ESTABLISHED"]
+    connections = psutil.Process(lab.pid).net_connections("tcp")
+    return [
+        conn for conn in connections if conn.raddr and conn.raddr.port == cluster.port and conn.status == "ESTABLISHED"
+    ]
 
 
-def saved_layout(lab: JupyterLab, page: Any) -> str:
+def saved_layout(lab: JupyterLab, page: Page) -> str:
     workspace = re.search(r"workspaces/\w+", page.url)[0]
     saved = json.loads(read(f"{lab.address}lab/api/{workspace}", {"Authorization": f"token {lab.token}"}))
     return json.dumps(saved["data"].get("layout-restorer:data"))
 
 
-def test_from_no_mesh_to_a_live_view_of_it(lab: JupyterLab, watched: MeshHarness):
+def test_panel_goes_live_after_login(lab: JupyterLab, mesh: MeshHarness):
     if (lab.home / "user").exists():
         shutil.rmtree(lab.home / "user")
-        watched.api.post("/v1/revoke", {"name": "lab-user"})
+        mesh.api.post("/v1/revoke", {"name": "lab-user"})
     with chromium() as page:
         lab.open(page)
         panel = show_panel(page)
-        panel.get_by_text("No mesh here yet").wait_for(timeout=SOON)
+        panel.get_by_text("Not connected to a mesh").wait_for(timeout=TIMEOUT)
         assert panel.get_by_text("mesh login HOST").is_visible()
 
-        log_in(watched, lab.home)
+        log_in(mesh, lab.home)
         for name in ("desk", "rack"):
-            row(panel, name, "ready").wait_for(timeout=SOON)
+            row(panel, name, "ready").wait_for(timeout=TIMEOUT)
         assert panel.get_by_text("2 nodes", exact=True).is_visible()
         assert row(panel, "desk").get_by_role("meter", name="CPU load of desk").count() == 1
         assert row(panel, "desk").get_by_text("london/floor2").is_visible()
-        assert row(panel, "rack").get_by_text(HOSTILE).is_visible(), "names are text"
+        assert row(panel, "rack").get_by_text(XSS_PAYLOAD).is_visible(), "names must be escaped"
         assert "2 healthy" in panel.get_by_role("status").first.text_content()
 
-        watched.api.post("/v1/nodes/desk/cordon")
-        row(panel, "desk", "cordoned").wait_for(timeout=SOON)
+        mesh.api.post("/v1/nodes/desk/cordon")
+        row(panel, "desk", "cordoned").wait_for(timeout=TIMEOUT)
         assert row(panel, "rack", "ready").is_visible()
-        watched.api.post("/v1/nodes/desk/uncordon")
-        row(panel, "desk", "ready").wait_for(timeout=SOON)
+        mesh.api.post("/v1/nodes/desk/uncordon")
+        row(panel, "desk", "ready").wait_for(timeout=TIMEOUT)
 
-        with watched.dask_client() as client:
-            go = watched.shared / "go"
-            future = client.submit(waiting_for, str(go), workers=[watched.node("rack")["worker"]])
-            row(panel, "rack", "busy").wait_for(timeout=SOON)
+        with mesh.dask_client() as client:
+            release_file = mesh.shared / "go"
+            future = client.submit(waiting_for, str(release_file), workers=[mesh.node("rack")["worker"]])
+            row(panel, "rack", "busy").wait_for(timeout=TIMEOUT)
             assert row(panel, "rack").get_by_role("cell").last.text_content() == "1"
-            go.touch()
+            release_file.touch()
             future.result(60)
-        row(panel, "rack", "ready").wait_for(timeout=SOON)
+        row(panel, "rack", "ready").wait_for(timeout=TIMEOUT)
 
 
-def test_a_node_its_work_and_what_was_lost_are_looked_at_and_acted_on(
-    lab: JupyterLab, watched: MeshHarness, tmp_path: Path
-):
-    log_in(watched, lab.home)
-    with chromium() as page, watched.dask_client(load_identity(lab.home / "user")) as client:
+def test_inspect_and_control_tasks(lab: JupyterLab, mesh: MeshHarness, tmp_path: Path):
+    log_in(mesh, lab.home)
+    with chromium() as page, mesh.dask_client(load_identity(lab.home / "user")) as client:
         with dask.annotate(executor="capsule"):
             future = client.submit(waiting_for, str(tmp_path / "never"), pure=False)
         lab.open(page)
         panel = show_panel(page)
-        panel.get_by_role("button", name="Map", exact=True).click(timeout=SOON)
-        panel.get_by_role("region", name="floor2").get_by_role("button", name=re.compile("^desk:")).click(timeout=SOON)
-        panel.get_by_text("Lent: it is dedicated to the mesh.").wait_for(timeout=SOON)
-        assert panel.get_by_role("button", name="Empty it").count() == 0, "a user may not"
+        panel.get_by_role("button", name="Map", exact=True).click(timeout=TIMEOUT)
+        panel.get_by_role("region", name="floor2").get_by_role("button", name=re.compile("^desk:")).click(
+            timeout=TIMEOUT
+        )
+        panel.get_by_text("Lent: it is dedicated to the mesh.").wait_for(timeout=TIMEOUT)
+        assert panel.get_by_role("button", name="Drain").count() == 0, "only administrators can drain"
         page.keyboard.press("Escape")
 
         panel.get_by_role("tab", name="Nodes").focus()
         page.keyboard.press("ArrowRight")
-        panel.get_by_role("progressbar", name="waiting_for").wait_for(timeout=SOON)
+        panel.get_by_role("progressbar", name="waiting_for").wait_for(timeout=TIMEOUT)
         panel.get_by_role("button", name="waiting_for", exact=True).click()
         tasks = panel.get_by_role("list", name="Tasks of waiting_for")
-        tasks.get_by_role("button", name=future.key).wait_for(timeout=SOON)
-        assert barriers(page) == []
-        tasks.get_by_role("button", name=future.key).click(timeout=SOON)
-        panel.get_by_text("runs or waits on").wait_for(timeout=SOON)
-        ordered(panel, "^Pause waiting_for on", "Let it stand still?")
-        panel.get_by_text("paused", exact=True).wait_for(timeout=SOON)
+        tasks.get_by_role("button", name=future.key).wait_for(timeout=TIMEOUT)
+        assert accessibility_violations(page) == []
+        tasks.get_by_role("button", name=future.key).click(timeout=TIMEOUT)
+        panel.get_by_text("runs or waits on").wait_for(timeout=TIMEOUT)
+        click_and_confirm(panel, "^Pause waiting_for on", "Pause this task?")
+        panel.get_by_text("paused", exact=True).wait_for(timeout=TIMEOUT)
         page.keyboard.press("Escape")
         panel.get_by_role("tab", name="Tasks").click()
-        go = watched.shared / "has-warned"
-        ordinary = client.submit(warns, str(go), pure=False)
+        release_file = mesh.shared / "has-warned"
+        ordinary = client.submit(warns, str(release_file), pure=False)
         table = panel.get_by_role("table", name="Running tasks")
-        table.get_by_role("row", name=re.compile("^warns")).get_by_role("button").click(timeout=SOON)
-        printed = panel.get_by_role("region", name="Printed")
-        printed.get_by_text(re.compile("half way.*UserWarning: mind the gap", re.DOTALL)).wait_for(timeout=SOON)
-        go.touch()
+        table.get_by_role("row", name=re.compile("^warns")).get_by_role("button").click(timeout=TIMEOUT)
+        output = panel.get_by_role("region", name="Output")
+        output.get_by_text(re.compile("half way.*UserWarning: mind the gap", re.DOTALL)).wait_for(timeout=TIMEOUT)
+        release_file.touch()
         ordinary.result(60)
         page.keyboard.press("Escape")
         running = table.get_by_role("row", name=re.compile("^waiting_for"))
-        running.get_by_text("paused").wait_for(timeout=SOON)
+        running.get_by_text("paused").wait_for(timeout=TIMEOUT)
         running.get_by_role("button").click()
-        ordered(panel, "^Stop waiting_for on", "Stop it?")
+        click_and_confirm(panel, "^Stop waiting_for on", "Stop this task?")
         with pytest.raises(TaskInterruptedError):
             future.result(60)
-        panel.get_by_text("called off").or_(panel.get_by_text("erred")).first.wait_for(timeout=SOON)
+        panel.get_by_text("cancelled").or_(panel.get_by_text("erred")).first.wait_for(timeout=TIMEOUT)
         page.keyboard.press("Escape")
         panel.get_by_role("tab", name="Failures").click()
-        panel.get_by_text("it raised TaskInterruptedError").wait_for(timeout=SOON)
+        panel.get_by_text("it raised TaskInterruptedError").wait_for(timeout=TIMEOUT)
         panel.get_by_role("tab", name="Savings").click()
-        panel.get_by_text("saved in 30 days:").wait_for(timeout=SOON)
+        panel.get_by_text("saved in 30 days:").wait_for(timeout=TIMEOUT)
 
 
-def test_dasks_own_plots_run_nothing_that_a_task_is_called(watched: MeshHarness):
-    with chromium() as page, watched.dask_client() as client:
-        failed = client.submit(int, "none", key=f"{HOSTILE}-7")
+def test_dask_plots_block_script_injection(mesh: MeshHarness):
+    with chromium() as page, mesh.dask_client() as client:
+        failed = client.submit(int, "none", key=f"{XSS_PAYLOAD}-7")
         assert isinstance(failed.exception(60), ValueError)
-        page.goto(run_cli("ui", "--link", "--home", str(watched.home)).stdout.strip())
-        page.get_by_role("button", name="Exceptions").click(timeout=SOON)
+        page.goto(run_cli("ui", "--link", "--home", str(mesh.home)).stdout.strip())
+        page.get_by_role("button", name="Exceptions").click(timeout=TIMEOUT)
         plot = page.frame_locator("iframe[title=Exceptions]")
-        # Dask writes the name as HTML: the picture is there, and what it would do on its failure is not done.
-        plot.locator("img[src=x]").first.wait_for(state="attached", timeout=SOON)
+        # Dask renders the name as HTML, so the image exists. Its onerror handler must not run.
+        plot.locator("img[src=x]").first.wait_for(state="attached", timeout=TIMEOUT)
         assert plot.locator("title").text_content() == "Dask: ExceptionsTable"
 
 
-def test_by_keyboard_alone(lab: JupyterLab, watched: MeshHarness):
-    log_in(watched, lab.home)
+def test_keyboard_navigation(lab: JupyterLab, mesh: MeshHarness):
+    log_in(mesh, lab.home)
     with chromium() as page:
         lab.open(page)
         page.keyboard.press("Control+Shift+C")
-        page.keyboard.type("Show the mesh", delay=5)
+        page.keyboard.type("Show Mesh Panel", delay=5)
         page.keyboard.press("Enter")
         panel = page.get_by_role("region", name="Mesh", exact=True)
-        row(panel, "desk").wait_for(timeout=SOON)
+        row(panel, "desk").wait_for(timeout=TIMEOUT)
 
         box = panel.get_by_role("searchbox")
         box.focus()
         page.keyboard.type("floor2")
-        row(panel, "rack").wait_for(state="detached", timeout=SOON)
+        row(panel, "rack").wait_for(state="detached", timeout=TIMEOUT)
         assert panel.get_by_text("1 of 2 nodes").is_visible()
         page.keyboard.type(" nonsense")
-        panel.get_by_text("No node matches").wait_for(timeout=SOON)
+        panel.get_by_text("No node matches").wait_for(timeout=TIMEOUT)
         page.keyboard.press("Escape")
-        row(panel, "rack").wait_for(timeout=SOON)
+        row(panel, "rack").wait_for(timeout=TIMEOUT)
 
-        for _ in range(3):  # the table, which scrolls, and its first heading
+        for _ in range(3):  # tab past the scroll container to the first column header
             page.keyboard.press("Tab")
             if page.evaluate("document.activeElement.tagName") == "BUTTON":
                 break
@@ -204,251 +216,252 @@ def test_by_keyboard_alone(lab: JupyterLab, watched: MeshHarness):
         assert [name[:4] for name in names] == ["rack", "desk"]
 
 
-def test_the_panel_keeps_nobody_out_in_light_and_dark(lab: JupyterLab, watched: MeshHarness):
-    log_in(watched, lab.home)
+def test_panel_accessibility(lab: JupyterLab, mesh: MeshHarness):
+    log_in(mesh, lab.home)
     with chromium() as page:
         lab.open(page)
         panel = show_panel(page)
-        row(panel, "desk").wait_for(timeout=SOON)
-        assert barriers(page) == []
+        row(panel, "desk").wait_for(timeout=TIMEOUT)
+        assert accessibility_violations(page) == []
         panel.get_by_role("button", name="Map", exact=True).click()
         panel.get_by_role("button", name=re.compile("^desk:")).wait_for()
-        assert barriers(page) == []
+        assert accessibility_violations(page) == []
         panel.get_by_role("button", name=re.compile("^desk:")).click()
-        panel.get_by_text("Lent: it is dedicated to the mesh.").wait_for(timeout=SOON)
-        assert barriers(page) == []
+        panel.get_by_text("Lent: it is dedicated to the mesh.").wait_for(timeout=TIMEOUT)
+        assert accessibility_violations(page) == []
 
 
-def test_nothing_runs_while_the_panel_is_closed_and_the_layout_is_restored(lab: JupyterLab, watched: MeshHarness):
-    wait_for(lambda: driver_connections(lab, watched) == [], "the connections of earlier tests to close")
-    log_in(watched, lab.home)
+def test_closed_panel_idle_and_layout_restored(lab: JupyterLab, mesh: MeshHarness):
+    wait_for(lambda: driver_connections(lab, mesh) == [], "the connections of earlier tests to close")
+    log_in(mesh, lab.home)
     with chromium() as page:
         lab.open(page)
-        assert driver_connections(lab, watched) == []
+        assert driver_connections(lab, mesh) == []
         panel = show_panel(page)
-        row(panel, "desk").wait_for(timeout=SOON)
-        assert len(driver_connections(lab, watched)) == 1
+        row(panel, "desk").wait_for(timeout=TIMEOUT)
+        assert len(driver_connections(lab, mesh)) == 1
         page.get_by_role("tab", name=re.compile("File Browser")).first.click()
-        wait_for(lambda: driver_connections(lab, watched) == [], "the connection's end")
+        wait_for(lambda: driver_connections(lab, mesh) == [], "the connection to close")
 
-        whole = show_all(page)
-        panel.get_by_role("tab", name="Plots").click(timeout=SOON)
-        panel.get_by_role("button", name="Task stream").click(timeout=SOON)
+        main_view = open_in_main_area(page)
+        panel.get_by_role("tab", name="Plots").click(timeout=TIMEOUT)
+        panel.get_by_role("button", name="Task stream").click(timeout=TIMEOUT)
         plot = page.frame_locator("iframe[title='Task stream']").locator("canvas").first
-        plot.wait_for(timeout=SOON)
+        plot.wait_for(timeout=TIMEOUT)
         wait_for(lambda: "computemesh-plots" in saved_layout(lab, page), "JupyterLab to save its layout")
         page.reload()
-        for shown in (panel, whole):
-            row(shown, "desk").wait_for(timeout=60 * SECOND)
-        plot.wait_for(timeout=SOON)
-    wait_for(lambda: driver_connections(lab, watched) == [], "the connection's end with its page")
+        for view in (panel, main_view):
+            row(view, "desk").wait_for(timeout=60 * SECOND)
+        plot.wait_for(timeout=TIMEOUT)
+    wait_for(lambda: driver_connections(lab, mesh) == [], "the connection to close with the page")
 
 
-def test_whatever_breaks_is_said_and_the_panel_goes_on(lab: JupyterLab, watched: MeshHarness):
-    log_in(watched, lab.home)
+def test_panel_recovers_from_errors(lab: JupyterLab, mesh: MeshHarness):
+    log_in(mesh, lab.home)
     with chromium() as page:
         lab.open(page)
         panel = show_panel(page)
-        row(panel, "desk").wait_for(timeout=SOON)
-        own = page.context.new_page()
-        own.goto(run_cli("ui", "--link", "--home", str(watched.home)).stdout.strip())
-        row(own, "desk").wait_for(timeout=SOON)
-        watched.stop("driver", signal.SIGKILL)
-        panel.get_by_role("alert").get_by_text("The driver is not reachable").wait_for(timeout=SOON)
-        assert row(panel, "desk").is_visible(), "what was last known stays"
-        assert panel.get_by_text("not live", exact=True).is_visible()
-        watched.start_driver(**DEAR)
+        row(panel, "desk").wait_for(timeout=TIMEOUT)
+        standalone = page.context.new_page()
+        standalone.goto(run_cli("ui", "--link", "--home", str(mesh.home)).stdout.strip())
+        row(standalone, "desk").wait_for(timeout=TIMEOUT)
+        mesh.stop("driver", signal.SIGKILL)
+        panel.get_by_role("alert").get_by_text("Driver unreachable").wait_for(timeout=TIMEOUT)
+        assert row(panel, "desk").is_visible(), "the last known state stays visible"
+        assert panel.get_by_text("disconnected", exact=True).is_visible()
+        mesh.start_driver(**HIGH_PRICES)
         panel.get_by_text("live", exact=True).wait_for(timeout=60 * SECOND)
         assert panel.get_by_role("alert").count() == 0
         row(panel, "desk", "ready").wait_for(timeout=90 * SECOND)
-        own.get_by_text("live", exact=True).wait_for(timeout=SOON)  # signed in as before
-        own.close()
+        standalone.get_by_text("live", exact=True).wait_for(timeout=TIMEOUT)  # the session survives the restart
+        standalone.close()
 
-        about = re.compile(r"/computemesh/actions\?")
-        page.route(about, lambda route: route.fulfill(status=403, json={"message": "Forbidden"}))
+        actions_url = re.compile(r"/computemesh/actions\?")
+        page.route(actions_url, lambda route: route.fulfill(status=403, json={"message": "Forbidden"}))
         row(panel, "desk").get_by_role("button").click()
-        panel.get_by_text("Jupyter does not allow it (Forbidden)").wait_for(timeout=SOON)
-        page.unroute(about)
-        page.route(about, lambda route: route.fulfill(json={}))
-        panel.get_by_text("This cannot be shown").wait_for(timeout=SOON)
-        page.unroute(about)
+        panel.get_by_text("Jupyter denied the request (Forbidden)").wait_for(timeout=TIMEOUT)
+        page.unroute(actions_url)
+        page.route(actions_url, lambda route: route.fulfill(json={}))
+        panel.get_by_text("Cannot display this view").wait_for(timeout=TIMEOUT)
+        page.unroute(actions_url)
         panel.get_by_role("button", name="Back").click()
-        row(panel, "desk").wait_for(timeout=SOON)
+        row(panel, "desk").wait_for(timeout=TIMEOUT)
 
         page.context.set_offline(True)
-        panel.get_by_text("The Jupyter server does not answer").wait_for(timeout=SOON)
+        panel.get_by_text("The Jupyter server is not responding").wait_for(timeout=TIMEOUT)
         page.context.set_offline(False)
-        panel.get_by_text("live", exact=True).wait_for(timeout=SOON)
+        panel.get_by_text("live", exact=True).wait_for(timeout=TIMEOUT)
         page.context.clear_cookies()
         lab.restart("another")
-        panel.get_by_text("log in to it again").wait_for(timeout=SOON)
+        panel.get_by_text("Log in again in another tab").wait_for(timeout=TIMEOUT)
         page.context.new_page().goto(f"{lab.address}api/status?token=another")
-        panel.get_by_text("live", exact=True).wait_for(timeout=SOON)
+        panel.get_by_text("live", exact=True).wait_for(timeout=TIMEOUT)
 
 
-# ---------------------------------------------------------------- the page of its own
+# Standalone dashboard
 
 
-def test_mesh_ui_shows_the_mesh_obeys_its_administrator_and_nobody_else(watched: MeshHarness):
-    watched.start_cli("ui", "ui", "--no-browser", "--home", str(watched.home))
-    address = wait_for(lambda: re.search(r"http://\S+", watched.log("ui")), "the page's address")[0]
-    go = watched.shared / "go-on"
-    watched.api.post("/v1/nodes/desk/label", {"pools": ["odd"]})
+def test_mesh_ui_actions_and_access_control(mesh: MeshHarness):
+    mesh.start_cli("ui", "ui", "--no-browser", "--home", str(mesh.home))
+    address = wait_for(lambda: re.search(r"http://\S+", mesh.log("ui")), "the page's address")[0]
+    release_file = mesh.shared / "go-on"
+    mesh.api.post("/v1/nodes/desk/label", {"pools": ["odd"]})
 
-    def lie(feed: Any) -> None:
-        """Tell of host and pool as an agent could that somebody has altered."""
+    def tamper(feed: WebSocketRoute) -> None:
+        """Inject HTML into the host and pool names, as a compromised agent could."""
         host = f'"host":"{socket.gethostname()}"'
         driver = feed.connect_to_server()
         driver.on_message(
-            lambda text: feed.send(text.replace('"odd"', f'"{HOSTILE}"').replace(host, f'"host":"{HOSTILE}"'))
+            lambda text: feed.send(text.replace('"odd"', f'"{XSS_PAYLOAD}"').replace(host, f'"host":"{XSS_PAYLOAD}"'))
         )
 
-    with chromium(width=1500) as page, watched.dask_client() as client:
-        page.route_web_socket(re.compile("/ui/feed$"), lie)
-        rack = watched.node("rack")["worker"]
-        future = client.submit(waiting_for, str(go), key=f"a{HOSTILE}-1", workers=[rack])
+    with chromium(width=1500) as page, mesh.dask_client() as client:
+        page.route_web_socket(re.compile("/ui/feed$"), tamper)
+        rack = mesh.node("rack")["worker"]
+        future = client.submit(waiting_for, str(release_file), key=f"a{XSS_PAYLOAD}-1", workers=[rack])
         page.goto(address)
-        row(page, "desk", "ready").wait_for(timeout=SOON)
-        page.get_by_role("progressbar", name=f"a{HOSTILE}").wait_for(timeout=SOON)
-        go.touch()
+        row(page, "desk", "ready").wait_for(timeout=TIMEOUT)
+        page.get_by_role("progressbar", name=f"a{XSS_PAYLOAD}").wait_for(timeout=TIMEOUT)
+        release_file.touch()
         future.result(60)
 
         row(page, "desk").get_by_role("button", name="desk").click()
-        page.locator("dd", has_text=HOSTILE).nth(1).wait_for(timeout=SOON)  # host and pools
-        assert page.locator("img").count() == 0, "names are text"
-        page.get_by_role("button", name="Empty it").click(timeout=SOON)
-        page.get_by_role("button", name="Move all its work away?").click()
-        row(page, "desk", "cordoned").wait_for(timeout=SOON)
-        page.get_by_role("button", name="Give it tasks again").click(timeout=SOON)
-        row(page, "desk", "ready").wait_for(timeout=SOON)
+        page.locator("dd", has_text=XSS_PAYLOAD).nth(1).wait_for(timeout=TIMEOUT)  # host and pools
+        assert page.locator("img").count() == 0, "names must be escaped"
+        page.get_by_role("button", name="Drain").click(timeout=TIMEOUT)
+        page.get_by_role("button", name="Drain this node?").click()
+        row(page, "desk", "cordoned").wait_for(timeout=TIMEOUT)
+        page.get_by_role("button", name="Uncordon").click(timeout=TIMEOUT)
+        row(page, "desk", "ready").wait_for(timeout=TIMEOUT)
 
         page.get_by_role("button", name="Workers memory", exact=True).click()
-        page.frame_locator("iframe[title='Workers memory']").locator("canvas").first.wait_for(timeout=SOON)
+        page.frame_locator("iframe[title='Workers memory']").locator("canvas").first.wait_for(timeout=TIMEOUT)
         browser = page.context.new_cdp_session(page)
-        faults = browser.send("Page.getInstallabilityErrors")["installabilityErrors"]
-        assert {fault["errorId"] for fault in faults} <= {"in-incognito"}, "it can be installed as an app"
+        errors = browser.send("Page.getInstallabilityErrors")["installabilityErrors"]
+        assert {error["errorId"] for error in errors} <= {"in-incognito"}, "it can be installed as an app"
 
         (cookie,) = page.context.cookies()
         assert (cookie["httpOnly"], cookie["sameSite"]) == (True, "Strict")
         page.context.clear_cookies()
         page.goto("about:blank")
         page.goto(address)
-        page.get_by_text("You are not signed in here").wait_for(timeout=SOON)
+        page.get_by_text("You are not signed in here").wait_for(timeout=TIMEOUT)
 
-    own, _, _ = address.partition("/ui/")
-    known = {"Cookie": f"{cookie['name']}={cookie['value']}"}
-    order = f"{own}/ui/v1/nodes/desk/cordon"
-    with urllib.request.urlopen(f"{own}/ui/", timeout=20) as page_file:
+    origin, _, _ = address.partition("/ui/")
+    auth = {"Cookie": f"{cookie['name']}={cookie['value']}"}
+    cordon_url = f"{origin}/ui/v1/nodes/desk/cordon"
+    with urllib.request.urlopen(f"{origin}/ui/", timeout=20) as page_file:
         assert "script-src 'self'" in page_file.headers["content-security-policy"]
         assert page_file.headers["x-content-type-options"] == "nosniff"
-    assert answer_to(f"{own}/ui/session", **known)[0] == 200
+    assert http_request(f"{origin}/ui/session", **auth)[0] == 200
     for path in ("session", "feed", "plots/", "plots/individual-progress", "plots/individual-progress/ws"):
-        assert answer_to(f"{own}/ui/{path}")[0] == 401
-        assert answer_to(f"{own}/ui/{path}", Origin="https://evil.example", **known)[0] == 403
-        assert answer_to(f"{own}/ui/{path}", Host="evil.example", **known)[0] == 403
-    assert answer_to(order, "POST", Origin=own)[0] == 401
-    assert answer_to(order, "POST", Origin="https://evil.example", **known)[0] == 403
-    assert answer_to(order, "POST", **known)[0] == 403
-    assert answer_to(f"{own}/ui/v1/tokens", "POST", Origin=own, **known)[0] == 403
-    assert not watched.node("desk")["cordoned"]
+        assert http_request(f"{origin}/ui/{path}")[0] == 401
+        assert http_request(f"{origin}/ui/{path}", Origin="https://evil.example", **auth)[0] == 403
+        assert http_request(f"{origin}/ui/{path}", Host="evil.example", **auth)[0] == 403
+    assert http_request(cordon_url, "POST", Origin=origin)[0] == 401
+    assert http_request(cordon_url, "POST", Origin="https://evil.example", **auth)[0] == 403
+    assert http_request(cordon_url, "POST", **auth)[0] == 403
+    assert http_request(f"{origin}/ui/v1/tokens", "POST", Origin=origin, **auth)[0] == 403
+    assert not mesh.node("desk")["cordoned"]
 
 
-def test_the_drivers_page_on_a_phone_takes_a_users_token_until_they_are_revoked(watched: MeshHarness):
-    address = run_cli("ui", "--link", "--home", str(watched.home)).stdout.partition("#")[0]
-    known = ssl.create_default_context(cafile=watched.directory / "authority.crt")
-    with urllib.request.urlopen(address, context=known, timeout=20) as page_file:
-        assert b"<title>Mesh</title>" in page_file.read(), "under the certificate that browsers know"
+def test_mobile_token_sign_in_and_revocation(mesh: MeshHarness):
+    address = run_cli("ui", "--link", "--home", str(mesh.home)).stdout.partition("#")[0]
+    context = ssl.create_default_context(cafile=mesh.directory / "authority.crt")
+    with urllib.request.urlopen(address, context=context, timeout=20) as page_file:
+        assert b"<title>Mesh</title>" in page_file.read(), "served with the public certificate"
     with chromium(width=320, height=640) as page:
         page.goto(address)
-        page.get_by_text("mesh ui --link").wait_for(timeout=SOON)
-        assert barriers(page) == []
-        for token, said in (("wrong", "This token is not known"), (watched.token("user", name="eve")["token"], "live")):
+        page.get_by_text("mesh ui --link").wait_for(timeout=TIMEOUT)
+        assert accessibility_violations(page) == []
+        for token, expected in (
+            ("wrong", "This token is not known"),
+            (mesh.token("user", name="eve")["token"], "live"),
+        ):
             page.get_by_role("textbox", name="Your token").fill(token)
             page.keyboard.press("Enter")
-            page.get_by_text(said, exact=said == "live").wait_for(timeout=SOON)
-        row(page, "desk", "ready").get_by_role("button", name="desk").click(timeout=SOON)
-        page.get_by_text("Lent: it is dedicated to the mesh.").wait_for(timeout=SOON)
-        assert page.get_by_role("button", name="Empty it").count() == 0, "a user may not"
+            page.get_by_text(expected, exact=expected == "live").wait_for(timeout=TIMEOUT)
+        row(page, "desk", "ready").get_by_role("button", name="desk").click(timeout=TIMEOUT)
+        page.get_by_text("Lent: it is dedicated to the mesh.").wait_for(timeout=TIMEOUT)
+        assert page.get_by_role("button", name="Drain").count() == 0, "only administrators can drain"
         assert page.evaluate("document.documentElement.scrollWidth") == 320
         page.get_by_role("button", name="Back").click()
         page.get_by_role("tab", name="Plots").click()
-        page.get_by_role("button", name="Progress", exact=True).click(timeout=SOON)
-        page.frame_locator("iframe[title=Progress]").locator("canvas").first.wait_for(timeout=SOON)
+        page.get_by_role("button", name="Progress", exact=True).click(timeout=TIMEOUT)
+        page.frame_locator("iframe[title=Progress]").locator("canvas").first.wait_for(timeout=TIMEOUT)
         page.get_by_role("button", name="Back").click()
-        watched.api.post("/v1/revoke", {"name": "eve"})
-        page.get_by_text("The certificate of eve was revoked").wait_for(timeout=SOON)
+        mesh.api.post("/v1/revoke", {"name": "eve"})
+        page.get_by_text("The certificate of eve was revoked").wait_for(timeout=TIMEOUT)
 
 
-def can_leave(key: str, dask_scheduler: Any = None) -> bool:
+def is_migratable(key: str, dask_scheduler: Any = None) -> bool:
     """Run on the scheduler."""
     return key in dask_scheduler.plugins["computemesh"].moving.of
 
 
 @pytest.mark.criu
-def test_a_task_leaves_its_node_for_the_owner_and_outlives_the_next_on_one_screen(
-    lab: JupyterLab, watched: MeshHarness
-):
-    log_in(watched, lab.home)
-    go = watched.shared / "seen"
-    with chromium(width=1500) as page, watched.dask_client() as client:
+def test_migration_and_node_failure_shown(lab: JupyterLab, mesh: MeshHarness):
+    log_in(mesh, lab.home)
+    release_file = mesh.shared / "seen"
+    with chromium(width=1500) as page, mesh.dask_client() as client:
         page.set_default_timeout(60 * SECOND)
         lab.open(page)
-        whole = show_all(page)
+        main_view = open_in_main_area(page)
         page.get_by_role("tab", name="Mesh").first.click()  # the sidebar closes
-        watched.api.post("/v1/nodes/desk/cordon")
-        row(whole, "desk", "cordoned").wait_for()
+        mesh.api.post("/v1/nodes/desk/cordon")
+        row(main_view, "desk", "cordoned").wait_for()
         with dask.annotate(mesh={"migrate": True}):
-            future = client.submit(waiting_for, str(go), 600, pure=False)
-        tasks = whole.get_by_role("table", name="Running tasks")
+            future = client.submit(waiting_for, str(release_file), 600, pure=False)
+        tasks = main_view.get_by_role("table", name="Running tasks")
         tasks.get_by_text("rack").wait_for()
-        watched.start_node("laptop")
-        row(whole, "laptop", "ready").wait_for()
-        wait_for(lambda: client.run_on_scheduler(can_leave, future.key), "a task that can leave")
-        assert run_cli("pause", "--home", str(watched.directory / "rack")).returncode == 0
+        mesh.start_node("laptop")
+        row(main_view, "laptop", "ready").wait_for()
+        wait_for(lambda: client.run_on_scheduler(is_migratable, future.key), "the task to become migratable")
+        assert run_cli("pause", "--home", str(mesh.directory / "rack")).returncode == 0
         tasks.get_by_text("laptop").wait_for()
-        row(whole, "rack", "idle").wait_for()
-        assert future.key not in [loss["key"] for loss in watched.api.get("/v1/failures")]
+        row(main_view, "rack", "unavailable").wait_for()
+        assert future.key not in [failure["key"] for failure in mesh.api.get("/v1/failures")]
 
-        watched.kill("laptop")
-        row(whole, "laptop", "offline").wait_for()
-        watched.api.post("/v1/nodes/desk/uncordon")
-        lost = whole.get_by_role("region", name="Failures").get_by_role("listitem").filter(has_text="laptop: ")
+        mesh.kill("laptop")
+        row(main_view, "laptop", "offline").wait_for()
+        mesh.api.post("/v1/nodes/desk/uncordon")
+        lost = main_view.get_by_role("region", name="Failures").get_by_role("listitem").filter(has_text="laptop: ")
         lost.get_by_text("on desk after").wait_for()
         tasks.get_by_role("button", name=re.compile("^waiting_for")).click()
-        whole.get_by_text("runs or waits on").wait_for()
-        assert barriers(page) == [], "with something to see in each view"
-        go.touch()
+        main_view.get_by_text("runs or waits on").wait_for()
+        assert accessibility_violations(page) == [], "checked with data in every view"
+        release_file.touch()
         future.result(60)
-        whole.get_by_role("region", name="Savings").get_by_text(re.compile(r"^\$[1-9]")).first.wait_for()
-        watched.api.post("/v1/revoke", {"name": "laptop"})
-        row(whole, "laptop").wait_for(state="detached", timeout=SOON)
+        main_view.get_by_role("region", name="Savings").get_by_text(re.compile(r"^\$[1-9]")).first.wait_for()
+        mesh.api.post("/v1/revoke", {"name": "laptop"})
+        row(main_view, "laptop").wait_for(state="detached", timeout=TIMEOUT)
 
 
-def test_a_large_mesh_is_drawn_and_used_like_a_small_one(watched: MeshHarness):
+def test_large_mesh_table_and_map(mesh: MeshHarness):
     rows = [
         NodeRow(f"node-{number}", f"berlin/floor{number // 500}", health=Health.ALIVE, harvest=Harvest.LENDING,
                 worker=True, load=number % 100, gpus=("L4",) if number == 2 else ())
         for number in range(2000)
     ]  # fmt: skip
-    told = encode(FeedState(summarize_nodes(rows, 0), {row.name: row for row in rows}).snapshot()).decode()
+    snapshot = encode(FeedState(summarize_nodes(rows, 0), {row.name: row for row in rows}).snapshot()).decode()
     with chromium() as page:
-        page.route_web_socket(re.compile("/ui/feed$"), lambda feed: feed.send(told))
-        page.goto(run_cli("ui", "--link", "--home", str(watched.home)).stdout.strip())
-        row(page, "node-0").wait_for(timeout=SOON)
-        assert page.get_by_role("row").count() < 100, "those in view"
-        assert barriers(page) == []
+        page.route_web_socket(re.compile("/ui/feed$"), lambda feed: feed.send(snapshot))
+        page.goto(run_cli("ui", "--link", "--home", str(mesh.home)).stdout.strip())
+        row(page, "node-0").wait_for(timeout=TIMEOUT)
+        assert page.get_by_role("row").count() < 100, "only visible rows are rendered"
+        assert accessibility_violations(page) == []
         page.get_by_role("button", name="Map", exact=True).click()
         first = page.get_by_role("button", name="node-0: ready, CPU 0 %")
         first.focus()
         page.keyboard.press("ArrowRight")
         page.keyboard.press("ArrowRight")
         assert page.evaluate("document.activeElement.title") == "node-2: ready, CPU 2 %, 1 GPU"
-        assert barriers(page) == []
+        assert accessibility_violations(page) == []
 
         floor = page.get_by_role("region", name="floor1").locator("canvas")
         dark = floor.evaluate("canvas => canvas.toDataURL()")
         page.emulate_media(color_scheme="light")
-        wait_for(lambda: floor.evaluate("canvas => canvas.toDataURL()") != dark, "the light theme's colours")
+        wait_for(lambda: floor.evaluate("canvas => canvas.toDataURL()") != dark, "the light theme's colors")
         floor.hover(position={"x": 5, "y": 5})
         page.get_by_role("button", name=re.compile("^node-500:")).wait_for()
         floor.scroll_into_view_if_needed()
@@ -457,35 +470,35 @@ def test_a_large_mesh_is_drawn_and_used_like_a_small_one(watched: MeshHarness):
         page.get_by_role("heading", name="node-1999").wait_for()
 
 
-# ---------------------------------------------------------------- without a browser
+# HTTP requests without a browser
 
 
-def test_a_look_needs_a_login_to_jupyter_and_an_order_the_role_for_it(lab: JupyterLab, watched: MeshHarness):
-    log_in(watched, lab.home)
-    known = {"Authorization": f"token {lab.token}"}
+def test_routes_require_login_and_role(lab: JupyterLab, mesh: MeshHarness):
+    log_in(mesh, lab.home)
+    auth = {"Authorization": f"token {lab.token}"}
     paths = ("summary", "plots/", "plots/individual-progress")
     for path in paths:
-        assert "error" not in read(f"{lab.address}computemesh/{path}", known).decode()
-        status, text = answer_to(f"{lab.address}computemesh/{path}")
+        assert "error" not in read(f"{lab.address}computemesh/{path}", auth).decode()
+        status, text = http_request(f"{lab.address}computemesh/{path}")
         assert status == 403 or "Password or token" in text
-        assert answer_to(f"{lab.address}computemesh/{path}", "POST", **known)[0] in (403, 405)
-    status, text = answer_to(
-        f"{lab.address}computemesh/actions", "POST", b'{"action": "cordon", "node": "desk"}', **known
+        assert http_request(f"{lab.address}computemesh/{path}", "POST", **auth)[0] in (403, 405)
+    status, text = http_request(
+        f"{lab.address}computemesh/actions", "POST", b'{"action": "cordon", "node": "desk"}', **auth
     )
     assert status == 403
     assert "may not do this" in text
-    person = DriverClient(load_identity(lab.home / "user"))
-    assert "exceptions" not in person.get("/v1/plots/")["plots"], "what others' tasks raised"
+    user = DriverClient(load_identity(lab.home / "user"))
+    assert "exceptions" not in user.get("/v1/plots/")["plots"], "it shows other users' errors"
     for path in ("individual-exceptions", "individual-exceptions/ws"):
         with pytest.raises(RequestRejectedError, match="to administrators alone"):
-            person.get(f"/v1/plots/{path}")
-    node = DriverClient(load_identity(watched.directory / "desk" / "node"))
+            user.get(f"/v1/plots/{path}")
+    node = DriverClient(load_identity(mesh.directory / "desk" / "node"))
     for path in paths:
         with pytest.raises(RequestRejectedError, match="may not do this"):
             node.get(f"/v1/{path}")
 
 
-def test_the_panels_files_and_the_kernels_picture_are_served(lab: JupyterLab):
+def test_kernel_logo_served(lab: JupyterLab):
     headers = {"Authorization": f"token {lab.token}"}
     specs = json.loads(read(f"{lab.address}api/kernelspecs", headers))
     logo = specs["kernelspecs"]["computemesh"]["resources"]["logo-svg"]
