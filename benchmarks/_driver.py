@@ -14,15 +14,15 @@ from pathlib import Path
 
 from computemesh.driver.scheduler.supervisor import LARGE, MEASURES_SECONDS
 from computemesh.driver.state.sqlite import Journal
-from computemesh.models.node import Network, Node, NodeFacts, Sample
+from computemesh.models.node import NetworkStats, Node, NodeInfo, Sample
 from computemesh.protocol.channel import AsyncChannel
-from computemesh.protocol.control import (
-    FromChild,
-    Nodes,
+from computemesh.protocol.scheduler import (
+    NodesSnapshot,
     SchedulerEvent,
-    WorkerSeen,
-    nodes_changed,
-    with_measures_later,
+    SchedulerToDriver,
+    WorkerUpdate,
+    defer_metric_updates,
+    diff_nodes,
 )
 from computemesh.testing import async_wait_for
 
@@ -35,26 +35,26 @@ GB = 10**9
 def node(number: int, beat: int) -> Node:
     """Return one node of the mesh, a little different at every beat."""
     return Node(
-        facts=NodeFacts(
+        info=NodeInfo(
             name=f"node-{number}", cores=4, ram=16 * GB, core_speed=SPEEDS[number % 4], pools=("cpu",),
             packages={f"package-{index}": "1.0" for index in range(300)},
         ),
-        sample=Sample(time=beat, cpu=(7 * number + 3 * beat) % 50, cpu_ours=0.0, ram_free=8 * GB + number),
-        network=Network(0.001 * (1 + number % 5), 1e9),
+        sample=Sample(time=beat, cpu=(7 * number + 3 * beat) % 50, cpu_mesh=0.0, ram_free=8 * GB + number),
+        network=NetworkStats(0.001 * (1 + number % 5), 1e9),
     )  # fmt: skip
 
 
 async def tell(channel: AsyncChannel, count: int) -> None:
     """Tell the nodes, then what changes."""
     now = [node(number, 0) for number in range(count)]
-    channel.notify(Nodes(nodes=tuple(now)))
+    channel.notify(NodesSnapshot(nodes=tuple(now)))
     told, turn = {each.name: each for each in now}, 0
     while True:
         await asyncio.sleep(0.5)
         turn += 1
         now = [node(number, turn) if number % BEATS == turn % BEATS else each for number, each in enumerate(now)]
-        found = with_measures_later(told, now) if count > LARGE and turn % (MEASURES_SECONDS / 0.5) else now
-        if change := nodes_changed(told, found):
+        found = defer_metric_updates(told, now) if count > LARGE and turn % (MEASURES_SECONDS / 0.5) else now
+        if change := diff_nodes(told, found):
             channel.notify(change)
             told = {each.name: each for each in found}
 
@@ -66,13 +66,13 @@ async def main(folder: Path, count: int) -> None:
     print("ready", flush=True)
     connection = socket.socket(socket.AF_UNIX)
     await async_wait_for(lambda: connection.connect_ex(str(folder / "link")) == 0, "the scheduler's socket")
-    channel = AsyncChannel(*await asyncio.open_unix_connection(sock=connection), FromChild, "scheduler")
+    channel = AsyncChannel(*await asyncio.open_unix_connection(sock=connection), SchedulerToDriver, "scheduler")
     telling = asyncio.create_task(tell(channel, count))
 
-    def record(message: FromChild) -> None:
+    def record(message: SchedulerToDriver) -> None:
         if isinstance(message, SchedulerEvent):
             journal.append(term, time.time(), message.kind, message.text, message.node, message.data)
-        elif isinstance(message, WorkerSeen):
+        elif isinstance(message, WorkerUpdate):
             text = f"The worker of {message.node} is there"
             journal.append(term, time.time(), "worker-joined", text, message.node, {"speed": message.speed})
 

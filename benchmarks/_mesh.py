@@ -33,7 +33,7 @@ def with_capsules(client: Any) -> bool:
     """Return whether all workers offer capsules."""
     workers = client.scheduler_info(n_workers=-1)["workers"].values()
     executors = [((worker.get("metrics") or {}).get("mesh") or {}).get("executors", ()) for worker in workers]
-    return bool(executors) and all("capsule" in found for found in executors)
+    return bool(executors) and all("process" in found for found in executors)
 
 
 def seconds_of(work: Callable[[], object]) -> float:

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from random import Random
 from typing import Any
 
-from computemesh.models.node import Node, NodeFacts, Sample
+from computemesh.models.node import Node, NodeInfo, Sample
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.testing.dask_cluster import in_process_cluster
 
@@ -18,7 +18,7 @@ def nodes(speeds: Mapping[str, float]) -> list[Node]:
     """Return what an agent would have reported of the simulated nodes."""
     return [
         Node(
-            facts=NodeFacts(name=name, cores=1, ram=8 * GB, core_speed=speed),
+            info=NodeInfo(name=name, cores=1, ram=8 * GB, core_speed=speed),
             sample=Sample(time=0.0, ram_free=8 * GB),
         )
         for name, speed in speeds.items()

@@ -19,8 +19,9 @@ from computemesh.driver.core import Driver
 from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.scheduler.supervisor import SchedulerChild
 from computemesh.driver.state.model import EnrolledNode
-from computemesh.models.node import GpuFacts, GpuSample, Harvest, Health, NodeFacts, Sample
-from computemesh.protocol.control import Beat, Message, WatchProcesses
+from computemesh.models.node import GpuInfo, GpuSample, HarvestState, Health, NodeInfo, Sample
+from computemesh.protocol.agent import Heartbeat, WatchProcesses
+from computemesh.protocol.base import Message
 
 GB = 10**9
 UPDATE_INTERVAL = 0.5
@@ -30,37 +31,37 @@ ROUNDS_PER_CHANGE = 10
 OFFICES = ("berlin", "lisbon", "london", "oslo", "warsaw")
 FLOORS = 8
 STATES = (
-    (Harvest.LENDING, "Available: idle for 24 minutes"),
-    (Harvest.LENDING, "Available: dedicated node"),
-    (Harvest.LENDING, "Available: scheduled until 07:00"),
-    (Harvest.OWNER, "Unavailable: keyboard input 4 s ago"),
-    (Harvest.IDLE, "Unavailable: idle for 3 of 10 minutes"),
+    (HarvestState.AVAILABLE, "Available: idle for 24 minutes"),
+    (HarvestState.AVAILABLE, "Available: dedicated node"),
+    (HarvestState.AVAILABLE, "Available: scheduled until 07:00"),
+    (HarvestState.IN_USE, "Unavailable: keyboard input 4 s ago"),
+    (HarvestState.BLOCKED_BY_POLICY, "Unavailable: idle for 3 of 10 minutes"),
 )
 HISTORY_SAMPLES = 120
 """Number of samples in each node's initial hour of history."""
 
 
-def make_node_info(number: int) -> NodeFacts:
+def make_node_info(number: int) -> NodeInfo:
     """Return the inventory of simulated node `number`."""
-    gpus = (GpuFacts("RTX A4000", 16 * GB),) if number % 10 == 0 else ()
+    gpus = (GpuInfo("RTX A4000", 16 * GB),) if number % 10 == 0 else ()
     office, floor = OFFICES[number % len(OFFICES)], number // len(OFFICES) % FLOORS + 1
-    return NodeFacts(
+    return NodeInfo(
         f"{office}-{number}", cores=(4, 8, 16)[number % 3], ram=(8, 16, 64)[number % 3] * GB, gpus=gpus,
         site=f"{office}/floor{floor}", pools=("cpu", "night"), cpus=16, hostname=f"pc-{number}.{office}.example",
         os="Linux 6.1", cpu_model="AMD Ryzen 7 PRO 5850U", architecture="x86_64", python="3.11", owner="anna",
     )  # fmt: skip
 
 
-def make_sample(facts: NodeFacts, timestamp: float, number: int, random: Random) -> Sample:
+def make_sample(facts: NodeInfo, timestamp: float, number: int, random: Random) -> Sample:
     """Return a random resource sample."""
     cpu = random.uniform(0, 100)
     return Sample(
-        time=timestamp, cpu=cpu, cpu_ours=cpu * 0.8, ram_free=random.randrange(GB, 8 * GB), number=number,
+        time=timestamp, cpu=cpu, cpu_mesh=cpu * 0.8, ram_free=random.randrange(GB, 8 * GB), sequence=number,
         gpus=tuple(GpuSample(GB, random.uniform(0, 100)) for _ in facts.gpus),
     )  # fmt: skip
 
 
-def register_nodes(driver: Driver, nodes: list[NodeFacts], random: Random) -> None:
+def register_nodes(driver: Driver, nodes: list[NodeInfo], random: Random) -> None:
     """Register the nodes with the driver as connected and alive."""
     for facts in nodes:
         driver.books.nodes[facts.name] = EnrolledNode(facts.name, time.time(), facts=facts)
@@ -74,11 +75,13 @@ def register_nodes(driver: Driver, nodes: list[NodeFacts], random: Random) -> No
         send_heartbeat(driver, facts, 1, random)
 
 
-def send_heartbeat(driver: Driver, facts: NodeFacts, sequence: int, random: Random) -> None:
+def send_heartbeat(driver: Driver, facts: NodeInfo, sequence: int, random: Random) -> None:
     """Deliver a heartbeat with a random state and load."""
     state, reason = random.choice(STATES)
     sample = make_sample(facts, time.time(), sequence, random)
-    heartbeat = Beat(sequence=sequence, samples=(sample,), harvest=state, reason=reason, worker="tls://127.0.0.1:1")
+    heartbeat = Heartbeat(
+        sequence=sequence, samples=(sample,), harvest=state, reason=reason, worker="tls://127.0.0.1:1"
+    )
     driver.agent_beat(facts.name, heartbeat)
 
 
@@ -106,7 +109,7 @@ def make_process_monitor(driver: Driver, jobs: SimulatedJobs) -> ProcessService:
     return ProcessService(send)
 
 
-async def simulate_nodes(driver: Driver, nodes: list[NodeFacts], random: Random) -> None:
+async def simulate_nodes(driver: Driver, nodes: list[NodeInfo], random: Random) -> None:
     """Keep all nodes alive, and change some of them in each round."""
     round_number = 0
     while True:

@@ -9,8 +9,8 @@ from random import Random
 from typing import Any
 
 from computemesh.driver.core import Driver
-from computemesh.models.node import NodeFacts, Sample
-from computemesh.protocol.control import Process, ProcessesSeen
+from computemesh.models.node import NodeInfo, Sample
+from computemesh.protocol.agent import ProcessInfo, ProcessList
 
 STAGES = {
     "read-csv": (), "clean": ("read-csv",), "read-customers": (), "join-customers": ("clean", "read-customers"),
@@ -36,7 +36,7 @@ DAYS, HOURS = 30, 1
 class SimulatedJobs:
     """A workload with one running task on every third node."""
 
-    def __init__(self, nodes: Sequence[NodeFacts], random: Random) -> None:
+    def __init__(self, nodes: Sequence[NodeInfo], random: Random) -> None:
         self._start, self._nodes = time.time(), [facts.name for facts in nodes]
         self._tasks: list[dict[str, Any]] = [
             {
@@ -69,7 +69,7 @@ class SimulatedJobs:
                 return {"jobs": [self._job(*job) for job in JOBS.items()], "omitted": 0}
             case "titles":
                 return {number: title for number, (title, *_) in JOBS.items()}
-            case "working":
+            case "running-tasks":
                 rows = [self._running(task) for task in self._tasks if node in ("", task["node"])]
                 return {"tasks": rows[:MAX_ROWS], "omitted": max(0, len(rows) - MAX_ROWS)}
             case "failures":
@@ -77,7 +77,7 @@ class SimulatedJobs:
             case "stage":
                 rows = [self._running(task) for task in self._tasks if argument.endswith(f" {task['name']}")]
                 return {"tasks": [{**task, "state": "running"} for task in rows[:100]], "omitted": 12_400}
-            case "whole-task":
+            case "task-details":
                 return self._task(argument)
         return None
 
@@ -133,22 +133,22 @@ class SimulatedJobs:
             "log": "".join(f"epoch {number}: loss {1 / number:.4f}\n" for number in range(1, 200)),
         }  # fmt: skip
 
-    def processes(self, node: str) -> ProcessesSeen:
+    def processes(self, node: str) -> ProcessList:
         """Return the process list that the node's agent would report."""
         keys = [task["key"] for task in self._tasks if task["node"] == node and task["isolated"]]
-        return ProcessesSeen(
+        return ProcessList(
             processes=(
-                Process(411, command="python3", role="worker", cpu=2.1, memory=91_000_000, seconds=8000),
-                Process(412, 411, "python3", "starter", memory=48_000_000, seconds=8000),
+                ProcessInfo(411, command="python3", role="worker", cpu=2.1, memory=91_000_000, seconds=8000),
+                ProcessInfo(412, 411, "python3", "fork-server", memory=48_000_000, seconds=8000),
                 *(
-                    Process(500 + number, 412, "python3", "task", 97.4, 1_200_000_000, 610.0, key)
+                    ProcessInfo(500 + number, 412, "python3", "task", 97.4, 1_200_000_000, 610.0, key)
                     for number, key in enumerate(keys)
                 ),
             )
         )
 
 
-def record_usage(driver: Driver, nodes: Sequence[NodeFacts], random: Random) -> None:
+def record_usage(driver: Driver, nodes: Sequence[NodeInfo], random: Random) -> None:
     """Fill the driver's usage store for the last `DAYS` days."""
     now, number = time.time(), 0
     for day in range(DAYS, 0, -1):
@@ -156,8 +156,8 @@ def record_usage(driver: Driver, nodes: Sequence[NodeFacts], random: Random) -> 
             timestamp, number = now - 86400 * day + 3600 * hour, number + 1
             for facts in nodes:
                 sample = Sample(
-                    time=timestamp, cpu=60, cpu_ours=random.uniform(0, 60), ram_free=1, seconds=3600, lent=True,
-                    number=number, gpus=(),
+                    time=timestamp, cpu=60, cpu_mesh=random.uniform(0, 60), ram_free=1, seconds=3600, available=True,
+                    sequence=number, gpus=(),
                 )  # fmt: skip
                 driver.ledger.add_samples(facts, 1, 0, (sample,), timestamp)
     driver.ledger.flush()

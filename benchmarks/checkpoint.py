@@ -166,7 +166,7 @@ def one_loss(pool: Roomy, client: Any, way: str, number: int, quick: bool) -> tu
     """Take a task its machine; return how many seconds of its work are lost, and after how many it goes on."""
     log, gate = new_log(pool.shared, f"loss-{number}"), pool.shared / f"loss-{number}.gate"
     asked = {IMAGED: QUICK_EVERY if quick else EVERY, KEPT: True, ANEW: False}[way]
-    with dask.annotate(mesh={"checkpoint": asked, "executor": "capsule", "speculation": False}):
+    with dask.annotate(mesh={"checkpoint": asked, "executor": "process", "speculation": False}):
         task = client.submit(counts, str(log), str(gate), way == KEPT, pure=False)
     wait_for(lambda: notes(log))
     time.sleep(QUICK_WORK if quick else WORK)
@@ -188,7 +188,7 @@ def one_loss(pool: Roomy, client: Any, way: str, number: int, quick: bool) -> tu
 
 def carrying(dask_scheduler: Any = None) -> int:
     """Return how many nodes take running tasks."""
-    return sum(node.carries for node in dask_scheduler.plugins["computemesh"].roster.nodes.values())
+    return sum(node.accepts_migrations for node in dask_scheduler.plugins["computemesh"].roster.nodes.values())
 
 
 def run(quick: bool) -> list[Result]:

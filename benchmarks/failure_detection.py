@@ -96,7 +96,7 @@ class Round:
         self._pool, self._client = pool, client
         self._log, self._gate = new_log(pool.shared, f"{name}.notes"), pool.shared / f"{name}.gate"
         # A machine that has been there for a while has a spare capsule; what is still starting would slow the rest.
-        with dask.annotate(mesh={"pool": LAPTOP, "executor": "capsule"}):
+        with dask.annotate(mesh={"pool": LAPTOP, "executor": "process"}):
             client.submit(abs, 1, pure=False).result(timeout=60)
         self._tasks = [self._submit(task) for task in tasks]
         wait_for(lambda: all(self.starts(task) for task in tasks))

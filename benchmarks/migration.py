@@ -134,7 +134,7 @@ def moves(driver: DriverClient, key: str) -> tuple[float, str]:
 
 def running(client: Any, log: Path, work: Callable[..., Any], *arguments: Any) -> Any:
     """Start a task that can move; return its future once it runs."""
-    with dask.annotate(executor="capsule", mesh={"migrate": True, "speculation": False}):
+    with dask.annotate(executor="process", mesh={"migrate": True, "speculation": False}):
         task = client.submit(work, str(log), *arguments, pure=False)
     wait_for(lambda: notes(log))
     return task
@@ -148,7 +148,11 @@ def node_of(driver: DriverClient, key: str) -> str:
 def lends(pool: Cluster, name: str) -> None:
     """Lend a node again, and wait until it takes running tasks."""
     pool.lend(name)
-    wait_for(lambda: all(node["carries"] and not node["unschedulable_reasons"] for node in pool.api.get("/v1/nodes")))
+    wait_for(
+        lambda: all(
+            node["accepts_migrations"] and not node["unschedulable_reasons"] for node in pool.api.get("/v1/nodes")
+        )
+    )
 
 
 def settled(pool: Cluster) -> bool:
@@ -251,7 +255,7 @@ def loses(pool: Cluster, client: Any, megabytes: int, count: int) -> dict[str, l
 def lost_without(pool: Cluster, work: Callable[[str, int], int], client: Any) -> float:
     """Take the machine of a task that cannot move; return the seconds until it is as far as it was."""
     log, driver = new_log(pool.shared, work.__name__), pool.api
-    with dask.annotate(executor="capsule", mesh={"checkpoint": work is saved_steps}):
+    with dask.annotate(executor="process", mesh={"checkpoint": work is saved_steps}):
         task = client.submit(work, str(log), 0, pure=False)
     half = str(int(TASK / STEP) // 2)
 
@@ -332,7 +336,7 @@ def run(quick: bool) -> list[Result]:
     """Return a row for each way and size, and for what a task loses that cannot move."""
     with pipes.wide(), cluster(Roomy, NODES, 1) as pool:
         pool.with_client(lambda _client: None)
-        wait_for(lambda: all(node["carries"] for node in pool.api.nodes()))
+        wait_for(lambda: all(node["accepts_migrations"] for node in pool.api.nodes()))
         cost = seconds_per_byte(pool)
         return pool.with_client(partial(rows, pool, cost, quick))
 

@@ -18,7 +18,7 @@ import dask
 from distributed import Client, as_completed
 
 from benchmarks.result import Direction, Result, median, spread_of
-from computemesh.models.node import Node, NodeFacts, Sample
+from computemesh.models.node import Node, NodeInfo, Sample
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.testing import wait_for
 from computemesh.testing.dask_cluster import process_cluster
@@ -52,10 +52,10 @@ def cluster(mesh: bool) -> Iterator[Client]:
     with process_cluster(WORKERS, THREADS, config=config) as made, Client(made) as client:
         if mesh:
             names = [str(about["name"]) for about in client.scheduler_info(n_workers=-1)["workers"].values()]
-            facts = [NodeFacts(name=name, cores=THREADS, ram=8 * GB, core_speed=1.0) for name in names]
+            facts = [NodeInfo(name=name, cores=THREADS, ram=8 * GB, core_speed=1.0) for name in names]
             sample = Sample(time=0.0, ram_free=8 * GB)
             client.register_plugin(
-                MeshPlugin([Node(facts=each, sample=sample) for each in facts], foreign_sampling=False)
+                MeshPlugin([Node(info=each, sample=sample) for each in facts], foreign_sampling=False)
             )
         client.gather(client.map(abs, range(100)))
         yield client

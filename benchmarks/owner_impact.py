@@ -157,7 +157,7 @@ def busy_node(means: Means, display: str) -> Iterator[int]:
         client = computemesh.connect(home=home).client
         cores = os.cpu_count() or 1
         idle = len(below(agent))
-        with dask.annotate(mesh={"executor": "capsule"}):
+        with dask.annotate(mesh={"executor": "process"}):
             tasks = [client.submit(busy, pure=False) for _ in range(cores)]
         wait_for(lambda: len(below(agent)) >= idle + cores)
         if means.core_free:

@@ -79,7 +79,7 @@ def run(quick: bool) -> Result:
     with screen() as display, desktop_node(POLICY, DISPLAY=display) as (home, agent):
         connected = computemesh.connect(home=home)
         client = connected.client
-        with dask.annotate(mesh={"executor": "capsule"}):
+        with dask.annotate(mesh={"executor": "process"}):
             tasks = [client.submit(busy_in_a_capsule, pure=False)]
         with dask.annotate(mesh={"executor": "thread"}):
             tasks.append(client.submit(busy_in_a_thread, pure=False))

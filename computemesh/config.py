@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from computemesh.exceptions import ConfigurationError, InvalidRequirementError
-from computemesh.models.task_options import TaskSpec, task_spec_from
+from computemesh.models.task_options import TaskOptions, parse_task_options
 from computemesh.utils.time import parse_duration
 
 
@@ -84,14 +84,14 @@ def get_bytes(key: str) -> int:
         raise ConfigurationError(f"computemesh.{key} is {found!r}: set it to a size such as '100 MB'") from None
 
 
-def get_task_options(key: str) -> TaskSpec:
+def get_task_options(key: str) -> TaskOptions:
     """Return what tasks ask for by a section such as ``{migrate: true}``.
 
     Raises:
         ConfigurationError: no task can ask for that.
     """
     try:
-        return task_spec_from(get(key) or {})
+        return parse_task_options(get(key) or {})
     except InvalidRequirementError as error:
         raise ConfigurationError(f"computemesh.{key}: {error}") from None
 

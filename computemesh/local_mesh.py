@@ -220,7 +220,7 @@ class LocalMesh:
         try:
             scheduler_sandbox = self._harness.api.status().scheduler_sandbox
             if nodes:
-                sandbox = self._harness.node(nodes[0])["facts"]["sandbox"].partition(" ")[0]
+                sandbox = self._harness.node(nodes[0])["info"]["sandbox"].partition(" ")[0]
                 isolated = sandbox in ISOLATING and scheduler_sandbox in ISOLATING
                 summary += f", sandbox: {sandbox}" if isolated else ", unsandboxed"
         except DriverError:

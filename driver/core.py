@@ -44,9 +44,11 @@ from computemesh.driver.state.sqlite import Journal
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Health, Node
 from computemesh.net.api_client import DriverStatus, Versions, local_versions
-from computemesh.placement import scoring as scores
-from computemesh.placement.filters import Limits, closed_gates
-from computemesh.protocol.control import Beat, Hello, SchedulerEvent, Started, WorkerSeen, plain
+from computemesh.placement import scoring
+from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
+from computemesh.protocol.agent import Heartbeat, Hello
+from computemesh.protocol.codec import to_builtins
+from computemesh.protocol.scheduler import SchedulerEvent, SchedulerStarted, WorkerUpdate
 from computemesh.security.certificates import Peer, Role
 from computemesh.security.credentials import Identity
 from computemesh.versions import check_versions
@@ -131,11 +133,11 @@ class Driver:
         """Nodes of which only the scheduler knows how they are: they have not spoken since the driver started."""
         self._rounds: list[asyncio.Task[None]] = []
         self._probes: set[asyncio.Task[None]] = set()
-        self.limits = Limits(config.get("placement.min-battery"), config.get("placement.max-temperature"))
+        self.limits = EligibilityLimits(config.get("placement.min-battery"), config.get("placement.max-temperature"))
         self.pool_rules = parse_pool_rules(config.get("pools"))
         self.wake_on_lan = WakeOnLan(self.nodes, self.agents.send, self.child.ask, self.record)
         self.sites = SiteResolver(site_rules(config.get("sites")))
-        self.weights = scores.Weights(**config.get_section("scores"))
+        self.weights = scoring.ScoreWeights(**config.get_section("scores"))
         self._read_journal()
         self._seen = self.nodes()
 
@@ -284,7 +286,7 @@ class Driver:
 
     def gates(self, name: str) -> tuple[str, ...]:
         """Return why the node gets no tasks now; empty when it gets some."""
-        return closed_gates(self._node(name), self.limits)
+        return unschedulable_reasons(self._node(name), self.limits)
 
     def cordon(self, name: str, by: str) -> None:
         """Give a node no more tasks; what runs there ends there."""
@@ -343,7 +345,7 @@ class Driver:
         Raises:
             Refused: not in the books, too different a version, or an older incarnation than the one that is connected.
         """
-        name, facts, incarnation = peer.name, hello.facts, hello.incarnation
+        name, facts, incarnation = peer.name, hello.info, hello.incarnation
         if name not in self.books.nodes:
             raise RequestRejectedError(f"{name} is not in this mesh any more: join again with a new token", 403)
         if facts.name != name:
@@ -356,7 +358,7 @@ class Driver:
         if live.connected and incarnation < live.incarnation:
             raise RequestRejectedError(f"A newer agent of {name} is connected: stop one of the two", 409)
         if self.books.nodes[name].facts != facts:
-            self.record("node-info-updated", f"{name} said what it is", name, info=plain(facts))
+            self.record("node-info-updated", f"{name} said what it is", name, info=to_builtins(facts))
         self.agents.add(name, line)
         self.ledger.reset_sequence(name)
         self.registry.mark_connected(name, incarnation, self._clock(), line.address)
@@ -365,14 +367,14 @@ class Driver:
         self._changed = True
         return not differs.text
 
-    def agent_beat(self, name: str, beat: Beat) -> None:
+    def agent_beat(self, name: str, beat: Heartbeat) -> None:
         """Take one beat in."""
         live = self.registry.runtime(name)
         self._unheard.discard(name)
         if beat.worker != live.worker:
             live.refused = ""
         self.registry.record_heartbeat(name, self._clock(), beat)
-        facts = self._node(name).facts
+        facts = self._node(name).info
         self.ledger.add_samples(facts, live.incarnation, beat.sequence, beat.samples, self._wall())
         self._changed = True
 
@@ -393,9 +395,12 @@ class Driver:
     def taken_back(self, name: str) -> None:
         """Its owner took a node out of the mesh: it is not to be woken any more."""
         facts = self.books.nodes[name].facts
-        if facts is not None and facts.waking is not None:
+        if facts is not None and facts.wake_on_lan is not None:
             self.record(
-                "node-info-updated", f"{name} is not to be woken", name, info=plain(replace(facts, waking=None))
+                "node-info-updated",
+                f"{name} is not to be woken",
+                name,
+                info=to_builtins(replace(facts, wake_on_lan=None)),
             )
 
     def _on_health(self, change: HealthChange) -> None:
@@ -438,17 +443,17 @@ class Driver:
             tuple(self.books.allowlist(Role.SCHEDULER).valid),
         )
 
-    def _on_child_started(self, child: Started) -> None:
+    def _on_child_started(self, child: SchedulerStarted) -> None:
         self._scheduler_starts += 1
-        self._scheduler_started = child.since
-        if child.outlived:
+        self._scheduler_started = child.started_at
+        if child.orphaned:
             self._unheard = set(self.books.nodes)
             asyncio.get_running_loop().call_later(RETURN_SECONDS, self._all_heard)
         else:
             self.moves.reset(self.books.nodes)
         self.child.send_allowlist(self.books.allowlist())
         self._tell_nodes()
-        goes_on = ", and has outlived the driver before with all that runs" if child.outlived else ""
+        goes_on = ", and has outlived the driver before with all that runs" if child.orphaned else ""
         self.record("scheduler-started", f"The scheduler listens at {self.child.address}{goes_on}")
 
     def _tell_nodes(self) -> None:
@@ -474,17 +479,17 @@ class Driver:
             return
         self.record(event.kind, event.text, event.node, **event.data)
 
-    def _on_worker(self, seen: WorkerSeen) -> None:
+    def _on_worker(self, seen: WorkerUpdate) -> None:
         if seen.node not in self.books.nodes:
             return
         live = self.registry.runtime(seen.node)
         live.speed = seen.speed or live.speed
-        address = "" if seen.gone else seen.address
+        address = "" if seen.removed else seen.address
         if address == live.registered_worker:
             return
         live.registered_worker = address
         self._changed = True
-        if seen.gone:
+        if seen.removed:
             self.record("worker-left", f"The worker of {seen.node} left", seen.node)
             return
         self.record("worker-joined", f"The worker of {seen.node} registered as {seen.address}", seen.node)

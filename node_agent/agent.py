@@ -18,7 +18,7 @@ from random import Random
 
 from computemesh import __version__
 from computemesh.exceptions import DriverError
-from computemesh.models.node import Harvest, Network, NodeFacts, Sample, Waking
+from computemesh.models.node import HarvestState, NetworkStats, NodeInfo, Sample, WakeOnLanInfo
 from computemesh.net.api_client import parse_address
 from computemesh.net.wake_on_lan import send
 from computemesh.node_agent.availability.controller import BY_MESH, Lending, Surface, clock
@@ -38,8 +38,20 @@ from computemesh.node_agent.resources.allocation import Lent, Share, held_to
 from computemesh.node_agent.resources.bandwidth import Traffic
 from computemesh.node_agent.status import View
 from computemesh.node_agent.worker.supervisor import Supervisor, WorkerPlan
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import (
+    WORKER_DIED,
+    ApplyUpgrade,
+    Heartbeat,
+    MigrationCommand,
+    PolicyUpdate,
+    PrepareUpgrade,
+    ProcessCommand,
+    WakePeer,
+    Welcome,
+)
+from computemesh.protocol.base import Message, NodeEvent
 from computemesh.sandbox.layers import Sandbox
+from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.credentials import Identity, write_private
 
 logger = logging.getLogger("computemesh.node_agent")
@@ -53,7 +65,7 @@ class AgentPlan:
 
     home: Path
     identity: Identity
-    facts: NodeFacts
+    facts: NodeInfo
     share: Share
     memory: int
     total_memory: int
@@ -64,7 +76,7 @@ class AgentPlan:
     """Seconds without input before an owner's machine is lent."""
     displays: tuple[str, ...] | None = None
     """The only X servers whose input counts; None: all of this machine."""
-    news: tuple[protocol.Report, ...] = ()
+    news: tuple[NodeEvent, ...] = ()
     """What is to be reported first."""
     trial: bool = False
     """Lend nothing, and end when the driver has welcomed it."""
@@ -116,7 +128,7 @@ class Agent:
         self._leave_for_good = False
         desk = OwnersDesk(self._lending, self._decide_now, self._take_back, self._about)
         self._control = Control(plan.home / "node", desk.answer, door_here())
-        self._network = Network()
+        self._network = NetworkStats()
         self._newest: Sample | None = None
         self._output = OutputLog(plan.home / "logs" / "worker.log")
         worker = WorkerPlan(
@@ -216,34 +228,34 @@ class Agent:
 
     def _as_lent(self, sample: Sample) -> Sample:
         """Note in a sample whether the machine was lent while it was taken."""
-        return replace(sample, lent=self._harvest is Harvest.LENDING and bool(self._supervisor.address))
+        return replace(sample, available=self._harvest is HarvestState.AVAILABLE and bool(self._supervisor.address))
 
-    def _decided(self, sample: Sample) -> Harvest:
+    def _decided(self, sample: Sample) -> HarvestState:
         return self._lending.decide(sample, self._signs(), self._supervisor.pid is None)
 
     async def _glance(self) -> None:
         """Between two samples, see whether the owner has come back while tasks run."""
         while True:
             await asyncio.sleep(GLANCE_SECONDS)
-            if self._harvest is Harvest.LENDING and not self._plan.dedicated:
+            if self._harvest is HarvestState.AVAILABLE and not self._plan.dedicated:
                 age = least_age(self._sources)
                 if age is not None and age < GLANCE_AGE:
                     self._enter(self._lending.glance(age, self._signs.seen, self._supervisor.pid is None))
 
-    def _enter(self, state: Harvest) -> None:
+    def _enter(self, state: HarvestState) -> None:
         """Act on what was decided: what the owner would feel at once, all else in `_follow`."""
         if self._lending.terms != self._terms:
             self._terms = self._lending.terms
             self._link.beat_now()
-        self._link.says(replace(self._link.facts, waking=self._waking()))
+        self._link.says(replace(self._link.facts, wake_on_lan=self._waking()))
         self._supervisor.hold_traffic(self._lending.policy.network_rate)
         self._supervisor.keep_movable(self._lending.policy.migratable)
         if state is self._harvest:
             return
         before, self._harvest = self._harvest, state
-        if state in (Harvest.SUSPENDED, Harvest.EVICTING) and not self._lending.standing.grace:
+        if state in (HarvestState.SUSPENDED, HarvestState.EVICTING) and not self._lending.standing.grace:
             self._supervisor.freeze()
-        elif state is Harvest.LENDING and before is Harvest.SUSPENDED:
+        elif state is HarvestState.AVAILABLE and before is HarvestState.SUSPENDED:
             self._supervisor.go_on()
         logger.info("harvest state: %s. %s", state, self._lending.explain())
         self._turned.set()
@@ -254,10 +266,10 @@ class Agent:
         while True:
             await self._turned.wait()
             self._turned.clear()
-            if self._harvest is Harvest.LENDING:
+            if self._harvest is HarvestState.AVAILABLE:
                 self._hold_to_policy()
                 self._supervisor.lend()
-            elif self._harvest is Harvest.SUSPENDED:
+            elif self._harvest is HarvestState.SUSPENDED:
                 await self._supervisor.finish_freezing()
             elif self._supervisor.pid is not None:
                 await self._give_back()
@@ -271,10 +283,10 @@ class Agent:
 
     def _lent(self) -> Lent:
         plan = self._plan
-        facts = replace(plan.facts, waking=self._waking())
+        facts = replace(plan.facts, wake_on_lan=self._waking())
         return held_to(Lent(plan.share, plan.memory, facts), self._lending.policy, plan.total_memory)
 
-    def _waking(self) -> Waking | None:
+    def _waking(self) -> WakeOnLanInfo | None:
         return waking_of(self._lending.policy, self._lending.paused, self._cards)
 
     async def _give_back(self) -> None:
@@ -291,7 +303,7 @@ class Agent:
 
     def _grace_left(self) -> float:
         standing = self._lending.standing
-        return standing.since + standing.grace - time.monotonic() if self._harvest is Harvest.EVICTING else 0.0
+        return standing.since + standing.grace - time.monotonic() if self._harvest is HarvestState.EVICTING else 0.0
 
     # ------------------------------------------------------------ the owner
 
@@ -313,7 +325,7 @@ class Agent:
 
     def _about(self) -> dict[str, object]:
         """Return what the owner is told beside the policy."""
-        lending = self._harvest is Harvest.LENDING and bool(self._supervisor.address)
+        lending = self._harvest is HarvestState.AVAILABLE and bool(self._supervisor.address)
         return {
             "name": self._plan.identity.name,
             "driver": self._reaching.identity.driver,
@@ -325,12 +337,12 @@ class Agent:
 
     def _note(self, kind: str, text: str) -> None:
         """Report something to the journal, now or when the driver is there again."""
-        self._outbox.report(protocol.Report(kind=kind, text=text))
+        self._outbox.report(NodeEvent(kind=kind, text=text))
 
-    def _report(self, report: protocol.Report) -> None:
+    def _report(self, report: NodeEvent) -> None:
         """Take a report of the worker's, or on it; somebody may wait for the word on how it ended."""
         self._outbox.report(report)
-        if report.kind == protocol.WORKER_DIED:
+        if report.kind == WORKER_DIED:
             self._link.beat_now()
 
     def _woke(self, asleep: float) -> None:
@@ -352,7 +364,7 @@ class Agent:
             ready=bool(self._supervisor.address),
             harvest=self._harvest,
             tasks=self._supervisor.tasks,
-            cpu_ours=sample.cpu_ours,
+            cpu_mesh=sample.cpu_mesh,
             round_trip=self._network.round_trip,
             gates=self._link.gates,
         )
@@ -369,21 +381,21 @@ class Agent:
 
     # ------------------------------------------------------------ the driver
 
-    def _next_beat(self, sequence: int) -> protocol.Beat:
+    def _next_beat(self, sequence: int) -> Heartbeat:
         self._outbox.tell(self._link.say)
-        return protocol.Beat(
+        return Heartbeat(
             sequence=sequence,
             samples=self._outbox.samples_for(sequence),
             harvest=self._harvest,
             reason=self._lending.explain(),
-            terms=self._terms,
+            task_allowlist=self._terms,
             network=self._network,
             worker=self._supervisor.address,
-            carrier=self._supervisor.carrier.address,
+            migration_address=self._supervisor.carrier.address,
         )
 
-    def _obey(self, order: protocol.Message) -> None:
-        if isinstance(order, protocol.Welcome):
+    def _obey(self, order: Message) -> None:
+        if isinstance(order, Welcome):
             if self._reaching.welcomed():
                 self._probing = asyncio.create_task(self._probe_network(), name="throughput")
             self._supervisor.scheduler_is(order.scheduler)
@@ -392,21 +404,21 @@ class Agent:
             self._supervisor.carrier.say_again()
             if self._plan.trial:
                 self._stop.set()
-        elif isinstance(order, protocol.Rules):
+        elif isinstance(order, PolicyUpdate):
             self._lending.rules_are(order.rules)
-        elif isinstance(order, protocol.AllowlistUpdate):
+        elif isinstance(order, AllowlistUpdate):
             self._supervisor.update_allowlist(order)
-        elif isinstance(order, protocol.AboutCapsules):
+        elif isinstance(order, MigrationCommand):
             self._supervisor.carrier.hear(order)
-        elif isinstance(order, protocol.ProcessOrder):
+        elif isinstance(order, ProcessCommand):
             self._explorer.obey(order)
-        elif isinstance(order, protocol.Upgrade):
+        elif isinstance(order, PrepareUpgrade):
             self._preparing = asyncio.create_task(self.upgrading.prepare(order), name="upgrade")
-        elif isinstance(order, protocol.ChangeVersion) and self.upgrading.change():
+        elif isinstance(order, ApplyUpgrade) and self.upgrading.change():
             self._stop.set()
-        elif isinstance(order, protocol.Wake):
+        elif isinstance(order, WakePeer):
             with contextlib.suppress(OSError, ValueError):
-                send(order.card)
+                send(order.interface)
 
     def _note_round_trip(self, seconds: float) -> None:
         mean = smoothed(self._network.round_trip, seconds)

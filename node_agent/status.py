@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Self
 
-from computemesh.models.node import Harvest
+from computemesh.models.node import HarvestState
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,9 +19,9 @@ class View:
     connected: bool
     ready: bool
     """Its worker is registered."""
-    harvest: Harvest
+    harvest: HarvestState
     tasks: int
-    cpu_ours: float
+    cpu_mesh: float
     round_trip: float
     """Seconds."""
     gates: tuple[str, ...] = ()
@@ -29,11 +29,11 @@ class View:
 
 
 _WORDS = {
-    Harvest.OWNER: "in use by its owner, known to",
-    Harvest.IDLE: "idle, known to",
-    Harvest.LENDING: "lending to",
-    Harvest.SUSPENDED: "suspended for its owner, known to",
-    Harvest.EVICTING: "being given back, known to",
+    HarvestState.IN_USE: "in use by its owner, known to",
+    HarvestState.BLOCKED_BY_POLICY: "idle, known to",
+    HarvestState.AVAILABLE: "lending to",
+    HarvestState.SUSPENDED: "suspended for its owner, known to",
+    HarvestState.EVICTING: "being given back, known to",
 }
 
 
@@ -42,9 +42,9 @@ def state_words(view: View) -> str:
     if not view.connected:
         return f"{view.name} · looking for the driver at {view.driver}"
     doing = _WORDS[view.harvest]
-    if view.harvest is Harvest.LENDING and not view.ready:
+    if view.harvest is HarvestState.AVAILABLE and not view.ready:
         doing = "starting its worker for"
-    elif view.harvest is Harvest.LENDING and view.gates:
+    elif view.harvest is HarvestState.AVAILABLE and view.gates:
         doing = f"gets no tasks ({', '.join(view.gates)}), known to"
     return f"{view.name} · {doing} {view.driver}"
 
@@ -55,7 +55,7 @@ def line(view: View) -> str:
         return state_words(view)
     tasks = "1 task" if view.tasks == 1 else f"{view.tasks} tasks"
     trip = f"{view.round_trip * 1000:.0f} ms" if view.round_trip >= 0.001 else "<1 ms"
-    return f"{state_words(view)} · {tasks} · ours {view.cpu_ours:.0f} % · rtt {trip if view.round_trip else '–'}"
+    return f"{state_words(view)} · {tasks} · ours {view.cpu_mesh:.0f} % · rtt {trip if view.round_trip else '–'}"
 
 
 class StatusLine:

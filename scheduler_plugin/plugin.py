@@ -20,8 +20,8 @@ from distributed.shuffle._core import id_from_key
 from computemesh import config
 from computemesh.models import usage
 from computemesh.models.node import Node
-from computemesh.placement.filters import Limits
-from computemesh.placement.scoring import Weights
+from computemesh.placement.filters import EligibilityLimits
+from computemesh.placement.scoring import ScoreWeights
 from computemesh.runtime import output as printed
 from computemesh.scheduler_plugin.compat.patches import PatchSet, check_signatures
 from computemesh.scheduler_plugin.compat.shuffle import ShuffleAdapter
@@ -137,8 +137,8 @@ class MeshPlugin(SchedulerPlugin):
         self._overrides = PatchSet()
         self.speeds = SpeedModel()
         self.roster = WorkerRegistry(
-            Limits(config.get("placement.min-battery"), config.get("placement.max-temperature")),
-            Weights(**config.get_section("scores")),
+            EligibilityLimits(config.get("placement.min-battery"), config.get("placement.max-temperature")),
+            ScoreWeights(**config.get_section("scores")),
             self.speeds,
             self._changed,
         )
@@ -423,7 +423,7 @@ class MeshPlugin(SchedulerPlugin):
 
     def log_event(self, topic: str, msg: Any) -> None:
         """Called by Dask with every event: the only hook that sees a worker's status change."""
-        if topic == usage.TOPIC:
+        if topic == usage.USAGE_TOPIC:
             self.executions.hear(msg)
         elif topic == printed.TASK_LOG_TOPIC:
             self.pages.printed.hear(msg)

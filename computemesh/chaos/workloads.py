@@ -180,7 +180,7 @@ def migration(client: Any, journal: str) -> WorkloadRound:
     """Run tasks that move while they run, and go on from images of them when their machine is gone."""
     import dask
 
-    with dask.annotate(executor="capsule", mesh={"migrate": True, "checkpoint": "4 s"}):
+    with dask.annotate(executor="process", mesh={"migrate": True, "checkpoint": "4 s"}):
         futures = [client.submit(slow_sum, journal, number, pure=False) for number in range(MIGRATING_TASKS)]
     expected = [(number, sum(range(STEPS))) for number in range(MIGRATING_TASKS)]
     return WorkloadRound(client.submit(list, futures, pure=False), expected, MIGRATING_TASKS)

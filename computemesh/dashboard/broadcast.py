@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from tornado import websocket
 
 from computemesh.exceptions import ComputeMeshError
-from computemesh.protocol.control import decode
+from computemesh.protocol.codec import decode
 from computemesh.protocol.dashboard import Subscribe
 
 logger = logging.getLogger("computemesh.screen_socket")

@@ -24,7 +24,8 @@ from computemesh.exceptions import (
     RequestRejectedError,
 )
 from computemesh.net.api_client import DriverClient, driver_url
-from computemesh.protocol.control import Message, decode, encode
+from computemesh.protocol.base import Message
+from computemesh.protocol.codec import decode, encode
 from computemesh.protocol.dashboard import (
     FEED_VERSION,
     FeedDelta,

@@ -12,12 +12,12 @@ from enum import StrEnum
 from computemesh.policy.schedule import Calendar
 
 
-class Harvest(StrEnum):
+class HarvestState(StrEnum):
     """Whether a machine is lent, as its agent decides from its owner's policy."""
 
-    OWNER = "owner"
-    IDLE = "idle"
-    LENDING = "lending"
+    IN_USE = "in-use"
+    BLOCKED_BY_POLICY = "blocked-by-policy"
+    AVAILABLE = "available"
     SUSPENDED = "suspended"
     EVICTING = "evicting"
 
@@ -31,7 +31,7 @@ class Health(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class GpuFacts:
+class GpuInfo:
     """One GPU of a node; memory in bytes."""
 
     name: str
@@ -48,7 +48,7 @@ class GpuSample:
 
 
 @dataclass(frozen=True, slots=True)
-class Card:
+class NetworkInterface:
     """A network card of a node."""
 
     mac: str
@@ -58,10 +58,10 @@ class Card:
 
 
 @dataclass(frozen=True, slots=True)
-class Waking:
+class WakeOnLanInfo:
     """How and when the mesh may wake a node from sleep."""
 
-    cards: tuple[Card, ...]
+    interfaces: tuple[NetworkInterface, ...]
     calendar: Calendar = field(default_factory=Calendar)
     """When it is lent, by the owner's policy."""
 
@@ -73,7 +73,7 @@ def enclosing_sites(site: str) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeFacts:
+class NodeInfo:
     """What a node is; changes only when its agent restarts."""
 
     name: str
@@ -98,7 +98,7 @@ class NodeFacts:
     cpu_model: str = ""
     core_speed: float = 0.0
     """Passes per second of the join benchmark on one core, in millions."""
-    gpus: tuple[GpuFacts, ...] = ()
+    gpus: tuple[GpuInfo, ...] = ()
     cuda: tuple[int, int] = (0, 0)
     """Newest CUDA version that the GPU driver supports; (0, 0) without one."""
     site: str = ""
@@ -111,14 +111,14 @@ class NodeFacts:
     """How tasks are kept from the owner's way, and why not by something better; empty when it is not known."""
     sandbox: str = ""
     """How tasks are confined, likewise."""
-    waking: Waking | None = None
+    wake_on_lan: WakeOnLanInfo | None = None
     """None: its owner does not let the mesh wake it."""
     packages: dict[str, str] | None = None
     """Installed Python packages, normalised name to version; None when unknown."""
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class TaskAllowlist:
     """Which tasks an owner lets run on the machine; None: all."""
 
     users: tuple[str, ...] | None = None
@@ -126,10 +126,10 @@ class Terms:
     executors: tuple[str, ...] | None = None
 
     def __bool__(self) -> bool:
-        return self != ANY_TASK
+        return self != ALLOW_ALL_TASKS
 
 
-ANY_TASK = Terms()
+ALLOW_ALL_TASKS = TaskAllowlist()
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +142,7 @@ class Sample:
     time: float
     """Wall clock, for display only."""
     cpu: float = 0.0
-    cpu_ours: float = 0.0
+    cpu_mesh: float = 0.0
     """The part of `cpu` that the mesh's own processes use."""
     ram_free: int = 0
     disk_free: int | None = None
@@ -160,21 +160,21 @@ class Sample:
     input_age: float | None = None
     """Seconds since somebody last used keyboard, mouse or terminal."""
     users: tuple[str, ...] = ()
-    number: int = 0
+    sequence: int = 0
     """Counts the samples of one agent's life from 1; by it one that comes twice is known."""
     seconds: float = 0.0
     """How long it covers, by the agent's monotonic clock."""
-    lent: bool = False
+    available: bool = False
     """The machine was lent in these seconds, and a worker was there."""
 
     @property
-    def cpu_others(self) -> float:
+    def cpu_owner(self) -> float:
         """CPU that is not ours, in percent of the machine."""
-        return max(0.0, self.cpu - self.cpu_ours)
+        return max(0.0, self.cpu - self.cpu_mesh)
 
 
 @dataclass(frozen=True, slots=True)
-class Network:
+class NetworkStats:
     """What an agent measured between its node and the driver."""
 
     round_trip: float = 0.0
@@ -183,7 +183,7 @@ class Network:
     """Bits per second; 0 when not measured."""
 
 
-LOANS_HALF_LIFE = 30 * 86400.0
+RELIABILITY_HALF_LIFE = 30 * 86400.0
 """Seconds after which a loan counts half in a node's reliability."""
 
 
@@ -191,30 +191,30 @@ LOANS_HALF_LIFE = 30 * 86400.0
 class Reliability:
     """How past loans of a node ended; counts decay with time, so they are not whole numbers."""
 
-    kept: float = 0.0
-    broken: float = 0.0
+    clean_exits: float = 0.0
+    failures: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
     """A node as the driver knows it now: facts, newest sample, and what was decided about it."""
 
-    facts: NodeFacts
+    info: NodeInfo
     sample: Sample | None = None
-    harvest: Harvest = Harvest.LENDING
+    harvest: HarvestState = HarvestState.AVAILABLE
     health: Health = Health.ALIVE
     cordoned: bool = False
     draining: bool = False
-    network: Network = field(default_factory=Network)
+    network: NetworkStats = field(default_factory=NetworkStats)
     reliability: Reliability = field(default_factory=Reliability)
     harvest_reason: str = ""
     """Why it is or is not lent, and when that changes, in its agent's words."""
-    terms: Terms = ANY_TASK
+    task_allowlist: TaskAllowlist = ALLOW_ALL_TASKS
     worker: str = ""
     """Address of its Dask worker; empty while it has none."""
-    carries: bool = False
+    accepts_migrations: bool = False
     """Whether it takes running tasks from other nodes."""
-    refused: str = ""
+    rejection_reason: str = ""
     """Why the node is not admitted, in words; empty when it is."""
     speed: float = 0.0
     """Observed task speed relative to what the benchmark promises; 0 when not observed yet."""
@@ -222,4 +222,4 @@ class Node:
     @property
     def name(self) -> str:
         """The node's name in the mesh."""
-        return self.facts.name
+        return self.info.name

@@ -55,12 +55,12 @@ class Requirement:
     """Python packages with version bounds (PEP 508), such as ``torch>=2.4``."""
 
     def __bool__(self) -> bool:
-        return self != NOTHING
+        return self != NO_REQUIREMENT
 
     def to_spec(self) -> dict[str, Any]:
         """Return the fields that ask something as plain data, which `requirement_from` reads back."""
-        found = ((field.name, getattr(self, field.name)) for field in fields(self))
-        spec = {name: value for name, value in found if value != getattr(NOTHING, name)}
+        items = ((field.name, getattr(self, field.name)) for field in fields(self))
+        spec = {name: value for name, value in items if value != getattr(NO_REQUIREMENT, name)}
         if "cuda" in spec:
             spec["cuda"] = "{}.{}".format(*spec["cuda"])
         if "packages" in spec:
@@ -68,36 +68,38 @@ class Requirement:
         return spec
 
 
-LEAST_BYTES = 1_000_000
+MIN_MEMORY_BYTES = 1_000_000
 """Less than any process needs."""
-NOTHING = Requirement()
-FIELDS = tuple(field.name for field in fields(Requirement))
+NO_REQUIREMENT = Requirement()
+REQUIREMENT_FIELDS = tuple(field.name for field in fields(Requirement))
 
 
-def requirement_from(spec: Mapping[str, Any]) -> Requirement:
+def parse_requirement(spec: Mapping[str, Any]) -> Requirement:
     """Read what a person wrote, such as ``{"cpu": 16, "ram": "64GB", "cuda": "12.2"}``.
 
     Raises:
         InvalidRequirementError: an unknown field or a value that makes no sense, named in the message.
     """
-    unknown = sorted(set(spec) - set(FIELDS))
+    unknown = sorted(set(spec) - set(REQUIREMENT_FIELDS))
     if unknown:
-        raise InvalidRequirementError(f"Unknown requirement {unknown[0]!r}: a task can ask for {', '.join(FIELDS)}")
-    readers: dict[str, Callable[[str, object], Any]] = {
-        "cpu": _count,
-        "ram": _bytes,
-        "gpu": _count,
-        "vram": _bytes,
-        "cuda": _cuda,
-        "network": _rate,
-        "battery": _percent,
-        "pool": _pool,
-        "packages": _packages,
+        raise InvalidRequirementError(
+            f"Unknown requirement {unknown[0]!r}: a task can ask for {', '.join(REQUIREMENT_FIELDS)}"
+        )
+    parsers: dict[str, Callable[[str, object], Any]] = {
+        "cpu": _parse_count,
+        "ram": _parse_bytes,
+        "gpu": _parse_count,
+        "vram": _parse_bytes,
+        "cuda": _parse_cuda_version,
+        "network": _parse_bit_rate,
+        "battery": _parse_percent,
+        "pool": _parse_pool,
+        "packages": _parse_packages,
     }
-    return Requirement(**{name: readers[name](name, value) for name, value in spec.items() if value is not None})
+    return Requirement(**{name: parsers[name](name, value) for name, value in spec.items() if value is not None})
 
 
-def most_demanding(first: Requirement, second: Requirement) -> Requirement:
+def merge_requirements(first: Requirement, second: Requirement) -> Requirement:
     """Merge the requirements of two tasks that Dask fused into one.
 
     Raises:
@@ -108,81 +110,81 @@ def most_demanding(first: Requirement, second: Requirement) -> Requirement:
             f"Tasks that Dask fused into one ask for two pools, {first.pool!r} and {second.pool!r}: "
             "compute them apart, or give both the same pool"
         )
-    largest = {name: max(getattr(first, name), getattr(second, name)) for name in FIELDS[:7]}
+    largest = {name: max(getattr(first, name), getattr(second, name)) for name in REQUIREMENT_FIELDS[:7]}
     packages = tuple(sorted({*first.packages, *second.packages}))
     return Requirement(**largest, pool=first.pool or second.pool, packages=packages)
 
 
-def _bad(name: str, value: object, expected: str) -> InvalidRequirementError:
+def invalid_value_error(name: str, value: object, expected: str) -> InvalidRequirementError:
     return InvalidRequirementError(f"{name}={value!r} is not usable: give {expected}")
 
 
-def _number(name: str, value: object, expected: str) -> float:
+def _parse_positive(name: str, value: object, expected: str) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise _bad(name, value, expected)
+        raise invalid_value_error(name, value, expected)
     if not 0 < value < float("inf"):
-        raise _bad(name, value, expected)
+        raise invalid_value_error(name, value, expected)
     return float(value)
 
 
-def _count(name: str, value: object) -> float:
+def _parse_count(name: str, value: object) -> float:
     expected = "a number above 0, such as 4 or 0.5"
     if isinstance(value, str) and _QUANTITY.match(value) and value.strip().replace(".", "", 1).isdigit():
         value = float(value)
-    return _number(name, value, expected)
+    return _parse_positive(name, value, expected)
 
 
-def _scaled(name: str, value: object, units: Mapping[str, int], expected: str) -> int:
+def _parse_quantity(name: str, value: object, units: Mapping[str, int], expected: str) -> int:
     if isinstance(value, str):
         match = _QUANTITY.match(value)
         if match is None or match[2].lower() not in units:
-            raise _bad(name, value, expected)
+            raise invalid_value_error(name, value, expected)
         value = float(match[1]) * units[match[2].lower()]
-    return max(1, round(_number(name, value, expected)))
+    return max(1, round(_parse_positive(name, value, expected)))
 
 
-def _bytes(name: str, value: object) -> int:
+def _parse_bytes(name: str, value: object) -> int:
     expected = "bytes, such as '64GB', '24GiB' or a whole number"
-    found = _scaled(name, value, _BYTE_UNITS, expected)
-    if found < LEAST_BYTES:
+    nbytes = _parse_quantity(name, value, _BYTE_UNITS, expected)
+    if nbytes < MIN_MEMORY_BYTES:
         # Whoever writes ram=8 thinks of gigabytes.
-        raise _bad(name, value, f"{expected}; this is {found} bytes")
-    return found
+        raise invalid_value_error(name, value, f"{expected}; this is {nbytes} bytes")
+    return nbytes
 
 
-def _rate(name: str, value: object) -> int:
-    return _scaled(name, value, _RATE_UNITS, "bits per second, such as '10Gbps', '100Mbps' or a whole number")
+def _parse_bit_rate(name: str, value: object) -> int:
+    return _parse_quantity(name, value, _RATE_UNITS, "bits per second, such as '10Gbps', '100Mbps' or a whole number")
 
 
-def _percent(name: str, value: object) -> float:
+def _parse_percent(name: str, value: object) -> float:
     expected = "a percentage from 1 to 100, such as 60 or '60%'"
     if isinstance(value, str):
         try:
             value = float(value.strip().removesuffix("%"))
         except ValueError:
-            raise _bad(name, value, expected) from None
-    number = _number(name, value, expected)
+            raise invalid_value_error(name, value, expected) from None
+    number = _parse_positive(name, value, expected)
     if number > 100:
-        raise _bad(name, value, expected)
+        raise invalid_value_error(name, value, expected)
     return number
 
 
-def _cuda(name: str, value: object) -> tuple[int, int]:
+def _parse_cuda_version(name: str, value: object) -> tuple[int, int]:
     if isinstance(value, int | float) and not isinstance(value, bool):
         value = str(value)
     match = _VERSION.match(value) if isinstance(value, str) else None
     if match is None or int(match[1]) == 0:
-        raise _bad(name, value, "a CUDA version, such as '12.2'")
+        raise invalid_value_error(name, value, "a CUDA version, such as '12.2'")
     return int(match[1]), int(match[2] or 0)
 
 
-def _pool(name: str, value: object) -> str:
+def _parse_pool(name: str, value: object) -> str:
     if not isinstance(value, str) or not re.fullmatch(r"[a-z0-9][a-z0-9._-]*", value):
-        raise _bad(name, value, "a pool's name in lower case, such as 'gpu' or 'night'")
+        raise invalid_value_error(name, value, "a pool's name in lower case, such as 'gpu' or 'night'")
     return value
 
 
-def _packages(name: str, value: object) -> tuple[str, ...]:
+def _parse_packages(name: str, value: object) -> tuple[str, ...]:
     from packaging.requirements import InvalidRequirement
     from packaging.requirements import Requirement as PackageRequirement
 
@@ -190,13 +192,13 @@ def _packages(name: str, value: object) -> tuple[str, ...]:
     if isinstance(value, str):
         value = [value]
     if not isinstance(value, Iterable):
-        raise _bad(name, value, expected)
-    found: set[str] = set()
+        raise invalid_value_error(name, value, expected)
+    packages: set[str] = set()
     for item in value:
         try:
-            found.add(str(PackageRequirement(item)))
+            packages.add(str(PackageRequirement(item)))
         except (InvalidRequirement, TypeError):
-            raise _bad(name, item, expected) from None
-    if not found:
-        raise _bad(name, value, expected)
-    return tuple(sorted(found))
+            raise invalid_value_error(name, item, expected) from None
+    if not packages:
+        raise invalid_value_error(name, value, expected)
+    return tuple(sorted(packages))

@@ -10,21 +10,27 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from computemesh.exceptions import InvalidRequirementError, SerializationError
-from computemesh.models.requirements import FIELDS, NOTHING, Requirement, most_demanding, requirement_from
+from computemesh.models.requirements import (
+    NO_REQUIREMENT,
+    REQUIREMENT_FIELDS,
+    Requirement,
+    merge_requirements,
+    parse_requirement,
+)
 from computemesh.utils.time import parse_duration
 
 # The user's function that says whether two results agree (``agree=``), on its way from the notebook to the nodes.  It
 # is called on a node. On its way it is bytes that nobody opens: the scheduler may lack what the function imports.
 
 
-LARGEST = 100_000
+MAX_COMPARATOR_BYTES = 100_000
 """Bytes of such a function: it goes along with each task."""
 
-Agreement = tuple[str, bytes]
+SerializedComparator = tuple[str, bytes]
 """Its name and its pickle."""
 
 
-class Agree:
+class Comparator:
     """The function where it was written. Pickled it becomes an `Agreement`, and only then are its globals read."""
 
     __slots__ = ("function",)
@@ -33,7 +39,7 @@ class Agree:
         self.function = function
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return tuple, (list(self.packed()),)
+        return tuple, (list(self.serialize()),)
 
     def __repr__(self) -> str:
         return self.name
@@ -43,7 +49,7 @@ class Agree:
         """What the function is called."""
         return str(getattr(self.function, "__name__", None) or repr(self.function))[:100]
 
-    def packed(self) -> Agreement:
+    def serialize(self) -> SerializedComparator:
         """Return it as it travels.
 
         Raises:
@@ -57,57 +63,67 @@ class Agree:
             raise SerializationError(
                 f"Cannot send agree={self.name} to the mesh: {type(error).__name__}: {error}"
             ) from None
-        if len(data) > LARGEST:
+        if len(data) > MAX_COMPARATOR_BYTES:
             raise SerializationError(
-                f"agree={self.name} takes {len(data)} bytes and goes along with each task: at most {LARGEST} are "
+                f"agree={self.name} takes {len(data)} bytes and goes along with each task: at most {MAX_COMPARATOR_BYTES} are "
                 "allowed, so let it hold no data"
             )
         return self.name, data
 
 
-def packed(agree: Agree | Agreement) -> Agreement:
+def serialize_comparator(comparator: Comparator | SerializedComparator) -> SerializedComparator:
     """Return the function as it travels, whether it has just been written or has come here that way."""
-    return agree.packed() if isinstance(agree, Agree) else agree
+    return comparator.serialize() if isinstance(comparator, Comparator) else comparator
 
 
-def agreement_from(value: object) -> Agree | Agreement | None:
+def parse_comparator(value: object) -> Comparator | SerializedComparator | None:
     """Read what stands after ``agree=``, or what became of it on the way.
 
     Raises:
         InvalidRequirementError: it is no function.
     """
-    if value is None or isinstance(value, Agree):
+    if value is None or isinstance(value, Comparator):
         return value
     if isinstance(value, Sequence) and not isinstance(value, str | bytes) and len(value) == 2:
         name, data = value
         if isinstance(name, str) and isinstance(data, bytes):
             return name, data
     if callable(value) and not isinstance(value, type):
-        return Agree(value)
+        return Comparator(value)
     raise InvalidRequirementError(
         f"agree={value!r} is not usable: give a function of two results that says whether they agree, such as "
         "numpy.allclose, or leave it out: then equal contents agree"
     )
 
 
-EXECUTORS = ("thread", "capsule")
-OPTIONS = ("executor", "timeout", "retries", "replicas", "quorum", "agree", "speculation", "checkpoint", "migrate")
+EXECUTORS = ("thread", "process")
+OPTION_FIELDS = (
+    "executor",
+    "timeout",
+    "retries",
+    "replicas",
+    "quorum",
+    "agree",
+    "speculation",
+    "checkpoint",
+    "migrate",
+)
 """The keys that are no requirement."""
 AUTO = "auto"
 """Images of a process as often as is worth it."""
-SHORTEST = 2.0
+MIN_SNAPSHOT_INTERVAL = 2.0
 """Seconds from one image of a process to the next."""
-Checkpoint = bool | float | str
+CheckpointOption = bool | float | str
 
-MOST_COPIES = 16
+MAX_REPLICAS = 16
 """Of one task at a time."""
 
 
 @dataclass(frozen=True, slots=True)
-class TaskSpec:
+class TaskOptions:
     """A task's wishes, checked; a zero or empty field asks nothing."""
 
-    requirement: Requirement = NOTHING
+    requirement: Requirement = NO_REQUIREMENT
     executor: str = ""
     """``thread`` or ``capsule``; empty leaves it to the mesh."""
     timeout: float = 0.0
@@ -117,11 +133,11 @@ class TaskSpec:
     """Machines that run it at once; the first to end well counts."""
     quorum: int = 1
     """Machines that must come to the same result."""
-    agree: Agree | Agreement | None = None
+    agree: Comparator | SerializedComparator | None = None
     """The function by which results of a quorum are the same; None: their contents are equal."""
     speculation: bool = True
     """Whether it may run once more elsewhere when it is late or its machine falls silent."""
-    checkpoint: Checkpoint = False
+    checkpoint: CheckpointOption = False
     """It goes on when its node leaves: from what it keeps itself (True), or from an image of its process that is taken
     every so many seconds, or as often as is worth it (`AUTO`)."""
     migrate: bool = False
@@ -133,99 +149,99 @@ class TaskSpec:
         return max(self.replicas, self.quorum)
 
     @property
-    def images(self) -> float | None:
+    def snapshot_interval(self) -> float | None:
         """Seconds from one image of its process to the next, 0 for as often as is worth it; None: there are none."""
         if isinstance(self.checkpoint, bool):
             return None
         return 0.0 if self.checkpoint == AUTO else float(self.checkpoint)
 
     @property
-    def travels(self) -> bool:
+    def needs_migratable_process(self) -> bool:
         """Whether its process must be one that can be saved whole."""
-        return self.migrate or self.images is not None
+        return self.migrate or self.snapshot_interval is not None
 
     def __bool__(self) -> bool:
-        return self != PLAIN
+        return self != DEFAULT_TASK_OPTIONS
 
     def to_spec(self) -> dict[str, Any]:
         """Return what asks something as plain data, which `task_spec_from` reads back."""
-        found = ((name, getattr(self, name)) for name in OPTIONS)
-        options = {name: value for name, value in found if value != getattr(PLAIN, name)}
+        items = ((name, getattr(self, name)) for name in OPTION_FIELDS)
+        options = {name: value for name, value in items if value != getattr(DEFAULT_TASK_OPTIONS, name)}
         return {**self.requirement.to_spec(), **options}
 
-    def shown(self) -> dict[str, Any]:
+    def to_display_dict(self) -> dict[str, Any]:
         """Return it as people and other programs are told: of a function its name."""
-        found = self.to_spec()
+        items = self.to_spec()
         if self.agree is not None:
-            found["agree"] = repr(self.agree) if isinstance(self.agree, Agree) else self.agree[0]
-        return found
+            items["agree"] = repr(self.agree) if isinstance(self.agree, Comparator) else self.agree[0]
+        return items
 
 
-PLAIN = TaskSpec()
+DEFAULT_TASK_OPTIONS = TaskOptions()
 
 
-def task_spec_from(spec: Mapping[str, Any]) -> TaskSpec:
-    """Read what a person wrote, such as ``{"cpu": 4, "executor": "capsule", "timeout": "10 min"}``.
+def parse_task_options(spec: Mapping[str, Any]) -> TaskOptions:
+    """Read what a person wrote, such as ``{"cpu": 4, "executor": "process", "timeout": "10 min"}``.
 
     Raises:
         InvalidRequirementError: an unknown key or a value that makes no sense, named in the message.
     """
     if not isinstance(spec, Mapping):
         raise InvalidRequirementError(f"mesh={spec!r} is not usable: give a dict, such as {{'cpu': 4, 'ram': '8GB'}}")
-    unknown = sorted(str(name) for name in spec if name not in FIELDS and name not in OPTIONS)
+    unknown = sorted(str(name) for name in spec if name not in REQUIREMENT_FIELDS and name not in OPTION_FIELDS)
     if unknown:
         raise InvalidRequirementError(
-            f"Unknown requirement {unknown[0]!r}: a task can ask for {', '.join((*FIELDS, *OPTIONS))}"
+            f"Unknown requirement {unknown[0]!r}: a task can ask for {', '.join((*REQUIREMENT_FIELDS, *OPTION_FIELDS))}"
         )
-    requirement = requirement_from({name: value for name, value in spec.items() if name in FIELDS})
-    checkpoint, migrate = _checkpoint(spec.get("checkpoint")), _flag("migrate", spec.get("migrate"), False)
+    requirement = parse_requirement({name: value for name, value in spec.items() if name in REQUIREMENT_FIELDS})
+    checkpoint, migrate = _parse_checkpoint(spec.get("checkpoint")), _parse_bool("migrate", spec.get("migrate"), False)
     if spec.get("executor") == "thread":
         if migrate:
             raise InvalidRequirementError(
-                "migrate=True needs executor='capsule': a thread cannot move to another machine"
+                "migrate=True needs executor='process': a thread cannot move to another machine"
             )
         if not isinstance(checkpoint, bool):
             raise InvalidRequirementError(
-                f"checkpoint={checkpoint!r} needs executor='capsule': a thread cannot be saved"
+                f"checkpoint={checkpoint!r} needs executor='process': a thread cannot be saved"
             )
-    return TaskSpec(
+    return TaskOptions(
         requirement,
         # What is put back, such as the state of random generators, is a whole process's; so is what moves.
-        _executor(spec.get("executor")) or ("capsule" if checkpoint or migrate else ""),
-        _timeout(spec.get("timeout")),
-        _retries(spec.get("retries")),
-        number_of_machines("replicas", spec.get("replicas")),
-        number_of_machines("quorum", spec.get("quorum")),
-        agreement_from(spec.get("agree")),
-        _flag("speculation", spec.get("speculation"), True),
+        _parse_executor(spec.get("executor")) or ("process" if checkpoint or migrate else ""),
+        _parse_timeout(spec.get("timeout")),
+        _parse_retries(spec.get("retries")),
+        parse_replica_count("replicas", spec.get("replicas")),
+        parse_replica_count("quorum", spec.get("quorum")),
+        parse_comparator(spec.get("agree")),
+        _parse_bool("speculation", spec.get("speculation"), True),
         checkpoint,
         migrate,
     )
 
 
-def fused(first: TaskSpec, second: TaskSpec) -> TaskSpec:
+def merge_task_options(first: TaskOptions, second: TaskOptions) -> TaskOptions:
     """Merge the specs of two tasks that Dask fused into one: the most demanding wins.
 
     Raises:
         InvalidRequirementError: the two name different pools.
     """
-    times = (first.timeout, second.timeout)
-    return TaskSpec(
-        most_demanding(first.requirement, second.requirement),
-        "capsule" if "capsule" in (first.executor, second.executor) else first.executor or second.executor,
+    timeouts = (first.timeout, second.timeout)
+    return TaskOptions(
+        merge_requirements(first.requirement, second.requirement),
+        "process" if "process" in (first.executor, second.executor) else first.executor or second.executor,
         # Both run one after the other, so both their times may pass.
-        sum(times) if all(times) else 0.0,
+        sum(timeouts) if all(timeouts) else 0.0,
         max(first.retries, second.retries),
         max(first.replicas, second.replicas),
         max(first.quorum, second.quorum),
         second.agree or first.agree,
         first.speculation and second.speculation,
-        _more_often(first.checkpoint, second.checkpoint),
+        _merge_checkpoints(first.checkpoint, second.checkpoint),
         first.migrate or second.migrate,
     )
 
 
-def _executor(value: object) -> str:
+def _parse_executor(value: object) -> str:
     if value is None:
         return ""
     if not isinstance(value, str) or value not in EXECUTORS:
@@ -233,7 +249,7 @@ def _executor(value: object) -> str:
     return value
 
 
-def _checkpoint(value: object) -> Checkpoint:
+def _parse_checkpoint(value: object) -> CheckpointOption:
     if value is None or isinstance(value, bool):
         return bool(value)
     if value == AUTO:
@@ -242,21 +258,21 @@ def _checkpoint(value: object) -> Checkpoint:
         seconds = parse_duration(cast(Any, value))
     except ValueError:
         seconds = 0.0
-    if not SHORTEST <= seconds < float("inf"):
+    if not MIN_SNAPSHOT_INTERVAL <= seconds < float("inf"):
         raise InvalidRequirementError(
             f"checkpoint={value!r} is not usable: give how often to save the whole process, 'auto' or a time from "
-            f"{SHORTEST:g} s on such as '5 min'; or True (%%mesh --checkpoint) for a task that goes over mesh.resume(…)"
+            f"{MIN_SNAPSHOT_INTERVAL:g} s on such as '5 min'; or True (%%mesh --checkpoint) for a task that goes over mesh.resume(…)"
         )
     return seconds
 
 
-def _more_often(first: Checkpoint, second: Checkpoint) -> Checkpoint:
-    if times := [each for each in (first, second) if isinstance(each, float)]:
-        return min(times)
+def _merge_checkpoints(first: CheckpointOption, second: CheckpointOption) -> CheckpointOption:
+    if intervals := [value for value in (first, second) if isinstance(value, float)]:
+        return min(intervals)
     return AUTO if AUTO in (first, second) else first or second
 
 
-def _timeout(value: object) -> float:
+def _parse_timeout(value: object) -> float:
     if value is None:
         return 0.0
     try:
@@ -268,7 +284,7 @@ def _timeout(value: object) -> float:
     return seconds
 
 
-def _retries(value: object) -> int:
+def _parse_retries(value: object) -> int:
     if value is None:
         return 0
     if isinstance(value, bool) or not isinstance(value, int) or value < 0:
@@ -276,7 +292,7 @@ def _retries(value: object) -> int:
     return value
 
 
-def number_of_machines(name: str, value: object) -> int:
+def parse_replica_count(name: str, value: object) -> int:
     """Read on how many machines something is to be; None: on one.
 
     Raises:
@@ -284,16 +300,16 @@ def number_of_machines(name: str, value: object) -> int:
     """
     if value is None:
         return 1
-    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= MOST_COPIES:
+    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= MAX_REPLICAS:
         raise InvalidRequirementError(
-            f"{name}={value!r} is not usable: give a whole number of machines, 1 to {MOST_COPIES}"
+            f"{name}={value!r} is not usable: give a whole number of machines, 1 to {MAX_REPLICAS}"
         )
     return value
 
 
-def _flag(name: str, value: object, usual: bool) -> bool:
+def _parse_bool(name: str, value: object, default: bool) -> bool:
     if value is None:
-        return usual
+        return default
     if not isinstance(value, bool):
         raise InvalidRequirementError(f"{name}={value!r} is not usable: give True or False")
     return value

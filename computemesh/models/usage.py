@@ -6,30 +6,30 @@ from collections.abc import Iterable, Mapping
 from dataclasses import astuple, dataclass
 from typing import Any
 
-TOPIC = "mesh-used"
+USAGE_TOPIC = "mesh-usage"
 """Topic of Dask's events under which workers tell it: a scheduler without the plugin merely logs them."""
 
 
 @dataclass(frozen=True, slots=True)
-class Used:
+class AttemptUsage:
     """One execution's. Times in seconds, memory in bytes."""
 
-    run: int
+    run_id: int
     """Dask's number of the execution."""
     seconds: float
     cpu: float
-    peak: int
+    peak_memory: int
 
 
-def told(used: Iterable[Used]) -> dict[str, Any]:
+def encode_usage(records: Iterable[AttemptUsage]) -> dict[str, Any]:
     """Return a worker's message of `TOPIC`."""
-    return {"used": [list(astuple(each)) for each in used]}
+    return {"used": [list(astuple(record)) for record in records]}
 
 
-def heard(message: Any) -> list[Used]:
+def decode_usage(message: Any) -> list[AttemptUsage]:
     """Read such a message; what is none says nothing: any client of the scheduler can log events."""
     rows = message.get("used") if isinstance(message, Mapping) else None
     try:
-        return [Used(int(run), float(seconds), float(cpu), int(peak)) for run, seconds, cpu, peak in rows or ()]
+        return [AttemptUsage(int(run), float(seconds), float(cpu), int(peak)) for run, seconds, cpu, peak in rows or ()]
     except (TypeError, ValueError):
         return []

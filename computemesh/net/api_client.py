@@ -72,10 +72,10 @@ class DriverStatus:
 
 def local_versions() -> Versions:
     """Return the versions of this process's environment."""
-    from computemesh.protocol.control import VERSION
+    from computemesh.protocol.base import PROTOCOL_VERSION
 
     python = ".".join(platform.python_version_tuple()[:2])
-    return Versions(__version__, version("distributed"), python, VERSION)
+    return Versions(__version__, version("distributed"), python, PROTOCOL_VERSION)
 
 
 def parse_address(address: str) -> tuple[str, int]:
@@ -329,9 +329,9 @@ class DriverClient:
 
     def status(self) -> DriverStatus:
         """Return where the scheduler is and which versions the mesh runs."""
-        from computemesh.protocol.control import typed
+        from computemesh.protocol.codec import from_builtins
 
-        return typed(self.get("/v1/status"), DriverStatus)
+        return from_builtins(self.get("/v1/status"), DriverStatus)
 
     def nodes(self) -> tuple[dict[str, Any], ...]:
         """Return all nodes as plain data: the fields of `Node` plus ``score`` and ``gates`` (words)."""

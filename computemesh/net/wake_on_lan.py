@@ -10,7 +10,7 @@ import ipaddress
 import re
 import socket
 
-from computemesh.models.node import Card
+from computemesh.models.node import NetworkInterface
 
 PORT = 9
 """Of the discard service; the card looks at no port."""
@@ -30,12 +30,12 @@ def magic_packet(mac: str) -> bytes:
     return b"\xff" * 6 + 16 * bytes.fromhex(mac.replace(":", ""))
 
 
-def broadcast_address(interface: Card) -> str:
+def broadcast_address(interface: NetworkInterface) -> str:
     """Return the address that reaches every machine on a card's network."""
     return str(ipaddress.IPv4Network(interface.network).broadcast_address)
 
 
-def send(interface: Card) -> None:
+def send(interface: NetworkInterface) -> None:
     """Send the packet for `card` to its network.
 
     Raises:

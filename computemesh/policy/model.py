@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from computemesh.exceptions import ConfigurationError
-from computemesh.placement.filters import in_words
+from computemesh.placement.filters import format_size
 from computemesh.policy.schedule import Calendar, parse_calendar
 from computemesh.policy.values import (
     UNLIMITED,
@@ -143,9 +143,9 @@ FIELDS: tuple[PolicyField, ...] = (
         "only-on-charger", "never on battery", False, parse_bool, lambda one, other: one or other, _format_bool
     ),
     PolicyField("max-temperature", "hottest sensor", "90 °C", parse_temperature, min, lambda value: f"{value:g} °C"),
-    PolicyField("reserved-memory", "memory that stays free for you", "1 GB", parse_size, max, in_words),
-    PolicyField("reserved-disk", "disk space that stays free for you", "5 GB", parse_size, max, in_words),
-    PolicyField("reserved-vram", "memory of each GPU that stays free for you", "0 B", parse_size, max, in_words),
+    PolicyField("reserved-memory", "memory that stays free for you", "1 GB", parse_size, max, format_size),
+    PolicyField("reserved-disk", "disk space that stays free for you", "5 GB", parse_size, max, format_size),
+    PolicyField("reserved-vram", "memory of each GPU that stays free for you", "0 B", parse_size, max, format_size),
     PolicyField("cpu", "share of the CPU to lend", "100 %", parse_percent, min, _format_percent),
     PolicyField("memory", "share of the memory to lend", "100 %", parse_percent, min, _format_percent),
     PolicyField("gpu", "share of the GPUs to lend", "100 %", parse_percent, min, _format_percent),
@@ -186,8 +186,8 @@ FIELDS: tuple[PolicyField, ...] = (
     PolicyField("pools", "for which pools' tasks", ["night"], parse_names, _intersect, _format_allowlist),
     PolicyField(
         "executors",
-        "which kinds of tasks: thread, capsule",
-        ["capsule"],
+        "which kinds of tasks: thread, process",
+        ["process"],
         parse_executors,
         _intersect,
         _format_allowlist,

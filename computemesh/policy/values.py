@@ -7,7 +7,7 @@ import re
 from typing import Any
 
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.models.requirements import requirement_from
+from computemesh.models.requirements import parse_requirement
 from computemesh.policy.schedule import parse_calendar, validate_timezone
 from computemesh.utils.time import parse_duration
 
@@ -74,7 +74,7 @@ def parse_rate(value: Any) -> float:
     if isinstance(value, str) and value.strip().lower() == UNLIMITED:
         return float("inf")
     try:
-        return requirement_from({"network": value}).network
+        return parse_requirement({"network": value}).network
     except InvalidRequirementError:
         raise ValueError("give a rate such as '50 Mbit/s', or 'any'") from None
 
@@ -129,9 +129,9 @@ def is_subnet(name: str) -> bool:
 def parse_executors(value: Any) -> NameFilter:
     """Return the kinds of tasks of a list; None for ``all``."""
     found = parse_names(value)
-    unknown = sorted((found or frozenset()) - {"thread", "capsule"})
+    unknown = sorted((found or frozenset()) - {"thread", "process"})
     if unknown:
-        raise ValueError(f"{unknown[0]!r} is no executor: there are 'thread' and 'capsule'")
+        raise ValueError(f"{unknown[0]!r} is no executor: there are 'thread' and 'process'")
     return found
 
 

@@ -34,7 +34,7 @@ from typing import Any, BinaryIO, TypeVar
 import msgspec
 
 from computemesh.exceptions import ComputeMeshError
-from computemesh.protocol.codec import Message
+from computemesh.protocol.base import Message
 
 logger = logging.getLogger(__name__)
 

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, TypedDict, get_type_hints
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
-from computemesh.models.node import Harvest, Health
-from computemesh.protocol.control import Message
+from computemesh.models.node import HarvestState, Health
+from computemesh.protocol.base import Message
 from computemesh.security.certificates import Role
 
 FEED_VERSION = 3
@@ -28,7 +28,7 @@ class NodeRow(Struct, frozen=True):
     site: str = ""
     pools: tuple[str, ...] = ()
     health: Health = Health.DEAD
-    harvest: Harvest = Harvest.IDLE
+    harvest: HarvestState = HarvestState.BLOCKED_BY_POLICY
     cordoned: bool = False
     draining: bool = False
     worker: bool = False

@@ -1,113 +1,138 @@
-"""The part of `protocol` between an agent and the worker that it runs, over the worker's standard streams."""
+"""Messages between an agent and its worker process, exchanged over the worker's standard streams.
+
+The agent, not the worker, starts and controls migratable task processes. Messages identify them by ``name``.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from computemesh.protocol.codec import Message
+from computemesh.protocol.base import Message, NodeEvent
+from computemesh.security.allowlist import AllowlistUpdate
 
-
-@dataclass(frozen=True, slots=True)
-class Place:
-    """Where a worker runs a task: in the process `pid`, as the worker counts, or in the capsule `name` that travels."""
-
-    key: str
-    """Empty for a process that waits for a task."""
-    pid: int = 0
-    name: str = ""
+# Worker to agent
 
 
 class WorkerReady(Message, frozen=True, kw_only=True, tag="ready"):
-    """Worker → agent: it is registered under this address."""
+    """The worker registered with the scheduler under `address`."""
 
     address: str
 
 
 class WorkerFailed(Message, frozen=True, kw_only=True, tag="failed"):
-    """Worker → agent: it cannot serve, and why."""
+    """The worker cannot run. `text` is the error message."""
 
     text: str
 
 
 class WorkerBusy(Message, frozen=True, kw_only=True, tag="busy"):
-    """Worker → agent: how many tasks run now, told when it changes and once a second at most."""
+    """The number of running tasks changed. Sent at most once per second."""
 
     tasks: int
 
 
-class Held(Message, frozen=True, kw_only=True, tag="held"):
-    """Worker → agent: it takes nothing more, and has handed back what it had not begun."""
+class Paused(Message, frozen=True, kw_only=True, tag="paused"):
+    """The response to `Pause`, with the number of unstarted tasks returned to the scheduler."""
 
-    handed_back: int
-
-
-class Hold(Message, frozen=True, kw_only=True, tag="hold"):
-    """Agent → worker: it is about to be frozen."""
+    requeued: int
 
 
-class GoOn(Message, frozen=True, kw_only=True, tag="go-on"):
-    """Agent → worker: it may take tasks again."""
+@dataclass(frozen=True, slots=True)
+class TaskProcessRef:
+    """A task process, identified by `pid` in the worker's PID namespace, or by `name` if it is migratable."""
 
-
-class Certified(Message, frozen=True, kw_only=True, tag="certified"):
-    """Agent → worker: its renewed certificate and the key to it, in PEM."""
-
-    certificate: str
     key: str
+    """Task key, or empty for a warm process that waits for a task."""
+    pid: int = 0
+    name: str = ""
 
 
-class KeepMovable(Message, frozen=True, kw_only=True, tag="keep-movable"):
-    """Agent → worker: whether every task that comes from now on is to run so that it can move to another machine."""
+class TaskProcessList(Message, frozen=True, kw_only=True, tag="task-process-list"):
+    """The response to `ListTaskProcesses`."""
 
-    every: bool
-
-
-class Retire(Message, frozen=True, kw_only=True, tag="retire"):
-    """Agent → worker: leave the scheduler in order, then end."""
+    processes: tuple[TaskProcessRef, ...]
 
 
-class CapsuleWanted(Message, frozen=True, kw_only=True, tag="capsule-wanted"):
-    """Worker → agent: start a movable capsule, in the folder `name` of the worker's tasks."""
+class StartProcess(Message, frozen=True, kw_only=True, tag="start-process"):
+    """Start a migratable process in the task directory `name`."""
 
     name: str
 
 
-class CapsuleSignal(Message, frozen=True, kw_only=True, tag="capsule-signal"):
-    """Worker → agent: send a movable capsule this signal: SIGINT to its process group, SIGKILL to all of it."""
+class SignalProcess(Message, frozen=True, kw_only=True, tag="signal-process"):
+    """Signal a migratable process. SIGINT goes to its process group and SIGKILL to all its descendants."""
 
     name: str
     signal: int
 
 
-class CapsuleAdopted(Message, frozen=True, kw_only=True, tag="capsule-adopted"):
-    """Worker → agent: a task waits for the capsule that arrived from another node: let it go on."""
+class AdoptProcess(Message, frozen=True, kw_only=True, tag="adopt-process"):
+    """Resume a process that migrated to this node, because its task is now waiting for it."""
 
     name: str
 
 
-class CapsuleStarted(Message, frozen=True, kw_only=True, tag="capsule-started"):
-    """Agent → worker: the capsule's process and its files are there."""
+ProcessRequest = StartProcess | SignalProcess | AdoptProcess
+WorkerToAgent = WorkerReady | WorkerFailed | WorkerBusy | Paused | NodeEvent | TaskProcessList | ProcessRequest
+
+# Agent to worker
+
+
+class Pause(Message, frozen=True, kw_only=True, tag="pause"):
+    """Stop accepting tasks and requeue the unstarted ones, because the worker is about to be suspended."""
+
+
+class Resume(Message, frozen=True, kw_only=True, tag="resume"):
+    """Accept tasks again."""
+
+
+class Retire(Message, frozen=True, kw_only=True, tag="retire"):
+    """Leave the scheduler gracefully, then exit."""
+
+
+class CertificateRenewed(Message, frozen=True, kw_only=True, tag="certificate-renewed"):
+    """The worker's new certificate and private key, in PEM format."""
+
+    certificate: str
+    key: str
+
+
+class SetMigratableDefault(Message, frozen=True, kw_only=True, tag="set-migratable-default"):
+    """Set whether new tasks run in migratable processes by default."""
+
+    enabled: bool
+
+
+class ListTaskProcesses(Message, frozen=True, kw_only=True, tag="list-task-processes"):
+    """List the running and warm task processes."""
+
+
+class ProcessStarted(Message, frozen=True, kw_only=True, tag="process-started"):
+    """The migratable process is running and its files exist."""
 
     name: str
 
 
-class CapsuleEnded(Message, frozen=True, kw_only=True, tag="capsule-ended"):
-    """Agent → worker: a movable capsule has ended here, could not be started, or went on elsewhere."""
+class ProcessExited(Message, frozen=True, kw_only=True, tag="process-exited"):
+    """A migratable process exited, failed to start or migrated to another node."""
 
     name: str
     code: int
-    """Exit code as in `subprocess`."""
+    """Exit code, as in `subprocess`."""
     cpu: float = 0.0
-    """CPU seconds of all its processes, on this node."""
+    """CPU seconds used on this node, including child processes."""
     text: str = ""
-    """Why it could not be started or go on; empty when it ended by itself or was asked to."""
+    """Error message if the process could not be started or resumed."""
 
 
-class TellPlaces(Message, frozen=True, kw_only=True, tag="tell-places"):
-    """Agent → worker: say where each task runs."""
-
-
-class Places(Message, frozen=True, kw_only=True, tag="places"):
-    """Worker → agent: where tasks run that have a process of their own, and which processes wait for one."""
-
-    places: tuple[Place, ...]
+AgentToWorker = (
+    AllowlistUpdate
+    | Pause
+    | Resume
+    | CertificateRenewed
+    | SetMigratableDefault
+    | Retire
+    | ProcessStarted
+    | ProcessExited
+    | ListTaskProcesses
+)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from computemesh.protocol.codec import Message
+from computemesh.protocol.base import Message
 from computemesh.security.certificates import Peer
 
 

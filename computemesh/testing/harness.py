@@ -167,7 +167,7 @@ class MeshHarness(ProcessGroup):
 
     def node(self, name: str) -> dict[str, Any]:
         """Return a node's entry of ``mesh nodes --json``. Raises `KeyError` if the driver does not know the node."""
-        return {node["facts"]["name"]: node for node in self.api.nodes()}[name]
+        return {node["info"]["name"]: node for node in self.api.nodes()}[name]
 
     def worker_address(self, name: str) -> str:
         """Return the address of a node's worker, or an empty string if the node does not accept tasks now."""

@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from computemesh.placement.filters import in_words
+from computemesh.placement.filters import format_size
 
 COLUMNS = ("node", "began", "ran", "CPU", "peak memory", "lost", "how it ended")
 
@@ -58,7 +58,7 @@ def cells_of(execution: Mapping[str, Any]) -> tuple[str, ...]:
         moment_in_words(execution["start_time"]),
         "-" if seconds is None else f"{seconds:.1f} s",
         "-" if cpu is None else f"{cpu:.1f} s",
-        in_words(peak) if peak else "-",
+        format_size(peak) if peak else "-",
         f"{execution['time_lost']:.1f} s" if execution["outcome"] == "lost" else "-",
         end_in_words(execution),
     )

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from computemesh.driver.state.database import IncompatibleSchemaError, open_database
 from computemesh.exceptions import ConfigurationError
-from computemesh.models.node import NodeFacts, Sample
+from computemesh.models.node import NodeInfo, Sample
 
 HOUR = 3600
 LATE = 900.0
@@ -83,22 +83,22 @@ AMOUNTS = attrgetter(*(field.name for field in fields(Usage)))
 WHERE = attrgetter(*(field.name for field in fields(Place)))
 
 
-def usage_of(sample: Sample, facts: NodeFacts) -> Usage:
+def usage_of(sample: Sample, facts: NodeInfo) -> Usage:
     """Return what one sample says was lent and used."""
-    if not sample.lent or sample.seconds <= 0:
+    if not sample.available or sample.seconds <= 0:
         return Usage()
     seconds, cpus = sample.seconds, facts.cpus or facts.cores
     gpus = len(facts.gpus)
     return Usage(
         lent=seconds,
         cores_lent=facts.cores * seconds,
-        cores_used=min(facts.cores, sample.cpu_ours / 100 * cpus) * seconds,
+        cores_used=min(facts.cores, sample.cpu_mesh / 100 * cpus) * seconds,
         gpus_lent=gpus * seconds,
         gpus_used=sum(min(100.0, gpu.load) / 100 for gpu in sample.gpus[:gpus]) * seconds,
     )
 
 
-def place_of(sample: Sample, facts: NodeFacts, now: float) -> Place:
+def place_of(sample: Sample, facts: NodeInfo, now: float) -> Place:
     """Return where a sample is noted; a machine whose clock is wrong cannot move it out of the driver's hours."""
     moment = sample.time if now - LATE <= sample.time <= now else now
     gpu = facts.gpus[0].name if facts.gpus else ""
@@ -138,14 +138,14 @@ class UsageStore:
         self._kept.pop(node, None)
 
     def add_samples(
-        self, facts: NodeFacts, incarnation: int, sequence: int, samples: Iterable[Sample], now: float
+        self, facts: NodeInfo, incarnation: int, sequence: int, samples: Iterable[Sample], now: float
     ) -> None:
         """Take the samples of one beat in; those that were counted already count no more."""
         head = self._heads.get(facts.name, (0, 0))
         for sample in samples:
-            if sample.number and (incarnation, sample.number) <= head:
+            if sample.sequence and (incarnation, sample.sequence) <= head:
                 continue
-            head = max(head, (incarnation, sample.number))
+            head = max(head, (incarnation, sample.sequence))
             amount = usage_of(sample, facts)
             if amount.lent:
                 place = place_of(sample, facts, now)

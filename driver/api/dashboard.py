@@ -47,11 +47,11 @@ class TaskOrder(Handler):
 
     async def _pace(self, key: str, part: float, user: str) -> dict[str, Any]:
         ask = self.driver.child.ask
-        said = await ask("hold-back" if part < 1 else "let-go-on", key, user=user)
+        said = await ask("throttle" if part < 1 else "unthrottle", key, user=user)
         try:
             await self.driver.processes.throttle(said["node"], said["key"], part)
         except RequestRejectedError:
-            await ask("let-go-on", key, user=user)
+            await ask("unthrottle", key, user=user)
             raise
         return said
 
@@ -61,7 +61,7 @@ class OwnersWord(Handler):
 
     async def post(self, name: str, what: str) -> None:
         """Tell the machine's agent, and write it down."""
-        owner = self.driver.about(name)["facts"]["owner"]
+        owner = self.driver.about(name)["info"]["owner"]
         if not owner or owner != self.peer.name:
             raise RequestRejectedError(
                 f"Only the owner of {name} may {what} its lending: `mesh cordon {name}` is for others", 403
@@ -83,7 +83,7 @@ class About(Handler):
             self.write_json(machine(self.driver, name, self.peer.name))
             return
         user = "" if self.peer.role is Role.ADMIN else self.peer.name
-        found = await self.driver.child.ask("whole-task" if what == "task" else what, name, user=user)
+        found = await self.driver.child.ask("task-details" if what == "task" else what, name, user=user)
         if found.get("running"):
             (found["running"],) = with_resource_usage([found["running"]], self.driver.processes.watch)
         self.write_json(found)
@@ -95,7 +95,7 @@ def machine(driver: Driver, name: str, who: str) -> dict[str, Any]:
     Raises:
         Refused: no such node.
     """
-    facts, live, enrolled = driver.about(name)["facts"], driver.registry.runtime(name), driver.books.nodes[name]
+    facts, live, enrolled = driver.about(name)["info"], driver.registry.runtime(name), driver.books.nodes[name]
     return {
         "addresses": sorted({address for address in (live.address, live.worker) if address}),
         "owner": facts["owner"],

@@ -14,7 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from computemesh.driver.accounting.usage import Usage
-from computemesh.models.node import Harvest, Health, Node
+from computemesh.models.node import HarvestState, Health, Node
 
 SCHEDULER_SECONDS = 3.0
 """How long the scheduler is waited for: Prometheus gives up after 10 s, and the nodes' part is worth having alone."""
@@ -30,16 +30,16 @@ class ClusterCollector(Collector):
         """Yield all of it; called by prometheus_client."""
         yield self._counted("health", (node.health for node in self._nodes), Health)
         alive = [node for node in self._nodes if node.health is not Health.DEAD]
-        yield self._counted("harvest", (node.harvest for node in alive), Harvest)
-        lending = [node for node in alive if node.harvest is Harvest.LENDING and node.worker]
+        yield self._counted("harvest", (node.harvest for node in alive), HarvestState)
+        lending = [node for node in alive if node.harvest is HarvestState.AVAILABLE and node.worker]
         for name, about, value in (
-            ("cores_lent", "Cores lent now", sum(node.facts.cores for node in lending)),
-            ("memory_lent_bytes", "Memory lent now", sum(node.facts.ram for node in lending)),
-            ("gpus_lent", "GPUs lent now", sum(len(node.facts.gpus) for node in lending)),
+            ("cores_lent", "Cores lent now", sum(node.info.cores for node in lending)),
+            ("memory_lent_bytes", "Memory lent now", sum(node.info.ram for node in lending)),
+            ("gpus_lent", "GPUs lent now", sum(len(node.info.gpus) for node in lending)),
         ):
             yield GaugeMetricFamily(f"computemesh_{name}", about, value=value)
-        yield self._per_node("cpu_ours_percent", "CPU that the mesh uses of the machine", alive, "cpu_ours")
-        yield self._per_node("cpu_others_percent", "CPU that its owner's programs use", alive, "cpu_others")
+        yield self._per_node("cpu_mesh_percent", "CPU that the mesh uses of the machine", alive, "cpu_mesh")
+        yield self._per_node("cpu_owner_percent", "CPU that its owner's programs use", alive, "cpu_owner")
         yield CounterMetricFamily(
             "computemesh_scheduler_starts", "Starts of the Dask scheduler in this driver's life", value=self._starts
         )

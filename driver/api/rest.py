@@ -16,7 +16,7 @@ from computemesh.driver.nodes.labels import label
 from computemesh.driver.scheduler.migration_relay import migrate
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
-from computemesh.protocol.control import plain
+from computemesh.protocol.codec import to_builtins
 from computemesh.security.certificates import Peer, Role, parse_peer
 
 logger = logging.getLogger("computemesh.driver")
@@ -107,7 +107,7 @@ class StatusRoute(Handler):
 
     def get(self) -> None:
         """Return `Status`."""
-        self.write_json(plain(self.driver.status(host_asked(self.request))))
+        self.write_json(to_builtins(self.driver.status(host_asked(self.request))))
 
 
 class Throughput(Handler):
@@ -267,7 +267,7 @@ class Tokens(Handler):
     def get(self) -> None:
         """Return all tokens, without anything secret."""
         hidden = {"digest"}
-        tokens = [plain(token) for token in self.driver.books.tokens.values()]
+        tokens = [to_builtins(token) for token in self.driver.books.tokens.values()]
         self.write_json([{key: value for key, value in token.items() if key not in hidden} for token in tokens])
 
     def post(self) -> None:
@@ -365,7 +365,7 @@ class Events(Handler):
             self._gone.set()
 
     def _shown(self, record: JournalRecord) -> dict[str, Any]:
-        about: dict[str, Any] = plain(record)
+        about: dict[str, Any] = to_builtins(record)
         if self.peer.role is not Role.ADMIN:
             about.pop("data")
         else:

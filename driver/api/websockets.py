@@ -15,24 +15,22 @@ from computemesh.driver.dashboard.feed import Feed
 from computemesh.driver.state.event_kinds import resolve_node_kind
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
-from computemesh.protocol.control import (
+from computemesh.protocol.agent import (
     WORKER_DIED,
-    AgentMessage,
-    Beat,
-    BeatReply,
+    AgentToDriver,
+    CommandAck,
+    Heartbeat,
+    HeartbeatAck,
     Hello,
     Leave,
     Leaving,
-    Message,
-    MoveSaid,
-    Obeyed,
-    ProcessesSeen,
-    Report,
-    Rules,
+    MigrationStatus,
+    PolicyUpdate,
+    ProcessList,
     Welcome,
-    encode,
-    heard,
 )
+from computemesh.protocol.base import Message, NodeEvent
+from computemesh.protocol.codec import decode_known, encode
 from computemesh.security.certificates import Peer, Role
 
 logger = logging.getLogger("computemesh.driver")
@@ -122,7 +120,7 @@ class AgentSocket(PeerSocket):
     def on_message(self, message: str | bytes) -> None:
         """Take one message of the agent; called by tornado."""
         try:
-            self._hear(heard(message, AgentMessage))
+            self._hear(decode_known(message, AgentToDriver))
         except ComputeMeshError as error:
             logger.warning("%s was turned away: %s", self._peer.name if self._peer else "?", error)
             self.refuse(str(error))
@@ -135,23 +133,29 @@ class AgentSocket(PeerSocket):
         if self._incarnation < 0:
             raise RequestRejectedError("An agent says hello first")
         match message:
-            case Beat():
+            case Heartbeat():
                 self._driver.agent_beat(peer.name, message)
                 kept = self._driver.ledger.persisted_sequence(peer.name)
-                self.send(BeatReply(sequence=message.sequence, gates=self._driver.gates(peer.name), kept=kept))
-            case Report() if not (kind := resolve_node_kind(message.kind, message.data) or ""):
+                self.send(
+                    HeartbeatAck(
+                        sequence=message.sequence,
+                        unschedulable_reasons=self._driver.gates(peer.name),
+                        persisted_sequence=kept,
+                    )
+                )
+            case NodeEvent() if not (kind := resolve_node_kind(message.kind, message.data) or ""):
                 logger.warning("Dropped an event that %s may not report: %.80r", peer.name, message.kind)
-            case Report():
+            case NodeEvent():
                 self._driver.record(kind, f"{peer.name}: {message.text}", peer.name, **message.data)
                 if message.kind == WORKER_DIED:
                     self._driver.child.tell_end(peer.name, message.data)
-            case ProcessesSeen() | Obeyed():
+            case ProcessList() | CommandAck():
                 self._driver.processes.handle_message(peer.name, message)
-            case MoveSaid():
+            case MigrationStatus():
                 self._driver.moves.handle_agent_status(peer.name, message)
             case Leaving():
                 self._leaving = message.reason
-                if message.lasting:
+                if message.permanent:
                     self._driver.taken_back(peer.name)
                 self.close(1000, "goodbye")
 
@@ -165,7 +169,7 @@ class AgentSocket(PeerSocket):
     def _where_we_are(self) -> Welcome:
         return Welcome(
             scheduler=self._driver.status(host_asked(self.request)).scheduler if self._fits else "",
-            beat_seconds=self._driver.settings.patience.interval,
+            heartbeat_interval=self._driver.settings.patience.interval,
             allowlist=self._driver.books.allowlist(),
             rules=self._driver.rules_for_agents(),
         )
@@ -174,7 +178,7 @@ class AgentSocket(PeerSocket):
         if (update := self._driver.books.allowlist_update(record)) is not None:
             self.send(update)
         elif record.kind == "admin-policy-updated":
-            self.send(Rules(rules=self._driver.rules_for_agents()))
+            self.send(PolicyUpdate(rules=self._driver.rules_for_agents()))
         elif record.kind == "scheduler-started":
             self.send(self._where_we_are())
 

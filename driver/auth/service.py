@@ -15,7 +15,8 @@ from computemesh.driver.auth.tokens import RateLimiter, Token, check_token, new_
 from computemesh.driver.state.model import ClusterState, JournalRecord
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.net.api_client import Versions, local_versions
-from computemesh.protocol.control import DelegateAnswer, DelegateRequest, plain, typed
+from computemesh.protocol.codec import from_builtins, to_builtins
+from computemesh.protocol.scheduler import DelegateRequest, DelegateResponse
 from computemesh.security.certificates import Peer, Role, create_csr, generate_key
 from computemesh.security.credentials import NAME_PATTERN, NAME_RULE
 from computemesh.versions import check_versions
@@ -54,7 +55,7 @@ def read_application(data: Any) -> EnrollmentRequest:
         Refused: it is not an application.
     """
     try:
-        return typed(data, EnrollmentRequest)
+        return from_builtins(data, EnrollmentRequest)
     except Exception as error:
         raise RequestRejectedError(f"The enrolment could not be read: {error}", 400) from None
 
@@ -210,20 +211,20 @@ class AuthService:
         self._issued(granted, peer.role, peer.name, f"Certificate for {peer.role} {peer.name}, from {address}")
         return {"certificate": granted.certificate.decode()}
 
-    def delegate(self, asked: DelegateRequest) -> DelegateAnswer:
+    def delegate(self, asked: DelegateRequest) -> DelegateResponse:
         """Sign a certificate of a user for a task of theirs; the scheduler vouches for whose task it is."""
         if self._books.get_role(asked.user, self._wall()) not in (Role.USER, Role.ADMIN):
-            return DelegateAnswer(error=f"{asked.user} is not in this mesh any more")
+            return DelegateResponse(error=f"{asked.user} is not in this mesh any more")
         if self._books.get_role(asked.node, self._wall()) is not Role.NODE:
-            return DelegateAnswer(error=f"The node {asked.node} is not in this mesh any more")
+            return DelegateResponse(error=f"The node {asked.node} is not in this mesh any more")
         lifetime = datetime.timedelta(seconds=config.get_seconds("driver.delegation-lifetime"))
         try:
             granted = self._sign(asked.request, Role.USER, asked.user, "", lifetime)
         except RequestRejectedError as refusal:
-            return DelegateAnswer(error=str(refusal))
+            return DelegateResponse(error=str(refusal))
         text = f"Certificate of {asked.user} for the task {asked.key} on {asked.node}"
         self._issued(granted, Role.USER, asked.user, text, delegated_to=asked.node)
-        return DelegateAnswer(certificate=granted.certificate.decode(), serial=str(granted.serial))
+        return DelegateResponse(certificate=granted.certificate.decode(), serial=str(granted.serial))
 
     def _sign(
         self, request: str, role: Role, name: str, address: str, lifetime: datetime.timedelta | None = None
@@ -267,7 +268,7 @@ class AuthService:
         if role is not Role.NODE and not name:
             name = f"{role}-{secrets.token_hex(3)}"
         token, secret = new_token(role, self._wall() + lifetime, uses, name, networks, pools)
-        self._record("token-created", f"Token {token.identifier} for a {role} was made", token=plain(token))
+        self._record("token-created", f"Token {token.identifier} for a {role} was made", token=to_builtins(token))
         address = self._settings.address
         return {"token": secret, "identifier": token.identifier, "expires": token.expires, "address": address}
 

@@ -43,11 +43,11 @@ async def drain(driver: Driver, name: str, timeout: float, by: str = "") -> dict
 
 def progress_in_words(found: Mapping[str, Any]) -> str:
     """Return how far a drain is."""
-    from computemesh.placement.filters import in_words
+    from computemesh.placement.filters import format_size
 
     running, left = found["running"], found["left"]
     tasks = f"{running} task{'s' * (running != 1)} to end or move"
-    results = f"{left} result{'s' * (left != 1)} ({in_words(found['bytes'])}) to copy"
+    results = f"{left} result{'s' * (left != 1)} ({format_size(found['bytes'])}) to copy"
     return f"{tasks}, {results}"
 
 

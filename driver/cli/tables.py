@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from computemesh.placement.filters import in_words
+from computemesh.placement.filters import format_size
 from computemesh.utils.formatting import COLUMNS, cells_of, moment_in_words, went_on_in_words
 
 _HEALTH_STYLE = {"alive": "green", "suspected": "yellow", "dead": "red"}
@@ -37,14 +37,14 @@ def show_nodes(nodes: Iterable[Mapping[str, Any]]) -> None:
     )
     found = list(nodes)
     for node in found:
-        facts, sample = node["facts"], node["sample"] or {}
-        ours = sample.get("cpu_ours", 0.0)
+        facts, sample = node["info"], node["sample"] or {}
+        ours = sample.get("cpu_mesh", 0.0)
         table.add_row(
             facts["name"],
             Text(node["health"], _HEALTH_STYLE[node["health"]]),
             "-" if node["health"] == "dead" else "cordoned" if node["cordoned"] else node["harvest"],
             f"{facts['cores']:g}",
-            in_words(facts["ram"]),
+            format_size(facts["ram"]),
             str(len(facts["gpus"]) or "-"),
             f"{max(0.0, sample.get('cpu', 0.0) - ours):.0f} %",
             f"{ours:.0f} %",
@@ -69,7 +69,7 @@ def show_pools(pools: Iterable[Mapping[str, Any]]) -> None:
             str(pool["nodes"]),
             str(pool["available"]),
             f"{pool['cores']:g}",
-            in_words(pool["ram"]),
+            format_size(pool["ram"]),
             str(pool["gpus"]),
             Text(pool["rule"] or "said at the join"),
         )
@@ -106,23 +106,23 @@ def hours_in_words(hours: float) -> str:
 
 def show_node(node: Mapping[str, Any]) -> None:
     """Print one node whole."""
-    facts, sample, score = node["facts"], node["sample"] or {}, node["score"]
+    facts, sample, score = node["info"], node["sample"] or {}, node["score"]
     console = _console()
     table = Table(box=None, pad_edge=False, show_header=False)
     state = "; ".join(node["unschedulable_reasons"]) or "takes tasks"
-    gpus = ", ".join(f"{gpu['name']} ({in_words(gpu['vram'])})" for gpu in facts["gpus"]) or "none"
+    gpus = ", ".join(f"{gpu['name']} ({format_size(gpu['vram'])})" for gpu in facts["gpus"]) or "none"
     rows = {
         "state": f"{node['health']}, {node['harvest']}: {state}",
         "says": node["harvest_reason"] or "nothing",
-        "runs": _terms_in_words(node["terms"]),
+        "runs": _terms_in_words(node["task_allowlist"]),
         "worker": node["worker"] or "none",
         "machine": f"{facts['hostname']}, {facts['system'] or facts['os']}, {facts['architecture']}, "
         f"Python {facts['python']}" + (f", in a container ({facts['container']})" if facts["container"] else ""),
-        "lends": f"{facts['cores']:g} cores ({facts['cpu_model']}), {in_words(facts['ram'])} RAM, GPUs: {gpus}",
+        "lends": f"{facts['cores']:g} cores ({facts['cpu_model']}), {format_size(facts['ram'])} RAM, GPUs: {gpus}",
         "core speed": f"{facts['core_speed']:.2f} million passes/s",
         "site, pools": f"{facts['site'] or '-'}, {', '.join(facts['pools']) or '-'}",
-        "load": f"{sample.get('cpu', 0):.0f} % CPU, {sample.get('cpu_ours', 0):.0f} % ours, "
-        f"{in_words(sample.get('ram_free', 0))} RAM free",
+        "load": f"{sample.get('cpu', 0):.0f} % CPU, {sample.get('cpu_mesh', 0):.0f} % ours, "
+        f"{format_size(sample.get('ram_free', 0))} RAM free",
         "battery": "none" if sample.get("battery") is None else f"{sample['battery']:.0f} %",
         "input": "unknown" if sample.get("input_age") is None else f"{sample['input_age']:.0f} s ago",
         "network": f"{node['network']['round_trip'] * 1000:.1f} ms, {node['network']['throughput'] / 1e6:.0f} Mbit/s",

@@ -19,8 +19,8 @@ from computemesh.driver.nodes.processes import others, with_resource_usage
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.models.node import Health, Node
-from computemesh.placement.filters import Limits, closed_gates
-from computemesh.protocol.control import encode
+from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
+from computemesh.protocol.codec import encode
 from computemesh.protocol.dashboard import (
     TOTALS_FIELDS,
     ClusterTotals,
@@ -66,9 +66,9 @@ def steady(load: float, told: int | None) -> int:
     return round(load) if told is None or abs(load - told) >= NOISE else told
 
 
-def row_of(node: Node, limits: Limits, running: int | None, told: NodeRow = NEW) -> NodeRow:
+def row_of(node: Node, limits: EligibilityLimits, running: int | None, told: NodeRow = NEW) -> NodeRow:
     """Return `node` as a screen shows it that was `told` another row last; `running` tasks, None: nobody knows."""
-    facts, sample, alive = node.facts, node.sample, node.health is not Health.DEAD
+    facts, sample, alive = node.info, node.sample, node.health is not Health.DEAD
     # What a node that is not there said last is no news of it.
     said = sample if alive else None
     return NodeRow(
@@ -80,7 +80,7 @@ def row_of(node: Node, limits: Limits, running: int | None, told: NodeRow = NEW)
         cordoned=node.cordoned,
         draining=node.draining,
         worker=bool(node.worker),
-        reasons=closed_gates(node, limits),
+        reasons=unschedulable_reasons(node, limits),
         cores=facts.cores,
         ram=facts.ram,
         gpus=tuple(gpu.name for gpu in facts.gpus),
@@ -103,7 +103,7 @@ def news(before: Sequence[Node], now: Sequence[Node]) -> tuple[dict[str, Node], 
 class Painter:
     """Keeps the mesh as screens show it, and makes rows of those nodes alone of which there is news."""
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: EligibilityLimits) -> None:
         self._limits = limits
         self._nodes: Sequence[Node] = ()
         self._running = Running()
@@ -153,7 +153,7 @@ class Feed:
     def __init__(
         self,
         nodes: Callable[[], Sequence[Node]],
-        limits: Limits,
+        limits: EligibilityLimits,
         ask: Callable[[str, str, float], Awaitable[dict[str, Any]]],
         topic: Callable[[str], Awaitable[dict[str, Any]]],
     ) -> None:
@@ -273,7 +273,7 @@ class Topics:
             case "jobs":
                 return await ask("stages")
             case "running":
-                found = await ask("working")
+                found = await ask("running-tasks")
                 return {**found, "tasks": with_resource_usage(found["tasks"], self._driver.processes.watch)}
             case "failures":
                 return {"failures": (await ask("failures", str(FAILURES)))["failures"][::-1]}
@@ -292,7 +292,7 @@ class Topics:
         about, history = driver.about(name), driver.registry.runtime(name).history
         processes, tasks, lost = driver.processes.watch(name), [], []
         with contextlib.suppress(RequestRejectedError):  # a scheduler that is away hides nothing of the machine
-            tasks = (await driver.child.ask("working", node=name))["tasks"]
+            tasks = (await driver.child.ask("running-tasks", node=name))["tasks"]
             lost = (await driver.child.ask("failures", str(FAILURES)))["failures"]
         return {
             **about_node(about, history, driver.events(EVENTS, name), lost),
@@ -332,7 +332,7 @@ def about_node(
     node: Mapping[str, Any], history: History, events: Iterable[JournalRecord], lost: Iterable[Mapping[str, Any]]
 ) -> dict[str, Any]:
     """Return of a described node what everybody's page of it shows: no addresses but its host's name, no libraries."""
-    facts, newest = node["facts"], history.newest
+    facts, newest = node["info"], history.newest
     return {
         "name": facts["name"],
         "host": facts["hostname"],
@@ -373,7 +373,7 @@ def plotted(past: Sequence[Past]) -> dict[str, list[float | None]]:
     return {
         "time": [part[-1].time for part in parts],
         "load": [_mean([each.cpu for each in part]) for part in parts],
-        "mesh_load": [_mean([each.cpu_ours for each in part]) for part in parts],
+        "mesh_load": [_mean([each.cpu_mesh for each in part]) for part in parts],
         "gpu": [_mean([each.gpu for each in part if each.gpu is not None]) for part in parts],
         "ram_free": [_mean([each.ram_free for each in part]) for part in parts],
         "network": [_mean([each.network for each in part if each.network is not None]) for part in parts],

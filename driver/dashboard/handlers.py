@@ -24,8 +24,8 @@ from computemesh.driver.core import Driver
 from computemesh.driver.dashboard.feed import Feed
 from computemesh.driver.dashboard.page import browser_peer, page_routes
 from computemesh.exceptions import AuthenticationError, ComputeMeshError, ConfigurationError, RequestRejectedError
-from computemesh.models.node import Harvest, Health
-from computemesh.protocol.control import plain
+from computemesh.models.node import HarvestState, Health
+from computemesh.protocol.codec import to_builtins
 from computemesh.security.certificates import MeshSSLContext, Peer, Role, dns_names
 
 # What is shown around a notebook beside the feed: the mesh at a glance, and Dask's own plots.
@@ -76,7 +76,7 @@ class Glance(Handler):
         lent = [
             node
             for node in self.driver.nodes()
-            if node.health is Health.ALIVE and node.harvest is Harvest.LENDING and node.worker
+            if node.health is Health.ALIVE and node.harvest is HarvestState.AVAILABLE and node.worker
         ]
         self.write_json({"available": len(lent), **await self.driver.child.ask("running-for", user=self.peer.name)})
 
@@ -317,7 +317,7 @@ def browser_routes(driver: Driver, feed: Feed, page: DashboardEndpoint | None = 
 
     def keep(digest: str, made: Session) -> None:
         text = f"{made.peer.name} signed in with a browser"
-        driver.record("session-created", text, digest=digest, session=plain(made))
+        driver.record("session-created", text, digest=digest, session=to_builtins(made))
 
     signed_in = SessionStore(
         lambda peer: still_trusted(driver, peer), HOW, load=lambda: driver.books.sessions, save=keep

@@ -17,9 +17,10 @@ from computemesh import __version__
 from computemesh.driver.core import Driver
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
-from computemesh.models.node import Harvest
+from computemesh.models.node import HarvestState
 from computemesh.net.api_client import local_versions
-from computemesh.protocol.control import ChangeVersion, Message, Upgrade
+from computemesh.protocol.agent import ApplyUpgrade, PrepareUpgrade
+from computemesh.protocol.base import Message
 
 logger = logging.getLogger("computemesh.driver")
 
@@ -67,13 +68,13 @@ class UpgradeService:
         """
         if self._rolling is not None and not self._rolling.done():
             raise RequestRejectedError("An upgrade is under way: `mesh events -f` shows how it goes", 409)
-        nodes = {node.facts.name: node for node in self._driver.nodes()}
+        nodes = {node.info.name: node for node in self._driver.nodes()}
         names = sorted(named) or sorted(nodes)
         if unknown := [name for name in names if name not in nodes]:
             raise RequestRejectedError(f"No node is named {unknown[0]!r}: `mesh nodes` shows them", 404)
         ours = local_versions()
         current = (ours.computemesh, ours.distributed)
-        have = [name for name in names if (nodes[name].facts.computemesh, nodes[name].facts.distributed) == current]
+        have = [name for name in names if (nodes[name].info.computemesh, nodes[name].info.distributed) == current]
         away = [name for name in names if name not in have and not self._driver.registry.runtime(name).connected]
         going = [name for name in names if name not in have and name not in away]
         since = 0
@@ -110,7 +111,7 @@ class UpgradeService:
 
     async def _steps(self, name: str) -> Outcome:
         wheel = await self._driver.offer.wheel()
-        order = Upgrade(wheel=wheel.name, digest=wheel.digest)
+        order = PrepareUpgrade(wheel=wheel.name, digest=wheel.digest)
         match await self._word(name, order, self._patience.install):
             case "upgrade-failed":
                 return Outcome.FAILED
@@ -123,7 +124,7 @@ class UpgradeService:
         live.refused = GATE
         try:
             await self._driver.empty(name, self._patience.empty)
-            said = await self._word(name, ChangeVersion(), self._patience.change)
+            said = await self._word(name, ApplyUpgrade(), self._patience.change)
         except RequestRejectedError as error:
             self._driver.record("upgrade-declined", f"{name} keeps its version, it is not empty: {error}", name)
             return Outcome.DECLINED
@@ -161,7 +162,7 @@ class UpgradeService:
         live = self._driver.registry.runtime(name)
         for _ in range(int(self._patience.serve / self._patience.look)):
             lends = live.worker and live.registered_worker and not live.refused
-            if live.connected and (lends or live.harvest is not Harvest.LENDING):
+            if live.connected and (lends or live.harvest is not HarvestState.AVAILABLE):
                 return True
             await asyncio.sleep(self._patience.look)
         return False

@@ -14,11 +14,11 @@ class Past(NamedTuple):
     """What is kept of a sample, in its units; None where the machine could not say."""
 
     time: float
-    number: int
+    sequence: int
     seconds: float
-    lent: bool
+    available: bool
     cpu: float
-    cpu_ours: float
+    cpu_mesh: float
     gpu: float | None
     """Load of the busiest GPU in percent."""
     ram_free: float
@@ -48,8 +48,8 @@ class History:
     def past(self) -> list[Past]:
         """Return what is kept, the newest last."""
         return [
-            Past(time, int(number), seconds, lent, cpu, cpu_ours, _said(gpu), ram_free, _said(network))
-            for time, number, seconds, lent, cpu, cpu_ours, gpu, ram_free, network in _ROW.iter_unpack(self._rows)
+            Past(time, int(number), seconds, lent, cpu, cpu_mesh, _said(gpu), ram_free, _said(network))
+            for time, number, seconds, lent, cpu, cpu_mesh, gpu, ram_free, network in _ROW.iter_unpack(self._rows)
         ]
 
 
@@ -58,11 +58,11 @@ def _packed(sample: Sample) -> bytes:
     network = math.nan if sample.net_in is None else sample.net_in + (sample.net_out or 0)
     return _ROW.pack(
         sample.time,
-        sample.number,
+        sample.sequence,
         sample.seconds,
-        sample.lent,
+        sample.available,
         sample.cpu,
-        sample.cpu_ours,
+        sample.cpu_mesh,
         gpu,
         sample.ram_free,
         network,

@@ -26,7 +26,7 @@ def label(driver: Driver, node: str, site: Any, pools: Any, by: str) -> dict[str
         Refused: the node is unknown, or a name cannot be used.
     """
     from computemesh.driver.nodes.sites import SITE_PATTERN
-    from computemesh.models.requirements import requirement_from
+    from computemesh.models.requirements import parse_requirement
 
     about = driver.about(node)
     site = driver.books.nodes[node].site if site is None else site
@@ -37,12 +37,12 @@ def label(driver: Driver, node: str, site: Any, pools: Any, by: str) -> dict[str
         raise RequestRejectedError(f"pools={pools!r} is not usable: give a list of names", 400)
     try:
         for pool in pools:
-            requirement_from({"pool": pool})
+            parse_requirement({"pool": pool})
     except ValueError as error:
         raise RequestRejectedError(str(error), 400) from None
     pools = sorted(set(pools))
     words = f"site {site or 'as its owner or the rules say'}, pools {', '.join(pools) or 'none of its own'}"
-    driver.record("node-labeled", f"{by} labelled {about['facts']['name']}: {words}", node, site=site, pools=pools)
+    driver.record("node-labeled", f"{by} labelled {about['info']['name']}: {words}", node, site=site, pools=pools)
     return {"node": node, "site": site, "pools": pools}
 
 

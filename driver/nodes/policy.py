@@ -9,7 +9,7 @@ from typing import Any
 
 from computemesh.exceptions import ConfigurationError
 from computemesh.policy.parser import parse_admin_policy, read_policy_file
-from computemesh.protocol.control import plain
+from computemesh.protocol.codec import to_builtins
 
 logger = logging.getLogger("computemesh.driver")
 
@@ -38,6 +38,6 @@ class AdminPolicy:
             return
         first, self._text, self._error = self._text is None, text, ""
         # Dates of TOML travel as text.
-        self.rules = plain(rules) if any(rules.values()) else {}
+        self.rules = to_builtins(rules) if any(rules.values()) else {}
         if not first or self.rules:
             self._record("admin-policy-updated", "The administrator's rules for owners' policies count")

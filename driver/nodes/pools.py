@@ -20,9 +20,9 @@ from functools import cache
 from typing import Any
 
 from computemesh.exceptions import ConfigurationError
-from computemesh.models.node import Harvest, Health, Node, NodeFacts, enclosing_sites
-from computemesh.models.requirements import requirement_from
-from computemesh.placement import expressions as conditions
+from computemesh.models.node import HarvestState, Health, Node, NodeInfo, enclosing_sites
+from computemesh.models.requirements import parse_requirement
+from computemesh.placement import expressions
 from computemesh.policy.schedule import parse_calendar
 
 FACTS = {
@@ -40,7 +40,7 @@ FACTS = {
 }
 
 
-def facts_of(facts: NodeFacts) -> dict[str, Any]:
+def facts_of(facts: NodeInfo) -> dict[str, Any]:
     """Return what a rule may ask about a node, in the units that people write."""
     return {
         "name": facts.name,
@@ -65,10 +65,10 @@ class PoolRule:
     text: str
     condition: ast.expr
 
-    def holds(self, facts: NodeFacts, now: dt.datetime) -> bool:
+    def holds(self, facts: NodeInfo, now: dt.datetime) -> bool:
         """Return whether a node of these facts belongs to the pool at `now`."""
         functions = {"calendar": lambda text: _calendar(text).is_open(now)}
-        return bool(conditions.value(self.condition, facts_of(facts), functions))
+        return bool(expressions.evaluate(self.condition, facts_of(facts), functions))
 
 
 @cache
@@ -90,14 +90,14 @@ def _rule(pool: str, text: Any) -> PoolRule:
     if not isinstance(text, str):
         raise ConfigurationError(f"{where} is {text!r}: write a condition such as 'vram >= 8GB'")
     try:
-        requirement_from({"pool": pool})
-        condition = conditions.read(text, FACTS, ("calendar",))
+        parse_requirement({"pool": pool})
+        condition = expressions.parse(text, FACTS, ("calendar",))
         for node in ast.walk(condition):
             if isinstance(node, ast.Call) and isinstance(node.args[0], ast.Constant):
                 _calendar(str(node.args[0].value))
         rule = PoolRule(pool, text, condition)
         # A rule that compares what cannot be compared fails here rather than at the first node.
-        rule.holds(NodeFacts("any", site="here", ram=1, core_speed=1.0, os="linux", owner="somebody"), _ANY_TIME)
+        rule.holds(NodeInfo("any", site="here", ram=1, core_speed=1.0, os="linux", owner="somebody"), _ANY_TIME)
     except ValueError as error:
         raise ConfigurationError(f"{where}: {error}") from None
     return rule
@@ -106,7 +106,7 @@ def _rule(pool: str, text: Any) -> PoolRule:
 _ANY_TIME = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
 
 
-def match_pools(rules: Iterable[PoolRule], facts: NodeFacts, now: dt.datetime) -> frozenset[str]:
+def match_pools(rules: Iterable[PoolRule], facts: NodeInfo, now: dt.datetime) -> frozenset[str]:
     """Return the pools to which a node belongs by rule at `now`."""
     return frozenset(rule.pool for rule in rules if rule.holds(facts, now))
 
@@ -115,12 +115,14 @@ def pool_rows(rules: Iterable[PoolRule], nodes: Iterable[Node]) -> list[dict[str
     """Return a row a pool, by name: its rule, its nodes, and what those lend that lend now."""
     texts = {rule.pool: rule.text for rule in rules}
     known = list(nodes)
-    names = sorted({*texts, *(pool for node in known for pool in node.facts.pools)})
+    names = sorted({*texts, *(pool for node in known for pool in node.info.pools)})
     rows = []
     for name in names:
-        members = [node for node in known if name in node.facts.pools]
+        members = [node for node in known if name in node.info.pools]
         lending = [
-            node for node in members if node.harvest is Harvest.LENDING and node.health is Health.ALIVE and node.worker
+            node
+            for node in members
+            if node.harvest is HarvestState.AVAILABLE and node.health is Health.ALIVE and node.worker
         ]
         rows.append(
             {
@@ -128,9 +130,9 @@ def pool_rows(rules: Iterable[PoolRule], nodes: Iterable[Node]) -> list[dict[str
                 "rule": texts.get(name, ""),
                 "nodes": len(members),
                 "available": len(lending),
-                "cores": sum(node.facts.cores for node in lending),
-                "ram": sum(node.facts.ram for node in lending),
-                "gpus": sum(len(node.facts.gpus) for node in lending),
+                "cores": sum(node.info.cores for node in lending),
+                "ram": sum(node.info.ram for node in lending),
+                "gpus": sum(len(node.info.gpus) for node in lending),
             }
         )
     return rows

@@ -9,17 +9,17 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from computemesh.exceptions import RequestRejectedError
-from computemesh.protocol.control import (
-    Message,
-    Obeyed,
-    OwnerSays,
-    PaceTask,
-    Process,
-    ProcessesSeen,
-    ProcessNews,
+from computemesh.protocol.agent import (
+    CommandAck,
+    OwnerCommand,
+    ProcessInfo,
+    ProcessList,
+    ProcessReport,
+    ThrottleTask,
     WatchProcesses,
-    plain,
 )
+from computemesh.protocol.base import Message
+from computemesh.protocol.codec import to_builtins
 
 WATCH_SECONDS = 6.0
 """For which an agent goes on telling after the last look."""
@@ -33,11 +33,11 @@ class ProcessService:
     def __init__(self, tell: Callable[[str, Message], bool], clock: Callable[[], float] = time.monotonic) -> None:
         self._tell, self._clock = tell, clock
         self._asked: dict[str, float] = {}
-        self._seen: dict[str, tuple[float, ProcessesSeen]] = {}
+        self._seen: dict[str, tuple[float, ProcessList]] = {}
         self._numbers = itertools.count(1)
         self._orders: dict[int, tuple[str, asyncio.Future[str]]] = {}
 
-    def watch(self, node: str) -> tuple[Process, ...]:
+    def watch(self, node: str) -> tuple[ProcessInfo, ...]:
         """Return what a node's agent said last, and have it go on telling; empty until its first word."""
         now = self._clock()
         if now - self._asked.get(node, float("-inf")) > WATCH_SECONDS / 2:
@@ -47,12 +47,12 @@ class ProcessService:
             self._tell(node, WatchProcesses(seconds=WATCH_SECONDS))
         return self._seen[node][1].processes if node in self._seen else ()
 
-    def handle_message(self, node: str, news: ProcessNews) -> None:
+    def handle_message(self, node: str, news: ProcessReport) -> None:
         """Take what a node's agent says."""
-        if isinstance(news, ProcessesSeen):
+        if isinstance(news, ProcessList):
             self._seen[node] = self._clock(), news
-        elif isinstance(news, Obeyed):
-            asked, answer = self._orders.get(news.number, ("", None))
+        elif isinstance(news, CommandAck):
+            asked, answer = self._orders.get(news.request_id, ("", None))
             if answer is not None and asked == node and not answer.done():
                 answer.set_result(news.error)
 
@@ -62,7 +62,7 @@ class ProcessService:
         Raises:
             Refused: its agent cannot, or does not answer.
         """
-        await self._order(node, lambda number: PaceTask(number=number, key=key, part=part))
+        await self._order(node, lambda number: ThrottleTask(request_id=number, key=key, duty_cycle=part))
 
     async def send_owner_command(self, node: str, pause: bool) -> None:
         """Tell an agent what the machine's owner says from elsewhere.
@@ -70,7 +70,7 @@ class ProcessService:
         Raises:
             Refused: they said otherwise at the machine, or its agent does not answer.
         """
-        await self._order(node, lambda number: OwnerSays(number=number, pause=pause))
+        await self._order(node, lambda number: OwnerCommand(request_id=number, pause=pause))
 
     async def _order(self, node: str, order: Callable[[int], Message]) -> None:
         number = next(self._numbers)
@@ -95,12 +95,12 @@ class ProcessService:
             raise RequestRejectedError(error, 409)
 
 
-def used_by_tasks(processes: Iterable[Process]) -> dict[str, dict[str, Any]]:
+def used_by_tasks(processes: Iterable[ProcessInfo]) -> dict[str, dict[str, Any]]:
     """Return CPU in percent of one core, memory in bytes and pace of each task, with all that it has started."""
     found: dict[str, dict[str, Any]] = {}
     for process in processes:
         if process.task:
-            sums = found.setdefault(process.task, {"cpu": 0.0, "memory": 0, "duty_cycle": process.part})
+            sums = found.setdefault(process.task, {"cpu": 0.0, "memory": 0, "duty_cycle": process.duty_cycle})
             sums["cpu"] = round(sums["cpu"] + process.cpu, 1)
             sums["memory"] += process.memory
     return found
@@ -111,7 +111,7 @@ UNKNOWN: Mapping[str, Any] = {"cpu": None, "memory": None, "duty_cycle": 1.0}
 
 
 def with_resource_usage(
-    tasks: Iterable[Mapping[str, Any]], processes_on: Callable[[str], Sequence[Process]]
+    tasks: Iterable[Mapping[str, Any]], processes_on: Callable[[str], Sequence[ProcessInfo]]
 ) -> list[dict[str, Any]]:
     """Return running tasks with what their processes use, asking of each node once."""
     used: dict[str, dict[str, dict[str, Any]]] = {}
@@ -124,7 +124,7 @@ def with_resource_usage(
     return rows
 
 
-def others(processes: Iterable[Process], tasks: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def others(processes: Iterable[ProcessInfo], tasks: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Return the processes that are none of these tasks' own."""
     keys = {task["key"] for task in tasks}
-    return [plain(process) for process in processes if process.task not in keys or not process.task]
+    return [to_builtins(process) for process in processes if process.task not in keys or not process.task]

@@ -9,10 +9,12 @@ from typing import Any, Protocol
 
 from computemesh.driver.nodes.history import History
 from computemesh.driver.state.model import EnrolledNode, JournalRecord
-from computemesh.models.node import ANY_TASK, Harvest, Health, Network, Node, NodeFacts, Terms
-from computemesh.placement import scoring as scores
-from computemesh.placement.filters import Limits, closed_gates
-from computemesh.protocol.control import Beat, Message, plain
+from computemesh.models.node import ALLOW_ALL_TASKS, HarvestState, Health, NetworkStats, Node, NodeInfo, TaskAllowlist
+from computemesh.placement import scoring
+from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
+from computemesh.protocol.agent import Heartbeat
+from computemesh.protocol.base import Message
+from computemesh.protocol.codec import to_builtins
 
 # Whether a node is there, decided from the silence since its last beat. Pure: time comes as an argument.
 
@@ -62,10 +64,10 @@ class NodeRuntime:
     connected: bool = False
     last_heartbeat: float = float("-inf")
     health: Health = Health.DEAD
-    harvest: Harvest = Harvest.IDLE
+    harvest: HarvestState = HarvestState.BLOCKED_BY_POLICY
     harvest_reason: str = ""
-    terms: Terms = ANY_TASK
-    network: Network = field(default_factory=Network)
+    terms: TaskAllowlist = ALLOW_ALL_TASKS
+    network: NetworkStats = field(default_factory=NetworkStats)
     worker: str = ""
     """Address of its worker, as its agent says."""
     carrier: str = ""
@@ -117,13 +119,13 @@ class NodeRegistry:
         live.incarnation, live.connected, live.last_heartbeat = incarnation, True, now
         live.refused = ""
 
-    def record_heartbeat(self, name: str, now: float, beat: Beat) -> None:
+    def record_heartbeat(self, name: str, now: float, beat: Heartbeat) -> None:
         """Take one beat in."""
         live = self.runtime(name)
         live.last_heartbeat = now
         live.harvest, live.harvest_reason = beat.harvest, beat.reason
-        live.terms, live.network, live.worker = beat.terms, beat.network, beat.worker
-        live.carrier = beat.carrier
+        live.terms, live.network, live.worker = beat.task_allowlist, beat.network, beat.worker
+        live.carrier = beat.migration_address
         live.history.extend(beat.samples)
 
     def mark_disconnected(self, name: str, incarnation: int) -> HealthChange | None:
@@ -183,22 +185,22 @@ class NodeRegistry:
         return live.seen[1]
 
     def _made(self, enrolled: EnrolledNode, pools: frozenset[str], live: NodeRuntime) -> Node:
-        facts = enrolled.facts or NodeFacts(enrolled.name, pools=enrolled.pools)
+        facts = enrolled.facts or NodeInfo(enrolled.name, pools=enrolled.pools)
         all_pools = tuple(sorted({*facts.pools, *enrolled.pools, *pools}))
         return Node(
-            facts=facts if facts.pools == all_pools else replace(facts, pools=all_pools),
+            info=facts if facts.pools == all_pools else replace(facts, pools=all_pools),
             sample=live.history.newest,
             harvest=live.harvest,
             harvest_reason=live.harvest_reason,
-            terms=live.terms,
+            task_allowlist=live.terms,
             health=live.health,
             cordoned=enrolled.cordoned,
             draining=enrolled.draining,
             network=live.network,
             reliability=enrolled.reliability,
             worker=live.worker,
-            carries=bool(live.carrier),
-            refused=live.refused,
+            accepts_migrations=bool(live.carrier),
+            rejection_reason=live.refused,
             speed=live.speed,
         )
 
@@ -259,17 +261,17 @@ class ConnectedAgents:
 
 
 def describe_nodes(
-    nodes: Sequence[Node], weights: scores.Weights, limits: Limits, only: str = ""
+    nodes: Sequence[Node], weights: scoring.ScoreWeights, limits: EligibilityLimits, only: str = ""
 ) -> list[dict[str, Any]]:
     """Return the nodes, or `only` one of them, with their score's parts and why they get no tasks."""
-    largest = scores.largest_of(node for node in nodes if node.health is not Health.DEAD)
+    largest = scoring.max_capacity(node for node in nodes if node.health is not Health.DEAD)
     found = []
-    for node in nodes if not only else [node for node in nodes if node.facts.name == only]:
-        about = plain(node)
-        about["score"] = plain(scores.score(node, largest, weights))
-        about["unschedulable_reasons"] = list(closed_gates(node, limits))
+    for node in nodes if not only else [node for node in nodes if node.info.name == only]:
+        about = to_builtins(node)
+        about["score"] = to_builtins(scoring.score(node, largest, weights))
+        about["unschedulable_reasons"] = list(unschedulable_reasons(node, limits))
         # The package list is long and asked for alone (`mesh node NAME`).
-        about["facts"]["packages"] = None
+        about["info"]["packages"] = None
         found.append(about)
     return found
 
@@ -278,7 +280,7 @@ def add_node_details(
     about: dict[str, Any], enrolled: EnrolledNode, live: NodeRuntime, events: Iterable[JournalRecord]
 ) -> dict[str, Any]:
     """Return a described node with its packages, its past, and `events`."""
-    about["facts"]["packages"] = plain(enrolled.facts.packages) if enrolled.facts else None
+    about["info"]["packages"] = to_builtins(enrolled.facts.packages) if enrolled.facts else None
     about["history"] = [past._asdict() for past in live.history.past()]
-    about["events"] = [plain(record) for record in events]
+    about["events"] = [to_builtins(record) for record in events]
     return about

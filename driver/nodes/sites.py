@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from computemesh.exceptions import ConfigurationError
-from computemesh.models.node import NodeFacts
+from computemesh.models.node import NodeInfo
 from computemesh.net.enrollment import tailscale_status, tailscale_tags
 
 logger = logging.getLogger("computemesh.driver")
@@ -84,7 +84,7 @@ class SiteResolver:
         self._tags: Mapping[str, tuple[str, ...]] = {}
         self._known: dict[str, str] = {}
 
-    def assign_site(self, facts: NodeFacts, address: str) -> NodeFacts:
+    def assign_site(self, facts: NodeInfo, address: str) -> NodeInfo:
         """Return `facts` with a site: the owner's word, else what the rules say of `address`."""
         if facts.site or not self._rules:
             return facts

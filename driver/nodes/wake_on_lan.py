@@ -16,12 +16,13 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from computemesh.exceptions import RequestRejectedError
-from computemesh.models.node import Card, Health, Node
-from computemesh.models.requirements import Requirement, requirement_from
+from computemesh.models.node import Health, NetworkInterface, Node
+from computemesh.models.requirements import Requirement, parse_requirement
 from computemesh.net.api_client import parse_address
 from computemesh.net.wake_on_lan import send
-from computemesh.placement.filters import against_terms, unmet
-from computemesh.protocol.control import Message, Wake
+from computemesh.placement.filters import allowlist_violation, unmet_requirements
+from computemesh.protocol.agent import WakePeer
+from computemesh.protocol.base import Message
 
 logger = logging.getLogger("computemesh.driver")
 LOOK_SECONDS = 15.0
@@ -65,7 +66,7 @@ def to_wake(
     `now` is in monotonic seconds, `wall` decides whether an owner's calendar is open.
     """
     asleep = [node for node in nodes if may_wake(node, wall)]
-    asleep.sort(key=lambda node: (-node.facts.cores * (node.facts.core_speed or 1.0), node.name))
+    asleep.sort(key=lambda node: (-node.info.cores * (node.info.core_speed or 1.0), node.name))
     coming = [node for node in asleep if node.name in attempts and now - attempts[node.name].at < START_SECONDS]
     ready = [node for node in asleep if node.name not in attempts or now >= attempts[node.name].next]
     chosen: list[str] = []
@@ -83,16 +84,18 @@ def to_wake(
 
 def may_wake(node: Node, wall: dt.datetime) -> bool:
     """Return whether a machine is away and its owner lets it be woken at this time."""
-    waking = node.facts.waking
+    waking = node.info.wake_on_lan
     return node.health is Health.DEAD and waking is not None and not node.cordoned and waking.calendar.is_open(wall)
 
 
 def _room(node: Node, demand: Demand) -> int:
     """Return how many of these tasks a node could run at once."""
     wanted = demand.requirement
-    if unmet(wanted, node) or against_terms(node.terms, wanted.pool, demand.executor, demand.user):
+    if unmet_requirements(wanted, node) or allowlist_violation(
+        node.task_allowlist, wanted.pool, demand.executor, demand.user
+    ):
         return 0
-    return max(1, math.floor(node.facts.cores / max(1.0, wanted.cpu)))
+    return max(1, math.floor(node.info.cores / max(1.0, wanted.cpu)))
 
 
 def steady(before: Iterable[Demand], now: Iterable[Demand]) -> list[Demand]:
@@ -105,7 +108,7 @@ def steady(before: Iterable[Demand], now: Iterable[Demand]) -> list[Demand]:
     return [demand for demand in kept if demand.tasks > 0]
 
 
-def neighbours(card: Card, nodes: Iterable[Node]) -> list[str]:
+def neighbours(card: NetworkInterface, nodes: Iterable[Node]) -> list[str]:
     """Return nodes that are awake on a card's network, by the address of their worker."""
     network = ipaddress.IPv4Network(card.network)
     found = []
@@ -158,15 +161,15 @@ class WakeOnLan:
             raise RequestRejectedError(f"No node is named {name!r}: `mesh nodes` shows them", 404)
         if node.health is not Health.DEAD:
             raise RequestRejectedError(f"{name} is awake: `mesh node {name}` says why it does or does not lend", 409)
-        if node.facts.waking is None:
+        if node.info.wake_on_lan is None:
             raise RequestRejectedError(
                 f"{name} may not be woken: its owner allows it there with `mesh policy set wake-on-lan yes`", 403
             )
         before = self._attempts.get(name)
         self._attempts[name] = Attempt(time.monotonic(), before.count + 1 if before else 1)
-        senders = sorted({sender for card in node.facts.waking.cards for sender in self._send(card, nodes)})
+        senders = sorted({sender for card in node.info.wake_on_lan.interfaces for sender in self._send(card, nodes)})
         if not senders:
-            networks = ", ".join(card.network for card in node.facts.waking.cards)
+            networks = ", ".join(card.network for card in node.info.wake_on_lan.interfaces)
             raise RequestRejectedError(
                 f"{name} cannot be woken: neither the driver nor a node that is awake is on {networks}", 409
             )
@@ -175,8 +178,8 @@ class WakeOnLan:
         )
         return " and ".join(senders)
 
-    def _send(self, card: Card, nodes: list[Node]) -> list[str]:
-        senders = [name for name in neighbours(card, nodes) if self._tell(name, Wake(card=card))]
+    def _send(self, card: NetworkInterface, nodes: list[Node]) -> list[str]:
+        senders = [name for name in neighbours(card, nodes) if self._tell(name, WakePeer(interface=card))]
         if ipaddress.IPv4Network(card.network) in own_networks():
             try:
                 send(card)
@@ -210,6 +213,6 @@ class WakeOnLan:
         except RequestRejectedError:
             return []
         return [
-            Demand(kind["tasks"], requirement_from(kind["requirement"]), kind["executor"], kind["user"])
+            Demand(kind["tasks"], parse_requirement(kind["requirement"]), kind["executor"], kind["user"])
             for kind in kinds
         ]

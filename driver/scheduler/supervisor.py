@@ -19,30 +19,30 @@ from computemesh import __version__
 from computemesh.driver.scheduler.process import SchedulerProcess
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Node
+from computemesh.protocol.base import Message
 from computemesh.protocol.channel import AsyncChannel, ChannelClosedError, PeerError
-from computemesh.protocol.control import (
-    AboutMoves,
-    AllowlistUpdate,
-    Ask,
-    DelegateAnswer,
+from computemesh.protocol.scheduler import (
     DelegateRequest,
-    FromChild,
-    ImagesWanted,
-    Logged,
-    Message,
-    MoveHeard,
-    MoveSettledFor,
-    MoveWanted,
-    Nodes,
-    SaveWanted,
+    DelegateResponse,
+    MigrationRequest,
+    MigrationStatusRelay,
+    NodesSnapshot,
+    PruneSnapshotsRequest,
+    ResolveMigrationRequest,
     SchedulerEvent,
-    Started,
-    WorkerEnded,
-    WorkerSeen,
-    nodes_changed,
-    with_measures_later,
+    SchedulerLog,
+    SchedulerRequest,
+    SchedulerStarted,
+    SchedulerToDriver,
+    SnapshotRequest,
+    TransferRequest,
+    WorkerDied,
+    WorkerUpdate,
+    defer_metric_updates,
+    diff_nodes,
 )
 from computemesh.sandbox.scheduler import SchedulerSandbox
+from computemesh.security.allowlist import AllowlistUpdate
 
 logger = logging.getLogger("computemesh.driver")
 ANSWER_SECONDS = 10.0
@@ -85,16 +85,16 @@ class SchedulerChild:
         self,
         settings: ChildSettings,
         on_event: Callable[[SchedulerEvent], None],
-        on_worker: Callable[[WorkerSeen], None],
-        on_started: Callable[[Started], None],
+        on_worker: Callable[[WorkerUpdate], None],
+        on_started: Callable[[SchedulerStarted], None],
         on_died: Callable[[str], None],
-        on_delegate: Callable[[DelegateRequest], DelegateAnswer],
+        on_delegate: Callable[[DelegateRequest], DelegateResponse],
     ) -> None:
         self._settings = settings
         self._on_event, self._on_worker = on_event, on_worker
         self._on_started, self._on_died = on_started, on_died
         self._on_delegate = on_delegate
-        self.on_move: Callable[[AboutMoves], None] = lambda message: None
+        self.on_move: Callable[[TransferRequest], None] = lambda message: None
         """Called with what it says of tasks that move."""
         self._channel: AsyncChannel | None = None
         self._told: dict[str, Node] | None = None
@@ -135,13 +135,13 @@ class SchedulerChild:
         """Tell the child how the nodes are now: all of it once, then what is different."""
         found, moment = list(nodes), time.monotonic()
         if self._told is not None and len(found) > LARGE and moment < self._measures_due:
-            found = with_measures_later(self._told, found)
+            found = defer_metric_updates(self._told, found)
         else:
             self._measures_due = moment + MEASURES_SECONDS
         now = {node.name: node for node in found}
         if self._told is None:
-            self._send(Nodes(nodes=tuple(now.values())))
-        elif change := nodes_changed(self._told, now.values()):
+            self._send(NodesSnapshot(nodes=tuple(now.values())))
+        elif change := diff_nodes(self._told, now.values()):
             self._send(change)
         if self._channel is not None:
             self._told = now
@@ -153,9 +153,9 @@ class SchedulerChild:
     def tell_end(self, node: str, about: Mapping[str, Any]) -> None:
         """Tell the child how the worker of `node` ended, as its agent reports it."""
         if about.get("worker") and about.get("reason"):
-            self._send(WorkerEnded(node=node, address=str(about["worker"]), how=str(about["reason"])))
+            self._send(WorkerDied(node=node, address=str(about["worker"]), reason=str(about["reason"])))
 
-    def send_moved(self, said: MoveHeard) -> None:
+    def send_moved(self, said: MigrationStatusRelay) -> None:
         """Tell the child what is heard of a task that moves."""
         self._send(said)
 
@@ -164,14 +164,14 @@ class SchedulerChild:
     ) -> dict[str, Any]:
         """Return the child's answer to a question, which may take it `seconds` where it has to do something.
 
-        `about` are further fields of `Ask`.
+        `about` are further fields of `SchedulerRequest`.
 
         Raises:
             RequestRejectedError: the scheduler is being restarted, is too busy to answer, or has no answer.
         """
         if self._channel is None:
             raise RequestRejectedError("The scheduler is being started: try again in a few seconds", 503)
-        request = Ask(what=what, argument=argument, seconds=seconds, **about)
+        request = SchedulerRequest(method=what, argument=argument, seconds=seconds, **about)
         try:
             return await self._channel.request(request, dict[str, Any], timeout)
         except TimeoutError:
@@ -274,7 +274,7 @@ class SchedulerChild:
         self._channel = None
 
     async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        channel = AsyncChannel(reader, writer, FromChild, "scheduler")
+        channel = AsyncChannel(reader, writer, SchedulerToDriver, "scheduler")
 
         def handle(message: Message) -> object:
             # The connection succeeds before the scheduler accepts it. Its first message shows that it has.
@@ -288,32 +288,32 @@ class SchedulerChild:
             if self._channel is channel:
                 self._channel = None
 
-    def _fits(self, started: Started) -> bool:
+    def _fits(self, started: SchedulerStarted) -> bool:
         """Return whether a scheduler is as this driver would start it."""
         port = self._settings.listen.rpartition(":")[2]
         # A new scheduler runs the installed version, which can be newer than this process.
-        return started.address.endswith(f":{port}") and (started.version == __version__ or not started.outlived)
+        return started.address.endswith(f":{port}") and (started.version == __version__ or not started.orphaned)
 
     def _hear(self, message: Message) -> object:
         match message:
-            case Started() if not self._fits(message):
+            case SchedulerStarted() if not self._fits(message):
                 logger.warning("Stopping the scheduler: it reports another version or port")
                 if self._process is not None:
                     self._process.kill()
-            case Started():
-                if message.outlived:
+            case SchedulerStarted():
+                if message.orphaned:
                     # It knows the nodes: what it is told from now on is what has changed.
                     self._told = {}
                 self.address = message.address
                 self.started.set()
                 self._on_started(message)
-            case Logged():
+            case SchedulerLog():
                 self._settings.log.info("%s", message.text)
             case SchedulerEvent():
                 self._on_event(message)
-            case WorkerSeen():
+            case WorkerUpdate():
                 self._on_worker(message)
-            case MoveWanted() | MoveSettledFor() | SaveWanted() | ImagesWanted():
+            case MigrationRequest() | ResolveMigrationRequest() | SnapshotRequest() | PruneSnapshotsRequest():
                 self.on_move(message)
             case DelegateRequest():
                 return self._on_delegate(message)

@@ -13,8 +13,9 @@ from computemesh.driver.auth.sessions import Session
 from computemesh.driver.auth.tokens import Token
 from computemesh.driver.state.database import IncompatibleSchemaError
 from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES
-from computemesh.models.node import LOANS_HALF_LIFE, NodeFacts, Reliability
-from computemesh.protocol.control import AllowlistUpdate, plain, typed
+from computemesh.models.node import RELIABILITY_HALF_LIFE, NodeInfo, Reliability
+from computemesh.protocol.codec import from_builtins, to_builtins
+from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.certificates import Role
 
 SCHEMA_VERSION = 1
@@ -67,7 +68,7 @@ class EnrolledNode:
     """Those of its token, or that an administrator gave it since."""
     site: str = ""
     """Where it stands, as an administrator says; empty: its owner or the rules say it."""
-    facts: NodeFacts | None = None
+    facts: NodeInfo | None = None
     """As it last said."""
     cordoned: bool = False
     draining: bool = False
@@ -138,27 +139,29 @@ class ClusterState:
         """Return all of it as plain data."""
         return {
             "version": SCHEMA_VERSION,
-            "nodes": [plain(node) for node in self.nodes.values()],
-            "tokens": [plain(token) for token in self.tokens.values()],
-            "certificates": [[str(serial), plain(issued)] for serial, issued in self.certificates.items()],
+            "nodes": [to_builtins(node) for node in self.nodes.values()],
+            "tokens": [to_builtins(token) for token in self.tokens.values()],
+            "certificates": [[str(serial), to_builtins(issued)] for serial, issued in self.certificates.items()],
             "revoked_serials": [str(serial) for serial in self.revoked_serials],
-            "sessions": plain(self.sessions),
+            "sessions": to_builtins(self.sessions),
         }
 
     def restore(self, snapshot: dict[str, Any]) -> None:
         """Become what `snapshot` says."""
         if (version := snapshot.get("version", 0)) != SCHEMA_VERSION:
             raise IncompatibleSchemaError(f"its snapshot has schema version {version}, expected {SCHEMA_VERSION}")
-        self.nodes = {node["name"]: typed(node, EnrolledNode) for node in snapshot["nodes"]}
-        self.tokens = {token["identifier"]: typed(token, Token) for token in snapshot["tokens"]}
-        self.certificates = {int(serial): typed(issued, CertificateInfo) for serial, issued in snapshot["certificates"]}
+        self.nodes = {node["name"]: from_builtins(node, EnrolledNode) for node in snapshot["nodes"]}
+        self.tokens = {token["identifier"]: from_builtins(token, Token) for token in snapshot["tokens"]}
+        self.certificates = {
+            int(serial): from_builtins(issued, CertificateInfo) for serial, issued in snapshot["certificates"]
+        }
         self.revoked_serials = {int(serial) for serial in snapshot["revoked_serials"]}
-        self.sessions = {digest: typed(each, Session) for digest, each in snapshot["sessions"].items()}
+        self.sessions = {digest: from_builtins(each, Session) for digest, each in snapshot["sessions"].items()}
 
     # ------------------------------------------------------------ one method a kind of record
 
     def _on_token_created(self, record: JournalRecord) -> None:
-        token = typed(record.data["token"], Token)
+        token = from_builtins(record.data["token"], Token)
         # Dead tokens are of no more use than unknown ones; forgetting them here bounds the books.
         self.tokens = {key: kept for key, kept in self.tokens.items() if kept.expires > record.time - 86400}
         self.tokens[token.identifier] = token
@@ -188,7 +191,7 @@ class ClusterState:
         self.revoked_serials |= {int(serial) for serial in record.data["serials"]}
 
     def _on_session_created(self, record: JournalRecord) -> None:
-        new = typed(record.data["session"], Session)
+        new = from_builtins(record.data["session"], Session)
         self.sessions = {key: old for key, old in self.sessions.items() if old.expires > record.time}
         own = [key for key, old in self.sessions.items() if old.peer.name == new.peer.name]
         for key in own[: max(0, len(own) + 1 - MAX_SESSIONS_PER_USER)]:
@@ -211,7 +214,7 @@ class ClusterState:
         self.nodes.pop(record.node, None)
 
     def _on_node_info_updated(self, record: JournalRecord) -> None:
-        self._update_node(record.node, facts=typed(record.data["info"], NodeFacts))
+        self._update_node(record.node, facts=from_builtins(record.data["info"], NodeInfo))
 
     def _on_node_labeled(self, record: JournalRecord) -> None:
         self._update_node(record.node, site=record.data["site"], pools=tuple(record.data["pools"]))
@@ -240,9 +243,10 @@ class ClusterState:
         if node is None:
             return
         since = max(0.0, record.time - node.reliability_updated_at) if node.reliability_updated_at else 0.0
-        faded = 0.5 ** (since / LOANS_HALF_LIFE)
+        faded = 0.5 ** (since / RELIABILITY_HALF_LIFE)
         loans = Reliability(
-            kept=node.reliability.kept * faded + kept, broken=node.reliability.broken * faded + (not kept)
+            clean_exits=node.reliability.clean_exits * faded + kept,
+            failures=node.reliability.failures * faded + (not kept),
         )
         self._update_node(record.node, reliability=loans, reliability_updated_at=record.time)
 

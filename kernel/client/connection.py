@@ -38,7 +38,7 @@ from computemesh.kernel.display.reports import (
 )
 from computemesh.kernel.display.stream import OutputRouter
 from computemesh.kernel.serialization.modules import as_own_pickle
-from computemesh.models.jobs import CELL
+from computemesh.models.jobs import CELL_FILENAME_PREFIX
 from computemesh.security.credentials import Identity, find_identity, home_directory
 from computemesh.security.delegation import delegated_identity, in_task, request_delegated_identity
 
@@ -66,7 +66,7 @@ def sending_cell() -> Cell:
 
 def named(cell: object, title: str) -> Cell:
     """Return a cell by its number, or a whole notebook by its run."""
-    return (SourceCode(title[:LONGEST], 0, 0, f"{CELL}{cell}"),)
+    return (SourceCode(title[:LONGEST], 0, 0, f"{CELL_FILENAME_PREFIX}{cell}"),)
 
 
 @contextmanager
@@ -105,7 +105,7 @@ def own_of_thread_task() -> Mesh | None:
     if isinstance(worker.security, MeshSecurity):
         raise InvalidRequirementError(
             "This task runs in a thread of its node, where it cannot use the mesh itself: give it a process of its "
-            'own, with @mesh.task(executor="capsule")'
+            'own, with @mesh.task(executor="process")'
         )
     key = worker.get_current_task()
     if getattr(_state, "key", None) != key:

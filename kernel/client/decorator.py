@@ -7,10 +7,10 @@ from types import FunctionType
 from typing import Any
 
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.models.requirements import FIELDS
-from computemesh.models.task_options import OPTIONS, task_spec_from
+from computemesh.models.requirements import REQUIREMENT_FIELDS
+from computemesh.models.task_options import OPTION_FIELDS, parse_task_options
 
-KNOWN = frozenset({*FIELDS, *OPTIONS, "priority"})
+KNOWN = frozenset({*REQUIREMENT_FIELDS, *OPTION_FIELDS, "priority"})
 ATTRIBUTE = "__mesh__"
 """Where a decorated function carries what it asks; the scheduler plugin reads it there."""
 PRIORITY = "__mesh_priority__"
@@ -72,7 +72,7 @@ def task(
         retries: how often to run it again after it raised.
         timeout: seconds, or ``"10 min"``, after which it is ended; it then runs in a capsule.
         priority: higher goes first among this user's tasks.
-        executor: ``"capsule"`` for a process of its own, ``"thread"`` for the worker's threads.
+        executor: ``"process"`` for a process of its own, ``"thread"`` for the worker's threads.
 
     Raises:
         InvalidRequirementError: a value makes no sense, or nothing can be decorated with it; names the value.
@@ -247,10 +247,10 @@ def checked(asked: Mapping[str, Any]) -> dict[str, Any]:
     unknown = sorted(set(asked) - KNOWN)
     if unknown:
         raise InvalidRequirementError(f"Unknown option {unknown[0]!r}: a task can ask for {', '.join(sorted(KNOWN))}")
-    spec = task_spec_from({name: value for name, value in asked.items() if name != "priority"})
+    spec = parse_task_options({name: value for name, value in asked.items() if name != "priority"})
     if spec.timeout and spec.executor == "thread":
         raise InvalidRequirementError(
-            f"timeout={asked['timeout']!r} needs executor='capsule': a thread cannot be ended"
+            f"timeout={asked['timeout']!r} needs executor='process': a thread cannot be ended"
         )
     if spec.agree is not None and spec.quorum < 2:
         raise InvalidRequirementError(
@@ -259,7 +259,7 @@ def checked(asked: Mapping[str, Any]) -> dict[str, Any]:
     found = spec.to_spec()
     if spec.timeout or (spec.copies > 1 and not spec.executor):
         # Only a process of its own can be ended in time, or when another was first.
-        found["executor"] = "capsule"
+        found["executor"] = "process"
     return found | ({"priority": asked["priority"]} if "priority" in asked else {})
 
 

@@ -19,20 +19,22 @@ from computemesh import config
 from computemesh.exceptions import InvalidRequirementError, JobNotFoundError
 from computemesh.kernel.client.futures import LIVE_SECONDS
 from computemesh.kernel.display.progress import duration, panel_link
-from computemesh.models.jobs import KeptRecord, record_from
+from computemesh.models.jobs import DetachedJobRecord, parse_job_record
 
 # Jobs that stay on the mesh after their notebook has ended: records at the scheduler, beside the results they hold.
 # Dask's published data sets hold keys for nobody in particular. A job's whole record stands in the data set's name,
 # as JSON, so that listing jobs unpickles nothing that somebody else has written; the data set holds only the keys.
 
 
-def split_expired(records: Sequence[KeptRecord], now: float) -> tuple[list[KeptRecord], list[KeptRecord]]:
+def split_expired(
+    records: Sequence[DetachedJobRecord], now: float
+) -> tuple[list[DetachedJobRecord], list[DetachedJobRecord]]:
     """Return the records that count, and those whose time is over."""
-    live = [each for each in records if each.until > now]
-    return live, [each for each in records if each.until <= now]
+    live = [each for each in records if each.expires_at > now]
+    return live, [each for each in records if each.expires_at <= now]
 
 
-def put(client: Any, record: KeptRecord, keys: Sequence[Any]) -> None:
+def put(client: Any, record: DetachedJobRecord, keys: Sequence[Any]) -> None:
     """Hold `keys` under `record` until it is deleted."""
 
     async def asked() -> None:
@@ -48,16 +50,16 @@ def put(client: Any, record: KeptRecord, keys: Sequence[Any]) -> None:
     client.sync(asked)
 
 
-def records(client: Any) -> list[KeptRecord]:
+def records(client: Any) -> list[DetachedJobRecord]:
     """Return all kept jobs of the mesh, everybody's."""
 
     async def asked() -> Any:
         return await client.scheduler.publish_list()
 
-    return [record for record in map(record_from, client.sync(asked)) if record is not None]
+    return [record for record in map(parse_job_record, client.sync(asked)) if record is not None]
 
 
-def keys_of(client: Any, record: KeptRecord) -> list[Any]:
+def keys_of(client: Any, record: DetachedJobRecord) -> list[Any]:
     """Return the keys that `record` holds; none when it is gone."""
     from distributed.core import rpc
 
@@ -74,7 +76,7 @@ def keys_of(client: Any, record: KeptRecord) -> list[Any]:
     return [] if found is None else list(found["keys"])
 
 
-def delete(client: Any, gone: Sequence[KeptRecord]) -> None:
+def delete(client: Any, gone: Sequence[DetachedJobRecord]) -> None:
     """Let these jobs' results go."""
 
     async def asked() -> None:
@@ -306,11 +308,11 @@ def keep(futures: Any, name: str, *, ttl: float | str | None = None, kind: str =
         raise InvalidRequirementError(f"job={name!r} has no tasks to keep")
     client, now = given[0].client, time.time()
     said = title or str(given[0].key).partition("-")[0]
-    record = KeptRecord(name, _user(), kind, said, len(given), now, now + seconds_of(ttl))
+    record = DetachedJobRecord(name, _user(), kind, said, len(given), now, now + seconds_of(ttl))
     old = [each for each in records(client) if (each.user, each.id) == (record.user, name)]
     put(client, record, [future.key for future in given])
     delete(client, old)
-    job = Job(name, kind, said, [future.key for future in given], now, client, record.until)
+    job = Job(name, kind, said, [future.key for future in given], now, client, record.expires_at)
     job._futures = given
     return job
 
@@ -323,7 +325,7 @@ def jobs() -> JobList:
     found = [Job(each.id, each.kind, each.title, each.keys, each.since, client) for each in list(_records.values())]
     present = [job for job in found if set(_states(client, job._keys)) != {"gone"}]
     kept = [
-        Job(each.id, each.kind, each.title, keys_of(client, each), each.since, client, each.until)
+        Job(each.id, each.kind, each.title, keys_of(client, each), each.created_at, client, each.expires_at)
         for each in _live(client)
     ]
     return JobList(sorted([*present, *kept], key=lambda job: job.since, reverse=True))
@@ -342,7 +344,7 @@ def job(id: str | int) -> Job:  # noqa: A002 - what users call it
     for each in live:
         if each.id == str(id):
             keys = keys_of(client, each)
-            return Job(each.id, each.kind, each.title, keys, each.since, client, each.until)
+            return Job(each.id, each.kind, each.title, keys, each.created_at, client, each.expires_at)
     record = _records.get(str(id))
     if record is not None:
         return Job(record.id, record.kind, record.title, record.keys, record.since, client)
@@ -376,7 +378,7 @@ def seconds_of(ttl: float | str | None) -> float:
     return found
 
 
-def _live(client: Any) -> list[KeptRecord]:
+def _live(client: Any) -> list[DetachedJobRecord]:
     """Return this user's kept jobs; those over their time are let go on the way."""
     own = [each for each in records(client) if each.user == _user()]
     live, expired = split_expired(own, time.time())

@@ -11,8 +11,8 @@ from typing import Any
 
 from computemesh.kernel.client.connection import Mesh
 from computemesh.kernel.client.decorator import checked, parameters_of, spec_of, split_keywords
-from computemesh.models.task_options import number_of_machines, packed
-from computemesh.protocol.control import MOVABLE
+from computemesh.models.task_options import parse_replica_count, serialize_comparator
+from computemesh.protocol.dask_extensions import MIGRATABLE_EXECUTOR
 
 OWN_WORDS = frozenset({"job", "ttl", "progress"})
 """Keywords of `submit` and `map` that ask nothing of a node."""
@@ -96,7 +96,7 @@ def persist(collection: Any, copies: int = 2) -> Any:
     from computemesh.kernel.client.connection import current
     from computemesh.kernel.client.futures import flat
 
-    copies = number_of_machines("copies", copies)
+    copies = parse_replica_count("copies", copies)
     mesh = current()
     several = isinstance(collection, list | tuple) and any(map(is_dask_collection, collection))
     kept = mesh.client.persist(collection) if several or is_dask_collection(collection) else collection
@@ -283,7 +283,7 @@ def _annotated(spec: Mapping[str, Any]) -> Iterator[None]:
         return
     if "agree" in rest:
         with by_value():
-            rest["agree"] = packed(rest["agree"])
+            rest["agree"] = serialize_comparator(rest["agree"])
     with dask.annotate(mesh=rest):
         yield
 
@@ -293,7 +293,7 @@ def _annotated(spec: Mapping[str, Any]) -> Iterator[None]:
 
 def why_fixed(places: list[dict[str, Any]] | None) -> str:
     """Return in one line why no running task can leave its node, from what is said of workers; else empty."""
-    able = [str(place["node"]) for place in places or () if MOVABLE in place.get("executors", ())]
+    able = [str(place["node"]) for place in places or () if MIGRATABLE_EXECUTOR in place.get("executors", ())]
     if len(able) > 1:
         return ""
     only = f"only {able[0]} can" if able else "no node can"

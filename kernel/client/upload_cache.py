@@ -20,7 +20,7 @@ import dask
 from computemesh import config
 from computemesh.kernel.serialization.blobs import LARGE, Blob, as_is, digest_of
 from computemesh.kernel.serialization.pickler import Packed, Part
-from computemesh.protocol.control import SHARED
+from computemesh.protocol.dask_extensions import SHARED_INPUT_ANNOTATION
 
 KNOWN_ITEMS = 10_000
 """Buffers that one `Shipment` remembers."""
@@ -63,7 +63,7 @@ class ShipCache:
             size = memoryview(content).nbytes
             # A copy: Dask sends later, and the notebook may go on to change the original.
             blob = Blob(bytes(content), writable)
-            with dask.annotate(mesh={}, **{SHARED: True}), warnings.catch_warnings():
+            with dask.annotate(mesh={}, **{SHARED_INPUT_ANNOTATION: True}), warnings.catch_warnings():
                 # The size was weighed against notebook.max-input-size; Dask's advice is for other graphs.
                 warnings.filterwarnings("ignore", message="Sending large graph")
                 # A new key each time: news of a former one's end may still be under way.

@@ -24,7 +24,7 @@ from computemesh.exceptions import SerializationError
 from computemesh.kernel.remote.context import FILES, RunFiles, SentFile
 from computemesh.kernel.serialization.blobs import digest_of
 from computemesh.kernel.serialization.pickler import Packed, Packer
-from computemesh.placement.filters import in_words
+from computemesh.placement.filters import format_size
 
 if TYPE_CHECKING:
     from computemesh.kernel.client.connection import Mesh
@@ -71,9 +71,9 @@ class Uploads:
         return bool(self.files or self.folders)
 
     def __repr__(self) -> str:
-        shown = [f"{file.path}  {in_words(len(file.content))}" for file in self.files[:20]]
+        shown = [f"{file.path}  {format_size(len(file.content))}" for file in self.files[:20]]
         more = [f"and {len(self.files) - 20} more"] if len(self.files) > 20 else []
-        return "\n".join([f"{len(self.files)} files, {in_words(self.size)}, go with runs:", *shown, *more])
+        return "\n".join([f"{len(self.files)} files, {format_size(self.size)}, go with runs:", *shown, *more])
 
     def _repr_html_(self) -> str:
         return f"<pre>{escape(repr(self))}</pre>"
@@ -147,8 +147,8 @@ def read_paths(paths: Paths, to: str | None, limit: int, base: Path) -> Uploads:
             total += source.stat().st_size
             if total > limit:
                 raise SerializationError(
-                    f"Cannot upload {str(path)!r}: with {name} it comes to {in_words(total)}, more than the "
-                    f"{in_words(limit)} that may go. Upload fewer files, read them from shared storage (an fsspec URL "
+                    f"Cannot upload {str(path)!r}: with {name} it comes to {format_size(total)}, more than the "
+                    f"{format_size(limit)} that may go. Upload fewer files, read them from shared storage (an fsspec URL "
                     "such as s3://… works on the nodes), or allow it: `mesh.upload(…, limit='2GB')`, "
                     "`%%mesh --max-input-size 2GB`"
                 )

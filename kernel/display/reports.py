@@ -9,7 +9,7 @@ from html import escape
 from typing import Any, SupportsIndex, overload
 
 from computemesh.kernel.remote.context import shown_name
-from computemesh.placement.filters import in_words
+from computemesh.placement.filters import format_size
 from computemesh.security.credentials import Identity
 from computemesh.utils.formatting import COLUMNS, cells_of
 
@@ -51,7 +51,7 @@ def node_cells(row: NodeRow) -> tuple[str, ...]:
         row.site or "-",
         row.state,
         f"{row.cores:g}",
-        in_words(row.ram) if row.ram else "-",
+        format_size(row.ram) if row.ram else "-",
         ", ".join(row.gpus) or "-",
         "-" if row.load is None else f"{row.load:.0f} %",
         "-" if row.score is None else f"{row.score:.2f}",
@@ -131,7 +131,7 @@ def nodes_of_mesh(identity: Identity) -> NodeList:
 
 
 def _row_from_mesh(node: Mapping[str, Any]) -> NodeRow:
-    facts, sample = node["facts"], node.get("sample") or {}
+    facts, sample = node["info"], node.get("sample") or {}
     gates, score = list(node.get("unschedulable_reasons") or ()), node.get("score") or {}
     if not node.get("worker"):
         gates.append("has no worker yet")
@@ -141,7 +141,7 @@ def _row_from_mesh(node: Mapping[str, Any]) -> NodeRow:
         available=not gates,
         cores=float(facts.get("cores", 1)),
         ram=int(facts.get("ram", 0)),
-        gpus=tuple(f"{gpu['name']} ({in_words(gpu['vram'])})" for gpu in facts.get("gpus") or ()),
+        gpus=tuple(f"{gpu['name']} ({format_size(gpu['vram'])})" for gpu in facts.get("gpus") or ()),
         load=sample.get("cpu"),
         score=score.get("total"),
         site=facts.get("site", ""),

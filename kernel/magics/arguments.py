@@ -13,9 +13,9 @@ from typing import Any, NoReturn
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.display.reports import NodeRow
 from computemesh.kernel.remote.source import InvalidCellError, loop_parts
-from computemesh.models.requirements import FIELDS, NOTHING, Requirement, requirement_from
-from computemesh.models.task_options import Checkpoint, task_spec_from
-from computemesh.placement import expressions as conditions
+from computemesh.models.requirements import NO_REQUIREMENT, REQUIREMENT_FIELDS, Requirement, parse_requirement
+from computemesh.models.task_options import CheckpointOption, parse_task_options
+from computemesh.placement import expressions
 
 # ``--where "ram > 32 and site == 'berlin'"``: which nodes may run a cell, by a condition over their facts.
 
@@ -61,8 +61,8 @@ def check_where(text: str) -> ast.expr:
         InvalidCellError: it is no condition, or asks for something that is no fact, named.
     """
     try:
-        return conditions.read(text, FACTS)
-    except conditions.BadCondition as error:
+        return expressions.parse(text, FACTS)
+    except expressions.ExpressionError as error:
         raise InvalidCellError(f"%%mesh --where: {error}; {_EXAMPLE}") from None
 
 
@@ -74,12 +74,12 @@ def matching(text: str, rows: Iterable[NodeRow]) -> list[str]:
         InvalidRequirementError: no node meets it; says what the nodes have.
     """
     condition, found, seen = check_where(text), [], []
-    asked = conditions.names_in(condition)
+    asked = expressions.referenced_names(condition)
     for row in rows:
         facts = facts_of(row)
         try:
-            met = conditions.value(condition, facts)
-        except conditions.BadCondition as error:
+            met = expressions.evaluate(condition, facts)
+        except expressions.ExpressionError as error:
             raise InvalidCellError(f"%%mesh --where {text!r}: {error}") from None
         if met and row.worker:
             found.append(row.worker)
@@ -109,7 +109,7 @@ class Line:
     """The expression to go over."""
     each: bool = False
     output: str = ""
-    requirement: Requirement = NOTHING
+    requirement: Requirement = NO_REQUIREMENT
     retries: int = 0
     replicas: int = 1
     timeout: float | None = None
@@ -127,7 +127,7 @@ class Line:
     ship_limit: int | None = None
     cap: int | None = None
     """Lines shown of each run when there are several; None for the configured number, -1 for all."""
-    checkpoint: Checkpoint = False
+    checkpoint: CheckpointOption = False
     """Each run goes on when its node leaves; as in `TaskSpec`."""
     migrate: bool = False
     """Each run moves to another node when its own is to be left."""
@@ -155,7 +155,7 @@ def parse_line(text: str) -> Line:
     target, items = loop or ("", "")
     if loop and found.each:
         raise InvalidCellError("%%mesh: a loop goes over items, --each over nodes; use one of them")
-    asked = {name: getattr(found, name) for name in FIELDS if getattr(found, name, None) is not None}
+    asked = {name: getattr(found, name) for name in REQUIREMENT_FIELDS if getattr(found, name, None) is not None}
     if found.output is not None and not found.output.isidentifier():
         raise InvalidCellError(f"%%mesh -o {found.output}: give the name of a variable")
     if found.where is not None:
@@ -165,10 +165,10 @@ def parse_line(text: str) -> Line:
         items=items,
         each=found.each,
         output=found.output or "",
-        requirement=requirement_from(asked),
-        retries=task_spec_from({"retries": found.retries}).retries,
-        replicas=task_spec_from({"replicas": _whole(found.replicas)}).replicas,
-        timeout=None if found.timeout is None else task_spec_from({"timeout": found.timeout}).timeout,
+        requirement=parse_requirement(asked),
+        retries=parse_task_options({"retries": found.retries}).retries,
+        replicas=parse_task_options({"replicas": _whole(found.replicas)}).replicas,
+        timeout=None if found.timeout is None else parse_task_options({"timeout": found.timeout}).timeout,
         progress_after=_progress_after(found.progress_after),
         no_wait=found.no_wait,
         keep=found.keep,
@@ -178,7 +178,7 @@ def parse_line(text: str) -> Line:
         files=tuple(found.file or ()),
         ship_limit=None if found.max_input_size is None else _bytes("--max-input-size", found.max_input_size),
         cap=-1 if found.show_all else _cap(found.max_output_lines),
-        checkpoint=task_spec_from({"checkpoint": found.checkpoint}).checkpoint,
+        checkpoint=parse_task_options({"checkpoint": found.checkpoint}).checkpoint,
         migrate=found.migrate,
         help=found.help,
     )

@@ -18,8 +18,8 @@ from computemesh.kernel.remote.source import VALUE
 from computemesh.kernel.serialization.blobs import SHARED_BYTES, once_a_node
 from computemesh.kernel.serialization.pickler import Packed
 from computemesh.models.requirements import Requirement
-from computemesh.models.task_options import Checkpoint
-from computemesh.protocol.control import SERIES
+from computemesh.models.task_options import CheckpointOption
+from computemesh.protocol.dask_extensions import REUSE_GROUP_ANNOTATION
 
 MANY_RUNS = 32
 """Fewer runs than that are each a task of their own."""
@@ -48,7 +48,7 @@ class Options:
     cap_lines: int = -1
     """Lines shown of each run when there are several; negative for all."""
     cap_characters: int = 64_000
-    checkpoint: Checkpoint = False
+    checkpoint: CheckpointOption = False
     """As in `TaskSpec`."""
     migrate: bool = False
     """Each run may move to another node."""
@@ -125,7 +125,7 @@ class Tasks:
 
     @contextmanager
     def _annotated(self) -> Iterator[None]:
-        series = {SERIES: self._series} if len(self._items) > 1 else {}
+        series = {REUSE_GROUP_ANNOTATION: self._series} if len(self._items) > 1 else {}
         with sent_by(self._sender), dask.annotate(mesh=_annotation(self._options), **series):
             yield
 
@@ -234,7 +234,7 @@ def _one(
 
 
 def _annotation(options: Options) -> dict[str, Any]:
-    asked: dict[str, Any] = {**options.requirement.to_spec(), "executor": "capsule"}
+    asked: dict[str, Any] = {**options.requirement.to_spec(), "executor": "process"}
     if options.checkpoint:
         asked["checkpoint"] = options.checkpoint
     if options.migrate:

@@ -22,7 +22,7 @@ from computemesh.kernel.serialization.blobs import LARGE
 from computemesh.kernel.serialization.modules import by_value
 from computemesh.kernel.serialization.pickler import Packed, Packer, Part, imported_by, pack
 from computemesh.kernel.serialization.process_bound import is_database, is_lock
-from computemesh.placement.filters import in_words
+from computemesh.placement.filters import format_size
 
 # Packs what a cell reads from the notebook, and refuses by name what cannot or should not travel.
 
@@ -141,10 +141,10 @@ def _refuse_sum(parts: Iterable[Part], limit: int) -> None:
 
 
 def _too_big(name: str, size: int, total: int, limit: int) -> SerializationError:
-    whole = f" of {in_words(total)} in all" if total != size else ""
+    whole = f" of {format_size(total)} in all" if total != size else ""
     return SerializationError(
-        f"`{name}` is {in_words(size)}{whole}, more than the {in_words(limit)} that a cell may send: make or load it "
-        f"inside the mesh cell, send a smaller part, or allow it with `--max-input-size {in_words(total * 1.1)}`"
+        f"`{name}` is {format_size(size)}{whole}, more than the {format_size(limit)} that a cell may send: make or load it "
+        f"inside the mesh cell, send a smaller part, or allow it with `--max-input-size {format_size(total * 1.1)}`"
     )
 
 

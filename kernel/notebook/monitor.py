@@ -284,7 +284,7 @@ class Follower:
         state = client.scatter(self._kept.state, hash=False) if self._kept is not None else None
         files = sent_once(client, self._files)
         with self._mesh.outputs.listening(client, job.run) as messages:
-            with dask.annotate(mesh={"executor": "capsule", "speculation": False}):
+            with dask.annotate(mesh={"executor": "process", "speculation": False}):
                 future = client.submit(run_notebook, job, state, files, key=f"notebook-{job.run}", pure=False)
             try:
                 while not future.done():

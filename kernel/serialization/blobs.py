@@ -6,7 +6,7 @@ import hashlib
 import pickle
 from typing import Any
 
-from computemesh.protocol.control import SHARED
+from computemesh.protocol.dask_extensions import SHARED_INPUT_ANNOTATION
 
 LARGE = 1 << 20
 """Bytes from which a buffer is sent by content, once, rather than inside what uses it."""
@@ -51,7 +51,7 @@ def once_a_node(client: Any, data: bytes, key: str) -> Any:
     """Return the future of `data`, for tasks that share it."""
     import dask
 
-    with dask.annotate(mesh={}, **{SHARED: True}):
+    with dask.annotate(mesh={}, **{SHARED_INPUT_ANNOTATION: True}):
         return client.submit(as_is, data, key=key, pure=False)
 
 

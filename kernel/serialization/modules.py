@@ -32,7 +32,7 @@ import cloudpickle
 
 from computemesh.exceptions import SerializationError
 from computemesh.kernel.serialization.pickler import imported_by
-from computemesh.placement.filters import in_words
+from computemesh.placement.filters import format_size
 
 # The user's own modules beside the notebook, which the nodes do not have and which therefore travel by value.
 
@@ -197,7 +197,7 @@ def _package(name: str, folder: Path) -> list[tuple[str, str]]:
             total += file.stat().st_size
             if total > PACKAGE_LIMIT:
                 raise SerializationError(
-                    f"The package `{name}` in {folder} is more than {in_words(PACKAGE_LIMIT)} with its data files: "
+                    f"The package `{name}` in {folder} is more than {format_size(PACKAGE_LIMIT)} with its data files: "
                     "keep data elsewhere (`mesh.upload` sends files), or install the package on the nodes"
                 )
             found.append((f"{name}/{file.relative_to(folder).as_posix()}", str(file)))

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from computemesh.exceptions import ConfigurationError
-from computemesh.models.node import Harvest, Sample, Terms
+from computemesh.models.node import HarvestState, Sample, TaskAllowlist
 from computemesh.node_agent.availability.reasons import explanation
 from computemesh.node_agent.availability.state_machine import Moment, Signs, Standing, decide, judged_anew
 from computemesh.node_agent.monitor.network import Networks, allowed, look
@@ -28,7 +28,7 @@ from computemesh.security.credentials import write_private
 
 logger = logging.getLogger("computemesh.node_agent")
 
-ALL_EXECUTORS = ("capsule", "thread")
+ALL_EXECUTORS = ("process", "thread")
 BY_MESH = -1
 """Stands for the owner's number where they speak from elsewhere, by the driver."""
 SURROUNDINGS_SECONDS = 10.0
@@ -81,22 +81,22 @@ class Lending:
         self.read_file()
 
     @property
-    def state(self) -> Harvest:
+    def state(self) -> HarvestState:
         """How the machine stands."""
         return self.standing.state
 
     @property
-    def terms(self) -> Terms:
+    def terms(self) -> TaskAllowlist:
         """Which tasks the owner lets run; on a dedicated machine too."""
         policy = self.policy
         users, pools, executors = (
             None if names is None else tuple(sorted(names)) for names in (policy.users, policy.pools, policy.executors)
         )
-        return Terms(users, pools, None if executors == ALL_EXECUTORS else executors)
+        return TaskAllowlist(users, pools, None if executors == ALL_EXECUTORS else executors)
 
     # ------------------------------------------------------------ deciding
 
-    def decide(self, sample: Sample, in_use: str, cleared: bool) -> Harvest:
+    def decide(self, sample: Sample, in_use: str, cleared: bool) -> HarvestState:
         """Decide from a new sample; `cleared` says that nothing of the mesh runs any more."""
         now = self._clock()
         self.read_file()
@@ -108,11 +108,11 @@ class Lending:
         self._sample = sample
         return self._decide(now, sample.input_age, in_use, cleared)
 
-    def glance(self, input_age: float | None, in_use: str, cleared: bool) -> Harvest:
+    def glance(self, input_age: float | None, in_use: str, cleared: bool) -> HarvestState:
         """Decide between two samples, from a fresh age of the last input."""
         return self._decide(self._clock(), input_age, in_use, cleared)
 
-    def _decide(self, now: Moment, input_age: float | None, in_use: str, cleared: bool) -> Harvest:
+    def _decide(self, now: Moment, input_age: float | None, in_use: str, cleared: bool) -> HarvestState:
         self._signs = Signs(
             sample=self._sample,
             input_age=input_age,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import datetime as dt
 from dataclasses import dataclass
 
-from computemesh.models.node import Harvest
+from computemesh.models.node import HarvestState
 from computemesh.node_agent.availability.state_machine import (
     CHARGE_UPPER,
     HEAT_LOWER,
@@ -22,7 +22,7 @@ from computemesh.node_agent.availability.state_machine import (
     falls_after,
     patience,
 )
-from computemesh.placement.filters import in_words
+from computemesh.placement.filters import format_size
 from computemesh.policy.model import Policy
 
 OVER = {
@@ -49,14 +49,14 @@ class Reason:
 def explanation(policy: Policy, signs: Signs, standing: Standing, now: Moment, paused_until: dt.datetime | None) -> str:
     """Return in one sentence why the machine is or is not lent, and when that changes."""
     match standing.state:
-        case Harvest.LENDING:
+        case HarvestState.AVAILABLE:
             change = None if signs.dedicated else policy.calendar.next_change(now.wall)
             until = f" until {_clock(change, now)}" if change is not None else ""
             return "Lent: it is dedicated to the mesh." if signs.dedicated else f"Lent{until}: nobody uses it."
-        case Harvest.SUSPENDED:
+        case HarvestState.SUSPENDED:
             left = max(0.0, policy.evict_after - (now.seconds - standing.since))
             head = f"Not lent, and its tasks are frozen for {left:.0f} s more before they move elsewhere"
-        case Harvest.EVICTING:
+        case HarvestState.EVICTING:
             left = max(0.0, standing.grace - (now.seconds - standing.since))
             head = f"Being given back{f', what runs may end within {left:.0f} s' if left else ''}"
         case _:
@@ -93,7 +93,7 @@ def _when(policy: Policy, signs: Signs, standing: Standing, now: Moment, reasons
     if not ends:
         return None
     last = max(ends)
-    if standing.state is Harvest.SUSPENDED and signs.input_age is not None:
+    if standing.state is HarvestState.SUSPENDED and signs.input_age is not None:
         given_back = now.wall + dt.timedelta(seconds=policy.evict_after - (now.seconds - standing.since))
         if last >= given_back:
             # By then the tasks have moved, and the machine is lent anew only after its owner's longer patience.
@@ -128,7 +128,7 @@ def _reason(
             return Reason(signs.in_use, unless="when that ends")
         case Cause.LOAD:
             return Reason(
-                f"its owner's programs use {sample.cpu_others:.0f} % of the CPU (ceiling {policy.owner_cpu_threshold:g} %)",
+                f"its owner's programs use {sample.cpu_owner:.0f} % of the CPU (ceiling {policy.owner_cpu_threshold:g} %)",
                 unless=f"below {policy.owner_cpu_threshold * LOAD_LOWER:.0f} %",
             )
         case Cause.BATTERY:
@@ -144,12 +144,12 @@ def _reason(
                 unless=f"below {policy.max_temperature - HEAT_LOWER:g} °C",
             )
         case Cause.MEMORY:
-            return _scarce(f"{in_words(sample.ram_free)} of memory", policy.reserved_memory)
+            return _scarce(f"{format_size(sample.ram_free)} of memory", policy.reserved_memory)
         case Cause.DISK:
-            return _scarce(f"{in_words(sample.disk_free or 0)} of disk", policy.reserved_disk)
+            return _scarce(f"{format_size(sample.disk_free or 0)} of disk", policy.reserved_disk)
         case Cause.VRAM:
             least = min((gpu.vram_free for gpu in sample.gpus), default=0)
-            return _scarce(f"{in_words(least)} of a GPU's memory", policy.reserved_vram)
+            return _scarce(f"{format_size(least)} of a GPU's memory", policy.reserved_vram)
         case Cause.CALENDAR:
             change = policy.calendar.next_change(now.wall)
             return Reason(f"its calendar lends it {policy.calendar.text}", change)
@@ -160,7 +160,9 @@ def _reason(
 
 
 def _scarce(free: str, keep: float) -> Reason:
-    return Reason(f"{free} free, and {in_words(keep)} are to stay free", unless=f"from {in_words(keep * ROOM_UPPER)}")
+    return Reason(
+        f"{free} free, and {format_size(keep)} are to stay free", unless=f"from {format_size(keep * ROOM_UPPER)}"
+    )
 
 
 def _ago(seconds: float) -> str:

@@ -17,7 +17,7 @@ import datetime as dt
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from computemesh.models.node import Harvest, Sample
+from computemesh.models.node import HarvestState, Sample
 from computemesh.policy.model import Policy
 
 LOAD_RISES, LOAD_FALLS = 1.0, 15.0
@@ -104,7 +104,7 @@ class Latch:
 class Standing:
     """How the machine stands, and what the decision remembers."""
 
-    state: Harvest = Harvest.OWNER
+    state: HarvestState = HarvestState.IN_USE
     since: float = 0.0
     """Monotonic seconds at which the state began."""
     causes: tuple[Cause, ...] = ()
@@ -124,16 +124,16 @@ def decide(policy: Policy, signs: Signs, standing: Standing, now: Moment) -> Sta
     forbidden = [cause for cause in causes if cause not in (Cause.INPUT, Cause.BUSY)]
     used = len(causes) > len(forbidden)
     match standing.state:
-        case Harvest.LENDING:
+        case HarvestState.AVAILABLE:
             return _while_lending(policy, found, now.seconds, signs.input_age if used else None)
-        case Harvest.SUSPENDED:
+        case HarvestState.SUSPENDED:
             if Cause.PAUSE in causes or now.seconds - standing.since >= policy.evict_after:
-                return _turned(found, Harvest.EVICTING, now.seconds)
-            return found if causes else _turned(found, Harvest.LENDING, now.seconds)
-        case Harvest.EVICTING if not signs.cleared:
+                return _turned(found, HarvestState.EVICTING, now.seconds)
+            return found if causes else _turned(found, HarvestState.AVAILABLE, now.seconds)
+        case HarvestState.EVICTING if not signs.cleared:
             # What was frozen is not thawed any more; what may end by itself is frozen when the machine needs it.
             return found if all(cause in GENTLE for cause in causes) else replace(found, grace=0.0)
-    state = Harvest.OWNER if used else Harvest.IDLE if causes else Harvest.LENDING
+    state = HarvestState.IN_USE if used else HarvestState.BLOCKED_BY_POLICY if causes else HarvestState.AVAILABLE
     return found if state is standing.state else _turned(found, state, now.seconds)
 
 
@@ -142,19 +142,19 @@ def _while_lending(policy: Policy, found: Standing, now: float, input_age: float
     if not causes:
         return replace(found, present_since=None)
     if Cause.PAUSE in causes:
-        return _turned(found, Harvest.EVICTING, now)
+        return _turned(found, HarvestState.EVICTING, now)
     if all(cause in GENTLE for cause in causes):
-        return replace(_turned(found, Harvest.EVICTING, now), grace=policy.evict_after)
+        return replace(_turned(found, HarvestState.EVICTING, now), grace=policy.evict_after)
     if causes == (Cause.INPUT,) and policy.suspend_after and input_age is not None:
         since = now if found.present_since is None else found.present_since
         if now - since < policy.suspend_after:
             return replace(found, present_since=since)
         if input_age > STILL_THERE:
             return replace(found, present_since=None)
-    return _turned(found, Harvest.SUSPENDED, now)
+    return _turned(found, HarvestState.SUSPENDED, now)
 
 
-def _turned(found: Standing, state: Harvest, now: float) -> Standing:
+def _turned(found: Standing, state: HarvestState, now: float) -> Standing:
     return replace(found, state=state, since=now, grace=0.0, present_since=None)
 
 
@@ -185,8 +185,8 @@ def _looks(policy: Policy, sample: Sample) -> dict[Cause, tuple[bool, bool, floa
     vram = min((gpu.vram_free for gpu in sample.gpus), default=None)
     return {
         Cause.LOAD: (
-            sample.cpu_others >= policy.owner_cpu_threshold < 100,
-            sample.cpu_others < policy.owner_cpu_threshold * LOAD_LOWER,
+            sample.cpu_owner >= policy.owner_cpu_threshold < 100,
+            sample.cpu_owner < policy.owner_cpu_threshold * LOAD_LOWER,
             LOAD_RISES,
         ),
         Cause.BATTERY: (low or unplugged, charged and not unplugged, 0.0),
@@ -213,7 +213,7 @@ def _scarce(free: float | None, keep: float) -> tuple[bool, bool]:
 
 
 def _causes(
-    policy: Policy, signs: Signs, state: Harvest, latches: dict[Cause, Latch], now: Moment
+    policy: Policy, signs: Signs, state: HarvestState, latches: dict[Cause, Latch], now: Moment
 ) -> tuple[Cause, ...]:
     if signs.dedicated:
         return (Cause.PAUSE,) if signs.paused else ()
@@ -230,15 +230,15 @@ def _causes(
     return tuple(found)
 
 
-def _recent_input(policy: Policy, signs: Signs, state: Harvest) -> bool:
+def _recent_input(policy: Policy, signs: Signs, state: HarvestState) -> bool:
     """Return whether somebody is there; one who was away briefly finds everything as it was left."""
     if signs.input_age is None:
         return signs.desktop
     return signs.input_age < patience(policy, state)
 
 
-def patience(policy: Policy, state: Harvest) -> float:
+def patience(policy: Policy, state: HarvestState) -> float:
     """Return for how many seconds after the last input the owner counts as present."""
-    if state is Harvest.SUSPENDED:
+    if state is HarvestState.SUSPENDED:
         return policy.resume_after
-    return min(policy.resume_after, policy.idle_after) if state is Harvest.LENDING else policy.idle_after
+    return min(policy.resume_after, policy.idle_after) if state is HarvestState.AVAILABLE else policy.idle_after

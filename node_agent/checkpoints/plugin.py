@@ -19,7 +19,7 @@ from typing import Any
 from computemesh import config
 from computemesh.node_agent.checkpoints.store import PIECE, NoRoom, Store, Unusable, name_of, named_in
 from computemesh.node_agent.executors.process.channel import Frame, Kind
-from computemesh.protocol.control import CHECKPOINT, SAVED
+from computemesh.protocol.dask_extensions import CHECKPOINT_OP, HAS_CHECKPOINT_ANNOTATION
 from computemesh.runtime.checkpoints import EXTENSION, FINAL_SEQUENCE_NUMBER, Buffer
 
 logger = logging.getLogger("computemesh.node_agent")
@@ -53,7 +53,7 @@ class Checkpoints:
         self.worker.extensions[EXTENSION] = self
         self.worker.metrics[EXTENSION] = self.metrics
         self.worker.handlers["mesh_checkpoint_piece"] = self.piece
-        self.worker.stream_handlers[CHECKPOINT] = self.obey
+        self.worker.stream_handlers[CHECKPOINT_OP] = self.obey
 
     def close(self) -> None:
         """Called by Dask when the worker closes."""
@@ -112,7 +112,7 @@ class Checkpoints:
     def may_have(self, key: str) -> bool:
         """Return whether `key` had a checkpoint when it was sent here; called in any thread."""
         task = self.worker.state.tasks.get(key)
-        return task is None or SAVED in (task.annotations or {})
+        return task is None or HAS_CHECKPOINT_ANNOTATION in (task.annotations or {})
 
     def ask(self, key: str) -> dict[str, Any]:
         """Return under which word `key` keeps its checkpoints, and which there are, newest first, with their holders.

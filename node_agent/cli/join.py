@@ -25,7 +25,7 @@ from computemesh.exceptions import (
     NotConnectedError,
     RequestRejectedError,
 )
-from computemesh.models.requirements import requirement_from
+from computemesh.models.requirements import parse_requirement
 from computemesh.net.api_client import enroll, parse_address, with_driver_address
 from computemesh.net.enrollment import mdns_drivers, tailscale_drivers, tailscale_status, try_candidates
 from computemesh.node_agent.agent import Agent, AgentPlan
@@ -101,7 +101,7 @@ def portion_of(asked: Asked) -> Portion:
     return Portion(
         share_of(psutil.cpu_count() or 1, asked.cpu, asked.threads),
         memory_of(psutil.virtual_memory().total, asked.memory),
-        tuple(requirement_from({"pool": pool}).pool for pool in asked.pools),
+        tuple(parse_requirement({"pool": pool}).pool for pool in asked.pools),
     )
 
 

@@ -17,10 +17,11 @@ from tornado.httpclient import HTTPClientError, HTTPRequest
 from tornado.websocket import WebSocketClientConnection, WebSocketClosedError, WebSocketError, websocket_connect
 
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
-from computemesh.models.node import NodeFacts, Sample
+from computemesh.models.node import NodeInfo, Sample
 from computemesh.net.api_client import parse_address
-from computemesh.protocol import control as protocol
-from computemesh.protocol.control import Report
+from computemesh.protocol.agent import DriverToAgent, Heartbeat, HeartbeatAck, Hello, Leave, Leaving, Welcome
+from computemesh.protocol.base import PROTOCOL_VERSION, Message, NodeEvent
+from computemesh.protocol.codec import decode_known, encode
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
 
@@ -46,9 +47,9 @@ class Link:
     def __init__(
         self,
         identity: Identity,
-        hello: protocol.Hello,
-        beat: Callable[[int], protocol.Beat],
-        ordered: Callable[[protocol.Message], None],
+        hello: Hello,
+        beat: Callable[[int], Heartbeat],
+        ordered: Callable[[Message], None],
         measured: Callable[[float], None],
         kept: Callable[[int], None] = lambda sequence: None,
     ) -> None:
@@ -129,14 +130,14 @@ class Link:
         self._identity = identity
 
     @property
-    def facts(self) -> NodeFacts:
+    def facts(self) -> NodeInfo:
         """What the driver is told that this node is."""
-        return self._hello.facts
+        return self._hello.info
 
-    def says(self, facts: NodeFacts) -> None:
+    def says(self, facts: NodeInfo) -> None:
         """Tell the driver of other facts, by a new hello, if they are other."""
-        if facts != self._hello.facts:
-            self._hello = msgspec.structs.replace(self._hello, facts=facts)
+        if facts != self._hello.info:
+            self._hello = msgspec.structs.replace(self._hello, info=facts)
             self.hang_up()
 
     def hang_up(self) -> None:
@@ -170,7 +171,7 @@ class Link:
                 return await self._answered.wait()
         return False
 
-    def say(self, message: protocol.Message) -> bool:
+    def say(self, message: Message) -> bool:
         """Send `message` if the connection stands; returns whether it does."""
         if self._socket is None:
             return False
@@ -187,15 +188,15 @@ class Link:
             async with asyncio.timeout(GOODBYE_SECONDS):
                 await self._welcomed.wait()
                 socket = self._socket
-                if socket is None or not self.say(protocol.Leaving(reason=reason, lasting=lasting)):
+                if socket is None or not self.say(Leaving(reason=reason, permanent=lasting)):
                     return
                 while socket.close_code is None:  # noqa: ASYNC110 - tornado has no event for it
                     await asyncio.sleep(0.02)
 
-    def _write(self, message: protocol.Message) -> None:
+    def _write(self, message: Message) -> None:
         if self._socket is None:
             raise WebSocketClosedError
-        self._socket.write_message(protocol.encode(message))
+        self._socket.write_message(encode(message))
 
     async def _read(self) -> Any:
         if self._socket is None:
@@ -203,7 +204,7 @@ class Link:
         data = await self._socket.read_message()
         if data is None:
             raise self._why_closed()
-        return protocol.heard(data, protocol.DriverOrder)
+        return decode_known(data, DriverToAgent)
 
     def _why_closed(self) -> DriverError:
         code = self._socket.close_code if self._socket is not None else None
@@ -214,21 +215,21 @@ class Link:
             )
         return DriverUnreachableError(f"The connection to the driver at {self._identity.driver} broke")
 
-    def _take(self, order: protocol.Message | None) -> None:
+    def _take(self, order: Message | None) -> None:
         if order is None:
             return
-        if isinstance(order, protocol.BeatReply):
+        if isinstance(order, HeartbeatAck):
             sent = self._sent.pop(order.sequence, None)
             if sent is not None:
                 self._measured(time.monotonic() - sent)
-            self._kept(order.kept)
-            self.gates = order.gates
+            self._kept(order.persisted_sequence)
+            self.gates = order.unschedulable_reasons
             if order.sequence > self._asked_after:
                 self._answered.set()
             return
-        if isinstance(order, protocol.Welcome):
-            self._beat_seconds = order.beat_seconds
-        if isinstance(order, protocol.Leave):
+        if isinstance(order, Welcome):
+            self._beat_seconds = order.heartbeat_interval
+        if isinstance(order, Leave):
             raise RequestRejectedError(f"The driver sent this node away: {order.reason}", 403)
         self._ordered(order)
 
@@ -325,9 +326,9 @@ def _timed(connection: http.client.HTTPSConnection, method: str, path: str, body
     return time.monotonic() - began
 
 
-def hello_of(facts: NodeFacts, incarnation: int) -> protocol.Hello:
+def hello_of(facts: NodeInfo, incarnation: int) -> Hello:
     """Return the first word of a connection."""
-    return protocol.Hello(version=protocol.VERSION, incarnation=incarnation, facts=facts)
+    return Hello(version=PROTOCOL_VERSION, incarnation=incarnation, info=facts)
 
 
 # What an agent has to tell its driver, kept while that is away and until it is on disk there.
@@ -342,7 +343,7 @@ REPORTS_KEPT = 200
 class Outbox:
     """Samples, which go with the beats, and reports for the journal."""
 
-    def __init__(self, reports: Iterable[Report] = ()) -> None:
+    def __init__(self, reports: Iterable[NodeEvent] = ()) -> None:
         self._samples: deque[Sample] = deque(maxlen=SAMPLES_KEPT)
         self._unkept: deque[tuple[int, list[Sample]]] = deque(maxlen=SAMPLES_KEPT)
         self._reports = deque(reports, maxlen=REPORTS_KEPT)
@@ -351,11 +352,11 @@ class Outbox:
         """Take a new sample."""
         self._samples.append(sample)
 
-    def report(self, report: Report) -> None:
+    def report(self, report: NodeEvent) -> None:
         """Take something for the journal, told now or when the driver is there again."""
         self._reports.append(report)
 
-    def tell(self, say: Callable[[Report], bool]) -> None:
+    def tell(self, say: Callable[[NodeEvent], bool]) -> None:
         """Hand the reports to `say` for as long as it returns that it could."""
         while self._reports and say(self._reports[0]):
             self._reports.popleft()

@@ -25,7 +25,9 @@ from computemesh.exceptions import ComputeMeshError, ConfigurationError, DriverU
 from computemesh.net.api_client import parse_address
 from computemesh.node_agent.deploy.install import own_installation, program_of
 from computemesh.node_agent.monitor.accounting import Accounting
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import PrepareUpgrade
+from computemesh.protocol.base import NodeEvent
+from computemesh.protocol.codec import decode, encode
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity, write_private
 
@@ -51,7 +53,7 @@ class Upgrading:
         self.successor: Path | None = None
         """The same, once this agent is to end for it."""
 
-    async def prepare(self, order: protocol.Upgrade) -> None:
+    async def prepare(self, order: PrepareUpgrade) -> None:
         """Make a version ready, and report that, or why not."""
         installation = own_installation()
         if not config.get("agent.upgrade"):
@@ -70,7 +72,7 @@ class Upgrading:
             else:
                 self._report("upgrade-ready", f"{order.wheel} is installed beside {__version__}")
 
-    async def _install(self, order: protocol.Upgrade) -> Path:
+    async def _install(self, order: PrepareUpgrade) -> Path:
         """Fetch the wheel and make its environment; return that."""
         data = await asyncio.to_thread(fetched, self._identity, f"/install/{order.wheel}")
         if hashlib.sha256(data).hexdigest() != order.digest:
@@ -136,15 +138,13 @@ def change_to(successor: Path, home: Path, *, service: bool) -> NoReturn:
             fault = f"{installation.command} cannot be changed ({error.strerror})"
     if fault:
         shutil.rmtree(successor, ignore_errors=True)
-        news = protocol.Report(
-            kind="upgrade-failed", text=f"{version} is not welcome, {__version__} runs again: {fault}"
-        )
+        news = NodeEvent(kind="upgrade-failed", text=f"{version} is not welcome, {__version__} runs again: {fault}")
     else:
         installation.keep_only(successor, own)
-        news = protocol.Report(kind="upgrade-applied", text=f"it runs {version} now, it was {__version__}")
+        news = NodeEvent(kind="upgrade-applied", text=f"it runs {version} now, it was {__version__}")
     # Nothing may keep an agent from running again, a full disk neither.
     with contextlib.suppress(OSError):
-        write_private(home / "node" / "news.json", protocol.encode(news))
+        write_private(home / "node" / "news.json", encode(news))
     become([str(program_of(own if fault else successor, "mesh")), *options])
 
 
@@ -175,11 +175,11 @@ def become(command: Sequence[str]) -> NoReturn:
     os.execv(command[0], list(command))  # noqa: S606 - a program of our own
 
 
-def news_of(home: Path) -> tuple[protocol.Report, ...]:
+def news_of(home: Path) -> tuple[NodeEvent, ...]:
     """Return, once, what the agent before this one left to be reported."""
     file = home / "node" / "news.json"
     try:
-        told = protocol.decode(file.read_bytes(), protocol.Report)
+        told = decode(file.read_bytes(), NodeEvent)
     except FileNotFoundError:
         return ()
     except ComputeMeshError:

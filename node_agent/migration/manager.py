@@ -36,8 +36,17 @@ from computemesh.node_agent.migration.transfer import relay as courier
 from computemesh.node_agent.migration.transfer.protocol import Offer
 from computemesh.node_agent.migration.transfer.stream import Wire, address, listen, port_of
 from computemesh.node_agent.platforms.processes import kill_tree, tree_of
-from computemesh.protocol import control as protocol
-from computemesh.security.allowlist import Allowlist
+from computemesh.protocol.agent import (
+    MigrationResolved,
+    MigrationStatus,
+    PrepareMigration,
+    PruneSnapshots,
+    StartMigration,
+    TakeSnapshot,
+)
+from computemesh.protocol.base import Message
+from computemesh.protocol.worker import AdoptProcess, ProcessExited, ProcessStarted, SignalProcess, StartProcess
+from computemesh.security.allowlist import Allowlist, AllowlistUpdate
 from computemesh.security.certificates import MeshSSLContext, Role
 from computemesh.security.credentials import Identity
 
@@ -63,13 +72,13 @@ class Carrier:
         self._saving = Saving(identity.directory / "images", self.stock, around, self._connected, self._tell)
         self._server: socket.socket | None = None
         self._opened = asyncio.Event()
-        self._announced: dict[str, Future[protocol.Expect]] = {}
-        """By the move's ticket."""
+        self._announced: dict[str, Future[PrepareMigration]] = {}
+        """By the move's transfer_id."""
         self._under_way: dict[str, Wire] = {}
-        """Conversations, by the move's ticket."""
+        """Conversations, by the move's transfer_id."""
         self._arriving: set[str] = set()
         """Names of capsules that come, until they are here or nothing is left of them."""
-        self._unsaid: list[protocol.MoveSaid] = []
+        self._unsaid: list[MigrationStatus] = []
         """Words about moves that came to nothing, and about images, while there was no connection to the driver."""
         self._talking = 0
         self.user = 0
@@ -79,7 +88,7 @@ class Carrier:
         self._verifying = threading.Lock()
         """Outgoing connections are verified in threads."""
 
-    def update_allowlist(self, update: protocol.AllowlistUpdate) -> None:
+    def update_allowlist(self, update: AllowlistUpdate) -> None:
         """Apply `update` and close the connections of revoked nodes."""
         with self._verifying:
             self._allowlist.apply(update)
@@ -133,26 +142,26 @@ class Carrier:
             return ""
         return address(self._around.host(), port_of(self._server))
 
-    def hear(self, message: protocol.Message) -> None:
+    def hear(self, message: Message) -> None:
         """Do what the driver or the worker says."""
         match message:
-            case protocol.Expect(ticket=ticket):
-                announced = self._announcement(ticket)
+            case PrepareMigration(transfer_id=transfer_id):
+                announced = self._announcement(transfer_id)
                 if not announced.done():
                     announced.set_result(message)
-            case protocol.Save() | protocol.KeepImages():
+            case TakeSnapshot() | PruneSnapshots():
                 self._saving.hear(message)
-            case protocol.Depart(images=images) if images:
+            case StartMigration(snapshots=images) if images:
                 self._saving.hear(message)
-            case protocol.Depart():
+            case StartMigration():
                 self.stock.begin(self._depart(message))
-            case protocol.MoveSettled(ticket=ticket, stays=stays):
-                self.stock.begin(self._settle(ticket, stays))
-            case protocol.CapsuleWanted(name=name):
+            case MigrationResolved(transfer_id=transfer_id, resume=stays):
+                self.stock.begin(self._settle(transfer_id, stays))
+            case StartProcess(name=name):
                 self.stock.begin(self.stock.start(name))
-            case protocol.CapsuleAdopted(name=name):
+            case AdoptProcess(name=name):
                 self._adopt(name)
-            case protocol.CapsuleSignal(name=name, signal=number):
+            case SignalProcess(name=name, signal=number):
                 self.stock.signal(name, number)
 
     def say_again(self) -> None:
@@ -170,7 +179,7 @@ class Carrier:
         began = quiet = time.monotonic()
         while capsules := self.stock.capsules.values():
             now = time.monotonic()
-            if any(each.ticket and not each.arrived for each in capsules):
+            if any(each.transfer_id and not each.arrived for each in capsules):
                 # The scheduler sends the next ones when these have gone.
                 quiet = now
             if now - began > patience or now - quiet > order:
@@ -219,16 +228,16 @@ class Carrier:
         self._saving.close()
         await self.stock.close()
 
-    async def _settle(self, ticket: str, stays: bool) -> None:
-        capsule = next((each for each in self.stock.capsules.values() if each.ticket == ticket), None)
-        if ticket in self._under_way and (capsule is None or capsule.said is None):
+    async def _settle(self, transfer_id: str, stays: bool) -> None:
+        capsule = next((each for each in self.stock.capsules.values() if each.transfer_id == transfer_id), None)
+        if transfer_id in self._under_way and (capsule is None or capsule.said is None):
             # It was called off: with the connection's end its source lets it go on, and its target ends it.
-            self._under_way[ticket].hang_up()
+            self._under_way[transfer_id].hang_up()
         elif capsule is None:
-            logger.info("nothing is left here of the move %s", ticket)
+            logger.info("nothing is left here of the move %s", transfer_id)
         elif stays:
-            if ticket in self._under_way:
-                self._under_way[ticket].hang_up()
+            if transfer_id in self._under_way:
+                self._under_way[transfer_id].hang_up()
             async with capsule.images:  # CRIU may still hold its memory for the other copy
                 self.stock.go_on(capsule)
         else:
@@ -248,13 +257,13 @@ class Carrier:
         wire.rate = self._around.rate
         return wire
 
-    async def _depart(self, order: protocol.Depart) -> None:
+    async def _depart(self, order: StartMigration) -> None:
         capsule = self.stock.capsules.get(order.name)
-        if capsule is None or capsule.ticket:
-            self._failed(order.ticket, f"{order.name} has ended here, or is on its way already")
+        if capsule is None or capsule.transfer_id:
+            self._failed(order.transfer_id, f"{order.name} has ended here, or is on its way already")
             return
-        capsule.ticket, capsule.said = order.ticket, None
-        self._tell(protocol.MoveSaid(ticket=order.ticket, what="begun"))
+        capsule.transfer_id, capsule.said = order.transfer_id, None
+        self._tell(MigrationStatus(transfer_id=order.transfer_id, phase="started"))
         self._saving.give_way(order.name)
         try:
             async with capsule.images:
@@ -269,19 +278,21 @@ class Carrier:
             fault = "task" if isinstance(error, Held) else "target" if isinstance(error, Refused) else ""
             fault = "" if capsule.still else fault
             self.stock.go_on(capsule)
-            self._failed(order.ticket, str(error), fault)
+            self._failed(order.transfer_id, str(error), fault)
         finally:
-            self._under_way.pop(order.ticket, None)
+            self._under_way.pop(order.transfer_id, None)
 
-    def _failed(self, ticket: str, why: str, fault: str = "") -> None:
-        self._tell(protocol.MoveSaid(ticket=ticket, what="failed", text=why, data={"fault": fault} if fault else {}))
+    def _failed(self, transfer_id: str, why: str, fault: str = "") -> None:
+        self._tell(
+            MigrationStatus(transfer_id=transfer_id, phase="failed", text=why, data={"fault": fault} if fault else {})
+        )
 
-    def _tell(self, said: protocol.MoveSaid) -> None:
+    def _tell(self, said: MigrationStatus) -> None:
         """Tell the driver, now or when it is there again."""
         if not self._around.to_driver(said):
             self._unsaid = [*self._unsaid[-UNSAID:], said]
 
-    async def _send(self, capsule: Capsule, order: protocol.Depart) -> None:
+    async def _send(self, capsule: Capsule, order: StartMigration) -> None:
         """Send a capsule; when this returns it stands still here, and only the scheduler's word lets it go on."""
         stock, house, mover = self.stock, self._around.house(), self.stock.mover()
         if house is None:
@@ -295,13 +306,13 @@ class Carrier:
         follows = not capsule.heavy and self._may_follow(found, order)
         with crossing.opened(given) as images:
             try:
-                wire = await stock.in_thread(self._connected, order.to)
-                self._under_way[capsule.ticket] = wire
+                wire = await stock.in_thread(self._connected, order.destination)
+                self._under_way[capsule.transfer_id] = wire
                 pages: Wire | None = None
                 try:
-                    offered = Offer(capsule.name, capsule.ticket, follows)
+                    offered = Offer(capsule.name, capsule.transfer_id, follows)
                     welcome = await stock.in_thread(road.offer, wire, offered, images)
-                    follows = welcome.get("follows") is True
+                    follows = welcome.get("post_copy") is True
                     capsule.heavy, capsule.still = capsule.heavy or follows, True
                     if mover.apart:
                         asked, behind = str(welcome.get("seal", "")), wire
@@ -326,11 +337,11 @@ class Carrier:
                 with contextlib.suppress(MigrationError):
                     await stock.ask(mover, Verb.CLEAR, capsule.name)
 
-    def _may_follow(self, found: dict[str, Any], order: protocol.Depart) -> bool:
+    def _may_follow(self, found: dict[str, Any], order: StartMigration) -> bool:
         """Return whether the memory of a capsule that was examined may stay a while, and follow it."""
-        if found["graphics"] or not found["follows"] or not config.get("agent.post-copy"):
+        if found["graphics"] or not found["post_copy"] or not config.get("agent.post-copy"):
             return False
-        return order.follows or found["memory"] < SOON
+        return order.post_copy or found["memory"] < SOON
 
     async def _pages(self, mover: MoverLink, name: str) -> Wire:
         """Return where CRIU on this machine speaks of the memory that follows a capsule."""
@@ -339,12 +350,12 @@ class Carrier:
 
     # ------------------------------------------------------------ from elsewhere to here
 
-    def _announcement(self, ticket: str) -> Future[protocol.Expect]:
-        if ticket not in self._announced:
+    def _announcement(self, transfer_id: str) -> Future[PrepareMigration]:
+        if transfer_id not in self._announced:
             loop = asyncio.get_running_loop()
-            self._announced[ticket] = loop.create_future()
-            loop.call_later(FORGOTTEN_SECONDS, self._announced.pop, ticket, None)
-        return self._announced[ticket]
+            self._announced[transfer_id] = loop.create_future()
+            loop.call_later(FORGOTTEN_SECONDS, self._announced.pop, transfer_id, None)
+        return self._announced[transfer_id]
 
     def _accept(self, server: socket.socket, context: MeshSSLContext) -> None:
         with contextlib.suppress(OSError):
@@ -378,7 +389,7 @@ class Carrier:
         self._verify(wire)
         stock = self.stock
         offered = await stock.in_thread(crossing.hear_offer, wire)
-        if (await self._expected(offered, wire.peer.name)).keep:
+        if (await self._expected(offered, wire.peer.name)).snapshot_only:
             await self._saving.keep_copy(wire, offered)
             return
         self._arriving.add(offered.name)
@@ -395,7 +406,7 @@ class Carrier:
             raise MigrationError("its owner is there, or it lends nothing")
         if manifest.memory > (room := await stock.in_thread(self._around.room)):
             raise MigrationError(f"{room >> 20} MB are left of the memory that it lends, of {manifest.memory >> 20}")
-        self._under_way[offered.ticket] = wire
+        self._under_way[offered.transfer_id] = wire
         figures: dict[str, Any] = {}
         follows = offered.follows
         pages: Wire | None = None
@@ -417,7 +428,7 @@ class Carrier:
                 following = asyncio.ensure_future(stock.in_thread(follow, behind, pages))
             said, _ = await stock.ask(mover, Verb.RESTORE, offered.name)
             capsule = stock.capsules[offered.name] = Capsule(
-                offered.name, said["pid"], offered.ticket, still=True, arrived=True, follows=follows
+                offered.name, said["pid"], offered.transfer_id, still=True, arrived=True, follows=follows
             )
             await capsule.images.acquire()
             for process in (capsule.pid, said["giver"]):
@@ -431,7 +442,7 @@ class Carrier:
         except Exception as error:  # its source waits for an answer
             if stock.capsules.pop(offered.name, None) is not None or figures:
                 # Its source may have left it to the scheduler already.
-                self._failed(offered.ticket, str(error))
+                self._failed(offered.transfer_id, str(error))
             await stock.remove(offered.name)
             if following is not None:
                 await following
@@ -439,7 +450,7 @@ class Carrier:
                 pages.close()
             raise
         finally:
-            self._under_way.pop(offered.ticket, None)
+            self._under_way.pop(offered.transfer_id, None)
         if following is None:
             with contextlib.suppress(MigrationError):  # else the source hears it from the scheduler
                 await stock.in_thread(lambda: wire.say(spoken=True))
@@ -455,23 +466,23 @@ class Carrier:
         """All of a capsule's memory has followed it: it needs its source no more."""
         capsule.follows = False
         try:
-            self._say(capsule, "arrived", figures | {"follows": False})
+            self._say(capsule, "arrived", figures | {"post_copy": False})
         finally:
             if not capsule.still:
-                capsule.ticket = ""
+                capsule.transfer_id = ""
 
-    async def _expected(self, offered: Offer, source: str) -> protocol.Expect:
+    async def _expected(self, offered: Offer, source: str) -> PrepareMigration:
         """Let no capsule in that the driver has not announced: an image is code, and says what it may do."""
         try:
-            said = await asyncio.wait_for(asyncio.shield(self._announcement(offered.ticket)), EXPECTED_SECONDS)
+            said = await asyncio.wait_for(asyncio.shield(self._announcement(offered.transfer_id)), EXPECTED_SECONDS)
         except TimeoutError:
             raise MigrationError(f"the driver has not announced {offered.name}") from None
         if (said.source, said.name) != (source, offered.name):
             raise MigrationError(f"the driver has announced {said.name} from {said.source}")
-        del self._announced[offered.ticket]
+        del self._announced[offered.transfer_id]
         # It may come back before the copy that it left here is gone, or from elsewhere when its last source has failed.
         stock, until = self.stock, time.monotonic() + EXPECTED_SECONDS
-        while not said.keep and offered.name in (*stock.capsules, *stock.removing, *self._arriving):
+        while not said.snapshot_only and offered.name in (*stock.capsules, *stock.removing, *self._arriving):
             left = stock.capsules.get(offered.name)
             if time.monotonic() > until or (left is not None and not left.moved):
                 raise MigrationError(f"{offered.name} is here already")
@@ -480,15 +491,15 @@ class Carrier:
 
     def _say(self, capsule: Capsule, what: str, figures: dict[str, Any]) -> None:
         """Tell the driver how a move stands; it decides from then on, so it must hear it."""
-        capsule.said = protocol.MoveSaid(ticket=capsule.ticket, what=what, data=figures)
+        capsule.said = MigrationStatus(transfer_id=capsule.transfer_id, phase=what, data=figures)
         if not self._around.to_driver(capsule.said):
             raise MigrationError("there is no connection to the driver")
 
     def _adopt(self, name: str) -> None:
         capsule = self.stock.capsules.get(name)
         if capsule is None or not capsule.still:
-            gone = protocol.CapsuleEnded(name=name, code=1, text="it is not here, or no longer")
+            gone = ProcessExited(name=name, code=1, text="it is not here, or no longer")
             self._around.to_worker(gone)
             return
         self.stock.go_on(capsule)
-        self._around.to_worker(protocol.CapsuleStarted(name=name))
+        self._around.to_worker(ProcessStarted(name=name))

@@ -23,7 +23,9 @@ from computemesh.node_agent.migration.helper.client import MoverLink, ServiceLin
 from computemesh.node_agent.migration.helper.protocol import Ended, Verb
 from computemesh.node_agent.platforms import processes as reins
 from computemesh.node_agent.platforms.processes import KILL
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import MigrationStatus
+from computemesh.protocol.base import Message, NodeEvent
+from computemesh.protocol.worker import ProcessExited, ProcessStarted
 
 logger = logging.getLogger("computemesh.node_agent")
 
@@ -41,9 +43,9 @@ class Surroundings:
     """The house for capsules of the worker that runs now; None while there is none."""
     host: Callable[[], str]
     """Under which address other nodes reach this one."""
-    to_driver: Callable[[protocol.Message], bool]
+    to_driver: Callable[[Message], bool]
     """Says whether it could be sent."""
-    to_worker: Callable[[protocol.Message], None]
+    to_worker: Callable[[Message], None]
     follow: Callable[[int], None]
     """Count this process and all below it as ours."""
     forget: Callable[[int], None]
@@ -57,11 +59,11 @@ class Surroundings:
 
 @dataclass
 class Capsule:
-    """One that is here. Its `ticket` is that of the move that it is on."""
+    """One that is here. Its `transfer_id` is that of the move that it is on."""
 
     name: str
     pid: int
-    ticket: str = ""
+    transfer_id: str = ""
     still: bool = False
     """It is stopped because it moves; nobody but the move may let it go on."""
     arrived: bool = False
@@ -76,7 +78,7 @@ class Capsule:
     """It goes on at another node."""
     graphics: bool = False
     """What it has on GPUs may have been taken from it, to be saved."""
-    said: protocol.MoveSaid | None = None
+    said: MigrationStatus | None = None
     """What the driver was told of its move last."""
     images: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held by the move that uses the folder of its images: it may have to leave again before they are removed."""
@@ -129,9 +131,9 @@ class Stock:
                 spare.name = name
             self.capsules[name] = spare or await self._launched(mover, name)
         except MigrationError as error:
-            self._around.to_worker(protocol.CapsuleEnded(name=name, code=1, text=str(error)))
+            self._around.to_worker(ProcessExited(name=name, code=1, text=str(error)))
             return
-        self._around.to_worker(protocol.CapsuleStarted(name=name))
+        self._around.to_worker(ProcessStarted(name=name))
         if has_ended(self.capsules[name].pid):
             # Its end may have been told before it was known here.
             self._ended(Ended(name, 1, 0.0), "it ended as it started")
@@ -189,7 +191,7 @@ class Stock:
         """Let a capsule go on that a move had stopped, unless the machine's owner is there."""
         # What came may have to be said again; who stayed has nothing more to say.
         capsule.said = capsule.said if capsule.arrived else None
-        capsule.ticket = capsule.ticket if capsule.follows else ""
+        capsule.transfer_id = capsule.transfer_id if capsule.follows else ""
         capsule.arrived = False
         self.let_run(capsule)
 
@@ -307,10 +309,10 @@ class Stock:
                 f"tasks that may travel had {end.disk / 1e9:.2f} GB on this machine's disk; the one with most was ended"
             )
             logger.warning("%s", text)
-            self._around.to_driver(protocol.Report(kind="disk-exceeded", text=text, data={"bytes": end.disk}))
+            self._around.to_driver(NodeEvent(kind="disk-exceeded", text=text, data={"bytes": end.disk}))
         if capsule is not None:
             text = MOVED if capsule.moved else why or end.why
-            self._around.to_worker(protocol.CapsuleEnded(name=end.name, code=end.code, cpu=end.cpu, text=text))
+            self._around.to_worker(ProcessExited(name=end.name, code=end.code, cpu=end.cpu, text=text))
             self.begin(self.remove(end.name))
 
     def _lost(self, mover: MoverLink) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from computemesh.models.node import GpuFacts, GpuSample
+from computemesh.models.node import GpuInfo, GpuSample
 
 logger = logging.getLogger("computemesh.node_agent")
 
@@ -26,9 +26,9 @@ class Gpus:
         if nvml is not None:
             self._handles = [nvml.nvmlDeviceGetHandleByIndex(index) for index in range(nvml.nvmlDeviceGetCount())]
 
-    def facts(self) -> tuple[GpuFacts, ...]:
+    def facts(self) -> tuple[GpuInfo, ...]:
         """Return names and memory."""
-        return tuple(GpuFacts(self._name(handle), int(self._memory(handle).total)) for handle in self._handles)
+        return tuple(GpuInfo(self._name(handle), int(self._memory(handle).total)) for handle in self._handles)
 
     def cuda(self) -> tuple[int, int]:
         """Return the newest CUDA version that the driver supports; (0, 0) without one."""

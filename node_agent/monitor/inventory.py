@@ -20,7 +20,7 @@ from importlib.metadata import distributions
 from pathlib import Path
 
 from computemesh import config
-from computemesh.models.node import Card, NodeFacts, Waking
+from computemesh.models.node import NetworkInterface, NodeInfo, WakeOnLanInfo
 from computemesh.net.api_client import local_versions
 from computemesh.node_agent.monitor.gpu import Gpus
 from computemesh.node_agent.resources.allocation import Share
@@ -106,10 +106,10 @@ def node_facts(
     dedicated: bool,
     priority: str = "",
     sandbox: str = "",
-) -> NodeFacts:
+) -> NodeInfo:
     """Return the facts of this machine. `speed` is a whole core's; what is lent of it stands in the facts."""
     versions = local_versions()
-    return NodeFacts(
+    return NodeInfo(
         name=name,
         hostname=socket.gethostname(),
         os=platform.system(),
@@ -188,7 +188,7 @@ def core_speed(kept: Path, cpu_model: str, measured: Callable[[], float] = measu
 MOST = 4
 
 
-def cards() -> tuple[Card, ...]:
+def cards() -> tuple[NetworkInterface, ...]:
     """Return the cards that have an IPv4 network now."""
     import psutil
 
@@ -202,7 +202,7 @@ def outward(names: Iterable[str], system: Path = Path("/sys/class/net")) -> list
     return [name for name in known if (system / name / "device").exists()] or known
 
 
-def _card(addresses: Iterable[object]) -> Card | None:
+def _card(addresses: Iterable[object]) -> NetworkInterface | None:
     import psutil
 
     mac, network = "", ""
@@ -212,14 +212,14 @@ def _card(addresses: Iterable[object]) -> Card | None:
             mac = str(address).lower().replace("-", ":")
         elif family == socket.AF_INET and mask and not str(address).startswith("127."):
             network = str(ipaddress.IPv4Network((address, mask), strict=False))
-    return Card(mac, network) if mac and network and not network.endswith(("/31", "/32")) else None
+    return NetworkInterface(mac, network) if mac and network and not network.endswith(("/31", "/32")) else None
 
 
-def waking_of(policy: Policy, paused: bool, found: tuple[Card, ...]) -> Waking | None:
+def waking_of(policy: Policy, paused: bool, found: tuple[NetworkInterface, ...]) -> WakeOnLanInfo | None:
     """Return how the mesh may wake this machine; None when its owner does not let it, or has paused it."""
     if not policy.wake_on_lan or paused or not found:
         return None
-    return Waking(found, _placed(policy.calendar, local_zone()))
+    return WakeOnLanInfo(found, _placed(policy.calendar, local_zone()))
 
 
 def _placed(calendar: Calendar, zone: str) -> Calendar:

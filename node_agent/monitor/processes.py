@@ -16,17 +16,17 @@ from computemesh.exceptions import ComputeMeshError, ConfigurationError
 from computemesh.node_agent.monitor.accounting import Member
 from computemesh.node_agent.platforms.processes import LINUX, tree_of
 from computemesh.node_agent.worker.supervisor import Supervisor
-from computemesh.protocol.control import (
-    Message,
-    Obeyed,
-    OwnerSays,
-    PaceTask,
-    Process,
-    ProcessesSeen,
-    ProcessOrder,
+from computemesh.protocol.agent import (
+    CommandAck,
+    OwnerCommand,
+    ProcessCommand,
+    ProcessInfo,
+    ProcessList,
+    ThrottleTask,
     WatchProcesses,
 )
-from computemesh.protocol.worker import Place, Places
+from computemesh.protocol.base import Message
+from computemesh.protocol.worker import TaskProcessList, TaskProcessRef
 
 MOST = 100
 """Processes that are told of."""
@@ -62,7 +62,7 @@ def rows(
     places: Mapping[int, str],
     worker: frozenset[int],
     parts: Mapping[int, float],
-) -> list[Process]:
+) -> list[ProcessInfo]:
     """Return the processes to tell of, parents before their children.
 
     Args:
@@ -75,7 +75,7 @@ def rows(
         parts: the part of the time that tasks are let run, by their first process.
     """
     known = {member.pid: member.times.memory for member in members if member.pid in looks}
-    found: dict[int, Process] = {}
+    found: dict[int, ProcessInfo] = {}
     around = {looks[process].parent for process in worker & looks.keys()} & worker
     starters = {looks[process].parent for process in places.keys() & looks.keys()}
     for process, memory in known.items():  # as the tree was walked: parents first
@@ -84,11 +84,11 @@ def rows(
         look = looks[process]
         above = found.get(look.parent)
         task = places.get(process, above.task if above is not None else "")
-        role = "worker" if process in worker else "starter" if process in starters else ""
+        role = "worker" if process in worker else "fork-server" if process in starters else ""
         if process in places:
-            role = "task" if task else "spare"
+            role = "task" if task else "warm"
         spent = look.cpu - before.get(process, look.cpu)
-        found[process] = Process(
+        found[process] = ProcessInfo(
             pid=process,
             parent=look.parent if above is not None else 0,
             command=look.command,
@@ -97,7 +97,7 @@ def rows(
             memory=memory,
             seconds=round(max(0.0, now - look.began), 1),
             task=task,
-            part=parts.get(process, above.part if above is not None else 1.0),
+            duty_cycle=parts.get(process, above.duty_cycle if above is not None else 1.0),
         )
     return list(found.values())
 
@@ -129,8 +129,8 @@ class Explorer:
     ) -> None:
         self._supervisor, self._say, self._owner, self._clock = supervisor, say, owner, clock
         self._until = float("-inf")
-        self._places: tuple[Place, ...] = ()
-        self._orders: list[PaceTask] = []
+        self._places: tuple[TaskProcessRef, ...] = ()
+        self._orders: list[ThrottleTask] = []
         """That wait until it is known where their tasks run."""
         self._slowed: dict[str, int] = {}
         """First processes of the tasks that are slowed or paused, by key."""
@@ -138,17 +138,17 @@ class Explorer:
         self._looked = 0.0
         supervisor.hear_places = self._hear
 
-    def obey(self, order: ProcessOrder) -> None:
+    def obey(self, order: ProcessCommand) -> None:
         """Do what the driver says."""
         match order:
             case WatchProcesses(seconds=seconds):
                 self._until = self._clock() + seconds
-            case OwnerSays(number=number, pause=pause):
+            case OwnerCommand(request_id=number, pause=pause):
                 self._answer(number, lambda: self._owner(pause))
-            case PaceTask() if self._supervisor.pid is None or self._supervisor.held:
+            case ThrottleTask() if self._supervisor.pid is None or self._supervisor.held:
                 error = "All of the mesh stands still on this machine: its owner is there"
-                self._say(Obeyed(number=order.number, error=error))
-            case PaceTask():
+                self._say(CommandAck(request_id=order.request_id, error=error))
+            case ThrottleTask():
                 self._orders.append(order)
                 self._supervisor.ask_places()
 
@@ -158,7 +158,7 @@ class Explorer:
             act()
         except ComputeMeshError as refusal:
             error = str(refusal)
-        self._say(Obeyed(number=number, error=error))
+        self._say(CommandAck(request_id=number, error=error))
 
     # ------------------------------------------------------------ telling
 
@@ -186,7 +186,7 @@ class Explorer:
             self._parts(),
         )
         self._before, self._looked = {process: look.cpu for process, look in looks.items()}, now
-        self._say(ProcessesSeen(processes=tuple(found[:MOST]), more=max(0, len(found) - MOST)))
+        self._say(ProcessList(processes=tuple(found[:MOST]), omitted=max(0, len(found) - MOST)))
 
     def _parts(self) -> dict[int, float]:
         capsules = self._supervisor.carrier.stock.everyone()
@@ -204,13 +204,13 @@ class Explorer:
 
     # ------------------------------------------------------------ holding back
 
-    def _hear(self, told: Places) -> None:
+    def _hear(self, told: TaskProcessList) -> None:
         """The worker has said where tasks run: do what waited for that, and let go of processes whose task is over."""
-        self._places = told.places
+        self._places = told.processes
         orders, self._orders = self._orders, []
         for order in orders:
-            self._answer(order.number, partial(self._pace, order.key, order.part))
-        here = {place.key for place in told.places}
+            self._answer(order.request_id, partial(self._pace, order.key, order.duty_cycle))
+        here = {place.key for place in told.processes}
         for key in self._slowed.keys() - here:
             # The process may have another task by now.
             self._supervisor.pacer.slow(self._slowed.pop(key), 1.0)

@@ -192,7 +192,7 @@ class Sampler:
         return Sample(
             time=time.time(),
             cpu=cpu,
-            cpu_ours=cpu_percent(before.ours, after.ours, after.time - before.time, self._cores) if before else 0.0,
+            cpu_mesh=cpu_percent(before.ours, after.ours, after.time - before.time, self._cores) if before else 0.0,
             ram_free=int(psutil.virtual_memory().available),
             disk_free=slow.disk_free,
             disk_read=_rate(before, after, "disk_read"),
@@ -205,7 +205,7 @@ class Sampler:
             temperature=slow.temperature,
             input_age=least_age(self._sources),
             users=slow.users,
-            number=self._number,
+            sequence=self._number,
             seconds=after.time - before.time if before else 0.0,
         )
 

@@ -7,8 +7,8 @@ import re
 from dataclasses import dataclass, replace
 
 from computemesh.exceptions import ConfigurationError
-from computemesh.models.node import NodeFacts
-from computemesh.models.requirements import requirement_from
+from computemesh.models.node import NodeInfo
+from computemesh.models.requirements import parse_requirement
 from computemesh.policy.model import Policy
 
 _PERCENT = re.compile(r"^\s*(\d+(?:\.\d+)?)\s*%\s*$")
@@ -74,7 +74,7 @@ def memory_of(total: int, memory: str) -> int:
         return total * 3 // 4
     match = _PERCENT.match(memory)
     try:
-        lent = int(total * float(match[1]) / 100) if match else requirement_from({"ram": memory}).ram
+        lent = int(total * float(match[1]) / 100) if match else parse_requirement({"ram": memory}).ram
     except ValueError:
         raise ConfigurationError(f"--memory {memory!r} is not usable: give a size such as 8GB, or 50%") from None
     if not 0 < lent <= total:
@@ -95,7 +95,7 @@ class Lent:
     share: Share
     memory: int
     """Bytes."""
-    facts: NodeFacts
+    facts: NodeInfo
 
     @property
     def gpus(self) -> int:

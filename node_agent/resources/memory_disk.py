@@ -10,7 +10,7 @@ from typing import cast
 
 from computemesh.node_agent.monitor.accounting import Member, too_large
 from computemesh.node_agent.platforms.processes import tree_of
-from computemesh.protocol import control as protocol
+from computemesh.protocol.base import NodeEvent
 from computemesh.sandbox import scratch
 from computemesh.sandbox.layers import Layer, Sandbox
 
@@ -29,7 +29,7 @@ class Caps:
         house: Sandbox,
         worker: Callable[[], int | None],
         movable: Callable[[str], int | None],
-        report: Callable[[protocol.Report], None],
+        report: Callable[[NodeEvent], None],
         kill: Callable[[int], None],
     ) -> None:
         self._house, self._worker, self._movable, self._report, self._kill = house, worker, movable, report, kill
@@ -74,5 +74,5 @@ class Caps:
 
     def _end(self, kind: str, text: str, used: int, process: int) -> None:
         logger.warning("%s", text)
-        self._report(protocol.Report(kind=kind, text=text, data={"bytes": used}))
+        self._report(NodeEvent(kind=kind, text=text, data={"bytes": used}))
         self._kill(process)

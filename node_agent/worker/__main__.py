@@ -1,7 +1,7 @@
 """The Dask worker of a node, in a process of its own under its agent.
 
 ``python -m computemesh.node_agent.worker``: the first line on stdin holds `WorkerSettings`, each further one a
-`protocol.ToWorker`; `protocol.FromWorker` goes out on stdout, one a line. It ends with its agent, and with the
+`AgentToWorker`; `WorkerToAgent` goes out on stdout, one a line. It ends with its agent, and with the
 scheduler: the agent knows better when and where to start again. Both pipes move to private descriptors at startup, so
 tasks cannot reach them through the standard streams.
 """
@@ -21,9 +21,26 @@ from computemesh.node_agent.platforms.descriptors import close_network_on_fork, 
 from computemesh.node_agent.platforms.processes import die_with_parent, step_back
 from computemesh.node_agent.worker.credentials import Credentials, HeldIdentity
 from computemesh.node_agent.worker.preemption import go_on, hand_back, sent
-from computemesh.protocol import control as protocol
+from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.channel import Channel, PipeTransport
+from computemesh.protocol.worker import (
+    AgentToWorker,
+    CertificateRenewed,
+    ListTaskProcesses,
+    Pause,
+    Paused,
+    ProcessExited,
+    ProcessStarted,
+    Resume,
+    Retire,
+    SetMigratableDefault,
+    TaskProcessList,
+    WorkerBusy,
+    WorkerFailed,
+    WorkerReady,
+)
 from computemesh.sandbox.confinement import Confinement, confine
+from computemesh.security.allowlist import AllowlistUpdate
 
 if TYPE_CHECKING:
     from computemesh.node_agent.executors.process.migratable import Movables
@@ -47,7 +64,7 @@ FINISH_SECONDS = 5.0
 """How long running tasks may take to end after `Retire`."""
 
 
-class WorkerSettings(protocol.Message, frozen=True, tag="settings"):
+class WorkerSettings(Message, frozen=True, tag="settings"):
     """What a worker is told at its start."""
 
     parent: int
@@ -76,7 +93,7 @@ class WorkerSettings(protocol.Message, frozen=True, tag="settings"):
 
 def main() -> None:
     """Serve until told to retire, or until the agent or the scheduler is gone."""
-    channel = Channel(PipeTransport(*detach_control_pipes()), WorkerSettings | protocol.ToWorker, "agent")
+    channel = Channel(PipeTransport(*detach_control_pipes()), WorkerSettings | AgentToWorker, "agent")
     settings = cast(WorkerSettings, next(channel).message)
     if settings.lower_priority:
         step_back(settings.dedicated)
@@ -157,10 +174,10 @@ class _Serving:
                     logger.info("what ran here is of no use any more: %s", error)
                     return SCHEDULER_LOST
                 logger.exception("the worker cannot start")
-                self._channel.notify(protocol.WorkerFailed(text=f"{type(error).__name__}: {error}"))
+                self._channel.notify(WorkerFailed(text=f"{type(error).__name__}: {error}"))
                 return CANNOT_START
             kept.registered(worker)
-            self._channel.notify(protocol.WorkerReady(address=worker.address))
+            self._channel.notify(WorkerReady(address=worker.address))
             if not await self._serves(worker, lost):
                 return await self._leave(worker)
             logger.warning("the connection to the scheduler at %s has ended", settings.scheduler)
@@ -231,31 +248,31 @@ class _Serving:
 
     def _refused(self, kind: str, peer: str, text: str) -> None:
         logger.warning("%s: %s: %s", kind, peer, text)
-        self._channel.notify(protocol.Report(kind=kind, text=f"{peer}: {text}", data={"peer": peer}))
+        self._channel.notify(NodeEvent(kind=kind, text=f"{peer}: {text}", data={"peer": peer}))
 
     def _listen_to_agent(self, verifier: PeerVerifier) -> None:
         loop = asyncio.get_running_loop()
 
-        def obey(message: protocol.Message) -> None:
+        def obey(message: Message) -> None:
             match message:
-                case protocol.AllowlistUpdate() as update:
+                case AllowlistUpdate() as update:
                     verifier.update(update)
-                case protocol.Hold():
+                case Pause():
                     # At once: a worker that could not answer in time finds the next order right behind this one.
                     count = hand_back(self._worker)
                     self._handing = loop.create_task(self._say_held(self._worker, count))
-                case protocol.GoOn():
+                case Resume():
                     go_on(self._worker)
-                case protocol.Certified(certificate=certificate, key=key):
+                case CertificateRenewed(certificate=certificate, key=key):
                     if self._held is not None:
                         self._held.renew(certificate, key)
-                case protocol.CapsuleStarted() | protocol.CapsuleEnded() as said if self._movables is not None:
+                case ProcessStarted() | ProcessExited() as said if self._movables is not None:
                     self._movables.hear(said)
-                case protocol.TellPlaces() if self._capsules is not None:
-                    self._channel.notify(protocol.Places(places=self._capsules.places()))
-                case protocol.KeepMovable(every=every) if self._capsules is not None:
+                case ListTaskProcesses() if self._capsules is not None:
+                    self._channel.notify(TaskProcessList(processes=self._capsules.places()))
+                case SetMigratableDefault(enabled=every) if self._capsules is not None:
                     self._capsules.every_task.movable = every
-                case protocol.Retire():
+                case Retire():
                     self._retire.set()
 
         thread = threading.Thread(target=_read_orders, args=(self._channel, loop, obey), name="agent", daemon=True)
@@ -263,7 +280,7 @@ class _Serving:
 
     async def _say_held(self, worker: Any, count: int) -> None:
         await sent(worker)
-        self._channel.notify(protocol.Held(handed_back=count))
+        self._channel.notify(Paused(requeued=count))
 
     async def _say_when_busy(self, worker: Any) -> None:
         said = -1
@@ -271,7 +288,7 @@ class _Serving:
             tasks = len(worker.state.executing) + len(worker.state.long_running)
             if tasks != said:
                 said = tasks
-                self._channel.notify(protocol.WorkerBusy(tasks=tasks))
+                self._channel.notify(WorkerBusy(tasks=tasks))
             await asyncio.sleep(1)
 
 
@@ -290,7 +307,7 @@ def notice_closing(worker: Any) -> asyncio.Event:
     return lost
 
 
-def _read_orders(channel: Channel, loop: asyncio.AbstractEventLoop, obey: Callable[[protocol.Message], None]) -> None:
+def _read_orders(channel: Channel, loop: asyncio.AbstractEventLoop, obey: Callable[[Message], None]) -> None:
     """Read what the agent says; the end of it is the agent's end, and ours."""
     for incoming in channel:
         loop.call_soon_threadsafe(obey, incoming.message)

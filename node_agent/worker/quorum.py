@@ -51,7 +51,7 @@ class AgreePlugin(WorkerPlugin):
             await asyncio.sleep(BUSY_SECONDS)
 
     async def _judged(self, key: Any, function: bytes, mine: Any, theirs: Any) -> dict[str, Any]:
-        capsules = self._worker.executors.get("capsule")
+        capsules = self._worker.executors.get("process")
         if capsules is None:
             return await asyncio.to_thread(judged, function, mine, theirs)
         from dask._task_spec import Task, TaskRef

@@ -18,7 +18,7 @@ from typing import Any
 
 from computemesh.net.api_client import parse_address
 from computemesh.node_agent.worker.task_logs import Printing
-from computemesh.protocol.control import SHADOW, STILL_RUNS
+from computemesh.protocol.dask_extensions import DUPLICATE_ANNOTATION, RUNNING_TASKS_KEY
 
 logger = logging.getLogger("computemesh.node_agent")
 
@@ -97,7 +97,7 @@ class KeptRuns:
         """Have a worker that is not registered yet answer for the runs."""
         if not self._runs:
             return
-        worker.startup_information[STILL_RUNS] = lambda _worker: list(self._runs)
+        worker.startup_information[RUNNING_TASKS_KEY] = lambda _worker: list(self._runs)
         worker.active_threads.update(self._threads)
         self._before.log_event = worker.log_event
         execute, free_keys = worker.execute, worker.stream_handlers["free-keys"]
@@ -191,10 +191,10 @@ async def _is_wanted(worker: Any, keys: list[Any]) -> bool:
 
 def _speaks_as(worker: Any, key: Any, kept: Kept) -> None:
     """Have what goes on be the execution that is asked for now: what a shadow says is not shown twice."""
-    capsules, ts = worker.executors.get("capsule"), worker.state.tasks[key]
+    capsules, ts = worker.executors.get("process"), worker.state.tasks[key]
     run = capsules.running.get(key) if capsules is not None else None
     if run is not None:
-        run.number, run.shadow = ts.run_id, bool((ts.annotations or {}).get(SHADOW))
+        run.number, run.shadow = ts.run_id, bool((ts.annotations or {}).get(DUPLICATE_ANNOTATION))
     if printing := worker.plugins.get(Printing.name):
         printing.goes_on(key, kept.number, ts.run_id)
 

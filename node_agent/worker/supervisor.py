@@ -48,10 +48,26 @@ from computemesh.node_agent.worker.__main__ import (
 )
 from computemesh.node_agent.worker.credentials import credentials_of
 from computemesh.node_agent.worker.dask_compat import is_full
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import WORKER_DIED
+from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.channel import AsyncChannel
+from computemesh.protocol.worker import (
+    CertificateRenewed,
+    ListTaskProcesses,
+    Pause,
+    Paused,
+    ProcessRequest,
+    Resume,
+    Retire,
+    SetMigratableDefault,
+    TaskProcessList,
+    WorkerBusy,
+    WorkerFailed,
+    WorkerReady,
+    WorkerToAgent,
+)
 from computemesh.sandbox.layers import Layer, Sandbox
-from computemesh.security.allowlist import Allowlist
+from computemesh.security.allowlist import Allowlist, AllowlistUpdate
 from computemesh.security.credentials import load_identity
 
 logger = logging.getLogger("computemesh.node_agent")
@@ -176,11 +192,11 @@ class Supervisor:
         plan: WorkerPlan,
         accounting: Accounting,
         output: OutputLog,
-        report: Callable[[protocol.Report], None],
+        report: Callable[[NodeEvent], None],
         own_address: Callable[[str], str],
         random: Random,
         traffic: Traffic,
-        to_driver: Callable[[protocol.Message], bool],
+        to_driver: Callable[[Message], bool],
     ) -> None:
         """`own_address` says under which address peers reach this machine, given the scheduler's."""
         self._plan = plan
@@ -213,7 +229,7 @@ class Supervisor:
         self._scheduler = ""
         self._known = asyncio.Event()
         self._wanted = asyncio.Event()
-        self.hear_places: Callable[[protocol.Places], None] = lambda places: None
+        self.hear_places: Callable[[TaskProcessList], None] = lambda places: None
         """Told where tasks run, each time after `ask_places`."""
         self._held_back = asyncio.Event()
         """The worker has handed its queue back, or had its time to: it may be frozen itself."""
@@ -257,7 +273,7 @@ class Supervisor:
             logger.info("the scheduler is at %s now; the worker starts anew", address)
             kill_tree(self._process.pid)
 
-    def update_allowlist(self, update: protocol.AllowlistUpdate) -> None:
+    def update_allowlist(self, update: AllowlistUpdate) -> None:
         """Forward a change of the valid certificates to the worker and to the migration listener."""
         self._allowlist.apply(update)
         self.carrier.update_allowlist(update)
@@ -267,7 +283,7 @@ class Supervisor:
         """Hand the worker the certificate that was renewed, where it cannot read it itself."""
         if self._plan.sandbox.layer is not Layer.OFF:
             now = credentials_of(load_identity(Path(self._plan.identity)))
-            self._say(protocol.Certified(certificate=now.certificate, key=now.key))
+            self._say(CertificateRenewed(certificate=now.certificate, key=now.key))
 
     async def look_at_address(self) -> bool:
         """Start the worker anew if the address that it listens on is gone; return whether that could be found out.
@@ -304,7 +320,7 @@ class Supervisor:
         """Have every task that comes from now on run so that it can leave, or only those that ask for it."""
         if every != self._keep_movable:
             self._keep_movable = every
-            self._say(protocol.KeepMovable(every=every))
+            self._say(SetMigratableDefault(enabled=every))
 
     def freeze(self) -> None:
         """Stop all of our processes at once, but for the worker's own, which may hand its queue back first."""
@@ -324,7 +340,7 @@ class Supervisor:
         if self._group is not None:
             # On a machine that computes, idle time alone might not come in time.
             self._group.hurry()
-        self._say(protocol.Hold())
+        self._say(Pause())
 
     async def finish_freezing(self) -> None:
         """Freeze the worker too once it has handed back its queue, at the latest after `HOLD_SECONDS`."""
@@ -354,7 +370,7 @@ class Supervisor:
         self._rest()
         thaw(worker)
         self.carrier.thaw()
-        self._say(protocol.GoOn())
+        self._say(Resume())
         self._pace(worker)
 
     async def depart(self) -> None:
@@ -392,7 +408,7 @@ class Supervisor:
 
     def ask_places(self) -> None:
         """Have the worker say where its tasks run."""
-        self._say(protocol.TellPlaces())
+        self._say(ListTaskProcesses())
 
     def hold_memory(self, members: list[Member]) -> None:
         """Hold our processes to the memory that is lent now."""
@@ -432,7 +448,7 @@ class Supervisor:
             if code not in (SCHEDULER_LOST, CANNOT_START, DISK_FULL):
                 how = how_it_ended(code)
                 about = {"worker": self._last, "reason": how}
-                self._report(protocol.Report(kind=protocol.WORKER_DIED, text=f"the worker {how}", data=about))
+                self._report(NodeEvent(kind=WORKER_DIED, text=f"the worker {how}", data=about))
             await asyncio.sleep(delay)
 
     async def stop(self) -> None:
@@ -447,7 +463,7 @@ class Supervisor:
             return
         if process is None:
             return
-        self._say(protocol.Retire())
+        self._say(Retire())
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FINISH_SECONDS + 5):
                 await process.wait()
@@ -521,7 +537,7 @@ class Supervisor:
             self.starting = False
         told, printed = cast(asyncio.StreamReader, process.stdout), cast(asyncio.StreamReader, process.stderr)
         stdin = cast(asyncio.StreamWriter, process.stdin)
-        self._channel = AsyncChannel(told, stdin, protocol.FromWorker, "worker", MAX_MESSAGE_SIZE)
+        self._channel = AsyncChannel(told, stdin, WorkerToAgent, "worker", MAX_MESSAGE_SIZE)
         listening = [
             asyncio.create_task(self._channel.serve(self._hear)),
             asyncio.create_task(self._keep_output(printed)),
@@ -536,7 +552,7 @@ class Supervisor:
             self._say(settings)
             self._say(self._allowlist.snapshot())
             if self._keep_movable:
-                self._say(protocol.KeepMovable(every=True))
+                self._say(SetMigratableDefault(enabled=True))
             code = self._code_of(await process.wait())
         finally:
             self.pacer.end()
@@ -560,24 +576,24 @@ class Supervisor:
         """Return the worker's exit code from that of what it runs in."""
         return 128 - code if self._plan.sandbox.layer is Layer.BUBBLEWRAP and code > 128 else code
 
-    def _say(self, order: protocol.Message) -> None:
+    def _say(self, order: Message) -> None:
         if self._channel is not None:
             self._channel.notify(order)
 
-    def _hear(self, message: protocol.FromWorker) -> None:
-        if isinstance(message, protocol.WorkerReady):
+    def _hear(self, message: WorkerToAgent) -> None:
+        if isinstance(message, WorkerReady):
             self.address = message.address
             self.own = own_processes(self.pid, self._plan.sandbox.layer) if self.pid else frozenset()
             logger.info("the worker is ready at %s", message.address)
-        elif isinstance(message, protocol.WorkerBusy):
+        elif isinstance(message, WorkerBusy):
             self.tasks = message.tasks
-        elif isinstance(message, protocol.Held):
+        elif isinstance(message, Paused):
             self._held_back.set()
-        elif isinstance(message, protocol.AskedOfAgent):
+        elif isinstance(message, ProcessRequest):
             self.carrier.hear(message)
-        elif isinstance(message, protocol.Places):
+        elif isinstance(message, TaskProcessList):
             self.hear_places(message)
-        elif isinstance(message, protocol.WorkerFailed):
+        elif isinstance(message, WorkerFailed):
             logger.warning("the worker cannot start: %s", message.text)
         else:
             self._report(message)

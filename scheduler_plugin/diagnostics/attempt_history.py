@@ -18,7 +18,7 @@ from dask.typing import Key
 from distributed import metrics
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
-from computemesh.models.usage import Used, heard
+from computemesh.models.usage import AttemptUsage, decode_usage
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
@@ -107,7 +107,7 @@ class AttemptHistory:
         self._ended: OrderedDict[int, AttemptRecord] = OrderedDict()
         self._shadows: OrderedDict[int, float] = OrderedDict()
         """Since when further executions of a task run."""
-        self.used: OrderedDict[int, Used] = OrderedDict()
+        self.used: OrderedDict[int, AttemptUsage] = OrderedDict()
         self.resumed: OrderedDict[int, float] = OrderedDict()
         """When the checkpoint was saved that it went on from; seconds since the epoch."""
 
@@ -119,8 +119,8 @@ class AttemptHistory:
 
     def hear(self, message: object) -> None:
         """A worker tells what executions have used."""
-        for used in heard(message):
-            self.keep(self.used, used.run, used)
+        for used in decode_usage(message):
+            self.keep(self.used, used.run_id, used)
 
     def won(self, key: Key, details: Mapping[str, Any]) -> None:
         """`key` has its result; `details` are those of Dask's message."""

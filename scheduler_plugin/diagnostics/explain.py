@@ -9,9 +9,9 @@ from dask.typing import Key
 
 from computemesh.models.node import Node
 from computemesh.models.requirements import Requirement
-from computemesh.placement.filters import in_words, unmet
-from computemesh.placement.scoring import Score
-from computemesh.protocol.control import plain
+from computemesh.placement.filters import format_size, unmet_requirements
+from computemesh.placement.scoring import NodeScore
+from computemesh.protocol.codec import to_builtins
 from computemesh.scheduler_plugin.placement.resources import FreeResources, fitting, lacking
 
 
@@ -21,10 +21,10 @@ def asked_in_words(requirement: Requirement) -> str:
     if requirement.cpu:
         parts.append(f"{requirement.cpu:g} core{'s' * (requirement.cpu != 1)}")
     if requirement.ram:
-        parts.append(f"{in_words(requirement.ram)} RAM")
+        parts.append(f"{format_size(requirement.ram)} RAM")
     if requirement.gpu or requirement.vram:
         count = requirement.gpu or 1
-        with_memory = f" with {in_words(requirement.vram)}" if requirement.vram else ""
+        with_memory = f" with {format_size(requirement.vram)}" if requirement.vram else ""
         parts.append(f"{count:g} GPU{'s' * (count > 1)}{with_memory}")
     if requirement.cuda != (0, 0):
         parts.append("CUDA {}.{}".format(*requirement.cuda))
@@ -42,7 +42,7 @@ def asked_in_words(requirement: Requirement) -> str:
 def unschedulable_sentence(requirement: Requirement, nodes: Iterable[Node]) -> str:
     """Return what is missing for a task that no node can run, naming the node that comes closest."""
     needs = f"needs {asked_in_words(requirement)}"
-    lacks = [(unmet(requirement, node), node) for node in nodes]
+    lacks = [(unmet_requirements(requirement, node), node) for node in nodes]
     if not lacks:
         return f"{needs}; nothing is known of any node"
     lack, best = min(
@@ -50,15 +50,15 @@ def unschedulable_sentence(requirement: Requirement, nodes: Iterable[Node]) -> s
         key=lambda pair: (len(pair[0]), _distance(requirement, pair[1]), pair[1].name),
     )
     only_gpus = all("GPU" in text for text in lack)
-    if only_gpus and best.facts.gpus:
-        has = f"{len(best.facts.gpus)} with {in_words(max(gpu.vram for gpu in best.facts.gpus))}"
+    if only_gpus and best.info.gpus:
+        has = f"{len(best.info.gpus)} with {format_size(max(gpu.vram for gpu in best.info.gpus))}"
         return f"{needs}; the best node has {has} ({best.name})"
     return f"{needs}; the best node, {best.name}, {' and '.join(lack)}"
 
 
 def _distance(requirement: Requirement, node: Node) -> float:
     """Return how far `node` is from the counted parts of a requirement, as the sum of missing shares."""
-    facts = node.facts
+    facts = node.info
     gpu_memory = max((gpu.vram for gpu in facts.gpus), default=0)
     pairs = (
         (requirement.cpu, facts.cores),
@@ -69,9 +69,9 @@ def _distance(requirement: Requirement, node: Node) -> float:
     return sum(max(0.0, 1 - has / asked) for asked, has in pairs if asked)
 
 
-def parts_of(score: Score | None) -> dict[str, float]:
+def parts_of(score: NodeScore | None) -> dict[str, float]:
     """Return a score as plain rounded numbers."""
-    found: dict[str, float] = plain(score) if score is not None else {}
+    found: dict[str, float] = to_builtins(score) if score is not None else {}
     return {name: round(value, 4) for name, value in found.items()}
 
 
@@ -79,7 +79,7 @@ def reasons_against(
     requirement: Requirement, node: Node | None, gates: tuple[str, ...], free: FreeResources
 ) -> tuple[list[str], bool]:
     """Return why a node is not eligible now, and whether it could ever be."""
-    lacks = list(unmet(requirement, node)) if node is not None and requirement else []
+    lacks = list(unmet_requirements(requirement, node)) if node is not None and requirement else []
     if node is None and requirement:
         lacks = ["nothing is known of it"]
     reasons = [*gates, *lacks]

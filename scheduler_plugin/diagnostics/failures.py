@@ -24,7 +24,7 @@ from dask.utils import key_split
 from distributed import metrics
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
-from computemesh.models.node import Harvest, Health, Node
+from computemesh.models.node import HarvestState, Health, Node
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome, computed, kind_of
 
@@ -62,7 +62,7 @@ class FailedAttempt:
 
 def cause_of(node: Node | None, expected: bool) -> str:
     """Return in words why a node's worker went; `expected` says that it left in order."""
-    if node is not None and node.harvest is not Harvest.LENDING:
+    if node is not None and node.harvest is not HarvestState.AVAILABLE:
         return "its owner took the machine back"
     if node is not None and node.health is not Health.ALIVE:
         return "its machine fell silent"

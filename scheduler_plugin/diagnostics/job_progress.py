@@ -21,7 +21,7 @@ from dask.typing import Key
 from distributed.scheduler import Scheduler, TaskGroup, TaskState
 
 from computemesh.exceptions import ComputeMeshError
-from computemesh.models.jobs import record_from, sender_of
+from computemesh.models.jobs import find_source_cell, parse_job_record
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
@@ -129,7 +129,7 @@ class JobTracker:
         stock = self._scheduler._create_taskstate_from_graph
 
         def create(*, code: tuple[Any, ...] = (), **graph: Any) -> Any:
-            self._told = sender_of(code)
+            self._told = find_source_cell(code)
             return stock(code=code, **graph)
 
         overrides.method(self._scheduler, "_create_taskstate_from_graph", create)
@@ -248,8 +248,8 @@ class JobTracker:
             job.until = None
         extension = self._scheduler.extensions.get("publish")
         for name, kept in extension.datasets.items() if extension is not None else ():
-            if (record := record_from(name)) is not None and (holding := self._holding(kept["keys"])) is not None:
-                holding.until = max(holding.until or 0.0, record.until)
+            if (record := parse_job_record(name)) is not None and (holding := self._holding(kept["keys"])) is not None:
+                holding.until = max(holding.until or 0.0, record.expires_at)
                 holding.title = f"{record.id}: {record.title}"
         return list(reversed(self._jobs.values()))
 
@@ -451,7 +451,7 @@ class JobProgressReporter:
             if (used := self._executions.used.get(run)) is not None:
                 spent.cpu += used.cpu
                 spent.measured += used.seconds
-                spent.peak = max(spent.peak, used.peak)
+                spent.peak = max(spent.peak, used.peak_memory)
         # What was too short for a record of its own is known by where it was placed.
         for key, (node, *_) in self._placements.newest(LOOKED_AT):
             if (ts := tasks.get(key)) is not None:

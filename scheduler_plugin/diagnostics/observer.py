@@ -9,7 +9,7 @@ from dask.typing import Key
 from distributed import metrics
 from distributed.scheduler import Scheduler
 
-from computemesh.protocol.control import SERIES
+from computemesh.protocol.dask_extensions import REUSE_GROUP_ANNOTATION
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.placement.speed_model import SHORTEST, SpeedModel
@@ -64,7 +64,7 @@ class TaskObserver:
         if place is None:
             return seconds
         ts = self._tasks[key]
-        if seconds < PUT_TOGETHER and ts.annotations and SERIES in ts.annotations:
+        if seconds < PUT_TOGETHER and ts.annotations and REUSE_GROUP_ANNOTATION in ts.annotations:
             return seconds
         prefix = ts.prefix
         self._speeds.observe(prefix.name, place.name, seconds)

@@ -11,9 +11,10 @@ from dask.typing import Key
 from dask.utils import key_split
 from distributed.scheduler import Scheduler
 
-from computemesh.models.requirements import NOTHING
-from computemesh.placement.scoring import Score
-from computemesh.protocol.control import CAPSULE_SIGNAL, plain
+from computemesh.models.requirements import NO_REQUIREMENT
+from computemesh.placement.scoring import NodeScore
+from computemesh.protocol.codec import to_builtins
+from computemesh.protocol.dask_extensions import SIGNAL_TASK_OP
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.diagnostics.explain import (
     PlacementHistory,
@@ -98,14 +99,14 @@ class SchedulerQueries:
             "key": str(key),
             "state": state,
             "progress": progress,
-            "requirement": need.spec.shown() if need is not None else {},
+            "requirement": need.spec.to_display_dict() if need is not None else {},
             "chosen": None if placed is None else _chosen(placed),
             "eligible": eligible,
             "excluded": excluded,
             "message": sentence(
                 str(key),
                 state,
-                requirement or NOTHING,
+                requirement or NO_REQUIREMENT,
                 placed[0] if placed is not None and state not in ("no-worker", "queued", "waiting") else "",
                 len(eligible),
                 len(excluded),
@@ -129,7 +130,7 @@ class SchedulerQueries:
         return read
 
     def _candidates(self, need: ConstraintClass | None) -> tuple[list[dict[str, Any]], list[dict[str, Any]], bool]:
-        requirement = need.spec.requirement if need is not None else NOTHING
+        requirement = need.spec.requirement if need is not None else NO_REQUIREMENT
         eligible: list[tuple[float, dict[str, Any]]] = []
         excluded: list[dict[str, Any]] = []
         possible = False
@@ -183,7 +184,7 @@ class SchedulerQueries:
             "threads": ws.nthreads,
             "processing": len(ws.processing),
             "executors": list(place.executors),
-            "free": plain(place.free),
+            "free": to_builtins(place.free),
             "reservations": {str(key): hold.requirement.to_spec() for key, hold in place.holds.items()},
         }
 
@@ -194,7 +195,7 @@ class SchedulerQueries:
             states.update(group.states)
         unschedulable = [
             {
-                "requirement": need.spec.shown(),
+                "requirement": need.spec.to_display_dict(),
                 "description": asked_in_words(need.spec.requirement),
                 "tasks": need.tasks,
                 "message": unschedulable_sentence(need.spec.requirement, self._roster.nodes.values()),
@@ -236,8 +237,8 @@ class SchedulerQueries:
             ts = self._scheduler.tasks.get(key)
             ws = ts.processing_on if ts is not None else None
             place = self._roster.places.get(ws.address) if ws is not None else None
-            if place is not None and "capsule" in place.executors:
-                self._scheduler.worker_send(place.address, {"op": CAPSULE_SIGNAL, "key": key, "how": how})
+            if place is not None and "process" in place.executors:
+                self._scheduler.worker_send(place.address, {"op": SIGNAL_TASK_OP, "key": key, "how": how})
                 sent.append(key)
         return sent
 
@@ -250,7 +251,7 @@ def _chosen(placed: PlacementRecord) -> dict[str, Any]:
     node, parts, penalty, when, compared = placed
     return {
         "node": node,
-        "scores": parts_of(Score(*parts) if parts else None),
+        "scores": parts_of(NodeScore(*parts) if parts else None),
         "penalty": round(penalty, 4),
         "time": when,
         "compared": compared,

@@ -172,7 +172,7 @@ class TaskRecords:
             "start_time": round(began, 3),
             "seconds": None if seconds is None else round(seconds, 3),
             "cpu": None if used is None else round(used.cpu, 3),
-            "peak_memory": None if used is None else used.peak,
+            "peak_memory": None if used is None else used.peak_memory,
             "outcome": str(end),
             "reason": why,
             "time_lost": 0.0,
@@ -444,7 +444,7 @@ class RunningTasks:
         if not self._is_confined(ts):
             raise ComputeMeshError(
                 f"{key} runs in a thread of the worker of {node}, which nobody can stop: ask for a process of its own "
-                'with executor="capsule"'
+                'with executor="process"'
             )
         return {"key": str(key), "node": node}
 

@@ -21,8 +21,10 @@ from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh import config
 from computemesh.exceptions import ComputeMeshError
-from computemesh.models.node import Harvest, Health
-from computemesh.protocol.control import CAPSULE_AT, Message, MoveHeard, MoveSettledFor, MoveWanted
+from computemesh.models.node import HarvestState, Health
+from computemesh.protocol.base import Message
+from computemesh.protocol.dask_extensions import PROCESS_STARTED_OP
+from computemesh.protocol.scheduler import MigrationRequest, MigrationStatusRelay, ResolveMigrationRequest
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptOutcome
 from computemesh.scheduler_plugin.diagnostics.observer import TaskObserver
@@ -130,7 +132,7 @@ class TargetSelector:
     def _against(self, ts: TaskState, place: WorkerInfo, must: bool) -> str:
         """Return why a running task cannot go to a place at the moment; empty when it can."""
         ws = place.worker
-        if place.node is None or not place.node.carries:
+        if place.node is None or not place.node.accepts_migrations:
             return "takes no running tasks: `mesh doctor` there says why"
         if place.gates:
             return place.gates[0]
@@ -192,7 +194,7 @@ ANEW = frozenset({"waiting", "no-worker", "queued", "processing"})
 class ActiveMigration:
     """One capsule on its way. Times are monotonic."""
 
-    ticket: str
+    transfer_id: str
     ts: TaskState
     capsule: MigratableTask
     source: str
@@ -255,7 +257,7 @@ class MigrationCoordinator:
         self.going: dict[Key, ActiveMigration] = {}
         """By key."""
         self._settled: OrderedDict[tuple[str, str], bool] = OrderedDict()
-        """By ticket and node: whether its copy stays, for an agent that did not hear it."""
+        """By transfer_id and node: whether its copy stays, for an agent that did not hear it."""
         self.images = SnapshotCoordinator(scheduler, roster, needs, self.of, self.going, report, self._say, clock)
         self._targets = TargetSelector(scheduler, roster, decisions, shadows, self.of, self.going, clock)
         self._rebalancing = Rebalancer(scheduler, roster, needs, self._targets.where, self._targets.elsewhere)
@@ -270,7 +272,7 @@ class MigrationCoordinator:
         checkpoints: CheckpointTracker,
     ) -> None:
         """Hear of capsules and of executions that end; have others hear which tasks are on their way, and where to."""
-        overrides.entry(self._scheduler.stream_handlers, CAPSULE_AT, self.is_at)
+        overrides.entry(self._scheduler.stream_handlers, PROCESS_STARTED_OP, self.is_at)
         replication.moving, answers.stopping, self._placed = self.going, self.stay, observing.placement
         replication.leave, self._rebalancing.held = self.look, replication.slowed
         self.images.install(overrides)
@@ -323,26 +325,26 @@ class MigrationCoordinator:
 
     # ------------------------------------------------------------ what agents say
 
-    def hear(self, said: MoveHeard) -> None:
+    def hear(self, said: MigrationStatusRelay) -> None:
         """Take what a node, or the driver in its place, says of a move or of an image."""
         if self.images.hear(said):
             return
-        move = next((move for move in self.going.values() if move.ticket == said.ticket), None)
+        move = next((move for move in self.going.values() if move.transfer_id == said.transfer_id), None)
         if move is None or said.node not in (move.source, move.target):
-            if said.what not in ("begun", "failed"):
+            if said.phase not in ("started", "failed"):
                 # Its move is over, and it waits for a word that was lost.
-                self._settle(said.ticket, said.node, stays=self._settled.get((said.ticket, said.node), False))
-        elif said.what == "begun":
+                self._settle(said.transfer_id, said.node, stays=self._settled.get((said.transfer_id, said.node), False))
+        elif said.phase == "started":
             move.heard = True
-        elif said.what == "failed":
+        elif said.phase == "failed":
             move.refused = said.data.get("fault") == "target"
             if said.data.get("fault") == "task":
                 self._say_held(move, said.text)
             self._fail(move, said.text or "its machine does not say why")
-        elif said.what == "sent":
+        elif said.phase == "sent":
             move.due = min(move.due, self._clock() + ARRIVAL_SECONDS)
-        elif said.what == "arrived" and said.node == move.target:
-            move.whole = not said.data.get("follows")
+        elif said.phase == "arrived" and said.node == move.target:
+            move.whole = not said.data.get("post_copy")
             if move.phase in (MigrationPhase.TRAVELS, MigrationPhase.TRAVELS_ALONE):
                 move.followed = not move.whole
                 self._arrived(move, said.data)
@@ -405,19 +407,19 @@ class MigrationCoordinator:
                 self._placed(ts.key)
                 self._left()
             case MigrationAction.SOURCE_GOES_ON | MigrationAction.SOURCE_ENDS:
-                self._settle(move.ticket, move.source, stays=act is MigrationAction.SOURCE_GOES_ON)
+                self._settle(move.transfer_id, move.source, stays=act is MigrationAction.SOURCE_GOES_ON)
             case MigrationAction.TARGET_ENDS:
-                self._settle(move.ticket, move.target, stays=False)
+                self._settle(move.transfer_id, move.target, stays=False)
             case MigrationAction.SAY_MOVED:
                 self._say_moved(move)
             case MigrationAction.SAY_FAILED:
                 self._say_failed(move)
 
-    def _settle(self, ticket: str, node: str, *, stays: bool) -> None:
-        self._settled[ticket, node] = stays
+    def _settle(self, transfer_id: str, node: str, *, stays: bool) -> None:
+        self._settled[transfer_id, node] = stays
         if len(self._settled) > SETTLED:
             self._settled.popitem(last=False)
-        self._say(MoveSettledFor(ticket=ticket, node=node, stays=stays))
+        self._say(ResolveMigrationRequest(transfer_id=transfer_id, node=node, resume=stays))
 
     def _say(self, message: Message) -> None:
         if self.tell is not None:
@@ -456,7 +458,7 @@ class MigrationCoordinator:
         self.images.look()
         for move in list(self.going.values()):
             target = places.get(move.to)
-            if target is not None and target.node is not None and target.node.harvest is not Harvest.LENDING:
+            if target is not None and target.node is not None and target.node.harvest is not HarvestState.AVAILABLE:
                 if move.phase is not MigrationPhase.LANDS_ALONE:
                     self._fail(move, f"{move.target} goes back to its owner")
             elif move.phase in (MigrationPhase.TRAVELS, MigrationPhase.TRAVELS_ALONE) and now > move.due:
@@ -500,14 +502,18 @@ class MigrationCoordinator:
             return None
         ts, capsule, now = self._scheduler.tasks[key], self.of[key], self._clock()
         source = self._roster.places[capsule.address]
-        ticket = secrets.token_hex(8)
+        transfer_id = secrets.token_hex(8)
         names = source.name, target.name
         move = self.going[key] = ActiveMigration(
-            ticket, ts, capsule, *names, target.address, why, now, now + TRAVEL_SECONDS
+            transfer_id, ts, capsule, *names, target.address, why, now, now + TRAVEL_SECONDS
         )
         self._shadows.hold_room(ts, target.address)
         follows = may_follow(source.node, self._roster.limits)
-        self.tell(MoveWanted(ticket=ticket, name=capsule.name, source=source.name, target=target.name, follows=follows))
+        self.tell(
+            MigrationRequest(
+                transfer_id=transfer_id, name=capsule.name, source=source.name, target=target.name, post_copy=follows
+            )
+        )
         return move
 
     # ------------------------------------------------------------ when somebody asks

@@ -11,7 +11,7 @@ from itertools import islice
 from dask.typing import Key
 from distributed.scheduler import Scheduler
 
-from computemesh.models.node import NodeFacts
+from computemesh.models.node import NodeInfo
 from computemesh.models.requirements import Requirement
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.placement.resources import Reservation, capacity_of, fitting
@@ -41,7 +41,7 @@ def gain(ran: float, here: float, there: float) -> float:
 
 
 def in_the_way(
-    requirement: Requirement, facts: NodeFacts, holds: Mapping[Key, Reservation], movable: Collection[Key]
+    requirement: Requirement, facts: NodeInfo, holds: Mapping[Key, Reservation], movable: Collection[Key]
 ) -> list[Key]:
     """Return who must leave a node so that a task with this `requirement` fits there; empty if that does not help.
 
@@ -120,7 +120,7 @@ class Rebalancer:
         for place in self._roster.places.values():
             if place.worker in need.eligible and not place.gates and place.node is not None:
                 there = [key for key, address in movable.items() if address == place.address]
-                gone = in_the_way(need.spec.requirement, place.node.facts, place.holds, there)
+                gone = in_the_way(need.spec.requirement, place.node.info, place.holds, there)
                 if gone:
                     size = sum(place.holds[key].requirement.ram for key in gone)
                     ways.append((len(gone), size, len(ways), place, gone))

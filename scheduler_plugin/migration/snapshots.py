@@ -20,15 +20,15 @@ from dask.typing import Key
 from distributed.comm import Comm
 from distributed.scheduler import Scheduler, TaskState
 
-from computemesh.models.node import LOANS_HALF_LIFE, Harvest, Health, Reliability
-from computemesh.protocol.control import (
-    IMAGED,
-    ImagesWanted,
-    Message,
-    MoveHeard,
-    MoveSettledFor,
-    MoveWanted,
-    SaveWanted,
+from computemesh.models.node import RELIABILITY_HALF_LIFE, HarvestState, Health, Reliability
+from computemesh.protocol.base import Message
+from computemesh.protocol.dask_extensions import HAS_SNAPSHOT_ANNOTATION
+from computemesh.protocol.scheduler import (
+    MigrationRequest,
+    MigrationStatusRelay,
+    PruneSnapshotsRequest,
+    ResolveMigrationRequest,
+    SnapshotRequest,
 )
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
@@ -52,9 +52,9 @@ UNSEEN = 0.5
 
 def between_losses(loans: Reliability | None) -> float:
     """Return the mean number of seconds between two losses of a node, from how its loans ended."""
-    broken = UNSEEN + (loans.broken if loans is not None else 0.0)
+    broken = UNSEEN + (loans.failures if loans is not None else 0.0)
     # What happens at a steady rate adds up to that number while the old fades.
-    return LOANS_HALF_LIFE / math.log(2) / broken
+    return RELIABILITY_HALF_LIFE / math.log(2) / broken
 
 
 def interval(asked: float, cost: float, between: float) -> float:
@@ -126,7 +126,7 @@ class PendingRestore:
     book: TaskSnapshots
     holder: str
     target: WorkerInfo
-    ended: asyncio.Future[MoveHeard]
+    ended: asyncio.Future[MigrationStatusRelay]
     due: float
     """When it must have arrived, and then when it must have been taken over."""
     image: SnapshotRecord | None = None
@@ -165,7 +165,7 @@ class SnapshotCoordinator:
         self.kept: set[Key] = set()
         """Keys of tasks that have an image."""
         self._coming: dict[str, PendingRestore] = {}
-        """By ticket."""
+        """By transfer_id."""
         self.resumed: Callable[[Key, str, float, float, bool], float] = lambda key, worker, saved, lost, image: lost
         """Told of each task that goes on, as `Checkpoints.resumed` is; returns the time lost."""
 
@@ -178,7 +178,7 @@ class SnapshotCoordinator:
     def is_at(self, ts: TaskState, name: str, place: WorkerInfo) -> None:
         """A task runs in the capsule `name` there: newly, since it moved, or since it went on from an image."""
         need, book, now = self._needs.of.get(ts.key), self.of.get(ts.key), self._clock()
-        if not isinstance(need, ConstraintClass) or (every := need.spec.images) is None:
+        if not isinstance(need, ConstraintClass) or (every := need.spec.snapshot_interval) is None:
             return
         if book is not None and (book.ts is not ts or book.name != name):
             self.end(ts.key)
@@ -187,9 +187,9 @@ class SnapshotCoordinator:
             self.of[ts.key] = TaskSnapshots(ts.key, ts, name, every, place.name, now, now + (every or FIRST))
             return
         book.node = place.name
-        for ticket, coming in list(self._coming.items()):
+        for transfer_id, coming in list(self._coming.items()):
             if coming.book is book and coming.image is not None:
-                del self._coming[ticket]
+                del self._coming[transfer_id]
                 self._goes_on(coming, coming.image)
 
     def step(self, key: Key, finish: str) -> None:
@@ -206,14 +206,16 @@ class SnapshotCoordinator:
         book = self.of.pop(key, None)
         if book is None:
             return
-        if IMAGED in (book.ts.annotations or {}):
-            book.ts.annotations = {name: about for name, about in book.ts.annotations.items() if name != IMAGED}
+        if HAS_SNAPSHOT_ANNOTATION in (book.ts.annotations or {}):
+            book.ts.annotations = {
+                name: about for name, about in book.ts.annotations.items() if name != HAS_SNAPSHOT_ANNOTATION
+            }
         for coming in self._coming.values():
             if coming.book is book:
                 self._fail(coming, "nobody wants it any more")
                 coming.due = 0.0
         for node in book.told:
-            self._tell(ImagesWanted(node=node, name=book.name, keep=()))
+            self._tell(PruneSnapshotsRequest(node=node, name=book.name, keep=()))
 
     def lose(self, place: WorkerInfo) -> None:
         """A worker is about to go."""
@@ -235,14 +237,14 @@ class SnapshotCoordinator:
                 continue
             if now < (book.since + TRAVEL_SECONDS if book.taking else book.due):
                 continue
-            if place.node.harvest is Harvest.LENDING and place.node.health is Health.ALIVE:
+            if place.node.harvest is HarvestState.AVAILABLE and place.node.health is Health.ALIVE:
                 self._begin(book, place, now)
-        for ticket, coming in list(self._coming.items()):
+        for transfer_id, coming in list(self._coming.items()):
             if coming.image is None and not self._is_there(coming.holder):
                 self._fail(coming, f"{coming.holder} has left")
             elif now > coming.due and coming.image is not None:
-                del self._coming[ticket]
-                self._tell(MoveSettledFor(ticket=ticket, node=coming.target.name, stays=False))
+                del self._coming[transfer_id]
+                self._tell(ResolveMigrationRequest(transfer_id=transfer_id, node=coming.target.name, resume=False))
             elif now > coming.due:
                 self._fail(coming, "it did not arrive in time")
 
@@ -252,7 +254,7 @@ class SnapshotCoordinator:
         book.buddy = self._buddy(book, place, now)
         for node in filter(None, (place.name, book.buddy)):
             book.told.setdefault(node, ())
-        self._tell(SaveWanted(ticket=book.taking, name=book.name, source=place.name, target=book.buddy))
+        self._tell(SnapshotRequest(transfer_id=book.taking, name=book.name, source=place.name, target=book.buddy))
 
     def _buddy(self, book: TaskSnapshots, place: WorkerInfo, now: float) -> str:
         """Return the node that is to have a copy: who has the last one, else another machine, at another site."""
@@ -261,38 +263,40 @@ class SnapshotCoordinator:
             for each in self._roster.places.values()
             if each is not place
             and each.node is not None
-            and each.node.carries
+            and each.node.accepts_migrations
             and not each.gates
             and book.avoid.get(each.name, 0.0) < now
         ]
-        site = place.node.facts.site if place.node is not None else ""
+        site = place.node.info.site if place.node is not None else ""
 
         def cost(each: WorkerInfo) -> tuple[Any, ...]:
-            near = each.node is not None and bool(site) and each.node.facts.site == site
+            near = each.node is not None and bool(site) and each.node.info.site == site
             return each.worker.host == place.worker.host, each.name not in book.told, near, each.penalty, each.name
 
         return min(able, key=cost).name if able else ""
 
-    def hear(self, said: MoveHeard) -> bool:
+    def hear(self, said: MigrationStatusRelay) -> bool:
         """Take what an agent says of an image; return False if it is about something else."""
-        if (coming := self._coming.get(said.ticket)) is not None:
-            if said.what in ("arrived", "failed") and not coming.ended.done():
+        if (coming := self._coming.get(said.transfer_id)) is not None:
+            if said.phase in ("arrived", "failed") and not coming.ended.done():
                 coming.ended.set_result(said)
             return True
-        book = next((book for book in self.of.values() if book.taking == said.ticket != ""), None)
-        if book is None and said.what in ("saved", "kept", "has"):
+        book = next((book for book in self.of.values() if book.taking == said.transfer_id != ""), None)
+        if book is None and said.phase in ("saved", "replicated", "inventory"):
             # Its task may have ended, or it took too long.
             name = str(said.data.get("name"))
             known = next((book for book in self.of.values() if book.name == name), None)
-            self._tell(ImagesWanted(node=said.node, name=name, keep=_useful(known) if known is not None else ()))
+            self._tell(
+                PruneSnapshotsRequest(node=said.node, name=name, keep=_useful(known) if known is not None else ())
+            )
         if book is None:
-            return said.what in ("saved", "kept", "has")
-        image = next((each for each in book.saved if each.name == said.ticket), None)
-        if said.what in ("saved", "kept"):
+            return said.phase in ("saved", "replicated", "inventory")
+        image = next((each for each in book.saved if each.name == said.transfer_id), None)
+        if said.phase in ("saved", "replicated"):
             self._has(book, image or self._new(book), said)
-        elif said.what == "failed" and image is None and said.node == book.node:
+        elif said.phase == "failed" and image is None and said.node == book.node:
             self._not_saved(book, said.text)
-        elif said.what == "failed":
+        elif said.phase == "failed":
             self._not_copied(book, image)
         self._arrange(book)
         return True
@@ -302,11 +306,11 @@ class SnapshotCoordinator:
         book.saved.insert(0, image)
         book.why_not = ""
         self.kept.add(book.key)
-        if IMAGED not in (book.ts.annotations or {}):
-            book.ts.annotations = {**(book.ts.annotations or {}), IMAGED: True}
+        if HAS_SNAPSHOT_ANNOTATION not in (book.ts.annotations or {}):
+            book.ts.annotations = {**(book.ts.annotations or {}), HAS_SNAPSHOT_ANNOTATION: True}
         return image
 
-    def _has(self, book: TaskSnapshots, image: SnapshotRecord, said: MoveHeard) -> None:
+    def _has(self, book: TaskSnapshots, image: SnapshotRecord, said: MigrationStatusRelay) -> None:
         """A node has an image: the task's own, or the one with the copy."""
         image.holders.add(said.node)
         if "frozen" in said.data:
@@ -343,7 +347,7 @@ class SnapshotCoordinator:
         for node, told in book.told.items():
             if told != keep:
                 book.told[node] = keep
-                self._tell(ImagesWanted(node=node, name=book.name, keep=keep))
+                self._tell(PruneSnapshotsRequest(node=node, name=book.name, keep=keep))
 
     # ------------------------------------------------------------ going on from them
 
@@ -356,12 +360,12 @@ class SnapshotCoordinator:
         book, place = self.of.get(key), self._roster.places.get(worker)
         if book is None or place is None or speaker(self._scheduler, comm, worker) is None:
             return {}
-        why = "" if place.node is not None and place.node.carries else f"{place.name} takes no running tasks"
+        why = "" if place.node is not None and place.node.accepts_migrations else f"{place.name} takes no running tasks"
         for holder in [] if why else self._holders(book, place):
             if book.ts.processing_on is not place.worker:
                 return {}
             said = await self._brought(book, holder, place)
-            if said.what == "arrived":
+            if said.phase == "arrived":
                 return {"name": book.name, "ran": self._landed(said)}
             why = said.text
         if self.of.get(key) is book:
@@ -376,32 +380,38 @@ class SnapshotCoordinator:
     def _holders(self, book: TaskSnapshots, place: WorkerInfo) -> list[str]:
         """Return who can send an image there, the best first: the node itself, then who is not in its owner's way."""
         there = {node for image in book.saved for node in image.holders if self._is_there(node)}
-        lent = {node: self._roster.nodes[node].harvest is Harvest.LENDING for node in there}
+        lent = {node: self._roster.nodes[node].harvest is HarvestState.AVAILABLE for node in there}
         return sorted(there, key=lambda node: (node != place.name, not lent[node], node))
 
-    async def _brought(self, book: TaskSnapshots, holder: str, place: WorkerInfo) -> MoveHeard:
+    async def _brought(self, book: TaskSnapshots, holder: str, place: WorkerInfo) -> MigrationStatusRelay:
         """Have an image sent to a node; return how that ended."""
-        ticket, images = secrets.token_hex(8), tuple(each.name for each in book.saved if holder in each.holders)
-        ended: asyncio.Future[MoveHeard] = asyncio.get_running_loop().create_future()
-        self._coming[ticket] = PendingRestore(book, holder, place, ended, self._clock() + TRAVEL_SECONDS)
-        self._tell(MoveWanted(ticket=ticket, name=book.name, source=holder, target=place.name, images=images))
+        transfer_id, images = secrets.token_hex(8), tuple(each.name for each in book.saved if holder in each.holders)
+        ended: asyncio.Future[MigrationStatusRelay] = asyncio.get_running_loop().create_future()
+        self._coming[transfer_id] = PendingRestore(book, holder, place, ended, self._clock() + TRAVEL_SECONDS)
+        self._tell(
+            MigrationRequest(
+                transfer_id=transfer_id, name=book.name, source=holder, target=place.name, snapshots=images
+            )
+        )
         said = await ended
-        if said.what != "arrived":
-            del self._coming[ticket]
+        if said.phase != "arrived":
+            del self._coming[transfer_id]
             # Whoever still waits for it need not any more.
-            self._tell(MoveSettledFor(ticket=ticket, node=place.name, stays=False))
+            self._tell(ResolveMigrationRequest(transfer_id=transfer_id, node=place.name, resume=False))
         return said
 
-    def _landed(self, said: MoveHeard) -> float:
+    def _landed(self, said: MigrationStatusRelay) -> float:
         """A capsule stands still at its target until the worker takes it over; return for how long it had run."""
-        coming = self._coming[said.ticket]
+        coming = self._coming[said.transfer_id]
         coming.due = self._clock() + ADOPTED_SECONDS
         coming.image = next(each for each in coming.book.saved if each.name == said.data["image"])
         return coming.image.ran
 
     def _fail(self, coming: PendingRestore, why: str) -> None:
         if not coming.ended.done():
-            coming.ended.set_result(MoveHeard(ticket="", node=coming.target.name, what="failed", text=why))
+            coming.ended.set_result(
+                MigrationStatusRelay(transfer_id="", node=coming.target.name, phase="failed", text=why)
+            )
 
     def _goes_on(self, coming: PendingRestore, image: SnapshotRecord) -> None:
         book, node, now = coming.book, coming.target.name, self._clock()

@@ -13,8 +13,8 @@ from __future__ import annotations
 from dataclasses import replace
 from enum import StrEnum, auto
 
-from computemesh.models.node import Harvest, Health, Node
-from computemesh.placement.filters import Limits
+from computemesh.models.node import HarvestState, Health, Node
+from computemesh.placement.filters import EligibilityLimits
 
 
 class MigrationPhase(StrEnum):
@@ -113,14 +113,14 @@ def step(phase: MigrationPhase, event: MigrationEvent) -> tuple[MigrationPhase |
     return _STEPS.get((phase, event), (phase, ()))
 
 
-def why_leave(node: Node | None, drained: bool, limits: Limits) -> str:
+def why_leave(node: Node | None, drained: bool, limits: EligibilityLimits) -> str:
     """Return why running tasks should leave a node, as a sentence; empty when they may stay.
 
     `drained` says that the scheduler drains it, whatever its data say.
     """
     if node is None:
         return ""
-    if node.harvest is not Harvest.LENDING:
+    if node.harvest is not HarvestState.AVAILABLE:
         return f"{node.name} goes back to its owner"
     if node.draining or drained:
         return f"{node.name} is being drained"
@@ -132,7 +132,7 @@ def why_leave(node: Node | None, drained: bool, limits: Limits) -> str:
     return ""
 
 
-def may_follow(node: Node | None, limits: Limits) -> bool:
+def may_follow(node: Node | None, limits: EligibilityLimits) -> bool:
     """Return whether the memory of a task that leaves `node` may stay there, and follow while it runs elsewhere.
 
     For that the machine must be there for a while, and have the memory to lend.

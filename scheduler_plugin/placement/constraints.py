@@ -14,9 +14,9 @@ from dask.typing import Key
 from distributed.scheduler import WorkerState
 
 from computemesh.models.node import Node
-from computemesh.models.task_options import TaskSpec
-from computemesh.placement.filters import against_terms, unmet
-from computemesh.protocol.control import MOVABLE
+from computemesh.models.task_options import TaskOptions
+from computemesh.placement.filters import allowlist_violation, unmet_requirements
+from computemesh.protocol.dask_extensions import MIGRATABLE_EXECUTOR
 from computemesh.scheduler_plugin.placement.resources import Reservation, fitting
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
@@ -31,7 +31,7 @@ class ConstraintClass:
     `user` is whose they are where some owner's terms name that person, else empty.
     """
 
-    spec: TaskSpec
+    spec: TaskOptions
     slotted: bool
     user: str = ""
     version: int = -1
@@ -68,7 +68,7 @@ class ConstraintIndex:
 
     def __init__(self, roster: WorkerRegistry) -> None:
         self._roster = roster
-        self._kinds: dict[tuple[TaskSpec, bool, str], ConstraintClass] = {}
+        self._kinds: dict[tuple[TaskOptions, bool, str], ConstraintClass] = {}
         self._arrivals = 0
         self._where: dict[Key, list[WorkerInfo]] = {}
         self.of: dict[Key, ConstraintClass | BlockedTask] = {}
@@ -78,7 +78,7 @@ class ConstraintIndex:
 
     # ------------------------------------------------------------ tasks come and go
 
-    def enter(self, key: Key, spec: TaskSpec, slotted: bool, user: str = "") -> ConstraintClass:
+    def enter(self, key: Key, spec: TaskOptions, slotted: bool, user: str = "") -> ConstraintClass:
         """Note that `key` asks for `spec`; one that asked for it already keeps its place among those that wait."""
         known = self.of.get(key)
         if isinstance(known, ConstraintClass) and (known.spec, known.slotted, known.user) == (spec, slotted, user):
@@ -147,15 +147,15 @@ class ConstraintIndex:
 
     def _refresh(self, need: ConstraintClass) -> None:
         places = self._roster.places.values()
-        capsules = need.spec.executor == "capsule" and any("capsule" in place.executors for place in places)
-        able = [place for place in places if _able(place, need) and (not capsules or "capsule" in place.executors)]
-        if need.spec.travels:
+        capsules = need.spec.executor == "process" and any("process" in place.executors for place in places)
+        able = [place for place in places if _able(place, need) and (not capsules or "process" in place.executors)]
+        if need.spec.needs_migratable_process:
             # Where none of them has capsules that travel, it runs all the same.
-            able = [place for place in able if MOVABLE in place.executors] or able
+            able = [place for place in able if MIGRATABLE_EXECUTOR in place.executors] or able
         need.eligible = {place.worker for place in able}
         need.free = {place.worker for place in able if fitting(need.spec.requirement, place.free) is not None}
         need.possible = bool(able) or any(
-            not unmet(need.spec.requirement, node) and not terms_against(need, node)
+            not unmet_requirements(need.spec.requirement, node) and not terms_against(need, node)
             for node in self._roster.nodes.values()
         )
         need.version = self._roster.version
@@ -258,11 +258,11 @@ class ConstraintIndex:
 
 def terms_against(need: ConstraintClass | None, node: Node | None) -> str:
     """Return in words why a node's owner keeps this kind of task away; `need` None is a task that asks for nothing."""
-    if node is None or not node.terms:
+    if node is None or not node.task_allowlist:
         return ""
     if need is None:
-        return against_terms(node.terms, "", "", "")
-    return against_terms(node.terms, need.spec.requirement.pool, need.spec.executor, need.user)
+        return allowlist_violation(node.task_allowlist, "", "", "")
+    return allowlist_violation(node.task_allowlist, need.spec.requirement.pool, need.spec.executor, need.user)
 
 
 def _able(place: WorkerInfo, need: ConstraintClass) -> bool:
@@ -270,4 +270,4 @@ def _able(place: WorkerInfo, need: ConstraintClass) -> bool:
         return False
     if not need.spec.requirement:
         return True
-    return place.node is not None and not unmet(need.spec.requirement, place.node)
+    return place.node is not None and not unmet_requirements(need.spec.requirement, place.node)

@@ -255,11 +255,11 @@ class PlacementPolicy:
         if place is None:
             return
         self._needs.hold(ts.key, place)
-        wanted = "capsule" if need.spec.executor == "capsule" and "capsule" in place.executors else None
+        wanted = "process" if need.spec.executor == "process" and "process" in place.executors else None
         annotations = ts.annotations or {}
         if wanted is not None and annotations.get("executor") != wanted:
             ts.annotations = {**annotations, "executor": wanted}
-        elif wanted is None and annotations.get("executor") == "capsule" and need.spec.executor == "capsule":
+        elif wanted is None and annotations.get("executor") == "process" and need.spec.executor == "process":
             ts.annotations = {name: value for name, value in annotations.items() if name != "executor"}
 
     def decide_worker_rootish_queuing_disabled(self, ts: TaskState) -> WorkerState | None:

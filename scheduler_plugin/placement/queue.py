@@ -16,8 +16,8 @@ from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh import config
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.models.task_annotations import Reader
-from computemesh.models.task_options import PLAIN, TaskSpec
+from computemesh.models.task_annotations import TaskOptionsReader
+from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions
 from computemesh.scheduler_plugin.diagnostics.explain import unschedulable_sentence
 from computemesh.scheduler_plugin.placement.constraints import BlockedTask, ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.server.auth import ClientUsers
@@ -46,7 +46,7 @@ class ConstrainedQueue:
     ) -> None:
         self._scheduler, self._roster, self._needs, self._people = scheduler, roster, needs, people
         self._report, self._soon = report, soon
-        self._reader = Reader()
+        self._reader = TaskOptionsReader()
         self._usual = config.get_task_options("placement.task-defaults").to_spec()
         self._stock_bulk = scheduler.bulk_schedule_unrunnable_after_adding_worker
 
@@ -56,7 +56,7 @@ class ConstrainedQueue:
         """Read what tasks of `user` that are not placed yet ask for; empty: nobody knows whose they are."""
         known = self._scheduler.tasks
         user = user if user in self._roster.named else ""
-        spec_of = self._reader.spec_of
+        spec_of = self._reader.read
         for key in keys:
             ts = known[key]
             if ts.run_spec is None or ts.state not in _UNPLACED:
@@ -64,7 +64,7 @@ class ConstrainedQueue:
             try:
                 spec = spec_of(ts.run_spec, ts.annotations)
                 if self._usual and not ts.actor:
-                    spec = self._reader.with_usual(spec, ts.run_spec, self._usual)
+                    spec = self._reader.apply_defaults(spec, ts.run_spec, self._usual)
             except InvalidRequirementError as error:
                 self._needs.refuse(key, error)
                 self._soon("refused")
@@ -85,22 +85,22 @@ class ConstrainedQueue:
                 people = asked[ts.group.name] = self._people.of_task(ts)
             if len(people) != 1 or not people <= self._roster.named:
                 continue
-            self._take(ts, known.spec if known is not None else PLAIN, next(iter(people)))
+            self._take(ts, known.spec if known is not None else DEFAULT_TASK_OPTIONS, next(iter(people)))
             if ts.state == "queued":
                 # It goes through the queue of its kind from now on.
                 steps[key] = "released"
         self._scheduler.transitions(steps, f"mesh-named-{time.time()}")
 
-    def _take(self, ts: TaskState, spec: TaskSpec, user: str) -> None:
+    def _take(self, ts: TaskState, spec: TaskOptions, user: str) -> None:
         if spec.retries and not ts.retries:
             ts.retries = spec.retries
-        if spec.timeout or spec.travels:
+        if spec.timeout or spec.needs_migratable_process:
             # The capsule executor reads it there.
             annotations = ts.annotations or {}
             told = {"timeout": spec.timeout} if spec.timeout else {}
-            told |= {"migrate": True} if spec.travels else {}
+            told |= {"migrate": True} if spec.needs_migratable_process else {}
             ts.annotations = {**annotations, "mesh": {**annotations.get("mesh", {}), **told}}
-        if spec.requirement or spec.executor == "capsule" or user or spec.copies > 1:
+        if spec.requirement or spec.executor == "process" or user or spec.copies > 1:
             self._say_if_unschedulable(self._needs.enter(ts.key, spec, not ts.dependencies, user))
             if ts.state == "no-worker":
                 # A later graph names it and asks for something else: its old place in a queue is gone.
@@ -119,7 +119,7 @@ class ConstrainedQueue:
             need.told = True
             text = f"A task {unschedulable_sentence(need.spec.requirement, self._roster.nodes.values())}"
             logger.warning("%s; it waits until such a node joins", text)
-            self._report("tasks-unschedulable", text, "", {"requirement": need.spec.shown()})
+            self._report("tasks-unschedulable", text, "", {"requirement": need.spec.to_display_dict()})
 
     # ------------------------------------------------------------ a task takes a step
 

@@ -9,9 +9,9 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from computemesh.models.node import NodeFacts
+from computemesh.models.node import NodeInfo
 from computemesh.models.requirements import Requirement
-from computemesh.placement.filters import in_words
+from computemesh.placement.filters import format_size
 
 _ROUNDING = 1e-9
 
@@ -46,7 +46,7 @@ class Reservation:
         return max(0, math.ceil(self.requirement.cpu - _ROUNDING) - 1)
 
 
-def capacity_of(facts: NodeFacts, holds: Iterable[Reservation] = ()) -> FreeResources:
+def capacity_of(facts: NodeInfo, holds: Iterable[Reservation] = ()) -> FreeResources:
     """Return what is free of all that the node lends, less `holds`."""
     free = FreeResources(facts.cores, facts.ram, tuple(FreeGpu(1.0, gpu.vram) for gpu in facts.gpus))
     for hold in holds:
@@ -67,7 +67,7 @@ def lacking(requirement: Requirement, free: FreeResources) -> str:
     if requirement.cpu > free.cpu + _ROUNDING:
         return f"has {max(0.0, free.cpu):g} of {requirement.cpu:g} cores free now"
     if requirement.ram > free.ram:
-        return f"has {in_words(max(0, free.ram))} of {in_words(requirement.ram)} RAM free now"
+        return f"has {format_size(max(0, free.ram))} of {format_size(requirement.ram)} RAM free now"
     return "has its GPUs taken by other tasks now"
 
 

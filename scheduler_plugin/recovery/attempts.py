@@ -17,7 +17,7 @@ from distributed import metrics
 from distributed.protocol.serialize import ToPickle
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
-from computemesh.protocol.control import ADOPT, SHADOW
+from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, DUPLICATE_ANNOTATION
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome, computed
 from computemesh.scheduler_plugin.placement.constraints import ConstraintIndex
@@ -119,7 +119,7 @@ class DuplicateAttempts:
     def run_on(self, ts: TaskState, ws: WorkerState) -> None:
         """Run `ts`, which runs elsewhere, on this worker as well."""
         self.hold_room(ts, ws.address)
-        self._send(ts, ws.address, {SHADOW: True})
+        self._send(ts, ws.address, {DUPLICATE_ANNOTATION: True})
 
     def _send(self, ts: TaskState, address: str, annotations: dict[str, Any], **otherwise: Any) -> None:
         """Send a further execution to a worker with room for it."""
@@ -154,13 +154,13 @@ class DuplicateAttempts:
         """Have a worker with room kept for it go on with a capsule that came there; it is official from now on."""
         # It has all that it needs, and is not to wait behind others.
         nothing = {"who_has": {}, "nbytes": {}, "run_spec": ToPickle(Task(ts.key, dict)), "priority": FIRST}
-        self._send(ts, address, {ADOPT: capsule, "executor": "capsule"}, **nothing)
+        self._send(ts, address, {ADOPT_ANNOTATION: capsule, "executor": "process"}, **nothing)
         self.promote(ts, address)
 
     def _best(self, ts: TaskState, idle_only: bool) -> WorkerState | None:
         places = self._roster.places
         addresses = {ts.processing_on.address, *self.of.get(ts.key, ())}
-        there = [place.node.facts for address in addresses if (place := places.get(address)) and place.node]
+        there = [place.node.info for address in addresses if (place := places.get(address)) and place.node]
         hosts = {facts.hostname for facts in there} - {""}
         sites = {facts.site for facts in there} - {""}
         pool = self._decisions.open_to(ts)
@@ -171,12 +171,12 @@ class DuplicateAttempts:
             ws
             for ws in pool
             if ws.address not in addresses
-            and (not confined or (place := places.get(ws.address)) is None or "capsule" in place.executors)
+            and (not confined or (place := places.get(ws.address)) is None or "process" in place.executors)
         }
 
         def cost(ws: WorkerState) -> tuple[float, ...]:
             place = places.get(ws.address)
-            facts = place.node.facts if place is not None and place.node is not None else None
+            facts = place.node.info if place is not None and place.node is not None else None
             near = facts is not None and (facts.hostname in hosts, facts.site in sites)
             busy = len(ws.processing) + (place.shadows if place is not None else 0) >= ws.nthreads
             return (*(near or (False, False)), busy, *self._decisions.worker_objective(ts, ws))
@@ -392,4 +392,4 @@ class DuplicateAttempts:
 
 def in_capsule(ts: TaskState) -> bool:
     """Return whether `ts` runs in a process of its own."""
-    return (ts.annotations or {}).get("executor") == "capsule"
+    return (ts.annotations or {}).get("executor") == "process"

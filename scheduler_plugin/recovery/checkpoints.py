@@ -17,7 +17,7 @@ from dask.typing import Key
 from distributed.comm import Comm
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
-from computemesh.protocol.control import CHECKPOINT, SAVED
+from computemesh.protocol.dask_extensions import CHECKPOINT_OP, HAS_CHECKPOINT_ANNOTATION
 from computemesh.runtime.checkpoints import EXTENSION, FINAL_SEQUENCE_NUMBER, format_progress
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
@@ -192,8 +192,8 @@ class CheckpointTracker:
                 return False
             known = CheckpointRecord(name, set(), time.monotonic())
             book.saved.insert(0, known)
-            if SAVED not in (book.ts.annotations or {}):
-                book.ts.annotations = {**(book.ts.annotations or {}), SAVED: True}
+            if HAS_CHECKPOINT_ANNOTATION not in (book.ts.annotations or {}):
+                book.ts.annotations = {**(book.ts.annotations or {}), HAS_CHECKPOINT_ANNOTATION: True}
         if not book.shared:
             known.holders.add(worker)
         return True
@@ -273,7 +273,7 @@ class CheckpointTracker:
         if worker in self._scheduler.workers:
             book.orders += 1
             about = {"key": book.key, "task": book.task, "keep": list(keep), "order": book.orders}
-            self._scheduler.worker_send(worker, {"op": CHECKPOINT, **about, **further})
+            self._scheduler.worker_send(worker, {"op": CHECKPOINT_OP, **about, **further})
 
     def end(self, key: Key) -> None:
         """The task has its result, or nobody wants it: its checkpoints go."""

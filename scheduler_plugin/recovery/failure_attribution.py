@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from dask.typing import Key
 from distributed.scheduler import KilledWorker, Scheduler, TaskState, WorkerState
 
-from computemesh.models.node import Harvest, Health, Node
+from computemesh.models.node import HarvestState, Health, Node
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog, cause_of
 from computemesh.scheduler_plugin.placement.queue import ConstrainedQueue, EventReporter
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
@@ -33,7 +33,7 @@ EARLY = 100
 
 def expected_to_go(node: Node | None) -> bool:
     """Return whether the end of a node's worker is its owner's doing rather than a task's."""
-    return node is not None and node.harvest is not Harvest.LENDING
+    return node is not None and node.harvest is not HarvestState.AVAILABLE
 
 
 @dataclass(slots=True, eq=False)

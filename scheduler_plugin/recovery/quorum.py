@@ -20,8 +20,8 @@ from distributed.protocol import pickle as dask_pickle
 from distributed.scheduler import Scheduler, TaskState
 
 from computemesh.exceptions import ComputeMeshError, QuorumError
-from computemesh.models.task_options import Agree, Agreement, packed
-from computemesh.placement.filters import in_words
+from computemesh.models.task_options import Comparator, SerializedComparator, serialize_comparator
+from computemesh.placement.filters import format_size
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptOutcome
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.placement.queue import EventReporter
@@ -57,14 +57,14 @@ class ResultComparator:
         self._scheduler, self._largest = scheduler, largest
 
     async def group_of(
-        self, key: Key, new: ReplicaResult, others: Iterable[ReplicaResult], agree: Agree | Agreement
+        self, key: Key, new: ReplicaResult, others: Iterable[ReplicaResult], agree: Comparator | SerializedComparator
     ) -> str | None:
         """Return the group of the first of `others` that agrees with `new`; empty: none does; None: nobody could tell.
 
         Raises:
             QuorumError: the function cannot compare such results, or they are too large to be copied.
         """
-        name, function = packed(agree)
+        name, function = serialize_comparator(agree)
         apart, unsure = set[str](), False
         for other in others:
             if other.group in apart:
@@ -85,8 +85,8 @@ class ResultComparator:
         small, large = sorted((one, other), key=lambda result: result.size)
         if small.size > self._largest:
             raise QuorumError(
-                f"agree={name} would need a copy of {in_words(small.size)} to compare what {key} came to, and at most "
-                f"{in_words(self._largest)} are copied for that (computemesh.quorum.max-compare-size): return something "
+                f"agree={name} would need a copy of {format_size(small.size)} to compare what {key} came to, and at most "
+                f"{format_size(self._largest)} are copied for that (computemesh.quorum.max-compare-size): return something "
                 "smaller, or leave agree out, which compares without copying"
             )
         # The smaller one travels; where it cannot, the other.
@@ -231,7 +231,7 @@ class QuorumValidator:
                     return
         self._judge(key)
 
-    async def _find_group(self, key: Key, worker: str, vote: _Vote, agree: Agree | Agreement) -> None:
+    async def _find_group(self, key: Key, worker: str, vote: _Vote, agree: Comparator | SerializedComparator) -> None:
         """Find a result that agrees with that of `vote`: one of the same contents, else one by the user's function."""
         known = self._votes.get(key, {})
         votes = {other: each for other, each in known.items() if each.digest and not each.own.startswith(UNREAD)}

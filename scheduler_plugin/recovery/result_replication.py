@@ -14,8 +14,8 @@ from dask.typing import Key
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh import config
-from computemesh.models.task_options import number_of_machines
-from computemesh.protocol.control import SHARED
+from computemesh.models.task_options import parse_replica_count
+from computemesh.protocol.dask_extensions import SHARED_INPUT_ANNOTATION
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex, terms_against
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
@@ -89,7 +89,7 @@ class ResultReplicator:
         Raises:
             InvalidRequirementError: `copies` is no such number.
         """
-        copies = number_of_machines("copies", copies)
+        copies = parse_replica_count("copies", copies)
         asked = [tuple(key) if isinstance(key, list) else key for key in keys]
         until = time.monotonic() + UNDER_WAY
         for key in asked:
@@ -165,7 +165,7 @@ class ResultReplicator:
     def _recipient(self, ts: TaskState) -> WorkerState | None:
         """Return the worker that a copy goes to: on another machine, else nobody."""
         places = self._roster.places
-        there = [(ws, place.node.facts) for ws in ts.who_has if (place := places.get(ws.address)) and place.node]
+        there = [(ws, place.node.info) for ws in ts.who_has if (place := places.get(ws.address)) and place.node]
         # Names alone do not tell machines apart: many are called localhost.
         machines = {(facts.hostname, ws.host) for ws, facts in there if facts.hostname}
         sites = {facts.site for _, facts in there} - {""}
@@ -175,14 +175,14 @@ class ResultReplicator:
         def takes(place: WorkerInfo | None) -> bool:
             if place is None or place.gates or terms_against(need, place.node):
                 return False
-            return place.node is None or (place.node.facts.hostname, place.worker.host) not in machines
+            return place.node is None or (place.node.info.hostname, place.worker.host) not in machines
 
         pool = self._decisions.sampled(self._scheduler.running - ts.who_has)
         fitting = [ws for ws in pool if takes(places.get(ws.address))]
 
         def cost(ws: WorkerState) -> tuple[float, ...]:
             node = places[ws.address].node
-            near = node is not None and node.facts.site in sites
+            near = node is not None and node.info.site in sites
             return near, ws.nbytes, places[ws.address].penalty
 
         return min(fitting, key=cost, default=None)
@@ -231,7 +231,7 @@ class ReplicaPlacement:
         Dask would drop it between two cells, and send it to the same machines once more. A copy that is kept against
         the loss of a machine stays too, and one that a shadow reads: its worker would end itself.
         """
-        if ts.annotations and ts.annotations.get(SHARED):
+        if ts.annotations and ts.annotations.get(SHARED_INPUT_ANNOTATION):
             return None
         if self._keeping.wanted and self._keeping.is_kept(ts, len(pending_drop)):
             return None

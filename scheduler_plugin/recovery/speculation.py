@@ -12,8 +12,8 @@ from distributed import metrics
 from distributed.scheduler import Scheduler, TaskState
 
 from computemesh import config
-from computemesh.models.node import Harvest, Health
-from computemesh.models.task_annotations import Reader
+from computemesh.models.node import HarvestState, Health
+from computemesh.models.task_annotations import TaskOptionsReader
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
@@ -66,7 +66,7 @@ class SpeculationPolicy:
     ) -> None:
         self._scheduler, self._roster, self._needs, self._shadows = scheduler, roster, needs, shadows
         self._patience, self._soon = patience, soon
-        self._reader = Reader()
+        self._reader = TaskOptionsReader()
         self._short: dict[Key, None] = {}
         """Tasks that run on fewer machines than they ask for, by key, oldest first."""
         self.further: dict[Key, int] = {}
@@ -152,7 +152,7 @@ class SpeculationPolicy:
         if ts.key in self.moving:
             return False
         need = self._needs.of.get(ts.key)
-        spec = need.spec if isinstance(need, ConstraintClass) else self._reader.spec_of(ts.run_spec, ts.annotations)
+        spec = need.spec if isinstance(need, ConstraintClass) else self._reader.read(ts.run_spec, ts.annotations)
         return bool(spec.speculation)
 
     def may_go_on_twice(self, ts: TaskState) -> bool:
@@ -186,7 +186,7 @@ class SpeculationPolicy:
         late: list[tuple[float, int, TaskState]] = []
         for ws in s.workers.values():
             place = self._roster.places.get(ws.address)
-            frozen = place is not None and place.node is not None and place.node.harvest is Harvest.SUSPENDED
+            frozen = place is not None and place.node is not None and place.node.harvest is HarvestState.SUSPENDED
             since = 0.0 if frozen else max(0.0, now - ws.last_seen)
             for ts, seconds in ws.executing.items():
                 if ts.processing_on is not ws or ts.key in self._shadows.of or ts in ws.long_running:
@@ -197,7 +197,7 @@ class SpeculationPolicy:
                 if frozen or is_straggler(seconds + since, known, self._patience):
                     late.append((-seconds, len(late), ts))
         for _, _, ts in sorted(late)[: len(s.idle_task_count)]:
-            if (self._patience.all_tasks or self._reader.is_ours(ts.run_spec, ts.annotations)) and self.may_run_twice(
-                ts
-            ):
+            if (
+                self._patience.all_tasks or self._reader.is_mesh_task(ts.run_spec, ts.annotations)
+            ) and self.may_run_twice(ts):
                 self._shadows.add(ts, idle_only=True)

@@ -11,7 +11,7 @@ from distributed.comm import Comm
 from distributed.scheduler import Scheduler, TaskState
 
 from computemesh.exceptions import ComputeMeshError
-from computemesh.protocol.control import SECEDE
+from computemesh.protocol.dask_extensions import SECEDE_OP
 from computemesh.runtime.output import output_topic
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.security.certificates import Peer, Role, get_comm_peer
@@ -107,7 +107,7 @@ class DelegationHandler:
         ts = self._scheduler.tasks.get(self._tasks.get(peer.serial))
         ws = ts.processing_on if ts is not None else None
         if ws is not None:
-            self._scheduler.stream_comms[ws.address].send({"op": SECEDE, "key": ts.key})
+            self._scheduler.stream_comms[ws.address].send({"op": SECEDE_OP, "key": ts.key})
 
     async def delegate(self, comm: Comm, key: Key, request: str) -> dict[str, Any]:
         """Answer a node: the user's name and a certificate for the key in `request`, or ``error`` in words."""

@@ -17,26 +17,26 @@ from typing import Any
 
 from computemesh import config
 from computemesh.exceptions import ComputeMeshError
+from computemesh.protocol.base import Message
 from computemesh.protocol.channel import AsyncChannel
-from computemesh.protocol.control import (
-    AllowlistUpdate,
-    Ask,
-    DelegateAnswer,
+from computemesh.protocol.scheduler import (
     DelegateRequest,
-    Logged,
-    Message,
-    MoveHeard,
-    Nodes,
-    NodesChanged,
+    DelegateResponse,
+    DriverToScheduler,
+    MigrationStatusRelay,
+    NodesDelta,
+    NodesSnapshot,
     SchedulerEvent,
-    Started,
-    ToChild,
-    WorkerEnded,
-    WorkerSeen,
-    nodes_after,
+    SchedulerLog,
+    SchedulerRequest,
+    SchedulerStarted,
+    WorkerDied,
+    WorkerUpdate,
+    apply_nodes_delta,
 )
 from computemesh.scheduler_plugin.plugin import MeshPlugin
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo
+from computemesh.security.allowlist import AllowlistUpdate
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
@@ -58,7 +58,7 @@ class _ToDriver(logging.Handler):
         self._tell = send
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._tell(Logged(text=self.format(record)))
+        self._tell(SchedulerLog(text=self.format(record)))
 
     def replace_stderr(self) -> None:
         """Write what went there: Dask's own loggers have handlers of their own."""
@@ -101,13 +101,13 @@ class Link:
                 connection, _ = await asyncio.get_running_loop().sock_accept(self._listener)
         except TimeoutError:
             raise TimeoutError(f"no driver connected within {timeout:g} s") from None
-        self._channel = AsyncChannel(*await asyncio.open_unix_connection(sock=connection), ToChild, "driver")
+        self._channel = AsyncChannel(*await asyncio.open_unix_connection(sock=connection), DriverToScheduler, "driver")
 
     def started(self, address: str) -> None:
         """Say where the scheduler listens; from now on tasks can move."""
         self._plugin.moving.tell = self._send
         self._address, self._since = address, time.time()
-        self._send(Started(address=address, since=self._since))
+        self._send(SchedulerStarted(address=address, started_at=self._since))
 
     def report(self, kind: str, text: str, node: str, data: dict[str, Any]) -> None:
         """Report an event for the journal."""
@@ -123,7 +123,7 @@ class Link:
         try:
             async with asyncio.timeout(DELEGATION_SECONDS):
                 await self._connected.wait()
-                answer = await self._channel.request(message, DelegateAnswer)
+                answer = await self._channel.request(message, DelegateResponse)
         except TimeoutError:
             raise ComputeMeshError(f"The driver did not answer within {DELEGATION_SECONDS:g} s: try again") from None
         if answer.error:
@@ -137,7 +137,7 @@ class Link:
             self._plugin.moving.away = True
             if not await self._found_again():
                 return
-            self._outgoing.appendleft(Started(address=self._address, since=self._since, outlived=True))
+            self._outgoing.appendleft(SchedulerStarted(address=self._address, started_at=self._since, orphaned=True))
             for place in list(self._plugin.roster.places.values()):
                 self._on_worker(place, gone=False)
             self._plugin.moving.driver_is_back()
@@ -167,21 +167,21 @@ class Link:
 
     def _hear(self, message: Message) -> object:
         match message:
-            case Nodes():
+            case NodesSnapshot():
                 self._plugin.set_nodes(message.nodes)
-            case NodesChanged():
-                self._plugin.change_nodes(nodes_after(self._plugin.roster.nodes, message), message.gone)
-            case WorkerEnded():
-                self._plugin.blame.hear(message.node, message.address, message.how)
+            case NodesDelta():
+                self._plugin.change_nodes(apply_nodes_delta(self._plugin.roster.nodes, message), message.removed)
+            case WorkerDied():
+                self._plugin.blame.hear(message.node, message.address, message.reason)
             case AllowlistUpdate():
                 self._update_allowlist(message)
-            case MoveHeard():
+            case MigrationStatusRelay():
                 self._plugin.moving.hear(message)
-            case Ask():
+            case SchedulerRequest():
                 return self._answer(message)
         return None
 
-    async def _answer(self, ask: Ask) -> dict[str, Any]:
+    async def _answer(self, ask: SchedulerRequest) -> dict[str, Any]:
         try:
             return await self._found(ask)
         finally:
@@ -189,8 +189,8 @@ class Link:
             while self._outgoing:
                 self._channel.notify(self._outgoing.popleft())
 
-    async def _found(self, ask: Ask) -> dict[str, Any]:
-        match ask.what:
+    async def _found(self, ask: SchedulerRequest) -> dict[str, Any]:
+        match ask.method:
             case "why":
                 return self._plugin.answers.why(await self._plugin.records.named(ask.argument))
             case "task":
@@ -202,10 +202,10 @@ class Link:
             case "stop" | "kill" as how:
                 key = await self._plugin.records.named(ask.argument)
                 return self._plugin.work.stop(key, ask.user, "interrupt" if how == "stop" else how)
-            case "hold-back" | "let-go-on" as what:
+            case "throttle" | "unthrottle" as what:
                 key = await self._plugin.records.named(ask.argument)
-                return self._plugin.work.hold_back(key, ask.user, what == "hold-back")
-            case "whole-task":
+                return self._plugin.work.hold_back(key, ask.user, what == "throttle")
+            case "task-details":
                 return await self._plugin.pages.task(await self._plugin.records.named(ask.argument), ask.user)
             case "stage":
                 return self._plugin.pages.stage(ask.argument)
@@ -221,7 +221,7 @@ class Link:
                 return await self._plugin.stages.work()
             case "titles":
                 return self._plugin.jobs.titles(ask.user)
-            case "working":
+            case "running-tasks":
                 return self._plugin.work.running(ask.node)
             case "running-for":
                 return self._plugin.work.running_for(ask.user)
@@ -237,12 +237,12 @@ class Link:
                 return await self._plugin.draining.drain(ask.argument, ask.seconds or None)
             case "draining":
                 return self._plugin.draining.left_at(ask.argument)
-        raise ComputeMeshError(f"The scheduler knows no question {ask.what!r}: is the driver of another version?")
+        raise ComputeMeshError(f"The scheduler knows no question {ask.method!r}: is the driver of another version?")
 
     # ------------------------------------------------------------ saying
 
     def _send(self, message: Message) -> None:
-        if len(self._outgoing) >= EVENTS and isinstance(message, SchedulerEvent | Logged):
+        if len(self._outgoing) >= EVENTS and isinstance(message, SchedulerEvent | SchedulerLog):
             self._dropped += 1
         else:
             self._outgoing.append(message)
@@ -266,7 +266,7 @@ class Link:
     def _on_worker(self, place: WorkerInfo, gone: bool) -> None:
         speed = self._observed(place.name)
         self._told[place.name] = speed
-        self._send(WorkerSeen(node=place.name, address=place.address, gone=gone, speed=speed))
+        self._send(WorkerUpdate(node=place.name, address=place.address, removed=gone, speed=speed))
 
     def _observed(self, node: str) -> float:
         speeds = self._plugin.speeds

@@ -8,8 +8,8 @@ from typing import Any
 from distributed.scheduler import Scheduler, WorkerState
 
 from computemesh.exceptions import DriverError
-from computemesh.models.node import Node, NodeFacts, Sample
-from computemesh.protocol.control import typed
+from computemesh.models.node import Node, NodeInfo, Sample
+from computemesh.protocol.codec import from_builtins
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.workers import external_monitor as foreign
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
@@ -69,8 +69,8 @@ class HeartbeatReader:
 
     def _take_node(self, name: str, said: Any) -> None:
         try:
-            facts = typed({**said["facts"], "name": name}, NodeFacts)
-            node = Node(facts=facts, sample=typed(said["sample"], Sample))
+            facts = from_builtins({**said["info"], "name": name}, NodeInfo)
+            node = Node(info=facts, sample=from_builtins(said["sample"], Sample))
         except (DriverError, KeyError, TypeError) as error:
             logger.warning("What worker %s says of its machine cannot be read: %s", name, error)
             return

@@ -51,7 +51,7 @@ class ExternalWorkerMonitor(WorkerPlugin):
         now = time.monotonic()
         if not self._newest or now - self._taken >= 1.0:
             self._taken = now
-            self._newest = {"facts": self._facts(worker), "sample": self._sample()}
+            self._newest = {"info": self._facts(worker), "sample": self._sample()}
         before = self._before(worker) if callable(self._before) else {}
         return {**(before or {}), "node": self._newest}
 
@@ -74,7 +74,7 @@ class ExternalWorkerMonitor(WorkerPlugin):
         sample: dict[str, Any] = {
             "time": time.time(),
             "cpu": psutil.cpu_percent(),
-            "cpu_ours": self._process.cpu_percent() / (os.cpu_count() or 1),
+            "cpu_mesh": self._process.cpu_percent() / (os.cpu_count() or 1),
             "ram_free": psutil.virtual_memory().available,
             "gpus": [{"vram_free": free, "load": load} for _, _, free, load in self._read_gpus()],
         }

@@ -14,13 +14,13 @@ from typing import Any
 from distributed import metrics
 from distributed.scheduler import Scheduler, TaskState
 
-from computemesh.models.node import Harvest, Health, Node
+from computemesh.models.node import HarvestState, Health, Node
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog, cause_of
 from computemesh.scheduler_plugin.recovery.failure_attribution import FailureAttribution, expected_to_go
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
-GIVEN_BACK = frozenset({Harvest.EVICTING, Harvest.OWNER, Harvest.IDLE})
+GIVEN_BACK = frozenset({HarvestState.EVICTING, HarvestState.IN_USE, HarvestState.BLOCKED_BY_POLICY})
 SILENT_SECONDS = 8.0
 """Without a heartbeat, after which the worker of a dead node is gone too; Dask's come every 0.5 to 5 s."""
 
@@ -119,7 +119,7 @@ class PreemptionHandler:
         now = metrics.time()
         speechless, self._speechless = self._speechless, set()
         for place in list(self._roster.places.values()):
-            if place.node is not None and place.node.harvest is Harvest.SUSPENDED:
+            if place.node is not None and place.node.harvest is HarvestState.SUSPENDED:
                 place.worker.last_seen = now
                 if place.reported == "running" and place.worker.processing:
                     self._speechless.add(place.name)

@@ -16,7 +16,7 @@ from dask.typing import Key
 from distributed.comm import Comm
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
-from computemesh.protocol.control import STILL_RUNS
+from computemesh.protocol.dask_extensions import RUNNING_TASKS_KEY
 from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, in_capsule
@@ -97,7 +97,7 @@ class TaskReattachment:
     def came(self, place: WorkerInfo) -> None:
         """A worker has registered."""
         had = self._left.pop(place.name, {})
-        runs = (place.worker.extra or {}).get(STILL_RUNS) or ()
+        runs = (place.worker.extra or {}).get(RUNNING_TASKS_KEY) or ()
         for key in runs:
             if key in had:
                 self._back[key] = had[key], place.worker
@@ -175,7 +175,7 @@ class ReconnectHandler:
         if earlier is not None and earlier != address:
             logger.info("%s is at %s now, it was at %s", name, address, earlier)
             await self._scheduler.remove_worker(earlier, stimulus_id=f"mesh-returned-{time.time()}", expected=True)
-        runs = (about.get("extra") or {}).get(STILL_RUNS)
+        runs = (about.get("extra") or {}).get(RUNNING_TASKS_KEY)
         if runs and not self._wants(str(name), runs):
             text = "nothing that it still runs is wanted"
             logger.info("%s is to start anew: %s", name, text)

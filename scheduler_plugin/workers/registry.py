@@ -13,12 +13,12 @@ from dask.typing import Key
 from distributed.scheduler import WorkerState
 
 from computemesh.models.node import Node
-from computemesh.placement.filters import Limits, closed_gates
-from computemesh.placement.scoring import Largest, Score, Weights, largest_of, penalty, score
+from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
+from computemesh.placement.scoring import MaxCapacity, NodeScore, ScoreWeights, max_capacity, penalty, score
 from computemesh.scheduler_plugin.placement.resources import FreeResources, Reservation, capacity_of
 from computemesh.scheduler_plugin.placement.speed_model import SpeedModel
 
-_parts: Callable[[Score], tuple[float, ...]] = attrgetter(*(part.name for part in fields(Score)))
+_parts: Callable[[NodeScore], tuple[float, ...]] = attrgetter(*(part.name for part in fields(NodeScore)))
 UNEVEN = 0.05
 """Relative difference of speeds from which nodes are told apart by speed."""
 
@@ -34,7 +34,7 @@ class WorkerInfo:
     """Status that the worker itself last reported."""
     node: Node | None = None
     gates: tuple[str, ...] = ()
-    score: Score | None = None
+    score: NodeScore | None = None
     parts: tuple[float, ...] = ()
     """The score's fields, for remembering: the collector of garbage need not look at a tuple of numbers."""
     penalty: float = 0.0
@@ -54,7 +54,7 @@ class WorkerInfo:
     def recount(self) -> None:
         """Compute what is free from what is held."""
         holds = self.holds.values()
-        self.free = capacity_of(self.node.facts, holds) if self.node is not None else FreeResources()
+        self.free = capacity_of(self.node.info, holds) if self.node is not None else FreeResources()
         self.extra_slots = sum(hold.extra_slots for hold in holds)
 
 
@@ -62,8 +62,8 @@ class WorkerInfo:
 class WorkerRegistry:
     """All places and nodes. `changed` is called after each change with the places it concerns."""
 
-    limits: Limits
-    weights: Weights
+    limits: EligibilityLimits
+    weights: ScoreWeights
     speeds: SpeedModel
     changed: Callable[[list[WorkerInfo]], None]
     nodes: dict[str, Node] = field(default_factory=dict)
@@ -85,7 +85,7 @@ class WorkerRegistry:
     """People whom some owner's terms name."""
     forced: dict[str, str] = field(default_factory=dict)
     """Nodes gated from here, by name, with the reason."""
-    _largest: Largest = field(default_factory=Largest)
+    _largest: MaxCapacity = field(default_factory=MaxCapacity)
 
     def set_nodes(self, nodes: Iterable[Node]) -> None:
         """Replace what is known of all nodes."""
@@ -98,11 +98,11 @@ class WorkerRegistry:
         left = frozenset(gone)
         self.nodes = {name: node for name, node in self.nodes.items() if name not in left} | changed
         self.awake = bool(self.nodes)
-        self.named = frozenset(name for node in self.nodes.values() for name in node.terms.users or ())
+        self.named = frozenset(name for node in self.nodes.values() for name in node.task_allowlist.users or ())
         self.speeds.promised, self.speeds.usual = _promised(self.nodes.values())
         self.speeds.seed({node.name: node.speed for node in changed.values()})
         self.speeds.keep(self.nodes)
-        before, self._largest = self._largest, largest_of(self.nodes.values())
+        before, self._largest = self._largest, max_capacity(self.nodes.values())
         # A score is relative to the largest of the mesh: when that changes, all do.
         concerned = [
             place
@@ -166,9 +166,9 @@ class WorkerRegistry:
         forced = self.forced.get(place.name)
         place.gates = (
             *((forced,) if forced else ()),
-            *(closed_gates(node, self.limits) if node is not None else ()),
+            *(unschedulable_reasons(node, self.limits) if node is not None else ()),
         )
-        if node is not None and node.terms:
+        if node is not None and node.task_allowlist:
             self.choosy.add(place.worker)
         else:
             self.choosy.discard(place.worker)
@@ -203,7 +203,7 @@ class WorkerRegistry:
 
 def _promised(nodes: Iterable[Node]) -> tuple[dict[str, float], float]:
     """Return each benchmarked node's speed, and the mean of them, which stands for a node that was not measured."""
-    measured = {node.name: node.facts.core_speed for node in nodes if node.facts.core_speed > 0}
+    measured = {node.name: node.info.core_speed for node in nodes if node.info.core_speed > 0}
     return measured, (sum(measured.values()) / len(measured) if measured else 1.0)
 
 

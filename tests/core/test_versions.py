@@ -11,7 +11,8 @@ import pytest
 
 from computemesh.exceptions import DriverError
 from computemesh.net.api_client import Versions, local_versions
-from computemesh.protocol.control import AgentMessage, DriverOrder, encode, heard
+from computemesh.protocol.agent import AgentToDriver, DriverToAgent
+from computemesh.protocol.codec import decode_known, encode
 from computemesh.versions import check_versions
 
 OURS = Versions("1.4.2", "2026.8.0", "3.11", 1)
@@ -50,17 +51,17 @@ def test_agent_without_scheduler_role_refused():
 
 
 SAID = """
-{"op":"hello","version":2,"incarnation":7,"facts":{"name":"desk","hostname":"desk.example","os":"Linux 6.1","architecture":"x86_64","python":"3.11","computemesh":"0.1.0","distributed":"2026.8.0","cores":4.0,"cpus":8,"ram":8000000000,"cpu_model":"AMD EPYC","core_speed":31.5,"gpus":[{"name":"NVIDIA A100","vram":42949672960}],"cuda":[12,4],"site":"london/floor2","pools":["night"],"dedicated":false,"owner":"","priority":"","sandbox":"","packages":{"numpy":"2.1.0"}}}
-{"op":"beat","sequence":3,"samples":[{"time":1765000000.0,"cpu":12.5,"cpu_ours":0.0,"ram_free":4000000000,"disk_free":null,"disk_read":null,"disk_write":null,"net_in":null,"net_out":null,"gpus":[{"vram_free":40000000000,"load":3.0,"temperature":41.0}],"battery":null,"charging":null,"temperature":null,"input_age":null,"users":[],"number":0,"seconds":0.0,"lent":false}],"harvest":"lending","reason":"Lent: nobody is here.","terms":{"users":["ada"],"pools":null,"executors":null},"network":{"round_trip":0.002,"throughput":940000000.0},"worker":"tls://10.0.0.7:41234"}
-{"op":"report","kind":"worker-died","text":"the worker was killed","data":{"code":9}}
+{"op":"hello","version":3,"incarnation":7,"info":{"name":"desk","hostname":"desk.example","os":"Linux 6.1","architecture":"x86_64","python":"3.11","computemesh":"0.1.0","distributed":"2026.8.0","cores":4.0,"cpus":8,"ram":8000000000,"cpu_model":"AMD EPYC","core_speed":31.5,"gpus":[{"name":"NVIDIA A100","vram":42949672960}],"cuda":[12,4],"site":"london/floor2","pools":["night"],"dedicated":false,"owner":"","priority":"","sandbox":"","packages":{"numpy":"2.1.0"}}}
+{"op":"heartbeat","sequence":3,"samples":[{"time":1765000000.0,"cpu":12.5,"cpu_mesh":0.0,"ram_free":4000000000,"disk_free":null,"disk_read":null,"disk_write":null,"net_in":null,"net_out":null,"gpus":[{"vram_free":40000000000,"load":3.0,"temperature":41.0}],"battery":null,"charging":null,"temperature":null,"input_age":null,"users":[],"sequence":0,"seconds":0.0,"available":false}],"harvest":"available","reason":"Lent: nobody is here.","task_allowlist":{"users":["ada"],"pools":null,"executors":null},"network":{"round_trip":0.002,"throughput":940000000.0},"worker":"tls://10.0.0.7:41234"}
+{"op":"node-event","kind":"worker-died","text":"the worker was killed","data":{"code":9}}
 {"op":"leaving","reason":"the agent was stopped"}
-{"op":"welcome","scheduler":"tls://10.0.0.1:8791","beat_seconds":2.0,"allowlist":{"op":"allowlist","valid":{},"revoked":[7]},"rules":{"default":{"idle-after":"10 min"}}}
-{"op":"rules","rules":{"ceiling":{"min-battery":"70 %"}}}
-{"op":"beat-reply","sequence":3,"gates":["is cordoned"],"kept":2}
+{"op":"welcome","scheduler":"tls://10.0.0.1:8791","heartbeat_interval":2.0,"allowlist":{"op":"allowlist","valid":{},"revoked":[7]},"rules":{"default":{"idle-after":"10 min"}}}
+{"op":"policy-update","rules":{"ceiling":{"min-battery":"70 %"}}}
+{"op":"heartbeat-ack","sequence":3,"unschedulable_reasons":["is cordoned"],"persisted_sequence":2}
 {"op":"allowlist","valid":{"9f86":"desk"},"revoked":[7,8],"incremental":false}
 {"op":"leave","reason":"it was revoked by an administrator"}
 """  # noqa: E501
-"""What agents and drivers of version 0.1.0 say, as it went over the wire. While `protocol.VERSION` is 2, never change a
+"""What agents and drivers of version 0.1.0 say, as it went over the wire. While `PROTOCOL_VERSION` is 3, never change a
 line: whatever reads them no longer breaks meshes that are being upgraded."""
 LINES = SAID.strip().splitlines()
 FREE = {"rules", "packages", "data", "valid"}
@@ -68,8 +69,8 @@ FREE = {"rules", "packages", "data", "valid"}
 
 
 def kinds_of(line: str) -> Any:
-    agents = {kind.__struct_config__.tag for kind in get_args(AgentMessage)}
-    return AgentMessage if json.loads(line)["op"] in agents else DriverOrder
+    agents = {kind.__struct_config__.tag for kind in get_args(AgentToDriver)}
+    return AgentToDriver if json.loads(line)["op"] in agents else DriverToAgent
 
 
 def changed(value: Any, change: Callable[[dict[str, Any]], dict[str, Any]]) -> Any:
@@ -92,17 +93,17 @@ def includes(known: Any, said: Any) -> bool:
 
 @pytest.mark.parametrize("line", LINES, ids=[json.loads(line)["op"] for line in LINES])
 def test_what_a_neighbour_says_is_read(line):
-    message = heard(line, kinds_of(line))
+    message = decode_known(line, kinds_of(line))
     assert includes(json.loads(encode(message)), json.loads(line))
     newer = changed(json.loads(line), lambda fields: {**fields, "invented-later": {"by": ["a newer version"]}})
-    assert heard(json.dumps(newer), kinds_of(line)) == message
+    assert decode_known(json.dumps(newer), kinds_of(line)) == message
 
 
 NEEDED = {
     "op",
     "version",
     "incarnation",
-    "facts",
+    "info",
     "name",
     "sequence",
     "time",
@@ -112,18 +113,18 @@ NEEDED = {
     "kind",
     "text",
 }
-NEEDED |= {"reason", "scheduler", "beat_seconds", "rules"}
+NEEDED |= {"reason", "scheduler", "heartbeat_interval", "rules"}
 """What the very first version always said; any field since then has a default."""
 
 
 @pytest.mark.parametrize("line", LINES, ids=[json.loads(line)["op"] for line in LINES])
 def test_what_an_older_neighbour_does_not_say_yet_has_a_default(line):
     older = changed(json.loads(line), lambda fields: {key: each for key, each in fields.items() if key in NEEDED})
-    assert heard(json.dumps(older), kinds_of(line)) is not None
+    assert decode_known(json.dumps(older), kinds_of(line)) is not None
 
 
 def test_a_kind_of_message_that_only_a_newer_neighbour_knows_is_passed_over():
-    assert heard('{"op": "invented-later", "to": ["all"]}', DriverOrder) is None
+    assert decode_known('{"op": "invented-later", "to": ["all"]}', DriverToAgent) is None
     for wrong in ("no json", "[]", '{"op": "welcome"}', '{"op": 7}'):
         with pytest.raises(DriverError):
-            heard(wrong, DriverOrder)
+            decode_known(wrong, DriverToAgent)

@@ -35,7 +35,7 @@ class Cluster:
 
     def submit(self, function: Callable[..., Any], *args: Any, **mesh: Any) -> Any:
         """Submit `function` to run in a capsule."""
-        with dask.annotate(executor="capsule", mesh=mesh):
+        with dask.annotate(executor="process", mesh=mesh):
             return self.client.submit(function, *args, pure=False)
 
     async def running(self, key: str) -> int:

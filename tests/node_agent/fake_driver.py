@@ -15,7 +15,10 @@ from tornado.netutil import bind_sockets
 from tornado.web import Application, RequestHandler
 from tornado.websocket import WebSocketHandler
 
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import AgentToDriver, Heartbeat, HeartbeatAck, Hello, Leaving, Welcome
+from computemesh.protocol.base import Message
+from computemesh.protocol.codec import decode, encode
+from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.certificates import (
     Role,
     certificate_digest,
@@ -39,7 +42,7 @@ class Authority:
     def __init__(self) -> None:
         self.authority = create_ca(datetime.datetime.now(datetime.UTC))
         self.issued: dict[str, str] = {}
-        self.subscribers: list[Callable[[protocol.AllowlistUpdate], None]] = []
+        self.subscribers: list[Callable[[AllowlistUpdate], None]] = []
 
     @property
     def pin(self) -> str:
@@ -52,7 +55,7 @@ class Authority:
         pem = certificate_pem(sign(self.authority, request, role, name, ["127.0.0.1"], began, lifetime))
         self.issued[certificate_digest(pem)] = name
         for notify in self.subscribers:
-            notify(protocol.AllowlistUpdate(valid=self.issued, incremental=True))
+            notify(AllowlistUpdate(valid=self.issued, incremental=True))
         return pem
 
     def identity(self, folder: Path, role: Role, name: str, driver: str, **times: float) -> Identity:
@@ -78,7 +81,7 @@ class FakeDriver:
     silent: bool = False
     """Answer no beat."""
     tokens: set[str] = field(default_factory=set)
-    heard: deque[protocol.Message] = field(default_factory=lambda: deque(maxlen=10_000))
+    heard: deque[Message] = field(default_factory=lambda: deque(maxlen=10_000))
     sockets: list[AgentHandler] = field(default_factory=list)
     connections: int = 0
     probes: list[str] = field(default_factory=list)
@@ -127,17 +130,17 @@ class FakeDriver:
         """Return what was heard of one kind."""
         return [message for message in list(self.heard) if isinstance(message, kind)]
 
-    def tell(self, message: protocol.Message) -> None:
+    def tell(self, message: Message) -> None:
         """Say something to every connected agent."""
         for handler in self.sockets:
             if handler.ws_connection is not None and not handler.ws_connection.is_closing():
-                handler.write_message(protocol.encode(message))
+                handler.write_message(encode(message))
 
-    def welcome(self) -> protocol.Welcome:
-        return protocol.Welcome(
+    def welcome(self) -> Welcome:
+        return Welcome(
             scheduler=self.scheduler_address,
-            beat_seconds=self.beat_seconds,
-            allowlist=protocol.AllowlistUpdate(valid=self.authority.issued),
+            heartbeat_interval=self.beat_seconds,
+            allowlist=AllowlistUpdate(valid=self.authority.issued),
         )
 
 
@@ -156,18 +159,18 @@ class AgentHandler(WebSocketHandler):
         self.driver.sockets.append(self)
 
     def on_message(self, data: str | bytes) -> None:
-        message = protocol.decode(data, protocol.AgentMessage)
+        message = decode(data, AgentToDriver)
         self.driver.heard.append(message)
         match message:
-            case protocol.Hello():
+            case Hello():
                 if self.driver.refuse:
                     self.close(4403, self.driver.refuse)
                 else:
-                    self.write_message(protocol.encode(self.driver.welcome()))
-            case protocol.Beat():
+                    self.write_message(encode(self.driver.welcome()))
+            case Heartbeat():
                 if not self.driver.silent:
-                    self.write_message(protocol.encode(protocol.BeatReply(sequence=message.sequence)))
-            case protocol.Leaving():
+                    self.write_message(encode(HeartbeatAck(sequence=message.sequence)))
+            case Leaving():
                 self.close(1000)
 
     def on_close(self) -> None:

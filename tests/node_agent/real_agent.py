@@ -14,7 +14,7 @@ import dask
 import psutil
 from distributed import Client, Scheduler
 
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import Heartbeat
 from computemesh.security.certificates import Role
 from computemesh.security.dask_tls import MeshSecurity
 from computemesh.testing import async_wait_for
@@ -118,7 +118,7 @@ class Mesh:
 
     async def worker_of(self, agent: Joined) -> psutil.Process:
         """Wait until the agent's worker is registered and its capsules are warm."""
-        await async_wait_for(lambda: any(beat.worker for beat in self.driver.of(protocol.Beat)), "a worker in a beat")
+        await async_wait_for(lambda: any(beat.worker for beat in self.driver.of(Heartbeat)), "a worker in a beat")
         await async_wait_for(lambda: self.scheduler.workers, "a registered worker")
         await async_wait_for(lambda: len(agent.see()) >= 3, "worker, zygote and a spare")
         found = psutil.Process(agent.process.pid).children()[0]
@@ -126,7 +126,7 @@ class Mesh:
             found = found.children()[0]
         return found
 
-    def submit(self, function: object, *arguments: object, executor: str = "capsule", **mesh: object) -> object:
+    def submit(self, function: object, *arguments: object, executor: str = "process", **mesh: object) -> object:
         with dask.annotate(executor=executor, mesh=mesh):
             return self.client.submit(function, *arguments, pure=False)
 

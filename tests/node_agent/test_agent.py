@@ -11,9 +11,11 @@ import psutil
 import pytest
 
 from computemesh.exceptions import TaskDiedError, TaskInterruptedError
-from computemesh.models.node import Harvest
+from computemesh.models.node import HarvestState
 from computemesh.node_agent.platforms.linux.cgroups import OWN, ROOT, Wanted, group_name, make_group, mechanism, places
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import Heartbeat, Hello, Leave, Leaving
+from computemesh.protocol.base import PROTOCOL_VERSION, NodeEvent
+from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.certificates import Role, validity_period
 from computemesh.security.dask_tls import MeshSecurity
 from computemesh.security.peer_verification import PeerVerifier
@@ -30,9 +32,9 @@ def square(value: int) -> int:
 async def test_joined_node_lends_a_worker_and_leaves_in_order(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--site", "lab/1", "--pool", "gpu")
     await mesh.worker_of(agent)
-    hello = mesh.driver.of(protocol.Hello)[0]
-    assert hello.version == protocol.VERSION
-    facts = hello.facts
+    hello = mesh.driver.of(Hello)[0]
+    assert hello.version == PROTOCOL_VERSION
+    facts = hello.info
     assert (facts.name, facts.site, facts.pools, facts.dedicated) == ("n1", "lab/1", ("gpu",), True)
     assert facts.cores == psutil.cpu_count()
     assert 0 < facts.ram < psutil.virtual_memory().total
@@ -42,18 +44,18 @@ async def test_joined_node_lends_a_worker_and_leaves_in_order(mesh: Mesh) -> Non
 
     assert await mesh.submit(square, 7) == 49
     assert await mesh.submit(square, 8, executor="default") == 64
-    beat = await async_wait_for(lambda: [beat for beat in mesh.driver.of(protocol.Beat) if beat.network.throughput])
-    assert beat[-1].harvest is Harvest.LENDING
+    beat = await async_wait_for(lambda: [beat for beat in mesh.driver.of(Heartbeat) if beat.network.throughput])
+    assert beat[-1].harvest is HarvestState.AVAILABLE
     assert 0 < beat[-1].network.round_trip < BOUND
     assert mesh.driver.probes == ["POST 2000000", "GET"]
-    samples = await async_wait_for(lambda: [each for beat in mesh.driver.of(protocol.Beat) for each in beat.samples])
-    assert all(0 <= sample.cpu_ours <= 100 and sample.ram_free > 0 for sample in samples)
+    samples = await async_wait_for(lambda: [each for beat in mesh.driver.of(Heartbeat) for each in beat.samples])
+    assert all(0 <= sample.cpu_mesh <= 100 and sample.ram_free > 0 for sample in samples)
 
     tree = agent.see()
     agent.process.send_signal(signal.SIGTERM)
     code, errors = await agent.ends()
     assert code == 0, errors
-    assert [leaving.reason for leaving in mesh.driver.of(protocol.Leaving)] == ["the agent was stopped"]
+    assert [leaving.reason for leaving in mesh.driver.of(Leaving)] == ["the agent was stopped"]
     assert not any(process.is_running() for process in tree)
     await async_wait_for(lambda: not mesh.scheduler.workers)
 
@@ -96,7 +98,7 @@ async def test_killed_worker_is_started_again_and_reported(mesh: Mesh) -> None:
     tree = agent.tree
     await future.cancel()
     worker.kill()
-    reports = await async_wait_for(lambda: mesh.driver.of(protocol.Report))
+    reports = await async_wait_for(lambda: mesh.driver.of(NodeEvent))
     assert (reports[0].kind, reports[0].text) == ("worker-died", "the worker was killed by SIGKILL")
     for process in tree:
         await async_wait_for(lambda one=process: not one.is_running(), str(process))
@@ -110,7 +112,7 @@ async def test_interrupt_reaches_a_node(mesh: Mesh) -> None:
     await async_wait_for(lambda: any(ws.processing for ws in mesh.scheduler.workers.values()))
     (address,) = mesh.scheduler.workers
     await async_wait_for(lambda: mesh.scheduler.workers[address].metrics.get("mesh", {}).get("capsules") == 1)
-    order = {"op": "mesh-capsule-signal", "key": future.key, "how": "interrupt", "stimulus_id": "test"}
+    order = {"op": "mesh-signal-task", "key": future.key, "how": "interrupt", "stimulus_id": "test"}
     mesh.scheduler.worker_send(address, order)
     with pytest.raises(TaskInterruptedError, match="Interrupted on n1"):
         await future
@@ -129,12 +131,12 @@ async def test_driver_away_leaves_the_worker_running_and_loses_no_sample(mesh: M
     before = len(mesh.driver.heard)
     assert await mesh.submit(square, 5) == 25
     await asyncio.sleep(2.5)  # samples must pile up meanwhile; there is nothing to wait for
-    connections = len(mesh.driver.of(protocol.Hello))
+    connections = len(mesh.driver.of(Hello))
     mesh.driver.open()
-    hellos = await async_wait_for(lambda: len(found := mesh.driver.of(protocol.Hello)) > connections and found)
+    hellos = await async_wait_for(lambda: len(found := mesh.driver.of(Hello)) > connections and found)
     assert hellos[0].incarnation == hellos[-1].incarnation
     await async_wait_for(
-        lambda: any(isinstance(m, protocol.Beat) and len(m.samples) >= 2 for m in list(mesh.driver.heard)[before:])
+        lambda: any(isinstance(m, Heartbeat) and len(m.samples) >= 2 for m in list(mesh.driver.heard)[before:])
     )
     assert worker.is_running()
 
@@ -142,7 +144,7 @@ async def test_driver_away_leaves_the_worker_running_and_loses_no_sample(mesh: M
 async def test_silent_driver_is_left_and_tried_again(mesh: Mesh) -> None:
     mesh.driver.beat_seconds = 0.1
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
-    await async_wait_for(lambda: mesh.driver.of(protocol.Beat))
+    await async_wait_for(lambda: mesh.driver.of(Heartbeat))
     mesh.driver.silent = True
     await async_wait_for(lambda: mesh.driver.connections >= 2)
     assert "has stopped answering" in agent.log()
@@ -167,7 +169,7 @@ async def test_lost_scheduler_ends_the_worker_which_comes_back(mesh: Mesh) -> No
     async with tls_cluster(mesh.driver) as second:
         mesh.driver.tell(mesh.driver.welcome())
         await async_wait_for(lambda: second.scheduler.workers)
-    assert not mesh.driver.of(protocol.Report)
+    assert not mesh.driver.of(NodeEvent)
 
 
 async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) -> None:
@@ -182,7 +184,7 @@ async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) ->
     async with rpc(address, connection_args=security.get_connection_args("worker")) as peer:
         assert (await peer.identity())["id"]
     serial = x509.load_pem_x509_certificate(other.certificate.read_bytes()).serial_number
-    mesh.driver.tell(protocol.AllowlistUpdate(revoked=(serial,), incremental=True))
+    mesh.driver.tell(AllowlistUpdate(revoked=(serial,), incremental=True))
 
     async def turned_away() -> bool:
         try:
@@ -193,7 +195,7 @@ async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) ->
         return False
 
     await async_wait_for(turned_away, "the worker to reject the certificate")
-    reports = await async_wait_for(lambda: mesh.driver.of(protocol.Report))
+    reports = await async_wait_for(lambda: mesh.driver.of(NodeEvent))
     assert [report.kind for report in reports] == ["certificate-rejected"] * len(reports), reports
 
 
@@ -210,7 +212,7 @@ async def test_too_much_memory_ends_the_capsule_and_not_the_worker(mesh: Mesh) -
     worker = await mesh.worker_of(agent)
     with pytest.raises(TaskDiedError, match="killed by SIGKILL"):
         await mesh.submit(_hoard)
-    reports = await async_wait_for(lambda: mesh.driver.of(protocol.Report))
+    reports = await async_wait_for(lambda: mesh.driver.of(NodeEvent))
     assert reports[0].kind == "memory-exceeded"
     assert "the largest task was ended" in reports[0].text
     assert worker.is_running()
@@ -231,7 +233,7 @@ async def test_a_worker_that_is_slow_to_begin_is_no_stranger(mesh: Mesh) -> None
     (site / "sitecustomize.py").write_text(SLOW_TO_KNOW)
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", PYTHONPATH=str(site))
     await mesh.worker_of(agent)
-    assert not mesh.driver.of(protocol.Report), "the first worker lives"
+    assert not mesh.driver.of(NodeEvent), "the first worker lives"
 
 
 SLOW_TO_KNOW = """
@@ -279,9 +281,9 @@ async def test_share_of_the_cpu_is_kept(mesh: Mesh, by: str) -> None:
         "n1", "--plain-logs", "--dedicated", "--cpu", f"{40 / cores}%", "--threads", "1", setup=setup
     )
     worker = await mesh.worker_of(agent)
-    hello = mesh.driver.of(protocol.Hello)[0]
-    full = hello.facts.core_speed / 0.4
-    assert hello.facts.cores == 1
+    hello = mesh.driver.of(Hello)[0]
+    full = hello.info.core_speed / 0.4
+    assert hello.info.cores == 1
     assert full > 0.1
     used, passed = await mesh.submit(_burn, 1.2)
     assert used / passed < 0.65, f"{used:.2f} s of CPU in {passed:.2f} s"
@@ -312,15 +314,15 @@ async def test_first_join_enrols_and_the_second_needs_no_token(mesh: Mesh) -> No
     mesh.driver.tokens.add("id.secret")
     ask = [mesh.driver.address, "--token", "id.secret", "--ca", mesh.driver.authority.pin, "--name", "desk-1"]
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", *ask, enrolled=False)
-    await async_wait_for(lambda: mesh.driver.of(protocol.Hello))
+    await async_wait_for(lambda: mesh.driver.of(Hello))
     agent.process.send_signal(signal.SIGINT)
     assert (await agent.ends())[0] == 0
     again = await mesh.join("n1", "--plain-logs", "--dedicated", enrolled=False)
-    await async_wait_for(lambda: len(mesh.driver.of(protocol.Hello)) == 2)
-    first, second = mesh.driver.of(protocol.Hello)
-    assert first.facts.name == second.facts.name == "desk-1"
+    await async_wait_for(lambda: len(mesh.driver.of(Hello)) == 2)
+    first, second = mesh.driver.of(Hello)
+    assert first.info.name == second.info.name == "desk-1"
     assert second.incarnation == first.incarnation + 1
-    assert first.facts.core_speed == second.facts.core_speed
+    assert first.info.core_speed == second.info.core_speed
     again.process.send_signal(signal.SIGTERM)
     assert (await again.ends())[0] == 0
 
@@ -330,7 +332,7 @@ async def test_the_same_join_command_a_second_time_goes_on(mesh: Mesh) -> None:
     ask = [mesh.driver.address, "--token", "id.secret", "--ca", mesh.driver.authority.pin, "--name", "desk-1"]
     for start in (1, 2):
         agent = await mesh.join("n1", "--plain-logs", "--dedicated", *ask, enrolled=False)
-        await async_wait_for(lambda expected=start: len(mesh.driver.of(protocol.Hello)) == expected)
+        await async_wait_for(lambda expected=start: len(mesh.driver.of(Hello)) == expected)
         agent.process.send_signal(signal.SIGTERM)
         code, errors = await agent.ends()
         assert code == 0
@@ -377,7 +379,7 @@ async def test_tasks_have_idle_priority(mesh: Mesh) -> None:
         )
         group.add(agent.process.pid)
         await mesh.worker_of(agent)
-        for executor in ("default", "capsule"):
+        for executor in ("default", "process"):
             assert await mesh.submit(_priority, executor=executor) == (os.SCHED_IDLE, 19), executor
         agent.process.terminate()
         await agent.ends()
@@ -442,7 +444,7 @@ async def test_order_to_leave_ends_agent_and_worker(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.worker_of(agent)
     tree = agent.see()
-    mesh.driver.tell(protocol.Leave(reason="it was revoked by an administrator"))
+    mesh.driver.tell(Leave(reason="it was revoked by an administrator"))
     code, errors = await agent.ends()
     assert code == 1
     assert "it was revoked by an administrator" in errors
@@ -461,7 +463,7 @@ async def test_certificate_of_another_mesh_is_turned_away(mesh: Mesh) -> None:
 
 async def test_second_agent_of_one_home_is_refused(mesh: Mesh) -> None:
     first = await mesh.join("n1", "--plain-logs", "--dedicated")
-    await async_wait_for(lambda: mesh.driver.of(protocol.Hello))
+    await async_wait_for(lambda: mesh.driver.of(Hello))
     second = await mesh.join("n1", "--plain-logs", "--dedicated")
     code, errors = await second.ends()
     assert code == 1

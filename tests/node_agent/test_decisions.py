@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.exceptions import ConfigurationError, TaskDiedError, TaskInterruptedError
-from computemesh.models.node import Harvest
+from computemesh.models.node import HarvestState
 from computemesh.node_agent.cli.join import check_name, default_name
 from computemesh.node_agent.connection.backoff import BackOff
 from computemesh.node_agent.connection.client import smoothed
@@ -197,23 +197,23 @@ def test_round_trip_stays_within_what_was_measured(first: float, more: list[floa
     ("view", "text"),
     [
         (
-            View("laptop-7", "10.0.0.1:8790", True, True, Harvest.LENDING, 2, 12.2, 0.0031),
+            View("laptop-7", "10.0.0.1:8790", True, True, HarvestState.AVAILABLE, 2, 12.2, 0.0031),
             "laptop-7 · lending to 10.0.0.1:8790 · 2 tasks · ours 12 % · rtt 3 ms",
         ),
         (
-            View("laptop-7", "10.0.0.1:8790", True, True, Harvest.OWNER, 1, 0.0, 0.0002),
+            View("laptop-7", "10.0.0.1:8790", True, True, HarvestState.IN_USE, 1, 0.0, 0.0002),
             "laptop-7 · in use by its owner, known to 10.0.0.1:8790 · 1 task · ours 0 % · rtt <1 ms",
         ),
         (
-            View("laptop-7", "10.0.0.1:8790", True, False, Harvest.LENDING, 0, 0.0, 0.0),
+            View("laptop-7", "10.0.0.1:8790", True, False, HarvestState.AVAILABLE, 0, 0.0, 0.0),
             "laptop-7 · starting its worker for 10.0.0.1:8790 · 0 tasks · ours 0 % · rtt –",
         ),
         (
-            View("laptop-7", "10.0.0.1:8790", True, True, Harvest.LENDING, 0, 0.0, 0.003, ("is cordoned",)),
+            View("laptop-7", "10.0.0.1:8790", True, True, HarvestState.AVAILABLE, 0, 0.0, 0.003, ("is cordoned",)),
             "laptop-7 · gets no tasks (is cordoned), known to 10.0.0.1:8790 · 0 tasks · ours 0 % · rtt 3 ms",
         ),
         (
-            View("laptop-7", "10.0.0.1:8790", False, True, Harvest.LENDING, 2, 12.0, 0.003),
+            View("laptop-7", "10.0.0.1:8790", False, True, HarvestState.AVAILABLE, 2, 12.0, 0.003),
             "laptop-7 · looking for the driver at 10.0.0.1:8790",
         ),
     ],

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from random import Random
 from typing import Any
 
-from computemesh.models.node import GpuFacts, Node, NodeFacts, Sample
+from computemesh.models.node import GpuInfo, Node, NodeInfo, Sample
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.testing.dask_cluster import TEST_CONFIG, InProcessCluster, in_process_cluster
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -29,11 +29,11 @@ def node(name: str, speed: float = 1.0, gpus: tuple[int, ...] = (), **about: Any
         "cores": 4.0,
         "ram": 16 * GB,
         "core_speed": speed,
-        "gpus": tuple(GpuFacts("test GPU", size * GB) for size in gpus),
+        "gpus": tuple(GpuInfo("test GPU", size * GB) for size in gpus),
         **{key: about.pop(key) for key in ("cores", "ram", "pools", "packages", "cuda", "site") if key in about},
     }
     sample = Sample(**{"time": 0.0, "ram_free": facts["ram"], **about.pop("sample", {})})
-    return Node(facts=NodeFacts(name=name, **facts), sample=sample, **about)
+    return Node(info=NodeInfo(name=name, **facts), sample=sample, **about)
 
 
 class Mesh:

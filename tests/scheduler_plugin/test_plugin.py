@@ -12,7 +12,7 @@ import dask
 import pytest
 from distributed import Client, Scheduler
 
-from computemesh.models.node import Harvest
+from computemesh.models.node import HarvestState
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.scheduler_plugin.compat.patches import UnsupportedDaskError
 from computemesh.testing import async_wait_for
@@ -54,7 +54,7 @@ async def plain_cluster(names=("a", "b")):
 async def test_it_comes_off_without_trace(sampling):
     async with plain_cluster() as (scheduler, client):
         before = traces(scheduler)
-        plugin = MeshPlugin([node("a"), node("b", harvest=Harvest.OWNER)], foreign_sampling=sampling)
+        plugin = MeshPlugin([node("a"), node("b", harvest=HarvestState.IN_USE)], foreign_sampling=sampling)
         await client.register_plugin(plugin)
         assert traces(scheduler) != before
         assert await client.gather(client.map(plain, range(20))) == [2 * i for i in range(20)]
@@ -137,8 +137,8 @@ async def test_a_foreign_clusters_workers_are_sampled():
         plugin = scheduler.plugins[MeshPlugin.name]
         await async_wait_for(lambda: len(plugin.roster.nodes) == 2)
         about = plugin.roster.nodes["a"]
-        assert about.facts.cores == 1
-        assert about.facts.ram > 0
+        assert about.info.cores == 1
+        assert about.info.ram > 0
         assert about.sample is not None
         assert about.sample.ram_free > 0
         answer = await client.scheduler.mesh_nodes()

@@ -219,7 +219,7 @@ def capsule_ports(cluster: MeshHarness, name: str) -> list[int]:
     """Return where a node's agent takes running tasks of others: one port, where the machine can move any."""
     connections = psutil.Process(cluster.processes[name].pid).net_connections("inet")
     found = [each.laddr.port for each in connections if each.status == psutil.CONN_LISTEN]
-    wait_for(lambda: len(found) == cluster.node(name)["carries"], "what the driver knows of it")
+    wait_for(lambda: len(found) == cluster.node(name)["accepts_migrations"], "what the driver knows of it")
     return found
 
 
@@ -403,11 +403,12 @@ async def test_an_agent_of_another_version_or_name_is_turned_away_with_the_reaso
 async def test_an_agent_with_another_dask_is_heard_but_gets_no_scheduler_until_it_is_upgraded(
     up: MeshHarness, tmp_path
 ):
-    from computemesh.protocol.control import DriverOrder, heard
+    from computemesh.protocol.agent import DriverToAgent
+    from computemesh.protocol.codec import decode_known
 
     connection = await greeted(up, tmp_path, distributed="2025.1.0")
-    assert heard(await connection.read_message(), DriverOrder).scheduler == ""
-    name = next(node["facts"]["name"] for node in up.api.nodes() if node["facts"]["distributed"] == "2025.1.0")
+    assert decode_known(await connection.read_message(), DriverToAgent).scheduler == ""
+    name = next(node["info"]["name"] for node in up.api.nodes() if node["info"]["distributed"] == "2025.1.0")
     assert f"`mesh upgrade --node {name}`" in up.node(name)["unschedulable_reasons"][0]
     connection.close()
 
@@ -417,9 +418,11 @@ async def greeted(up: MeshHarness, tmp_path, **changes):
     from tornado.httpclient import HTTPRequest
     from tornado.websocket import websocket_connect
 
-    from computemesh.models.node import NodeFacts
+    from computemesh.models.node import NodeInfo
     from computemesh.net.api_client import local_versions
-    from computemesh.protocol.control import VERSION, Hello, encode
+    from computemesh.protocol.agent import Hello
+    from computemesh.protocol.base import PROTOCOL_VERSION
+    from computemesh.protocol.codec import encode
 
     made = up.token("node")
     name = "old-" + made["identifier"]
@@ -434,5 +437,5 @@ async def greeted(up: MeshHarness, tmp_path, **changes):
     }
     request = HTTPRequest(f"wss://{up.address}/v1/agent", ssl_options=node.client_context((Role.DRIVER,)))
     connection = await websocket_connect(request)
-    await connection.write_message(encode(Hello(version=VERSION, incarnation=1, facts=NodeFacts(**facts))))
+    await connection.write_message(encode(Hello(version=PROTOCOL_VERSION, incarnation=1, info=NodeInfo(**facts))))
     return connection

@@ -129,7 +129,7 @@ def looks_at_checkpoints() -> str:
 @pytest.mark.skipif(not landlock.version(), reason="this kernel has no Landlock")
 def test_no_other_task_reads_them(client: Client, started: Any):
     future, folder, _, buddy = started
-    with dask.annotate(mesh={"executor": "capsule"}):
+    with dask.annotate(mesh={"executor": "process"}):
         found = client.submit(looks_at_checkpoints, workers=[buddy], pure=False)
     assert found.result(timeout=60) == "refused"
     goes_on_here(future, folder)

@@ -105,7 +105,7 @@ def client(shared_cluster):
     disconnect()
 
 
-@pytest.fixture(params=["thread", "capsule", pytest.param("migratable", marks=pytest.mark.criu)])
+@pytest.fixture(params=["thread", "process", pytest.param("migratable", marks=pytest.mark.criu)])
 def run(request, client, notebook, tmp_path):
     options = {"executor": request.param}
     if request.param == "migratable":
@@ -142,7 +142,7 @@ def test_dask_submit(client, notebook):
 @pytest.mark.parametrize("call", [(mesh.connect,), (mesh.submit, abs, 1)], ids=["connect", "submit"])
 def test_child_cannot_use_mesh(client, notebook, call):
     with pytest.raises(RequestRejectedError, match="child process .*cannot use the mesh"):
-        mesh.task(notebook["call_in_child"], executor="capsule").submit(*call).result(90)
+        mesh.task(notebook["call_in_child"], executor="process").submit(*call).result(90)
 
 
 @pytest.mark.parametrize("definitions", ["", NOTEBOOK], ids=["notebook", "cell"])

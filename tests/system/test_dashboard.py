@@ -20,9 +20,9 @@ import pytest
 from playwright.sync_api import Page, WebSocketRoute
 
 from computemesh.exceptions import RequestRejectedError, TaskInterruptedError
-from computemesh.models.node import Harvest, Health
+from computemesh.models.node import HarvestState, Health
 from computemesh.net.api_client import DriverClient
-from computemesh.protocol.control import encode
+from computemesh.protocol.codec import encode
 from computemesh.protocol.dashboard import FeedState, NodeRow, summarize_nodes
 from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
@@ -126,7 +126,7 @@ def test_panel_goes_live_after_login(lab: JupyterLab, mesh: MeshHarness):
 def test_inspect_and_control_tasks(lab: JupyterLab, mesh: MeshHarness, tmp_path: Path):
     log_in(mesh, lab.home)
     with chromium() as page, mesh.dask_client(load_identity(lab.home / "user")) as client:
-        with dask.annotate(executor="capsule"):
+        with dask.annotate(executor="process"):
             future = client.submit(waiting_for, str(tmp_path / "never"), pure=False)
         lab.open(page)
         panel = show_panel(page)
@@ -439,7 +439,7 @@ def test_migration_and_node_failure_shown(lab: JupyterLab, mesh: MeshHarness):
 
 def test_large_mesh_table_and_map(mesh: MeshHarness):
     rows = [
-        NodeRow(f"node-{number}", f"berlin/floor{number // 500}", health=Health.ALIVE, harvest=Harvest.LENDING,
+        NodeRow(f"node-{number}", f"berlin/floor{number // 500}", health=Health.ALIVE, harvest=HarvestState.AVAILABLE,
                 worker=True, load=number % 100, gpus=("L4",) if number == 2 else ())
         for number in range(2000)
     ]  # fmt: skip

@@ -43,7 +43,7 @@ def ran(home: Path, code: str, timeout: float = 120) -> subprocess.CompletedProc
 def test_tasks_in_all_slots_that_each_wait_for_tasks_of_their_own_all_end(shared_cluster: MeshHarness, ann: Path):
     script = """
 import computemesh as mesh
-@mesh.task(executor="capsule")
+@mesh.task(executor="process")
 def outer(n):
     import computemesh as mesh
     inner = mesh.map(lambda x: x + n, range(3))
@@ -74,7 +74,7 @@ def test_dasks_own_get_client_works_in_a_capsule(shared_cluster: MeshHarness, an
     script = """
 import computemesh as mesh
 from distributed import get_client, worker_client
-@mesh.task(executor="capsule")
+@mesh.task(executor="process")
 def outer():
     with worker_client() as client:
         return get_client().submit(sum, [1, 2]).result() + client.submit(sum, [3]).result()
@@ -105,7 +105,7 @@ def test_what_was_lent_is_gone_with_its_task_and_cannot_be_renewed(
 ):
     script = """
 import computemesh as mesh
-@mesh.task(executor="capsule")
+@mesh.task(executor="process")
 def lent():
     import computemesh as mesh
     identity = mesh.connect().identity
@@ -149,7 +149,7 @@ mesh.submit(outer).result()
 """
     done = ran(ann, script)
     assert done.returncode != 0
-    assert '@mesh.task(executor="capsule")' in done.stderr
+    assert '@mesh.task(executor="process")' in done.stderr
 
 
 def test_a_shuffle_between_nodes_works_under_the_guard(shared_cluster: MeshHarness, ann: Path):

@@ -13,7 +13,7 @@ from tornado import httpclient, websocket
 from computemesh.dashboard.feed_client import FeedClient
 from computemesh.exceptions import ComputeMeshError, NotConnectedError, RequestRejectedError, TaskInterruptedError
 from computemesh.net.api_client import DriverClient
-from computemesh.protocol.control import decode, encode
+from computemesh.protocol.codec import decode, encode
 from computemesh.protocol.dashboard import (
     FEED_VERSION,
     FeedMessage,
@@ -104,7 +104,7 @@ async def test_work_failures_savings_and_a_node_are_told_to_who_looks_at_them(sh
 
     go = shared_cluster.shared / "go-on"
     with shared_cluster.dask_client() as client:
-        with dask.annotate(executor="capsule"):
+        with dask.annotate(executor="process"):
             future = client.submit(forever, str(go), pure=False)
         after = client.submit(len, future)
         await read_until(lambda: "running" in told and told["running"].data["tasks"])
@@ -156,7 +156,7 @@ async def test_a_task_is_looked_into_held_back_and_killed_by_its_owner_and_admin
     go = shared_cluster.shared / "fail-now"
     with shared_cluster.dask_client(load_identity(tmp_path / "ada" / "user")) as client:
         where = {"workers": [shared_cluster.node("desk")["worker"]]}
-        with dask.annotate(executor="capsule"):
+        with dask.annotate(executor="process"):
             future = client.submit(tells, output_topic(client.id), str(go), **where, pure=False)
         about = await read_until("running", lambda data: any(row["cpu"] is not None for row in data["tasks"]))
         (row,) = about.data["tasks"]
@@ -189,7 +189,7 @@ async def test_a_task_is_looked_into_held_back_and_killed_by_its_owner_and_admin
         (task,) = (await ask(eve, "details/stage", name=f"{work.data['jobs'][0]['id']} tells"))["tasks"]
         assert (task["key"], task["state"], task["node"]) == (future.key, "failed", "desk")
 
-        with dask.annotate(executor="capsule"):
+        with dask.annotate(executor="process"):
             second = client.submit(forever, str(tmp_path / "never"), pure=False)
         await read_until("running", lambda data: data["tasks"])
         await ask(ada, "kill", key=second.key)
@@ -213,7 +213,7 @@ async def test_an_administrator_labels_a_node_and_its_owner_alone_pauses_it_from
         run_cli, "label", "rack", "--site", "london/floor2", "--pool", "night", "--home", str(shared_cluster.home)
     )
     assert "site london/floor2, pools night" in done.stdout, done.stderr
-    facts = shared_cluster.node("rack")["facts"]
+    facts = shared_cluster.node("rack")["info"]
     assert (facts["site"], facts["pools"]) == ("london/floor2", ["night"])
     page = await asyncio.to_thread(eve, "/v1/details/node", {"name": "rack"})
     assert (page["is_owner"], page["labels"]) == (False, {"site": "london/floor2", "pools": ["night"]})

@@ -9,9 +9,11 @@ from tornado.websocket import websocket_connect
 
 from computemesh.driver.auth.tokens import new_token
 from computemesh.exceptions import DriverError
-from computemesh.models.node import NodeFacts
+from computemesh.models.node import NodeInfo
 from computemesh.net.api_client import enroll, local_versions
-from computemesh.protocol.control import VERSION, Hello, Report, encode, plain
+from computemesh.protocol.agent import Hello
+from computemesh.protocol.base import PROTOCOL_VERSION, NodeEvent
+from computemesh.protocol.codec import encode, to_builtins
 from computemesh.security.certificates import Role
 from computemesh.testing import async_wait_for, wait_for
 
@@ -31,14 +33,14 @@ def send_from_node(cluster, events):
     token = cluster.api.post("/v1/tokens", {"lifetime": 60})["token"]
     node = enroll(cluster.address, cluster.api.status().mesh, token, cluster.directory / "n1", "n1")
     ours = local_versions()
-    facts = NodeFacts(name="n1", computemesh=ours.computemesh, distributed=ours.distributed, python=ours.python)
+    facts = NodeInfo(name="n1", computemesh=ours.computemesh, distributed=ours.distributed, python=ours.python)
 
     async def send():
         request = HTTPRequest(f"wss://{cluster.address}/v1/agent", ssl_options=node.client_context((Role.DRIVER,)))
         connection = await websocket_connect(request)
-        await connection.write_message(encode(Hello(version=VERSION, incarnation=1, facts=facts)))
+        await connection.write_message(encode(Hello(version=PROTOCOL_VERSION, incarnation=1, info=facts)))
         for kind, data in events:
-            await connection.write_message(encode(Report(kind=kind, text="forged", data=data)))
+            await connection.write_message(encode(NodeEvent(kind=kind, text="forged", data=data)))
         await async_wait_for(lambda: cluster.events("pickle-rejected"), "the last event")
         connection.close()
         while await connection.read_message():
@@ -50,7 +52,9 @@ def send_from_node(cluster, events):
 @pytest.mark.parametrize("send", [send_from_scheduler, send_from_node])
 def test_forged_token_is_dropped(cluster, send):
     token, secret = new_token(Role.ADMIN, time.time() + 60, 1, "ghost", (), ())
-    events = [(kind, {"token": plain(token)}) for kind in ("token-created", "token_created", "certificate-issued")]
+    events = [
+        (kind, {"token": to_builtins(token)}) for kind in ("token-created", "token_created", "certificate-issued")
+    ]
     send(cluster, [*events, ("connection-rejected", {"kind": "x"}), ("pickle-rejected", {})])
     assert [event["kind"] for event in cluster.events() if "forged" in event["text"]] == ["pickle-rejected"]
     with pytest.raises(DriverError, match="token"):

@@ -87,7 +87,7 @@ def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
 @pytest.fixture(autouse=True)
 def running_nodes(lan: MeshHarness) -> None:
     restore_nodes(lan, *NODES)
-    wait_for(lambda: all(node["carries"] for node in lan.api.nodes()), "all nodes to support migration")
+    wait_for(lambda: all(node["accepts_migrations"] for node in lan.api.nodes()), "all nodes to support migration")
 
 
 def told(lan: MeshHarness, kind: str) -> list[dict[str, Any]]:

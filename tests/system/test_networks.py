@@ -113,7 +113,7 @@ def test_a_driver_that_moved_is_found_by_nodes_and_people_but_not_an_impostor_in
     assert load_identity(lan.directory / "laptop" / "node").driver == "10.55.0.30:8790"
 
     asked = DriverClient(ada)
-    assert [node["facts"]["name"] for node in desk.call(asked.nodes)] == ["laptop"]
+    assert [node["info"]["name"] for node in desk.call(asked.nodes)] == ["laptop"]
     assert load_identity(ada.directory).driver == "10.55.0.30:8790"
 
 

@@ -111,8 +111,8 @@ def test_what_a_machine_was_in_the_middle_of_when_it_fell_asleep_counts_when_it_
         client.wait_for_workers(len(NAMES), timeout=BOUND)
         there = {"workers": [laptop], "allow_other_workers": True, "pure": False}
         tasks = {"thread": client.submit(goes_on, str(folder), "thread", **there)}
-        with dask.annotate(executor="capsule"):
-            tasks["capsule"] = client.submit(goes_on, str(folder), "capsule", **there)
+        with dask.annotate(executor="process"):
+            tasks["process"] = client.submit(goes_on, str(folder), "process", **there)
         wait_for(lambda: all(begins(name) for name in tasks), "the start of both")
         mesh.hosts[laptop].unplug()
         mesh.signal_tree(laptop, signal.SIGSTOP)

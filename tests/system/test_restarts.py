@@ -26,7 +26,7 @@ def test_a_restarted_driver_knows_its_nodes_and_they_come_back_by_themselves(clu
     cluster.start_driver()
     known = cluster.node("desk")
     assert known["cordoned"]
-    assert known["facts"]["ram"] == 1_000_000_000
+    assert known["info"]["ram"] == 1_000_000_000
     wait_for(lambda: cluster.node("desk")["health"] == "alive", "the node coming back")
     assert run_cli("uncordon", "desk", "--home", str(cluster.home)).returncode == 0
     cluster.wait_for_nodes("desk")
@@ -68,7 +68,7 @@ def test_each_second_that_was_lent_counts_once_though_the_driver_is_killed(clust
 
     def lent() -> dict[int, float]:
         history = cluster.api.get("/v1/nodes/desk")["history"]
-        return {sample["number"]: sample["seconds"] for sample in history if sample["lent"]}
+        return {sample["sequence"]: sample["seconds"] for sample in history if sample["available"]}
 
     def noted() -> float:
         return 3600 * cluster.api.get("/v1/savings")["total"]["hours"]
@@ -160,7 +160,7 @@ def test_leaving_by_plan_is_a_kept_loan(cluster: MeshHarness):
     cluster.start_nodes("desk")
     assert cluster.stop("desk", signal.SIGINT) == 0
     wait_for(lambda: cluster.events("node-left"), "its leaving")
-    assert cluster.node("desk")["reliability"]["kept"] == 1.0
+    assert cluster.node("desk")["reliability"]["clean_exits"] == 1.0
     assert not [
         process
         for process in psutil.process_iter(["cmdline"])
@@ -216,7 +216,7 @@ def test_an_owners_limits_and_a_drivers_ports_are_kept_for_the_next_start(cluste
     wait_for(lambda: cluster.api.status().scheduler, "the driver at the same ports")
     cluster.start_cli("desk", "join", "--plain-logs", "--home", folder)
     cluster.wait_for_nodes("desk")
-    facts = cluster.node("desk")["facts"]
+    facts = cluster.node("desk")["info"]
     assert facts["ram"] == 1_000_000_000
     assert (facts["dedicated"], facts["site"], facts["pools"], facts["cores"]) == (
         True,

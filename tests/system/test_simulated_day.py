@@ -23,11 +23,12 @@ from distributed.diagnostics.plugin import SchedulerPlugin
 
 from computemesh.driver.nodes.registry import HeartbeatConfig, NodeRegistry
 from computemesh.driver.state.model import EnrolledNode
-from computemesh.models.node import Harvest, Node, NodeFacts, Sample
+from computemesh.models.node import HarvestState, Node, NodeInfo, Sample
 from computemesh.node_agent.availability.state_machine import Moment, Signs, Standing, decide
 from computemesh.policy.model import Policy, build_policy, resolve_settings
 from computemesh.policy.parser import parse_policy
-from computemesh.protocol.control import Beat, nodes_after, nodes_changed
+from computemesh.protocol.agent import Heartbeat
+from computemesh.protocol.scheduler import apply_nodes_delta, diff_nodes
 from computemesh.scheduler_plugin import MeshPlugin
 from computemesh.testing import async_wait_for
 from computemesh.testing.dask_cluster import in_process_cluster
@@ -176,11 +177,11 @@ class Machine:
     def gives_back(self, now: float) -> bool:
         """Return whether its agent ends the worker now: what is frozen stays, what may end by itself has its grace."""
         standing = self.standing
-        if self.worker is None or standing.state in (Harvest.LENDING, Harvest.SUSPENDED):
+        if self.worker is None or standing.state in (HarvestState.AVAILABLE, HarvestState.SUSPENDED):
             return False
-        return standing.state is not Harvest.EVICTING or now - standing.since >= standing.grace
+        return standing.state is not HarvestState.EVICTING or now - standing.since >= standing.grace
 
-    def decides(self, now: Moment) -> Harvest:
+    def decides(self, now: Moment) -> HarvestState:
         signs = Signs(
             sample=Sample(now.wall.timestamp(), ram_free=8 * 10**9, disk_free=10**11),
             input_age=self.input_age(now.wall),
@@ -227,7 +228,7 @@ class Day:
         self._registry = NodeRegistry(HeartbeatConfig(), 1)
         self._told: dict[str, Node] = {}
         self._enrolled = {
-            each.name: EnrolledNode(each.name, 0.0, facts=NodeFacts(each.name, cores=1, ram=8 * 10**9))
+            each.name: EnrolledNode(each.name, 0.0, facts=NodeInfo(each.name, cores=1, ram=8 * 10**9))
             for each in self.machines
         }
         for each in self.machines:
@@ -258,12 +259,12 @@ class Day:
     async def _agent(self, machine: Machine) -> Worker | None:
         """Decide, start a worker, and tell the driver; return a worker that is given back."""
         state, leaving = machine.decides(self.clock.now), None
-        if state is Harvest.LENDING and machine.worker is None:
+        if state is HarvestState.AVAILABLE and machine.worker is None:
             machine.worker = Worker(machine.name, machine.number, self.clock)
             await machine.worker.start(self.scheduler.address)
         elif machine.gives_back(self.clock.seconds):
             leaving, machine.worker = machine.worker, None
-        beat = Beat(sequence=1, harvest=state, worker=machine.worker.address if machine.worker is not None else "")
+        beat = Heartbeat(sequence=1, harvest=state, worker=machine.worker.address if machine.worker is not None else "")
         self._registry.record_heartbeat(machine.name, self.clock.seconds, beat)
         return leaving
 
@@ -277,9 +278,9 @@ class Day:
     def _driver(self) -> None:
         self._registry.check(self.clock.seconds, 1e9)
         now = [self._registry.node(each) for each in self._enrolled.values()]
-        change = nodes_changed(self._told, now)
+        change = diff_nodes(self._told, now)
         self._told = {each.name: each for each in now}
-        self.plugin.change_nodes(nodes_after(self.plugin.roster.nodes, change), change.gone)
+        self.plugin.change_nodes(apply_nodes_delta(self.plugin.roster.nodes, change), change.removed)
 
     async def _settled(self) -> None:
         """Wait until the scheduler has sent out as much as there is room for, and results are taken."""
@@ -292,7 +293,9 @@ class Day:
             workers = {each.name: each.worker for each in self.machines if each.worker is not None}
             if there != workers.keys() or sum(len(worker.ends) for worker in workers.values()) != self.running:
                 return False
-            lent = [each.worker for each in self.machines if each.worker and each.standing.state is Harvest.LENDING]
+            lent = [
+                each.worker for each in self.machines if each.worker and each.standing.state is HarvestState.AVAILABLE
+            ]
             return self.running == len(self.futures) or all(len(worker.ends) == 1 for worker in lent)
 
         await async_wait_for(all_is_out, "all tasks to be placed", timeout=120)

@@ -75,7 +75,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ordinary]:
                     "--dedicated", "--threads", "1", "--memory", "1GB", "--plain-logs", "--home", f"/home/{USER}/{name}",
                     HOME=f"/home/{USER}", DASK_COMPUTEMESH__AGENT__TASK_LIMITS__WRITE=repr([str(SHARED)]),
                 )  # fmt: skip
-            wait_for(lambda: [node.get("carries") for node in cluster.api.nodes()] == [True, True], "carriers")
+            wait_for(
+                lambda: [node.get("accepts_migrations") for node in cluster.api.nodes()] == [True, True], "carriers"
+            )
             cluster.wait_for_nodes(*NODES)
             yield cluster
         finally:

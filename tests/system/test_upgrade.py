@@ -139,10 +139,10 @@ def test_a_machine_is_installed_upgraded_goes_back_from_what_does_not_start_and_
 
         # The driver is upgraded first, and its nodes go on under it.
         restart(cluster, NEXT, as_version(ours, NEXT))
-        assert cluster.node("desk")["facts"]["computemesh"] == __version__
+        assert cluster.node("desk")["info"]["computemesh"] == __version__
         done = run_cli("upgrade", "--home", str(cluster.home), timeout=240)
         assert done.returncode == 0, done.stdout + done.stderr
-        assert cluster.node("desk")["facts"]["computemesh"] == NEXT
+        assert cluster.node("desk")["info"]["computemesh"] == NEXT
         assert cluster.node("desk")["worker"], "it was said to serve again"
         assert NEXT in machine.mesh("--version")
         assert list(machine.folder.glob(f"installation/{NEXT}-*/lib/*/site-packages/{EXTRA}-1.0.dist-info"))
@@ -158,7 +158,7 @@ def test_a_machine_is_installed_upgraded_goes_back_from_what_does_not_start_and_
         assert f"{__version__} is not welcome, {NEXT} runs again" in failed["text"]
         assert "RuntimeError: broken since then" in failed["text"]
         cluster.wait_for_nodes("desk")
-        assert cluster.node("desk")["facts"]["computemesh"] == NEXT
+        assert cluster.node("desk")["info"]["computemesh"] == NEXT
         assert first not in machine.environments()
     finally:
         said = machine.mesh("leave", "--uninstall")

@@ -9,7 +9,7 @@ export interface NodeRow {
   readonly site: string;
   readonly pools: readonly string[];
   readonly health: 'alive' | 'suspected' | 'dead';
-  readonly harvest: 'owner' | 'idle' | 'lending' | 'suspended' | 'evicting';
+  readonly harvest: 'in-use' | 'blocked-by-policy' | 'available' | 'suspended' | 'evicting';
   readonly cordoned: boolean;
   readonly draining: boolean;
   readonly worker: boolean;

@@ -90,7 +90,7 @@ export function NoticeBox(props: { notice: Notice; known: boolean }): React.Reac
   return (
     <div className={`jp-Mesh-notice ${notice.kind === 'no-mesh' ? '' : 'jp-Mesh-warning'}`} role="alert">
       <strong>
-        <StateIcon state={notice.kind === 'no-mesh' ? 'idle' : 'blocked'} />
+        <StateIcon state={notice.kind === 'no-mesh' ? 'blocked-by-policy' : 'blocked'} />
         {TITLES[notice.kind]}
       </strong>
       <p>

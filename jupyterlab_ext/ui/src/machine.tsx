@@ -42,13 +42,13 @@ function hardware(node: NodeAbout, machine: MachineAbout | null): Fact[] {
 }
 
 function standing(node: NodeAbout, machine: MachineAbout | null): Fact[] {
-  const { kept, broken } = node.loans;
+  const { clean_exits, failures } = node.loans;
   return [
     ['site', node.site],
     ['pools', node.pools.join(', ')],
     ['owner', machine?.owner ?? ''],
     // Old loans count less and less, so they are no whole numbers.
-    ['loans', kept + broken ? `${Math.round((100 * kept) / (kept + broken))} % of the last ended as planned` : ''],
+    ['loans', clean_exits + failures ? `${Math.round((100 * clean_exits) / (clean_exits + failures))} % of the last ended as planned` : ''],
     ['held back by', machine?.kept_back ?? ''],
     ['confined by', machine?.sandbox ?? '']
   ];

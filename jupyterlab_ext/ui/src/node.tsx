@@ -43,7 +43,7 @@ function About(props: PageProps & { node: NodeAbout; row: NodeRow | undefined })
     <div className="jp-Mesh-scroll" role="region" aria-label={`About ${node.name}`} tabIndex={0} ref={place}>
       {node.sentence ? <p className="jp-Mesh-sentence">{node.sentence}</p> : null}
       {/* While it is not lent, the sentence above says why. */}
-      {node.gates.length && row?.harvest === 'lending' ? (
+      {node.gates.length && row?.harvest === 'available' ? (
         <p className="jp-Mesh-sentence">{`It gets no tasks: it ${node.gates.join('; ')}.`}</p>
       ) : null}
       {error ? <p className="jp-Mesh-sentence">{error}</p> : null}

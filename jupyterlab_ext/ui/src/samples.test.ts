@@ -8,7 +8,7 @@ export const HEADLINE: Headline = {
 
 export function row(name: string, more: Partial<NodeRow> = {}): NodeRow {
   return {
-    name, site: '', pools: [], health: 'alive', harvest: 'lending', cordoned: false, draining: false, worker: true,
+    name, site: '', pools: [], health: 'alive', harvest: 'available', cordoned: false, draining: false, worker: true,
     reasons: [], cores: 4, ram: 8e9, gpus: [], load: 10, gpu_load: null, tasks: 0, ...more
   };
 }

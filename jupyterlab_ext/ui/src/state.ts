@@ -7,8 +7,8 @@ export type StateName =
   | 'busy'
   | 'starting'
   | 'blocked'
-  | 'owner'
-  | 'idle'
+  | 'in-use'
+  | 'blocked-by-policy'
   | 'suspended'
   | 'leaving'
   | 'cordoned'
@@ -24,8 +24,8 @@ export interface NodeState {
 }
 
 const HARVEST: Partial<Record<NodeRow['harvest'], NodeState>> = {
-  owner: state('owner', 'in use', 'by its owner'),
-  idle: state('idle', 'idle', 'not lent yet'),
+  'in-use': state('in-use', 'in use', 'by its owner'),
+  'blocked-by-policy': state('blocked-by-policy', 'blocked by policy'),
   suspended: state('suspended', 'suspended', 'for its owner'),
   evicting: state('leaving', 'giving back', 'to its owner')
 };

@@ -62,8 +62,8 @@ const STATES: [Partial<NodeRow>, string, string][] = [
   [{ health: 'suspected', tasks: 2, reasons: ['is suspected'] }, 'suspected', 'no answer'],
   [{ cordoned: true, tasks: 1, reasons: ['is cordoned'] }, 'cordoned', 'cordoned'],
   [{ cordoned: true, draining: true }, 'leaving', 'draining'],
-  [{ harvest: 'owner', reasons: ['is in use by its owner'] }, 'owner', 'in use'],
-  [{ harvest: 'idle' }, 'idle', 'idle'],
+  [{ harvest: 'in-use', reasons: ['is in use by its owner'] }, 'in-use', 'in use'],
+  [{ harvest: 'blocked-by-policy' }, 'blocked-by-policy', 'blocked by policy'],
   [{ harvest: 'suspended' }, 'suspended', 'suspended'],
   [{ harvest: 'evicting' }, 'leaving', 'giving back'],
   [{ reasons: ['is too hot: 95 °C, above 90 °C'] }, 'blocked', 'paused']

@@ -66,7 +66,7 @@ function Orders(props: {
   if (!task.own_process) {
     return (
       <p className="jp-Mesh-sentence">
-        It runs in a thread of its worker, where nobody can stop it. With executor=&quot;capsule&quot; a task has a
+        It runs in a thread of its worker, where nobody can stop it. With executor=&quot;process&quot; a task has a
         process of its own.
       </p>
     );

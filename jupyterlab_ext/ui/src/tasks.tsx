@@ -60,8 +60,8 @@ export function pace(part: number): string {
 
 const ROLES: Record<NodeProcess['role'], string> = {
   worker: 'serves the scheduler',
-  starter: 'starts tasks',
-  spare: 'ready for a task',
+  'fork-server': 'starts tasks',
+  warm: 'ready for a task',
   task: 'a task’s',
   '': ''
 };

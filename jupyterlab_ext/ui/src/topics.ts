@@ -67,7 +67,7 @@ export interface RunningTask {
 export interface NodeProcess {
   readonly pid: number;
   readonly command: string;
-  readonly role: 'worker' | 'starter' | 'task' | 'spare' | '';
+  readonly role: 'worker' | 'fork-server' | 'task' | 'warm' | '';
   readonly cpu: number;
   readonly memory: number;
   readonly seconds: number;
@@ -131,7 +131,7 @@ export interface NodeAbout {
   readonly temperature: number | null;
   readonly history: History;
   /** How loans ended lately: as planned, or without notice. */
-  readonly loans: { readonly kept: number; readonly broken: number };
+  readonly loans: { readonly clean_exits: number; readonly failures: number };
   readonly tasks: readonly RunningTask[];
   readonly processes: readonly NodeProcess[];
   readonly lost: readonly Failure[];

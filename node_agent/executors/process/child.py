@@ -171,7 +171,7 @@ def serve(channel: Channel) -> None:
     import computemesh.runtime.output
     import computemesh.security.delegation
     from computemesh.exceptions import RequestRejectedError
-    from computemesh.protocol.control import typed
+    from computemesh.protocol.codec import from_builtins
     from computemesh.runtime.process_state import SavedProcessState
 
     distributed.worker._worker_cvar = _NoWorker()  # type: ignore[assignment]
@@ -214,7 +214,7 @@ def serve(channel: Channel) -> None:
         if answer.get("error"):
             raise RequestRejectedError(f"This task may not use the mesh: {answer['error']}")
         # A worker that cannot write where this task can leaves it to us.
-        return typed(
+        return from_builtins(
             {**answer, "home": answer["home"] or tempfile.mkdtemp()},
             computemesh.security.delegation.DelegatedCredentials,
         )

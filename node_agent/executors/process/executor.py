@@ -19,8 +19,8 @@ import msgspec
 
 from computemesh import config
 from computemesh.exceptions import ComputeMeshError, TaskDiedError, TaskInterruptedError
-from computemesh.models.task_options import task_spec_from
-from computemesh.models.usage import TOPIC, Used, told
+from computemesh.models.task_options import parse_task_options
+from computemesh.models.usage import USAGE_TOPIC, AttemptUsage, encode_usage
 from computemesh.node_agent.checkpoints.plugin import Checkpoints
 from computemesh.node_agent.executors.process.channel import FINAL, OF_CHECKPOINTS, Buffer, Kind, pack, unpack
 from computemesh.node_agent.executors.process.child import run_task
@@ -49,8 +49,15 @@ from computemesh.node_agent.executors.process.pool import KEPT_SECONDS, Capsule,
 from computemesh.node_agent.platforms.processes import peak_memory
 from computemesh.node_agent.worker.credentials import Rights
 from computemesh.node_agent.worker.task_logs import Printing
-from computemesh.protocol.control import ADOPT, CAPSULE_AT, IMAGED, MOVABLE, SERIES, SHADOW
-from computemesh.protocol.worker import Place
+from computemesh.protocol.dask_extensions import (
+    ADOPT_ANNOTATION,
+    DUPLICATE_ANNOTATION,
+    HAS_SNAPSHOT_ANNOTATION,
+    MIGRATABLE_EXECUTOR,
+    PROCESS_STARTED_OP,
+    REUSE_GROUP_ANNOTATION,
+)
+from computemesh.protocol.worker import TaskProcessRef
 from computemesh.runtime.output import TASK_LOG_TOPIC as PRINTED
 from computemesh.sandbox.confinement import Confinement
 from computemesh.utils.time import steady_time
@@ -123,12 +130,12 @@ class Run:
                 self.peak = max(self.peak, peak_memory(self._capsule.pid))
                 self._capsule.kill()
 
-    def place(self) -> Place | None:
+    def place(self) -> TaskProcessRef | None:
         """Return where the task runs; None while it has no capsule."""
         capsule = self._capsule
         if capsule is None:
             return None
-        return Place(str(self.key), capsule.pid, capsule.name if isinstance(capsule, MovableCapsule) else "")
+        return TaskProcessRef(str(self.key), capsule.pid, capsule.name if isinstance(capsule, MovableCapsule) else "")
 
     def look(self) -> int:
         """Note the capsule's peak memory so far and return it."""
@@ -169,7 +176,7 @@ class Ended:
     def __init__(self, worker: Any) -> None:
         self.worker = worker
         self._all: deque[Usage] = deque(maxlen=REMEMBERED)
-        self._untold: list[Used] = []
+        self._untold: list[AttemptUsage] = []
 
     def __iter__(self) -> Iterator[Usage]:
         return iter(tuple(self._all))
@@ -178,20 +185,20 @@ class Ended:
         """Note what a task has used; from any thread."""
         self._all.append(usage)
         if usage.run >= 0 and usage.seconds >= SHORTEST:
-            used = Used(usage.run, usage.seconds, usage.cpu, usage.peak)
+            used = AttemptUsage(usage.run, usage.seconds, usage.cpu, usage.peak)
             self.worker.loop.asyncio_loop.call_soon_threadsafe(self._tell_soon, used)
 
-    def _tell_soon(self, used: Used) -> None:
+    def _tell_soon(self, used: AttemptUsage) -> None:
         if not self._untold:
             self.worker.loop.asyncio_loop.call_later(SOON, self._tell)
         self._untold.append(used)
 
     def _tell(self) -> None:
         found, self._untold = self._untold, []
-        self.worker.log_event(TOPIC, told(found))
+        self.worker.log_event(USAGE_TOPIC, encode_usage(found))
 
 
-NAME = "capsule"
+NAME = "process"
 UNDELIVERED = 1000
 """Messages of one task that may wait for the worker's loop before the task itself has to wait."""
 MOST_CAPSULES = 256
@@ -226,7 +233,7 @@ class CapsuleExecutor(Executor):
         self.ended = Ended(worker)
         self.counts = {"finished": 0, "failed": 0, "ended": 0}
         self._rights = Rights(worker)
-        self._threads = ThreadPoolExecutor(MOST_CAPSULES, thread_name_prefix="capsule")
+        self._threads = ThreadPoolExecutor(MOST_CAPSULES, thread_name_prefix="process")
         self.serve(worker)
 
     def serve(self, worker: Any) -> None:
@@ -245,7 +252,12 @@ class CapsuleExecutor(Executor):
         """
         run_spec, data, delay = args
         key = run_spec.key
-        run = Run(key, self._limit(key), self._annotated(key, SERIES) or "", bool(self._annotated(key, SHADOW)))
+        run = Run(
+            key,
+            self._limit(key),
+            self._annotated(key, REUSE_GROUP_ANNOTATION) or "",
+            bool(self._annotated(key, DUPLICATE_ANNOTATION)),
+        )
         self._travels(run)
         task = self.worker.state.tasks.get(key)
         run.number = task.run_id if task is not None else -1
@@ -297,17 +309,17 @@ class CapsuleExecutor(Executor):
         """Return what goes into the worker's heartbeat: executors, counts, and the memory of running capsules."""
         runs = list(self.running.values())
         return {
-            "executors": [NAME] if self._movables is None else [NAME, MOVABLE],
+            "executors": [NAME] if self._movables is None else [NAME, MIGRATABLE_EXECUTOR],
             "capsules": len(runs),
             "spares": self.spares.ready,
             "memory": sum(run.look() for run in runs),
             **self.counts,
         }
 
-    def places(self) -> tuple[Place, ...]:
+    def places(self) -> tuple[TaskProcessRef, ...]:
         """Return where each task runs, and which processes wait for one."""
         running = [place for run in list(self.running.values()) if (place := run.place()) is not None]
-        return (*running, *(Place("", process) for process in self.spares.processes()))
+        return (*running, *(TaskProcessRef("", process) for process in self.spares.processes()))
 
     # ------------------------------------------------------------ on the loop
 
@@ -319,15 +331,15 @@ class CapsuleExecutor(Executor):
     def _limit(self, key: str) -> float | None:
         asked = self._annotated(key, "mesh")
         limit = asked.get("timeout") if isinstance(asked, Mapping) else None
-        return task_spec_from({"timeout": limit}).timeout or None
+        return parse_task_options({"timeout": limit}).timeout or None
 
     def _travels(self, run: Run) -> None:
         """Find out whether the task is to be in a capsule that may travel, or is in one already."""
-        asked, adopted = self._annotated(run.key, "mesh"), self._annotated(run.key, ADOPT)
+        asked, adopted = self._annotated(run.key, "mesh"), self._annotated(run.key, ADOPT_ANNOTATION)
         if isinstance(adopted, Mapping):
             run.adopts, run.ran = str(adopted["name"]), float(adopted["ran"])
         run.travels = bool(run.adopts) or (isinstance(asked, Mapping) and bool(asked.get("migrate")))
-        run.imaged = bool(self._annotated(run.key, IMAGED)) and not run.adopts and not run.shadow
+        run.imaged = bool(self._annotated(run.key, HAS_SNAPSHOT_ANNOTATION)) and not run.adopts and not run.shadow
         if run.travels:
             run.series = ""
 
@@ -454,7 +466,7 @@ class CapsuleExecutor(Executor):
         return capsule
 
     def _say_where(self, run: Run, name: str) -> None:
-        about = {"op": CAPSULE_AT, "key": run.key, "run_id": run.number, "name": name}
+        about = {"op": PROCESS_STARTED_OP, "key": run.key, "run_id": run.number, "name": name}
         self._loop.call_soon_threadsafe(self.worker.batched_send, about)
 
     def _listen(self, run: Run, capsule: Capsule | MovableCapsule, handed: float) -> tuple[End, Any]:

@@ -15,14 +15,8 @@ from pathlib import Path
 
 from computemesh.node_agent.executors.process.channel import Buffer, Frame, Kind, WorkerEnd, read_frame
 from computemesh.node_agent.migration.container.mounts import WORKER, in_house
-from computemesh.protocol.control import (
-    CapsuleAdopted,
-    CapsuleEnded,
-    CapsuleSignal,
-    CapsuleStarted,
-    CapsuleWanted,
-    Message,
-)
+from computemesh.protocol.base import Message
+from computemesh.protocol.worker import AdoptProcess, ProcessExited, ProcessStarted, SignalProcess, StartProcess
 
 START_SECONDS = 60.0
 """How long the agent may take to start one, or to let one go on; a loaded machine needs seconds for it."""
@@ -122,7 +116,7 @@ class MovableCapsule:
 
     def _signal(self, number: int) -> None:
         if not self.ended.is_set():
-            self._tell(CapsuleSignal(name=self.name, signal=number))
+            self._tell(SignalProcess(name=self.name, signal=number))
 
     def note_end(self, code: int, cpu: float, why: str) -> None:
         """Record how it ended; what it had said before can still be read."""
@@ -148,7 +142,7 @@ class Movables:
         """
         capsule = self._new(f"m-{secrets.token_hex(4)}")
         try:
-            self._ask(capsule, CapsuleWanted(name=capsule.name))
+            self._ask(capsule, StartProcess(name=capsule.name))
             capsule.open(self._folder / capsule.name)
             # Before that an interrupt would end it instead of its task.
             greeting = capsule.read()
@@ -175,15 +169,15 @@ class Movables:
             del self._known[name]
             raise NotThere(f"{name} is not here: {error}") from None
         try:
-            self._ask(capsule, CapsuleAdopted(name=name))
+            self._ask(capsule, AdoptProcess(name=name))
         except NotThere:
             capsule.let_go()
             raise
         return capsule
 
-    def hear(self, message: CapsuleStarted | CapsuleEnded) -> None:
+    def hear(self, message: ProcessStarted | ProcessExited) -> None:
         """Take what the agent says of one."""
-        if isinstance(message, CapsuleStarted):
+        if isinstance(message, ProcessStarted):
             capsule = self._known.get(message.name)
             if capsule is not None:
                 capsule.started.set()

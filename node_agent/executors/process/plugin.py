@@ -12,12 +12,12 @@ from dask.utils import key_split
 from distributed.diagnostics.plugin import WorkerPlugin
 
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.models.task_annotations import ANNOTATION, Reader
+from computemesh.models.task_annotations import OPTIONS_ANNOTATION, TaskOptionsReader
 from computemesh.node_agent.checkpoints.plugin import Checkpoints
 from computemesh.node_agent.executors.process.executor import NAME, CapsuleExecutor
 from computemesh.node_agent.executors.process.migratable import Movables
-from computemesh.protocol.control import ADOPT, CAPSULE_SIGNAL, SECEDE
-from computemesh.protocol.worker import Place
+from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, SECEDE_OP, SIGNAL_TASK_OP
+from computemesh.protocol.worker import TaskProcessRef
 from computemesh.sandbox.confinement import Confinement
 
 logger = logging.getLogger("computemesh.node_agent")
@@ -40,7 +40,7 @@ class EveryTask:
 
     def __init__(self) -> None:
         self.movable = False
-        self._reader = Reader()
+        self._reader = TaskOptionsReader()
         self._seconds: dict[str, float] = {}
         """What tasks took lately, by kind."""
 
@@ -73,20 +73,20 @@ class EveryTask:
 
     def annotated(self, run_spec: Any, annotations: Mapping[str, Any], actor: bool) -> Mapping[str, Any]:
         """Return a task's annotations, so that it runs in a capsule that travels if it can."""
-        if actor or ADOPT in annotations:
+        if actor or ADOPT_ANNOTATION in annotations:
             return annotations
         try:
-            asked = self._reader.spec_of(run_spec, annotations)
-            if not self._reader.with_usual(asked, run_spec, ASKED).travels:
+            asked = self._reader.read(run_spec, annotations)
+            if not self._reader.apply_defaults(asked, run_spec, ASKED).needs_migratable_process:
                 return annotations
         except InvalidRequirementError:
             # Only on a stock scheduler: ours had refused it.
             return annotations
-        own = annotations.get(ANNOTATION)
+        own = annotations.get(OPTIONS_ANNOTATION)
         return {
             **annotations,
-            "executor": "capsule",
-            ANNOTATION: {**(own if isinstance(own, Mapping) else {}), **ASKED},
+            "executor": "process",
+            OPTIONS_ANNOTATION: {**(own if isinstance(own, Mapping) else {}), **ASKED},
         }
 
 
@@ -131,8 +131,8 @@ class CapsulePlugin(WorkerPlugin):
         worker.metrics["mesh"] = self.executor.metrics
         if self._movables is not None:
             self.every_task.install(worker)
-        worker.stream_handlers[CAPSULE_SIGNAL] = self.executor.signal
-        worker.stream_handlers[SECEDE] = self.executor.secede
+        worker.stream_handlers[SIGNAL_TASK_OP] = self.executor.signal
+        worker.stream_handlers[SECEDE_OP] = self.executor.secede
 
     def end(self, key: Any) -> None:
         """End the capsule of `key`, if it runs in one: nobody wants its result."""
@@ -141,7 +141,7 @@ class CapsulePlugin(WorkerPlugin):
         if self.checkpoints is not None:
             self.checkpoints.ended(key)
 
-    def places(self) -> tuple[Place, ...]:
+    def places(self) -> tuple[TaskProcessRef, ...]:
         """Return where tasks run that have a process of their own, and which processes wait for one."""
         return () if self.executor is None else self.executor.places()
 

@@ -84,7 +84,7 @@ class Revival(msgspec.Struct, frozen=True):
     name: str
     """The capsule's."""
     image: str
-    ticket: str
+    transfer_id: str
     """The move's."""
     seal: str
     """The number with which its target wants it sealed."""

@@ -185,7 +185,7 @@ class Mover:
         process, images = self._process(order.name), self._empty_images(order.name)
         found = self._surveyor.of_capsule(process, self._folder(order.name))
         (images / MANIFEST).write_bytes(msgspec.json.encode(found))
-        about = {"memory": found.memory, "graphics": bool(found.graphics), "follows": pipes.can_hold(found.memory)}
+        about = {"memory": found.memory, "graphics": bool(found.graphics), "post_copy": pipes.can_hold(found.memory)}
         return about, self._opened(order.name)
 
     def _room(self, order: Order) -> Done:

@@ -38,7 +38,7 @@ from computemesh.node_agent.migration.transfer import protocol as crossing
 from computemesh.node_agent.migration.transfer import relay as courier
 from computemesh.node_agent.migration.transfer.protocol import Offer
 from computemesh.node_agent.migration.transfer.stream import Wire
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import MigrationStatus, PruneSnapshots, StartMigration, TakeSnapshot
 from computemesh.sandbox.scratch import directory_size
 
 logger = logging.getLogger("computemesh.node_agent")
@@ -147,7 +147,7 @@ class Saving:
         stock: Stock,
         around: Surroundings,
         connect: Callable[[str], Wire],
-        tell: Callable[[protocol.MoveSaid], None],
+        tell: Callable[[MigrationStatus], None],
     ) -> None:
         self._folder, self._stock, self._around = folder, stock, around
         self._connect, self._tell = connect, tell
@@ -160,21 +160,21 @@ class Saving:
         self._copies: dict[Wire, str] = {}
         """Conversations about copies, and of which capsule they are."""
 
-    def hear(self, order: protocol.Save | protocol.KeepImages | protocol.Depart) -> None:
+    def hear(self, order: TakeSnapshot | PruneSnapshots | StartMigration) -> None:
         """Do what the driver says."""
         match order:
-            case protocol.Save():
+            case TakeSnapshot():
                 self._stock.begin(self._save(order))
-            case protocol.Depart():
+            case StartMigration():
                 self._stock.begin(self._revive(order))
-            case protocol.KeepImages(name=name, keep=keep):
+            case PruneSnapshots(name=name, keep=keep):
                 for each in [name] if name else self._capsules():
                     self._stock.begin(self._keep_only(each, keep))
 
     def ask(self) -> None:
         """Ask the driver, which was away, whether what is kept here is still wanted."""
         for name in self._capsules():
-            self._say("", "has", name=name)
+            self._say("", "inventory", name=name)
 
     def stop(self, name: str = "") -> None:
         """Give up what is being done for images of a capsule; without a name, for all."""
@@ -211,34 +211,34 @@ class Saving:
             0, min(config.get_bytes("checkpoints.snapshot-quota") - directory_size(str(self._folder)), int(free))
         )
 
-    def _say(self, ticket: str, what: str, text: str = "", **data: Any) -> None:
-        self._tell(protocol.MoveSaid(ticket=ticket, what=what, text=text, data=data))
+    def _say(self, transfer_id: str, what: str, text: str = "", **data: Any) -> None:
+        self._tell(MigrationStatus(transfer_id=transfer_id, phase=what, text=text, data=data))
 
-    def _say_why(self, ticket: str, name: str, error: Exception) -> None:
+    def _say_why(self, transfer_id: str, name: str, error: Exception) -> None:
         why = str(error) or type(error).__name__
         logger.log(
             logging.INFO if isinstance(error, MigrationError) else logging.ERROR, "no image of %s: %s", name, why
         )
-        self._say(ticket, "failed", why)
+        self._say(transfer_id, "failed", why)
 
     # ------------------------------------------------------------ taking one
 
-    async def _save(self, order: protocol.Save) -> None:
+    async def _save(self, order: TakeSnapshot) -> None:
         try:
             capsule_folder.check(order.name)
             async with self._turn(order.name):
-                shelf = self._own.setdefault(order.name, Shelf(self._folder / order.name / checked(order.ticket)))
-                self._say(order.ticket, "saved", name=order.name, **await self._take(order, shelf))
-                if order.to:
+                shelf = self._own.setdefault(order.name, Shelf(self._folder / order.name / checked(order.transfer_id)))
+                self._say(order.transfer_id, "saved", name=order.name, **await self._take(order, shelf))
+                if order.destination:
                     await self._copy(order, shelf)
         except Exception as error:  # whatever it is, the task goes on
-            self._say_why(order.ticket, order.name, error)
+            self._say_why(order.transfer_id, order.name, error)
 
-    async def _take(self, order: protocol.Save, shelf: Shelf) -> dict[str, Any]:
+    async def _take(self, order: TakeSnapshot, shelf: Shelf) -> dict[str, Any]:
         """Take an image; return figures."""
         stock, house = self._stock, self._around.house()
         capsule = stock.capsules.get(order.name)
-        if capsule is None or house is None or capsule.ticket:
+        if capsule is None or house is None or capsule.transfer_id:
             raise MigrationError("it has ended, or is on its way to another machine")
         async with capsule.images:
             mover = stock.mover()
@@ -252,11 +252,13 @@ class Saving:
                         )
                     most = await stock.in_thread(self._room)
                     manifest = await stock.in_thread(courier.needs_in, images) if mover.apart else None
-                    if stock.held or capsule.ticket:
+                    if stock.held or capsule.transfer_id:
                         raise MigrationError(OWNER)
                     capsule.graphics = bool(said["graphics"])
                     folder, place = str(Path(house.tasks, order.name)), str(shelf.folder)
-                    task = Task(order.ticket, place, order.name, folder, images, said["memory"], most, house.dedicated)
+                    task = Task(
+                        order.transfer_id, place, order.name, folder, images, said["memory"], most, house.dedicated
+                    )
                     saver = Saver(task, mover) if manifest is None else SaverBeside(task, mover, manifest)
                     return await self._taken_by(saver, capsule, shelf)
                 finally:
@@ -295,16 +297,16 @@ class Saving:
             self._stock.let_run(capsule)
         return time.monotonic() - began
 
-    async def _copy(self, order: protocol.Save, shelf: Shelf) -> None:
+    async def _copy(self, order: TakeSnapshot, shelf: Shelf) -> None:
         """Have the agent that was named keep the image too; that one tells the driver."""
         if self._stock.held:
             raise MigrationError(OWNER)
         in_thread = self._stock.in_thread
-        wire = await in_thread(self._connect, order.to)
+        wire = await in_thread(self._connect, order.destination)
         self._copies[wire] = order.name
         try:
-            offered = Offer(order.name, order.ticket)
-            await in_thread(images_travel.send_copy, wire, offered, shelf, order.ticket)
+            offered = Offer(order.name, order.transfer_id)
+            await in_thread(images_travel.send_copy, wire, offered, shelf, order.transfer_id)
         finally:
             del self._copies[wire]
             wire.close()
@@ -324,10 +326,10 @@ class Saving:
         try:
             async with self._turn(offered.name):
                 room = await in_thread(self._room)
-                found = await in_thread(images_travel.keep_copy, wire, images, checked(offered.ticket), room)
+                found = await in_thread(images_travel.keep_copy, wire, images, checked(offered.transfer_id), room)
         finally:
             del self._copies[wire]
-        self._say(offered.ticket, "kept", name=offered.name, **found)
+        self._say(offered.transfer_id, "replicated", name=offered.name, **found)
         await in_thread(wire.say)
 
     async def _keep_only(self, name: str, keep: tuple[str, ...]) -> None:
@@ -343,21 +345,21 @@ class Saving:
 
     # ------------------------------------------------------------ going on
 
-    async def _revive(self, order: protocol.Depart) -> None:
+    async def _revive(self, order: StartMigration) -> None:
         """Send a task to another agent, or to this one, from the first of its images here that is whole."""
         in_thread, apart = self._stock.in_thread, enabled.is_service(self._stock.program)
         try:
             capsule_folder.check(order.name)
             async with self._turn(order.name):
-                shelf, image = await in_thread(_first_whole, self._folder / order.name, order.images)
-                wire = await in_thread(self._connect, order.to)
+                shelf, image = await in_thread(_first_whole, self._folder / order.name, order.snapshots)
+                wire = await in_thread(self._connect, order.destination)
                 try:
-                    offered = Offer(order.name, order.ticket)
+                    offered = Offer(order.name, order.transfer_id)
                     await in_thread(images_travel.revive, wire, offered, shelf, image, apart)
                 finally:
                     wire.close()
         except Exception as error:  # somebody waits for it
-            self._say_why(order.ticket, order.name, error)
+            self._say_why(order.transfer_id, order.name, error)
 
 
 def _shelves(folder: Path) -> list[Shelf]:

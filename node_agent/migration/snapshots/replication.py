@@ -37,7 +37,7 @@ def send_copy(wire: Wire, offered: Offer, shelf: Shelf, image: str) -> None:
     Raises:
         MigrationError: it cannot, or the connection breaks; as all functions here.
     """
-    wire.say(name=offered.name, ticket=offered.ticket)
+    wire.say(name=offered.name, transfer_id=offered.transfer_id)
     wanted = shelf.runs_of([image])
     wire.say(shelf=shelf.folder.name, size=sum(count for _, count in wanted) * BLOCK)
     there = set(wire.hear()["has"])
@@ -112,11 +112,11 @@ def revive(wire: Wire, offered: Offer, shelf: Shelf, image: str, apart: bool) ->
         os.close(manifest)
     pieces, asked, way = _pieces(shelf, image), welcome.get("seal"), wire
     if apart and asked is not None:
-        courier.revive(wire, Revival(offered.name, image, offered.ticket, str(asked)), pieces)
+        courier.revive(wire, Revival(offered.name, image, offered.transfer_id, str(asked)), pieces)
     else:
         way = seal.over(wire, welcome, offered.name)
         own = seal.of_image(image, offered.name) if asked is not None else None
-        reviving.play(pieces, way, offered.ticket, own)
+        reviving.play(pieces, way, offered.transfer_id, own)
     wire.hear()
     crossing.let_speak(wire, {"bytes": way.sent, "image": image})
 

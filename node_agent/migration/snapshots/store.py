@@ -53,15 +53,15 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     """One after the other, of each block."""
 
 
-def checked(ticket: str) -> str:
+def checked(transfer_id: str) -> str:
     """Let no other name than an image's pass: paths are made of it.
 
     Raises:
         MigrationError: it is none.
     """
-    if not TICKET.fullmatch(ticket):
-        raise MigrationError(f"{ticket!r} is no image's name")
-    return ticket
+    if not TICKET.fullmatch(transfer_id):
+        raise MigrationError(f"{transfer_id!r} is no image's name")
+    return transfer_id
 
 
 def write(file: int, data: bytes | bytearray, start: int) -> None:
@@ -257,8 +257,8 @@ EMPTY = bytes(16)
 """What `baggage` says of a file without contents: its size and when it changed."""
 
 
-def play(pieces: Iterable[Piece], target: Wire, ticket: str, own: Seal | None) -> None:
-    """Send an image's records as the move `ticket`; their end only if they carry the image's `own` seal, if any.
+def play(pieces: Iterable[Piece], target: Wire, transfer_id: str, own: Seal | None) -> None:
+    """Send an image's records as the move `transfer_id`; their end only if they carry the image's `own` seal, if any.
 
     Raises:
         MigrationError: they do not, or the target is gone.
@@ -273,7 +273,7 @@ def play(pieces: Iterable[Piece], target: Wire, ticket: str, own: Seal | None) -
         if (kind, name) == (FILE, OUT.encode()):
             # Another copy may have said something else after that.
             said = int.from_bytes(data[:8], "big")
-            target.send(FILE, life_file(said, ticket).encode(), 0o644, EMPTY)
+            target.send(FILE, life_file(said, transfer_id).encode(), 0o644, EMPTY)
         if kind == IMAGE_PIECE:
             kind, data = packing.packed(memoryview(data), target.speed)
         target.send(kind, name, number, data)
@@ -304,4 +304,4 @@ def serve(wanted: Revival, agent: Wire, secret: str) -> None:
     check(wanted.name)
     own = Seal(key_for_image(secret, checked(wanted.image), wanted.name))
     sealed = Sealed(agent, key_for(secret, wanted.seal, wanted.name))
-    play(pieces_of(agent), sealed, checked(wanted.ticket), own)
+    play(pieces_of(agent), sealed, checked(wanted.transfer_id), own)

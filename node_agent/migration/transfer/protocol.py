@@ -51,7 +51,7 @@ class Offer:
     """Which capsule it is about."""
 
     name: str
-    ticket: str
+    transfer_id: str
     follows: bool = False
     """Its memory comes behind it, while it runs."""
 
@@ -75,7 +75,7 @@ def offer(wire: Wire, offered: Offer, images: int) -> dict[str, Any]:
         MigrationError: it cannot, with its reason; as all functions here, also when the connection breaks.
     """
     with os.fdopen(os.open(MANIFEST, os.O_RDONLY, dir_fd=images), "rb") as file:
-        wire.say(name=offered.name, ticket=offered.ticket, follows=offered.follows)
+        wire.say(name=offered.name, transfer_id=offered.transfer_id, post_copy=offered.follows)
         wire.say(manifest=msgspec.json.decode(file.read()))
     return wire.hear()
 
@@ -111,7 +111,7 @@ def send(wire: Wire, images: int, folder: Path, dump: Callable[[], object], foll
     send_folder(wire, folder)
     if not follows:
         wire.hear()
-    return {"bytes": wire.sent, "saved": saved - began, "frozen": time.monotonic() - began, "follows": follows}
+    return {"bytes": wire.sent, "saved": saved - began, "frozen": time.monotonic() - began, "post_copy": follows}
 
 
 def let_speak(wire: Wire, figures: dict[str, Any]) -> None:
@@ -146,8 +146,8 @@ def hear_offer(wire: Wire) -> Offer:
     """Return which capsule another agent offers; no more is read of one that nobody has announced."""
     said = wire.answer(SHORT_WORD)
     # An agent that is not root lets it follow only sealed.
-    follows = said.get("follows") is True and (said.get("sealed") is not True or enabled.SETTINGS.exists())
-    offered = Offer(str(said.get("name")), str(said.get("ticket")), follows)
+    follows = said.get("post_copy") is True and (said.get("sealed") is not True or enabled.SETTINGS.exists())
+    offered = Offer(str(said.get("name")), str(said.get("transfer_id")), follows)
     check(offered.name)
     return offered
 
@@ -169,7 +169,7 @@ def keep_manifest(images: int, manifest: Manifest) -> None:
 def take(wire: Wire, name: str, images: int, folder: Path, manifest: Manifest, follows: bool) -> Wire:
     """Welcome the capsule, and write down what comes of it; return the connection on which its memory `follows`."""
     sealed, asked = seal.demanded(wire, name)
-    wire.say(follows=follows, **asked)
+    wire.say(post_copy=follows, **asked)
     receive(sealed, images, folder, manifest.disk + SLACK)
     return sealed.behind(leaves=False)
 

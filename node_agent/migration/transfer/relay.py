@@ -37,7 +37,7 @@ def offer(wire: Wire, offered: Offer, manifest: int) -> dict[str, Any]:
     Raises:
         MigrationError: it cannot, with its reason; as all functions here, also when the connection breaks.
     """
-    wire.say(name=offered.name, ticket=offered.ticket, follows=offered.follows, sealed=True)
+    wire.say(name=offered.name, transfer_id=offered.transfer_id, post_copy=offered.follows, sealed=True)
     wire.say(manifest=msgspec.to_builtins(needs_in(manifest)))
     return wire.hear()
 
@@ -74,7 +74,7 @@ def send(wire: Wire, save: Work, follows: bool) -> tuple[dict[str, Any], Wire]:
 
 def take(wire: Wire, seal: str, read: Work, follows: bool) -> Wire:
     """Welcome a capsule, and pass on what comes of it, which must carry that `seal`; return such a stream."""
-    wire.say(seal=seal, follows=follows)
+    wire.say(seal=seal, post_copy=follows)
     return _beside(read, lambda local: _pass_on(wire, local, wait=False), follows)[1]
 
 

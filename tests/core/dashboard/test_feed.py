@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from computemesh.dashboard.broadcast import Broadcaster
 from computemesh.models.node import Health
-from computemesh.protocol.control import decode, encode
+from computemesh.protocol.codec import decode, encode
 from computemesh.protocol.dashboard import (
     ClusterTotals,
     FeedDelta,

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.models.requirements import FIELDS, Requirement, most_demanding, requirement_from
+from computemesh.models.requirements import REQUIREMENT_FIELDS, Requirement, merge_requirements, parse_requirement
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ from computemesh.models.requirements import FIELDS, Requirement, most_demanding,
     ],
 )
 def test_what_people_write_is_understood(spec, expected):
-    assert requirement_from(spec) == expected
+    assert parse_requirement(spec) == expected
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_what_people_write_is_understood(spec, expected):
 def test_nonsense_is_refused_and_named(spec):
     (name, value), *_ = spec.items()
     with pytest.raises(InvalidRequirementError) as refused:
-        requirement_from(spec)
+        parse_requirement(spec)
     shown = value[0] if isinstance(value, list) and value else value
     assert name in str(refused.value)
     assert repr(shown) in str(refused.value)
@@ -56,7 +56,7 @@ def test_nonsense_is_refused_and_named(spec):
 
 def test_an_unknown_field_is_refused_with_the_known_ones():
     with pytest.raises(InvalidRequirementError, match="'memory'.*cpu, ram, gpu"):
-        requirement_from({"memory": "4GB"})
+        parse_requirement({"memory": "4GB"})
 
 
 requirements = st.builds(
@@ -75,18 +75,18 @@ requirements = st.builds(
 
 @given(requirements)
 def test_a_requirement_survives_its_journey(requirement):
-    assert requirement_from(requirement.to_spec()) == requirement
+    assert parse_requirement(requirement.to_spec()) == requirement
 
 
 @given(requirements, requirements)
 def test_the_most_demanding_asks_all_that_either_asks(first, second):
-    both = most_demanding(first, second)
-    assert both == most_demanding(second, first)
-    for name in FIELDS[:7]:
+    both = merge_requirements(first, second)
+    assert both == merge_requirements(second, first)
+    for name in REQUIREMENT_FIELDS[:7]:
         assert getattr(both, name) == max(getattr(first, name), getattr(second, name))
     assert set(first.packages) | set(second.packages) == set(both.packages)
 
 
 def test_two_pools_cannot_be_fused():
     with pytest.raises(InvalidRequirementError, match=r"'cpu'.*'gpu'"):
-        most_demanding(Requirement(pool="cpu"), Requirement(pool="gpu"))
+        merge_requirements(Requirement(pool="cpu"), Requirement(pool="gpu"))

@@ -6,16 +6,26 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.models.node import GpuFacts, GpuSample, Harvest, Health, Network, Node, NodeFacts, Reliability, Sample
-from computemesh.models.requirements import requirement_from
-from computemesh.placement import scoring as scores
-from computemesh.placement.filters import Limits, closed_gates, unmet
+from computemesh.models.node import (
+    GpuInfo,
+    GpuSample,
+    HarvestState,
+    Health,
+    NetworkStats,
+    Node,
+    NodeInfo,
+    Reliability,
+    Sample,
+)
+from computemesh.models.requirements import parse_requirement
+from computemesh.placement import scoring
+from computemesh.placement.filters import EligibilityLimits, unmet_requirements, unschedulable_reasons
 
 GB = 10**9
-PLAIN = Node(NodeFacts("n", cores=8, ram=16 * GB, core_speed=2.0, packages={"torch": "2.5.1"}), Sample(time=0))
+PLAIN = Node(NodeInfo("n", cores=8, ram=16 * GB, core_speed=2.0, packages={"torch": "2.5.1"}), Sample(time=0))
 WITH_GPUS = replace(
     PLAIN,
-    facts=replace(PLAIN.facts, gpus=(GpuFacts("A", 16 * GB), GpuFacts("B", 24 * GB)), cuda=(12, 2), pools=("gpu",)),
+    info=replace(PLAIN.info, gpus=(GpuInfo("A", 16 * GB), GpuInfo("B", 24 * GB)), cuda=(12, 2), pools=("gpu",)),
 )
 
 
@@ -32,9 +42,9 @@ def sampled(**changes):
         (replace(PLAIN, health=Health.DEAD), ["dead"]),
         (replace(PLAIN, cordoned=True), ["cordoned"]),
         (replace(PLAIN, cordoned=True, draining=True), ["draining"]),
-        (replace(PLAIN, harvest=Harvest.OWNER), ["owner"]),
-        (replace(PLAIN, harvest=Harvest.SUSPENDED), ["suspended"]),
-        (replace(PLAIN, refused="cannot be reached: no route"), ["cannot be reached"]),
+        (replace(PLAIN, harvest=HarvestState.IN_USE), ["owner"]),
+        (replace(PLAIN, harvest=HarvestState.SUSPENDED), ["suspended"]),
+        (replace(PLAIN, rejection_reason="cannot be reached: no route"), ["cannot be reached"]),
         (sampled(battery=59.0, charging=False), ["battery at 59 %, below 60 %"]),
         (sampled(battery=59.0, charging=True), []),
         (sampled(battery=60.0, charging=False), []),
@@ -44,7 +54,7 @@ def sampled(**changes):
     ],
 )
 def test_a_gate_is_closed_for_each_reason_and_no_other(node, expected):
-    reasons = closed_gates(node, Limits())
+    reasons = unschedulable_reasons(node, EligibilityLimits())
     assert len(reasons) == len(expected)
     for reason, word in zip(reasons, expected, strict=True):
         assert word in reason
@@ -67,8 +77,8 @@ def test_a_gate_is_closed_for_each_reason_and_no_other(node, expected):
         (WITH_GPUS, {"cuda": "12.4"}, ["has CUDA 12.2, needs 12.4"]),
         (PLAIN, {"cuda": "11"}, ["has no CUDA, needs 11.0"]),
         (PLAIN, {"network": "1Gbps"}, ["no measured network"]),
-        (replace(PLAIN, network=Network(0.001, 9e8)), {"network": "1Gbps"}, ["900 of 1000 Mbit/s"]),
-        (replace(PLAIN, network=Network(0.001, 2e9)), {"network": "1Gbps"}, []),
+        (replace(PLAIN, network=NetworkStats(0.001, 9e8)), {"network": "1Gbps"}, ["900 of 1000 Mbit/s"]),
+        (replace(PLAIN, network=NetworkStats(0.001, 2e9)), {"network": "1Gbps"}, []),
         (sampled(battery=70.0, charging=False), {"battery": 80}, ["70 % of 80 %"]),
         (sampled(battery=70.0, charging=True), {"battery": 80}, []),
         (PLAIN, {"battery": 80}, []),
@@ -76,11 +86,11 @@ def test_a_gate_is_closed_for_each_reason_and_no_other(node, expected):
         (WITH_GPUS, {"pool": "gpu"}, []),
         (PLAIN, {"packages": ["torch>=2.4"]}, []),
         (PLAIN, {"packages": ["Torch>=2.6", "xgboost"]}, ["has torch 2.5.1, needs >=2.6", "has no xgboost"]),
-        (replace(PLAIN, facts=replace(PLAIN.facts, packages=None)), {"packages": "torch"}, ["does not say"]),
+        (replace(PLAIN, info=replace(PLAIN.info, packages=None)), {"packages": "torch"}, ["does not say"]),
     ],
 )
 def test_what_is_missing_is_said(node, spec, lacks):
-    found = unmet(requirement_from(spec), node)
+    found = unmet_requirements(parse_requirement(spec), node)
     assert len(found) == len(lacks)
     for phrase, words in zip(found, lacks, strict=True):
         assert words.lower() in phrase.lower()
@@ -89,64 +99,70 @@ def test_what_is_missing_is_said(node, spec, lacks):
 percent = st.floats(0, 100)
 nodes = st.builds(
     Node,
-    facts=st.builds(
-        NodeFacts,
+    info=st.builds(
+        NodeInfo,
         name=st.just("n"),
         cores=st.floats(0.1, 256),
         ram=st.integers(0, 2**45),
         core_speed=st.floats(0, 100),
-        gpus=st.lists(st.builds(GpuFacts, name=st.just("g"), vram=st.integers(1, 2**37)), max_size=4).map(tuple),
+        gpus=st.lists(st.builds(GpuInfo, name=st.just("g"), vram=st.integers(1, 2**37)), max_size=4).map(tuple),
     ),
     sample=st.none()
     | st.builds(
         Sample,
         time=st.just(0.0),
         cpu=percent,
-        cpu_ours=percent,
+        cpu_mesh=percent,
         ram_free=st.integers(0, 2**45),
         gpus=st.lists(st.builds(GpuSample, vram_free=st.integers(0, 2**37), load=percent), max_size=4).map(tuple),
         battery=st.none() | percent,
         charging=st.none() | st.booleans(),
     ),
-    network=st.builds(Network, st.floats(0, 10), st.floats(0, 1e11)),
+    network=st.builds(NetworkStats, st.floats(0, 10), st.floats(0, 1e11)),
     reliability=st.builds(Reliability, st.floats(0, 1e6), st.floats(0, 1e6)),
 )
 
 
 @given(st.lists(nodes, min_size=1, max_size=6))
 def test_every_part_and_the_score_lie_between_0_and_1(mesh):
-    largest = scores.largest_of(mesh)
+    largest = scoring.max_capacity(mesh)
     for node in mesh:
-        found = scores.score(node, largest, scores.Weights())
-        for part in scores.Score.__dataclass_fields__:
+        found = scoring.score(node, largest, scoring.ScoreWeights())
+        for part in scoring.NodeScore.__dataclass_fields__:
             assert 0 <= getattr(found, part) <= 1 + 1e-9, part
         assert found.order <= found.total + 1e-9
 
 
 def test_the_weights_are_the_designs():
-    best = replace(WITH_GPUS, network=Network(1e-9, 1e15), reliability=Reliability(1e9, 0))
-    found = scores.score(best, scores.largest_of([best]), scores.Weights())
+    best = replace(WITH_GPUS, network=NetworkStats(1e-9, 1e15), reliability=Reliability(1e9, 0))
+    found = scoring.score(best, scoring.max_capacity([best]), scoring.ScoreWeights())
     assert found.total == pytest.approx(0.35 + 0.15 + 0.15 + 0.10, abs=0.01)  # the sample says that no memory is free
     free = replace(best, sample=replace(best.sample, ram_free=32 * GB))
-    assert scores.score(free, scores.largest_of([free]), scores.Weights()).total == pytest.approx(1.0, abs=0.001)
+    assert scoring.score(free, scoring.max_capacity([free]), scoring.ScoreWeights()).total == pytest.approx(
+        1.0, abs=0.001
+    )
 
 
 @given(nodes, st.floats(0.5, 50))
 def test_more_load_of_others_never_raises_the_order(node, more):
     base = node.sample or Sample(time=0)
-    calm = replace(node, sample=replace(base, cpu=10.0, cpu_ours=0.0))
-    busy = replace(node, sample=replace(base, cpu=10.0 + more, cpu_ours=0.0))
-    largest = scores.largest_of([calm])
-    weights = scores.Weights()
-    assert scores.score(busy, largest, weights).order <= scores.score(calm, largest, weights).order + 1e-9
+    calm = replace(node, sample=replace(base, cpu=10.0, cpu_mesh=0.0))
+    busy = replace(node, sample=replace(base, cpu=10.0 + more, cpu_mesh=0.0))
+    largest = scoring.max_capacity([calm])
+    weights = scoring.ScoreWeights()
+    assert scoring.score(busy, largest, weights).order <= scoring.score(calm, largest, weights).order + 1e-9
 
 
 def test_broken_loans_lower_reliability_and_a_new_node_starts_in_between():
-    new = scores.reliability_of(Reliability())
-    assert scores.reliability_of(Reliability(kept=50)) > new > scores.reliability_of(Reliability(kept=5, broken=20))
+    new = scoring.reliability_score(Reliability())
+    assert (
+        scoring.reliability_score(Reliability(clean_exits=50))
+        > new
+        > scoring.reliability_score(Reliability(clean_exits=5, failures=20))
+    )
 
 
 def test_the_penalty_runs_from_nothing_to_the_configured_seconds():
-    weights = scores.Weights(max_penalty=3.0)
-    assert scores.penalty(1.0, weights) == 0
-    assert scores.penalty(0.0, weights) == 3.0
+    weights = scoring.ScoreWeights(max_penalty=3.0)
+    assert scoring.penalty(1.0, weights) == 0
+    assert scoring.penalty(0.0, weights) == 3.0

@@ -13,14 +13,14 @@ from computemesh.driver.accounting.savings import GROUPINGS, Prices, parse_price
 from computemesh.driver.accounting.usage import Usage, UsageStore, place_of, usage_of
 from computemesh.driver.cli.tables import hours_in_words
 from computemesh.exceptions import ConfigurationError
-from computemesh.models.node import GpuFacts, GpuSample, NodeFacts, Sample
+from computemesh.models.node import GpuInfo, GpuSample, NodeInfo, Sample
 
-FACTS = NodeFacts("n1", cores=4, cpus=8, site="london", pools=("gpu", "night"), gpus=(GpuFacts("NVIDIA A100", 1),))
+FACTS = NodeInfo("n1", cores=4, cpus=8, site="london", pools=("gpu", "night"), gpus=(GpuInfo("NVIDIA A100", 1),))
 NOW = 1_800_000_000.0
 
 
 def sample(number: int, lent: bool = True, seconds: float = 1.0, **about: object) -> Sample:
-    return Sample(NOW + number, number=number, seconds=seconds, lent=lent, **about)  # type: ignore[arg-type]
+    return Sample(NOW + number, sequence=number, seconds=seconds, available=lent, **about)  # type: ignore[arg-type]
 
 
 def total(ledger: UsageStore) -> Usage:
@@ -30,10 +30,10 @@ def total(ledger: UsageStore) -> Usage:
 @pytest.mark.parametrize(
     ("one", "usage"),
     [
-        (sample(1, lent=False, cpu_ours=50.0), Usage()),
+        (sample(1, lent=False, cpu_mesh=50.0), Usage()),
         (sample(1, seconds=0.0), Usage()),
-        (sample(1, cpu_ours=25.0), Usage(1, 4, 2, 1, 0)),
-        (sample(1, cpu_ours=100.0), Usage(1, 4, 4, 1, 0)),  # no more is used than is lent
+        (sample(1, cpu_mesh=25.0), Usage(1, 4, 2, 1, 0)),
+        (sample(1, cpu_mesh=100.0), Usage(1, 4, 4, 1, 0)),  # no more is used than is lent
         (sample(1, seconds=2.0, gpus=(GpuSample(0, 50.0),)), Usage(2, 8, 0, 2, 1)),
     ],
 )
@@ -119,7 +119,7 @@ def test_old_hours_are_dropped(tmp_path: Path):
 def rows() -> list:
     return [
         (place_of(sample(0), FACTS, NOW), Usage(7200, 28800, 14400, 7200, 3600)),
-        (place_of(sample(0), NodeFacts("n2"), NOW), Usage(3600, 3600, 0, 0, 0)),
+        (place_of(sample(0), NodeInfo("n2"), NOW), Usage(3600, 3600, 0, 0, 0)),
     ]
 
 
@@ -160,12 +160,12 @@ def test_prometheus_reads_it():
     from prometheus_client.parser import text_string_to_metric_families
 
     from computemesh.driver.api.metrics import ClusterCollector, render_metrics
-    from computemesh.models.node import Harvest, Health, Node
+    from computemesh.models.node import HarvestState, Health, Node
 
     nodes = [
-        Node(FACTS, sample(1, cpu=50.0, cpu_ours=20.0), worker="tls://1"),
-        Node(NodeFacts("n2", owner="grace"), harvest=Harvest.OWNER),
-        Node(NodeFacts("n3"), health=Health.DEAD),
+        Node(FACTS, sample(1, cpu=50.0, cpu_mesh=20.0), worker="tls://1"),
+        Node(NodeInfo("n2", owner="grace"), harvest=HarvestState.IN_USE),
+        Node(NodeInfo("n3"), health=Health.DEAD),
     ]
     text = render_metrics(ClusterCollector(nodes, Usage(lent=10800.0), 2)).decode()
     found = {
@@ -174,8 +174,8 @@ def test_prometheus_reads_it():
         for one in family.samples
     }
     assert found["computemesh_nodes_by_health", "dead"] == 1
-    assert found["computemesh_nodes_by_harvest", "owner"] == 1
+    assert found["computemesh_nodes_by_harvest", "in-use"] == 1
     assert found["computemesh_cores_lent",] == 4
-    assert found["computemesh_node_cpu_others_percent", "n1"] == 30
+    assert found["computemesh_node_cpu_owner_percent", "n1"] == 30
     assert found["computemesh_lent_seconds_total",] == 10800
     assert "grace" not in text

@@ -12,9 +12,10 @@ from computemesh.driver.nodes.history import History, Past
 from computemesh.driver.nodes.registry import HeartbeatConfig, NodeRegistry, compute_health
 from computemesh.driver.state.model import ClusterState, EnrolledNode, JournalRecord
 from computemesh.exceptions import RequestRejectedError
-from computemesh.models.node import GpuSample, Harvest, Health, Network, Sample, Terms
+from computemesh.models.node import GpuSample, HarvestState, Health, NetworkStats, Sample, TaskAllowlist
 from computemesh.net.api_client import Versions
-from computemesh.protocol.control import Beat, plain
+from computemesh.protocol.agent import Heartbeat
+from computemesh.protocol.codec import to_builtins
 from computemesh.security.certificates import Role
 
 OURS = Versions("0.1.0", "2026.8.0", "3.11")
@@ -51,7 +52,7 @@ def test_a_token_is_kept_only_as_a_hash():
     kept, given_away = new_token(Role.NODE, NOW, 1, "", (), ())
     identifier, secret = split_token(given_away)
     assert identifier == kept.identifier
-    assert secret not in str(plain(kept))
+    assert secret not in str(to_builtins(kept))
     assert len(secret) >= 32
 
 
@@ -78,7 +79,7 @@ def application(**changes):
 def books_with(*tokens):
     books = ClusterState()
     for number, made in enumerate(tokens, start=1):
-        books.apply(JournalRecord(number, NOW, "token-created", "", data={"token": plain(made)}))
+        books.apply(JournalRecord(number, NOW, "token-created", "", data={"token": to_builtins(made)}))
     return books
 
 
@@ -134,7 +135,7 @@ def test_three_missed_beats_are_suspect_and_five_are_death(silence, health):
 
 def heard_of(registry, name, now):
     registry.mark_connected(name, 1, now)
-    registry.record_heartbeat(name, now, Beat(sequence=1))
+    registry.record_heartbeat(name, now, Heartbeat(sequence=1))
 
 
 def test_a_driver_that_slept_itself_kills_nobody():
@@ -189,20 +190,20 @@ def heard(*samples):
 
 def test_an_hour_of_a_node_is_kept_and_no_more():
     gpus = (GpuSample(0, 20.0), GpuSample(0, 70.0))
-    history = heard(*(Sample(float(second), number=second) for second in range(1, 12)))
-    history.extend([Sample(12.5, 3.0, 2.0, 5 * 10**9, net_in=1.0, net_out=2.0, gpus=gpus, number=12, lent=True)])
+    history = heard(*(Sample(float(second), sequence=second) for second in range(1, 12)))
+    history.extend([Sample(12.5, 3.0, 2.0, 5 * 10**9, net_in=1.0, net_out=2.0, gpus=gpus, sequence=12, available=True)])
     *_, before, newest = history.past()
     assert newest == Past(12.5, 12, 0.0, True, 3.0, 2.0, 70.0, 5e9, 3.0)
     assert (before.gpu, before.network) == (None, None)
-    assert [past.number for past in history.past()] == list(range(3, 13))
+    assert [past.sequence for past in history.past()] == list(range(3, 13))
     assert history.newest.gpus == gpus
 
 
 @pytest.mark.parametrize(
     "news",
     [
-        {"harvest": Harvest.OWNER}, {"harvest_reason": "Not lent: its owner typed"}, {"terms": Terms(users=("ann",))},
-        {"health": Health.ALIVE}, {"network": Network(0.1)}, {"worker": "tls://10.0.0.1:9000"}, {"speed": 2.0},
+        {"harvest": HarvestState.IN_USE}, {"harvest_reason": "Not lent: its owner typed"}, {"terms": TaskAllowlist(users=("ann",))},
+        {"health": Health.ALIVE}, {"network": NetworkStats(0.1)}, {"worker": "tls://10.0.0.1:9000"}, {"speed": 2.0},
         {"carrier": "10.0.0.1:9001"}, {"refused": "has left"}, {"history": heard(Sample(2.0, cpu=90))},
     ],
 )  # fmt: skip
@@ -211,6 +212,6 @@ def test_a_node_is_the_same_object_until_there_is_news_of_it(news):
     before = registry.node(enrolled)
     assert registry.node(replace(enrolled)) is before
     assert registry.node(replace(enrolled, cordoned=True)).cordoned
-    assert registry.node(enrolled, frozenset({"night"})).facts.pools == ("night",)
+    assert registry.node(enrolled, frozenset({"night"})).info.pools == ("night",)
     vars(registry.runtime("a")).update(news)
     assert registry.node(enrolled) != before

@@ -10,7 +10,7 @@ from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.auth.service import AuthConfig, AuthService
 from computemesh.driver.state.model import ClusterState, JournalRecord
 from computemesh.exceptions import AuthenticationError
-from computemesh.protocol.control import DelegateRequest
+from computemesh.protocol.scheduler import DelegateRequest
 from computemesh.security.certificates import Peer, Role, create_csr, generate_key
 
 

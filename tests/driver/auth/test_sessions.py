@@ -5,7 +5,7 @@ import pytest
 from computemesh.driver.auth.sessions import LOGIN_SECRET_LIFETIME, SESSION_LIFETIME, Session, SessionStore
 from computemesh.driver.state.model import MAX_SESSIONS_PER_USER, ClusterState, JournalRecord
 from computemesh.exceptions import AuthenticationError
-from computemesh.protocol.control import plain
+from computemesh.protocol.codec import to_builtins
 from computemesh.security.certificates import Peer, Role
 
 ADA = Peer(Role.USER, "ada", 7)
@@ -68,7 +68,9 @@ def test_the_books_know_who_is_signed_in_after_a_restart_and_forget_what_is_over
     books = ClusterState()
 
     def keep(digest: str, made: Session) -> None:
-        books.apply(JournalRecord(0, clock(), "session-created", "", data={"digest": digest, "session": plain(made)}))
+        books.apply(
+            JournalRecord(0, clock(), "session-created", "", data={"digest": digest, "session": to_builtins(made)})
+        )
 
     before = SessionStore(lambda peer: peer, "", clock=clock, load=lambda: books.sessions, save=keep)
     bob = before.create_session(Peer(Role.USER, "bob", 8), SESSION_LIFETIME)

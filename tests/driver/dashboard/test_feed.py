@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from computemesh.driver.dashboard import feed as feed_module
 from computemesh.driver.dashboard.feed import Feed, Painter, Running, row_of
 from computemesh.exceptions import RequestRejectedError
-from computemesh.models.node import GpuFacts, GpuSample, Harvest, Health, Node, NodeFacts, Sample
-from computemesh.placement.filters import Limits
-from computemesh.protocol.control import decode, encode
+from computemesh.models.node import GpuInfo, GpuSample, HarvestState, Health, Node, NodeInfo, Sample
+from computemesh.placement.filters import EligibilityLimits
+from computemesh.protocol.codec import decode, encode
 from computemesh.protocol.dashboard import (
     FeedDelta,
     FeedMessage,
@@ -24,13 +24,13 @@ from computemesh.protocol.dashboard import (
 )
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
-LIMITS = Limits()
+LIMITS = EligibilityLimits()
 
 
 def node(name="desk", **about):
-    facts = NodeFacts(
+    facts = NodeInfo(
         name, "desk.internal.example", owner="ann", cores=4, ram=8 * 10**9, packages={"numpy": "2"}, site="london",
-        gpus=(GpuFacts("H200", 10**11),),
+        gpus=(GpuInfo("H200", 10**11),),
     )  # fmt: skip
     sample = Sample(1.0, cpu=41.7, ram_free=4_123_456_789, gpus=(GpuSample(10**10, 77.4),), users=("ann",))
     return Node(facts, **{"sample": sample, "worker": "tls://10.1.2.3:4567", **about})
@@ -50,8 +50,8 @@ def test_a_load_is_told_anew_when_that_can_be_seen():
     "about",
     [
         {"sample": Sample(2.0, cpu=90)}, {"cordoned": True}, {"cordoned": True, "draining": True}, {"worker": ""},
-        {"harvest": Harvest.OWNER}, {"health": Health.SUSPECTED}, {"refused": "is elsewhere"},
-        {"facts": NodeFacts("desk")},
+        {"harvest": HarvestState.IN_USE}, {"health": Health.SUSPECTED}, {"rejection_reason": "is elsewhere"},
+        {"info": NodeInfo("desk")},
     ],
 )  # fmt: skip
 def test_whatever_is_other_of_a_node_is_in_the_next_picture(about):
@@ -103,8 +103,8 @@ def test_a_row_tells_no_addresses_owners_or_packages():
     [
         ({"cordoned": True}, "is cordoned"),
         ({"cordoned": True, "draining": True}, "is draining"),
-        ({"harvest": Harvest.OWNER}, "is in use by its owner"),
-        ({"refused": "cannot be reached: timed out"}, "cannot be reached: timed out"),
+        ({"harvest": HarvestState.IN_USE}, "is in use by its owner"),
+        ({"rejection_reason": "cannot be reached: timed out"}, "cannot be reached: timed out"),
     ],
 )
 def test_a_row_says_why_a_node_is_given_no_work(about, reason):

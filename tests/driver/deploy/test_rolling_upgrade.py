@@ -13,8 +13,8 @@ from computemesh.driver.nodes.history import History
 from computemesh.driver.nodes.registry import NodeRuntime
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import RequestRejectedError
-from computemesh.models.node import Node, NodeFacts
-from computemesh.protocol.control import Message
+from computemesh.models.node import Node, NodeInfo
+from computemesh.protocol.base import Message
 
 NAMES = ["a", "b", "c", "d", "e"]
 
@@ -60,7 +60,7 @@ class Mesh:
         return self.desk
 
     def nodes(self) -> list[Node]:
-        return [Node(NodeFacts("desk", computemesh="0.0.1"))]
+        return [Node(NodeInfo("desk", computemesh="0.0.1"))]
 
     async def wheel(self) -> Wheel:
         return Wheel("a.whl", b"")

@@ -8,7 +8,7 @@ import pytest
 
 from computemesh.driver.nodes.pools import match_pools, parse_pool_rules, pool_rows
 from computemesh.exceptions import ConfigurationError
-from computemesh.models.node import GpuFacts, Harvest, Health, Node, NodeFacts
+from computemesh.models.node import GpuInfo, HarvestState, Health, Node, NodeInfo
 
 RULES = parse_pool_rules(
     {
@@ -28,16 +28,16 @@ SATURDAY = dt.datetime.fromisoformat("2026-12-05 12:00").astimezone()
 @pytest.mark.parametrize(
     ("facts", "now", "pools"),
     [
-        (NodeFacts("n"), NOON, {"by-day"}),
-        (NodeFacts("n"), NIGHT, {"night"}),
-        (NodeFacts("n"), SATURDAY, {"night", "by-day"}),
-        (NodeFacts("n", gpus=(GpuFacts("a", 4 * 10**9), GpuFacts("b", 24 * 10**9))), NIGHT, {"gpu", "night"}),
-        (NodeFacts("n", gpus=(GpuFacts("a", 4 * 10**9),)), NIGHT, {"night"}),
-        (NodeFacts("n", ram=64 * 10**9, cores=8), NIGHT, {"memory", "night"}),
-        (NodeFacts("n", ram=64 * 10**9, cores=4), NIGHT, {"night"}),
-        (NodeFacts("n", site="london/floor2"), NIGHT, {"london", "night"}),
-        (NodeFacts("n", site="londonderry"), NIGHT, {"night"}),
-        (NodeFacts("n", core_speed=3.0), NIGHT, {"fast", "night"}),
+        (NodeInfo("n"), NOON, {"by-day"}),
+        (NodeInfo("n"), NIGHT, {"night"}),
+        (NodeInfo("n"), SATURDAY, {"night", "by-day"}),
+        (NodeInfo("n", gpus=(GpuInfo("a", 4 * 10**9), GpuInfo("b", 24 * 10**9))), NIGHT, {"gpu", "night"}),
+        (NodeInfo("n", gpus=(GpuInfo("a", 4 * 10**9),)), NIGHT, {"night"}),
+        (NodeInfo("n", ram=64 * 10**9, cores=8), NIGHT, {"memory", "night"}),
+        (NodeInfo("n", ram=64 * 10**9, cores=4), NIGHT, {"night"}),
+        (NodeInfo("n", site="london/floor2"), NIGHT, {"london", "night"}),
+        (NodeInfo("n", site="londonderry"), NIGHT, {"night"}),
+        (NodeInfo("n", core_speed=3.0), NIGHT, {"fast", "night"}),
     ],
 )
 def test_a_node_is_in_the_pools_whose_rules_it_meets(facts, now, pools):
@@ -63,11 +63,11 @@ def test_a_rule_that_cannot_be_used_is_named(rule, says):
 
 
 def test_a_pools_row_counts_what_lends_now():
-    def node(name: str, harvest: Harvest = Harvest.LENDING, **about: object) -> Node:
-        facts = NodeFacts(name, cores=4, ram=10**9, pools=("office",))
+    def node(name: str, harvest: HarvestState = HarvestState.AVAILABLE, **about: object) -> Node:
+        facts = NodeInfo(name, cores=4, ram=10**9, pools=("office",))
         return Node(facts, harvest=harvest, worker="tls://1", **about)  # type: ignore[arg-type]
 
-    nodes = [node("a"), node("b", Harvest.OWNER), node("c", health=Health.DEAD)]
+    nodes = [node("a"), node("b", HarvestState.IN_USE), node("c", health=Health.DEAD)]
     rows = {row["pool"]: row for row in pool_rows(RULES, nodes)}
     assert rows["office"] == {
         "pool": "office", "rule": "", "nodes": 3, "available": 1, "cores": 4, "ram": 10**9, "gpus": 0

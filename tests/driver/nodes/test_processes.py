@@ -13,13 +13,13 @@ from computemesh.driver.nodes.history import History
 from computemesh.driver.nodes.processes import WATCH_SECONDS, ProcessService, others, with_resource_usage
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Sample
-from computemesh.protocol.control import Obeyed, PaceTask, Process, ProcessesSeen, WatchProcesses
+from computemesh.protocol.agent import CommandAck, ProcessInfo, ProcessList, ThrottleTask, WatchProcesses
 
 SEEN = (
-    Process(1, role="worker", memory=5),
-    Process(2, parent=1, role="task", task="sum-1", cpu=90.0, memory=7, part=0.5),
-    Process(3, parent=2, task="sum-1", cpu=20.5, memory=1, part=0.5),
-    Process(4, parent=1, role="spare"),
+    ProcessInfo(1, role="worker", memory=5),
+    ProcessInfo(2, parent=1, role="task", task="sum-1", cpu=90.0, memory=7, duty_cycle=0.5),
+    ProcessInfo(3, parent=2, task="sum-1", cpu=20.5, memory=1, duty_cycle=0.5),
+    ProcessInfo(4, parent=1, role="warm"),
 )
 
 
@@ -42,7 +42,7 @@ def task(key, node="desk", own=True):
 def test_an_agent_is_asked_again_only_while_somebody_looks():
     agents = Agents()
     assert agents.processes.watch("desk") == ()
-    agents.processes.handle_message("desk", ProcessesSeen(processes=SEEN))
+    agents.processes.handle_message("desk", ProcessList(processes=SEEN))
     for _ in range(4):
         agents.now += 1
         assert agents.processes.watch("desk") == SEEN
@@ -73,11 +73,11 @@ async def test_an_order_is_answered_by_the_agent_that_was_told():
     order = asyncio.create_task(agents.processes.throttle("desk", "sum-1", 0.0))
     await asyncio.sleep(0)
     ((_, told),) = agents.told
-    assert isinstance(told, PaceTask)
-    agents.processes.handle_message("rack", Obeyed(number=told.number))
+    assert isinstance(told, ThrottleTask)
+    agents.processes.handle_message("rack", CommandAck(request_id=told.request_id))
     await asyncio.sleep(0)
     assert not order.done()
-    agents.processes.handle_message("desk", Obeyed(number=told.number, error="it has ended"))
+    agents.processes.handle_message("desk", CommandAck(request_id=told.request_id, error="it has ended"))
     with pytest.raises(RequestRejectedError, match="it has ended"):
         await order
     agents.connected = False

@@ -8,7 +8,7 @@ import pytest
 
 from computemesh.driver.nodes.sites import SiteResolver, parse_site_rules, site_of
 from computemesh.exceptions import ConfigurationError
-from computemesh.models.node import NodeFacts
+from computemesh.models.node import NodeInfo
 from computemesh.testing import async_wait_for
 
 RULES = parse_site_rules(
@@ -39,9 +39,9 @@ def test_a_tag_counts_over_a_subnet_and_the_narrowest_subnet_over_others(address
 
 def test_an_owners_word_wins():
     sites = SiteResolver(RULES)
-    assert sites.assign_site(NodeFacts("n", site="attic"), "10.1.2.7").site == "attic"
-    assert sites.assign_site(NodeFacts("n"), "10.1.2.7").site == "london/floor2"
-    assert sites.assign_site(NodeFacts("n"), "192.168.1.5").site == ""
+    assert sites.assign_site(NodeInfo("n", site="attic"), "10.1.2.7").site == "attic"
+    assert sites.assign_site(NodeInfo("n"), "10.1.2.7").site == "london/floor2"
+    assert sites.assign_site(NodeInfo("n"), "192.168.1.5").site == ""
 
 
 def test_owners_are_told_where_the_sites_are():
@@ -55,10 +55,10 @@ def test_owners_are_told_where_the_sites_are():
 async def test_tags_are_asked_of_tailscale():
     peers = {"a": {"TailscaleIPs": ["100.64.0.9", "fd7a::9"], "Tags": ["tag:site-berlin"]}, "b": {"Tags": None}}
     sites = SiteResolver(RULES, lambda: {"Self": {"TailscaleIPs": ["100.64.0.1"]}, "Peer": peers})
-    assert sites.assign_site(NodeFacts("n"), "100.64.0.9").site == "home"
+    assert sites.assign_site(NodeInfo("n"), "100.64.0.9").site == "home"
     asking = asyncio.create_task(sites.poll_tags())
-    await async_wait_for(lambda: sites.assign_site(NodeFacts("n"), "100.64.0.9").site != "home", "the tagged site")
-    assert sites.assign_site(NodeFacts("n"), "fd7a::9").site == "berlin"
+    await async_wait_for(lambda: sites.assign_site(NodeInfo("n"), "100.64.0.9").site != "home", "the tagged site")
+    assert sites.assign_site(NodeInfo("n"), "fd7a::9").site == "berlin"
     asking.cancel()
 
 

@@ -3,18 +3,11 @@
 from __future__ import annotations
 
 from computemesh.driver.scheduler.migration_relay import MigrationRelay
-from computemesh.protocol.control import (
-    Depart,
-    Expect,
-    Message,
-    MoveHeard,
-    MoveSaid,
-    MoveSettled,
-    MoveSettledFor,
-    MoveWanted,
-)
+from computemesh.protocol.agent import MigrationResolved, MigrationStatus, PrepareMigration, StartMigration
+from computemesh.protocol.base import Message
+from computemesh.protocol.scheduler import MigrationRequest, MigrationStatusRelay, ResolveMigrationRequest
 
-WANTED = MoveWanted(ticket="t", name="m-1", source="a", target="b")
+WANTED = MigrationRequest(transfer_id="t", name="m-1", source="a", target="b")
 
 
 class Wires:
@@ -23,7 +16,7 @@ class Wires:
     def __init__(self, *connected: str) -> None:
         self.connected = set(connected)
         self.told: list[tuple[str, Message]] = []
-        self.answered: list[MoveHeard] = []
+        self.answered: list[MigrationStatusRelay] = []
         self.moves = MigrationRelay(lambda name: f"{name}:1", self.tell, self.answered.append)
 
     def tell(self, node: str, message: Message) -> bool:
@@ -36,11 +29,11 @@ def test_who_takes_a_capsule_hears_of_it_before_it_leaves() -> None:
     wires = Wires("a", "b")
     wires.moves.handle_scheduler_message(WANTED)
     assert wires.told == [
-        ("b", Expect(ticket="t", name="m-1", source="a")),
-        ("a", Depart(ticket="t", name="m-1", to="b:1")),
+        ("b", PrepareMigration(transfer_id="t", name="m-1", source="a")),
+        ("a", StartMigration(transfer_id="t", name="m-1", destination="b:1")),
     ]
-    wires.moves.handle_agent_status("b", MoveSaid(ticket="t", what="arrived", data={"frozen": 0.5}))
-    assert wires.answered == [MoveHeard(ticket="t", node="b", what="arrived", data={"frozen": 0.5})]
+    wires.moves.handle_agent_status("b", MigrationStatus(transfer_id="t", phase="arrived", data={"frozen": 0.5}))
+    assert wires.answered == [MigrationStatusRelay(transfer_id="t", node="b", phase="arrived", data={"frozen": 0.5})]
 
 
 def test_a_move_from_or_to_a_node_that_is_away_fails_at_once() -> None:
@@ -48,15 +41,15 @@ def test_a_move_from_or_to_a_node_that_is_away_fails_at_once() -> None:
         wires = Wires(there)
         wires.moves.handle_scheduler_message(WANTED)
         (answer,) = wires.answered
-        assert (answer.what, answer.node) == ("failed", missing)
+        assert (answer.phase, answer.node) == ("failed", missing)
         assert missing in answer.text
 
 
 def test_an_agent_that_was_away_hears_what_becomes_of_its_copy() -> None:
     wires = Wires("b")
-    wires.moves.handle_scheduler_message(MoveSettledFor(ticket="t", node="a", stays=True))
+    wires.moves.handle_scheduler_message(ResolveMigrationRequest(transfer_id="t", node="a", resume=True))
     assert wires.told == []
     wires.connected.add("a")
     wires.moves.flush_pending("a")
     wires.moves.flush_pending("a")
-    assert wires.told == [("a", MoveSettled(ticket="t", stays=True))]
+    assert wires.told == [("a", MigrationResolved(transfer_id="t", resume=True))]

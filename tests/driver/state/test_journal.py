@@ -112,11 +112,11 @@ def test_old_loans_fade():
     books.apply(JournalRecord(2, 1.0, "node-availability-ended", "", "a", {"graceful": False}))
     books.apply(JournalRecord(3, 1.0 + 30 * 86400, "node-availability-ended", "", "a", {"graceful": True}))
     loans = books.nodes["a"].reliability
-    assert (loans.kept, loans.broken) == (1.0, 0.5)
+    assert (loans.clean_exits, loans.failures) == (1.0, 0.5)
 
 
 def test_a_machine_that_a_quorum_found_odd_is_less_reliable():
     books = ClusterState()
     books.apply(JournalRecord(1, 0.0, "node-enrolled", "", "a"))
     books.apply(JournalRecord(2, 1.0, "quorum-mismatch", "a came to another result than the others", "a", {"key": "x"}))
-    assert (books.nodes["a"].reliability.kept, books.nodes["a"].reliability.broken) == (0.0, 1.0)
+    assert (books.nodes["a"].reliability.clean_exits, books.nodes["a"].reliability.failures) == (0.0, 1.0)

@@ -16,7 +16,7 @@ from computemesh.exceptions import InvalidRequirementError, TaskInterruptedError
 from computemesh.kernel.client.decorator import spec_of, split_keywords
 from computemesh.kernel.remote.call import FUNCTION, packed_arguments, run_here
 from computemesh.kernel.serialization.pickler import pack
-from computemesh.models.task_options import task_spec_from
+from computemesh.models.task_options import parse_task_options
 from computemesh.testing import wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
@@ -40,9 +40,9 @@ def test_what_was_asked_stands_on_the_function_as_plain_data():
         "packages": ["torch>=2"],
         "timeout": 60.0,
         "retries": 2,
-        "executor": "capsule",
+        "executor": "process",
     }
-    assert task_spec_from(demanding.__mesh__).to_spec() == demanding.__mesh__, "the plugin reads it back"
+    assert parse_task_options(demanding.__mesh__).to_spec() == demanding.__mesh__, "the plugin reads it back"
 
 
 def test_what_compares_results_travels_as_bytes_and_goes_with_its_quorum():
@@ -50,9 +50,9 @@ def test_what_compares_results_travels_as_bytes_and_goes_with_its_quorum():
     limit = 0.1  # written after the function that reads it
     there = cloudpickle.loads(cloudpickle.dumps(measured)).__mesh__
     name, data = there["agree"]
-    assert (name, there["quorum"], there["executor"]) == ("<lambda>", 2, "capsule")
+    assert (name, there["quorum"], there["executor"]) == ("<lambda>", 2, "process")
     assert pickle.loads(data)(1.0, 1.05)
-    assert task_spec_from(there).shown()["agree"] == "<lambda>"
+    assert parse_task_options(there).to_display_dict()["agree"] == "<lambda>"
     assert "agree" not in measured.options(quorum=None).__mesh__
 
 
@@ -86,7 +86,7 @@ def test_the_function_stays_an_ordinary_function():
         ({"quorum": 99}, "quorum=99"),
         ({"speculation": "no"}, "speculation='no'"),
         ({"checkpoint": "1 s"}, "checkpoint='1 s' is not usable"),
-        ({"checkpoint": 300, "executor": "thread"}, "checkpoint=300.0 needs executor='capsule'"),
+        ({"checkpoint": 300, "executor": "thread"}, "checkpoint=300.0 needs executor='process'"),
         ({"replicas": True}, "replicas=True"),
     ],
 )
@@ -205,7 +205,7 @@ def test_values_that_ask_nothing_are_accepted():
 
 
 def test_what_may_lose_to_another_runs_where_it_can_be_ended():
-    assert mesh.task(replicas=2)(lambda: 1).__mesh__ == {"replicas": 2, "executor": "capsule"}
+    assert mesh.task(replicas=2)(lambda: 1).__mesh__ == {"replicas": 2, "executor": "process"}
     assert mesh.task(replicas=2, executor="thread")(lambda: 1).__mesh__["executor"] == "thread"
     assert mesh.task(speculation=False)(lambda: 1).__mesh__ == {"speculation": False}
 

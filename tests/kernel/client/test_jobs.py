@@ -15,7 +15,7 @@ from computemesh.kernel.client import jobs
 from computemesh.kernel.client import jobs as kept_jobs
 from computemesh.kernel.client.connection import connect
 from computemesh.kernel.client.jobs import split_expired
-from computemesh.models.jobs import KeptRecord, record_from
+from computemesh.models.jobs import DetachedJobRecord, parse_job_record
 from computemesh.testing import wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
@@ -126,10 +126,10 @@ def test_another_users_jobs_are_not_mine(mesh, monkeypatch):
 
 
 def test_records_are_read_from_names_and_foreign_data_sets_are_left_alone(mesh):
-    record = KeptRecord("a", "ada", "map", "fit", 3, 10.0, 20.0)
-    assert record_from(record.dataset) == record
+    record = DetachedJobRecord("a", "ada", "map", "fit", 3, 10.0, 20.0)
+    assert parse_job_record(record.dataset) == record
     for name in ("somebody's", "computemesh-job {", "computemesh-job {}", 5, ("a", 1)):
-        assert record_from(name) is None
+        assert parse_job_record(name) is None
     assert split_expired([record], 19.9) == ([record], [])
     assert split_expired([record], 20.0) == ([], [record])
     mesh.client.publish_dataset(1, name="somebody's")

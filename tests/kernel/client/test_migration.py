@@ -20,13 +20,13 @@ from tests.kernel.remote.test_cell_output import Page
 
 def test_it_is_asked_for_on_functions_and_cells():
     moving = mesh.task(migrate=True)(lambda: 1)
-    assert moving.__mesh__ == {"migrate": True, "executor": "capsule"}
+    assert moving.__mesh__ == {"migrate": True, "executor": "process"}
     assert moving.options(migrate=None).__mesh__ == {}
     assert parse_line("for x in items --migrate").migrate
     assert not parse_line("for x in items").migrate
-    assert _annotation(Options(migrate=True)) == {"migrate": True, "executor": "capsule"}
+    assert _annotation(Options(migrate=True)) == {"migrate": True, "executor": "process"}
     saved = mesh.task(checkpoint="5 min")(lambda: 1)
-    assert saved.__mesh__ == {"checkpoint": 300.0, "executor": "capsule"}
+    assert saved.__mesh__ == {"checkpoint": 300.0, "executor": "process"}
     assert saved.options(checkpoint=None).__mesh__ == {}
     for wrong in ({"migrate": "yes"}, {"migrate": True, "executor": "thread"}):
         with pytest.raises(InvalidRequirementError, match="migrate="):
@@ -37,8 +37,8 @@ def test_it_is_asked_for_on_functions_and_cells():
     ("able", "said"), [([], "no node can"), (["a"], "only a can"), (["a", "b"], ""), (None, "no node can")]
 )
 def test_where_tasks_cannot_move_the_user_is_told(able: list[str] | None, said: str):
-    places = None if able is None else [{"node": name, "executors": ["capsule", "movable"]} for name in able]
-    told = why_fixed(None if places is None else [*places, {"node": "c", "executors": ["capsule"]}])
+    places = None if able is None else [{"node": name, "executors": ["process", "migratable"]} for name in able]
+    told = why_fixed(None if places is None else [*places, {"node": "c", "executors": ["process"]}])
     assert said in told
     assert bool(told) is bool(said)
 
@@ -49,7 +49,7 @@ class Fixed:
     local = told_fixed = False
 
     def ask(self, question: str) -> list[dict[str, Any]]:
-        return [{"node": "a", "executors": ["capsule"]}]
+        return [{"node": "a", "executors": ["process"]}]
 
 
 def test_the_user_is_told_once(capsys: pytest.CaptureFixture[str]):

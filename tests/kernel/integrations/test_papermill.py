@@ -16,7 +16,7 @@ from nbformat.v4 import new_code_cell, new_notebook
 
 from computemesh.kernel.client.connection import connect
 from computemesh.kernel.notebook.job import NotebookJob, run_notebook
-from computemesh.models.jobs import sender_of
+from computemesh.models.jobs import find_source_cell
 from computemesh.testing import wait_for
 
 
@@ -39,7 +39,7 @@ def test_parameters_outputs_and_the_node(mesh, cluster, tmp_path):
     assert saved.metadata["computemesh"]["node"].startswith("worker")
     assert saved.cells[-1].metadata["papermill"]["status"] == "completed"
     assert saved.cells[-1].outputs == done.cells[-1].outputs
-    senders = [sender_of(code) for computation in cluster.scheduler.computations for code in computation.code]
+    senders = [find_source_cell(code) for computation in cluster.scheduler.computations for code in computation.code]
     assert str(source) in {title for _, title in senders}, "so screens name it"
 
 

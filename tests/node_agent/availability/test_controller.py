@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from computemesh.models.node import Harvest, Sample
+from computemesh.models.node import HarvestState, Sample
 from computemesh.node_agent.availability.controller import Lending, Surface, clock
 from computemesh.node_agent.availability.state_machine import Moment
 from computemesh.node_agent.cli.commands import commands, pause, policy
@@ -27,9 +27,9 @@ def test_a_desktop_that_starts_after_the_agent_counts_as_in_use_where_nothing_ca
     minutes = (Moment(60.0 * number, dt.datetime(2026, 12, 1, tzinfo=dt.UTC)) for number in count())
     surface = Surface(tmp_path / "node", dedicated=False, desktop=lambda: desktop[0])
     lending = Lending(surface, lambda: next(minutes), lambda _kind, _text: None, Networks)
-    assert lending.decide(UNREADABLE, "", cleared=True) is Harvest.LENDING
+    assert lending.decide(UNREADABLE, "", cleared=True) is HarvestState.AVAILABLE
     desktop[0] = True
-    assert lending.decide(UNREADABLE, "", cleared=False) is Harvest.SUSPENDED
+    assert lending.decide(UNREADABLE, "", cleared=False) is HarvestState.SUSPENDED
     assert "nothing here can tell whether somebody uses it" in lending.explain()
 
 
@@ -47,12 +47,12 @@ def test_a_wayland_desktop_is_one_while_it_runs(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("address", "wanted", "state"),
     [
-        ("10.1.2.7", "london", Harvest.LENDING),
-        ("10.1.2.7", "london/floor2", Harvest.LENDING),
-        ("10.1.9.7", "london/floor2", Harvest.IDLE),
-        ("192.168.1.5", "london", Harvest.IDLE),
-        ("192.168.1.5", "Office", Harvest.LENDING),
-        ("192.168.1.5", "192.168.0.0/16", Harvest.LENDING),
+        ("10.1.2.7", "london", HarvestState.AVAILABLE),
+        ("10.1.2.7", "london/floor2", HarvestState.AVAILABLE),
+        ("10.1.9.7", "london/floor2", HarvestState.BLOCKED_BY_POLICY),
+        ("192.168.1.5", "london", HarvestState.BLOCKED_BY_POLICY),
+        ("192.168.1.5", "Office", HarvestState.AVAILABLE),
+        ("192.168.1.5", "192.168.0.0/16", HarvestState.AVAILABLE),
     ],
 )
 def test_a_machine_is_lent_at_the_sites_that_its_owner_names(tmp_path: Path, address, wanted, state) -> None:
@@ -71,11 +71,11 @@ def test_what_a_changed_policy_allows_is_lent_at_once(tmp_path: Path) -> None:
     surface = Surface(tmp_path / "node", dedicated=False, desktop=lambda: False)
     lending = Lending(surface, clock, lambda _kind, _text: None, Networks)
     on_battery = replace(UNREADABLE, battery=50.0, charging=False)
-    assert lending.decide(on_battery, "", cleared=True) is Harvest.IDLE
+    assert lending.decide(on_battery, "", cleared=True) is HarvestState.BLOCKED_BY_POLICY
     lending.file.write_text('min-battery = "51 %"\n')
-    assert lending.decide(on_battery, "", cleared=True) is Harvest.IDLE
+    assert lending.decide(on_battery, "", cleared=True) is HarvestState.BLOCKED_BY_POLICY
     lending.file.write_text('min-battery = "49 %"\n')
-    assert lending.decide(on_battery, "", cleared=True) is Harvest.LENDING
+    assert lending.decide(on_battery, "", cleared=True) is HarvestState.AVAILABLE
 
 
 @pytest.mark.parametrize(

@@ -17,9 +17,10 @@ import psutil
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.models.node import Harvest
+from computemesh.models.node import HarvestState
 from computemesh.node_agent.platforms.processes import cores_for, stands_still
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import Heartbeat, Hello, Leaving, PolicyUpdate
+from computemesh.protocol.base import NodeEvent
 from computemesh.testing import async_wait_for
 from tests.node_agent.real_agent import Joined, Mesh
 
@@ -33,8 +34,8 @@ async def use_keyboard(display: str, until: Callable[[], object]) -> None:
     await async_wait_for(lambda: until() or press(display), "the agent to react to the keyboard")
 
 
-def harvest(mesh: Mesh) -> Harvest | None:
-    beats = mesh.driver.of(protocol.Beat)
+def harvest(mesh: Mesh) -> HarvestState | None:
+    beats = mesh.driver.of(Heartbeat)
     return beats[-1].harvest if beats else None
 
 
@@ -112,9 +113,9 @@ async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
 
     await use_keyboard(display, until=lambda: all_frozen(agent))
     assert len(below(agent)) >= 4
-    frozen_at, beats = number_in(tmp_path / "count"), len(mesh.driver.of(protocol.Beat))
-    await async_wait_for(lambda: harvest(mesh) is Harvest.SUSPENDED, "the driver knows")
-    await async_wait_for(lambda: len(mesh.driver.of(protocol.Beat)) > beats, "another heartbeat")
+    frozen_at, beats = number_in(tmp_path / "count"), len(mesh.driver.of(Heartbeat))
+    await async_wait_for(lambda: harvest(mesh) is HarvestState.SUSPENDED, "the driver knows")
+    await async_wait_for(lambda: len(mesh.driver.of(Heartbeat)) > beats, "another heartbeat")
     assert number_in(tmp_path / "count") == frozen_at
 
     mesh.policy("n1", idle_after="1 s", resume_after="1 s", evict_after="10 min")
@@ -123,7 +124,7 @@ async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
     assert await task > frozen_at
     assert (tmp_path / "starts").read_text() == "s", "it went on where it was"
     assert await held >= 1
-    await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING, "the driver knows")
+    await async_wait_for(lambda: harvest(mesh) is HarvestState.AVAILABLE, "the driver knows")
     assert mesh.scheduler.workers == {worker.address: worker}
     assert await mesh.submit(lambda: 7) == 7
 
@@ -169,11 +170,11 @@ async def test_an_owner_who_stays_has_the_machine_back_and_the_work_is_done_else
     (tmp_path / "gate").touch()
     assert await task == "n2"
     assert (tmp_path / "starts").read_text() == "ss"
-    told = [beat for beat in mesh.driver.of(protocol.Beat) if beat.harvest is Harvest.EVICTING]
+    told = [beat for beat in mesh.driver.of(Heartbeat) if beat.harvest is HarvestState.EVICTING]
     assert told
     assert told[-1].worker == "", "the driver was told before the end"
     # Nobody has touched it for longer than its owner's second: it is lent again, with a new worker.
-    await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING, "lent again")
+    await async_wait_for(lambda: harvest(mesh) is HarvestState.AVAILABLE, "lent again")
     await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "a new worker")
 
 
@@ -236,11 +237,13 @@ async def test_a_worker_that_dies_while_its_owner_is_there_is_not_started_again(
     # The first of its processes: below one that is frozen nobody would notice an end.
     psutil.Process(agent.process.pid).children()[0].kill()
     await async_wait_for(lambda: not below(agent), "nothing of it is left")
-    before = len(mesh.driver.of(protocol.Beat))
-    await async_wait_for(lambda: len(mesh.driver.of(protocol.Beat)) > before + 2 or below(agent), "some beats")
-    assert harvest(mesh) is not Harvest.SUSPENDED or not below(agent)
+    before = len(mesh.driver.of(Heartbeat))
+    await async_wait_for(lambda: len(mesh.driver.of(Heartbeat)) > before + 2 or below(agent), "some beats")
+    assert harvest(mesh) is not HarvestState.SUSPENDED or not below(agent)
     mesh.policy("n1", idle_after="1 s", resume_after="1 s", evict_after="1 h")
-    await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING and below(agent), "lent again, with a new worker")
+    await async_wait_for(
+        lambda: harvest(mesh) is HarvestState.AVAILABLE and below(agent), "lent again, with a new worker"
+    )
 
 
 # ---------------------------------------------------------------- the owner's word
@@ -273,8 +276,8 @@ async def test_a_pause_is_obeyed_at_once_kept_over_a_restart_and_ended_by_the_ow
 
     mesh.driver.open()
     again = await mesh.join("n1", "--plain-logs")
-    await async_wait_for(lambda: harvest(mesh) is Harvest.IDLE, "the driver knows")
-    assert "paused" in mesh.driver.of(protocol.Beat)[-1].reason
+    await async_wait_for(lambda: harvest(mesh) is HarvestState.BLOCKED_BY_POLICY, "the driver knows")
+    assert "paused" in mesh.driver.of(Heartbeat)[-1].reason
     assert below(again) == []
     await said(agent.home, "resume")
     await mesh.worker_of(again)
@@ -283,7 +286,7 @@ async def test_a_pause_is_obeyed_at_once_kept_over_a_restart_and_ended_by_the_ow
     assert "paused by its owner until" in text
     assert "has left the mesh" in await said(agent.home, "leave", "--forget")
     assert again.process.returncode is not None or await again.ends()
-    assert [leaving.reason for leaving in mesh.driver.of(protocol.Leaving)][-1] == "its owner took it back"
+    assert [leaving.reason for leaving in mesh.driver.of(Leaving)][-1] == "its owner took it back"
     code, text = await asyncio.to_thread(mesh_command, agent.home, "status")
     assert code == 1
     assert text.startswith("Error: No agent runs here")
@@ -294,13 +297,15 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     agent = await mesh.join("n1", "--plain-logs")
     await mesh.worker_of(agent)
     assert await said(agent.home, "policy", "set", "calendar", "never") == "calendar is never now."
-    await async_wait_for(lambda: harvest(mesh) in (Harvest.EVICTING, Harvest.IDLE), "it is not lent")
+    await async_wait_for(
+        lambda: harvest(mesh) in (HarvestState.EVICTING, HarvestState.BLOCKED_BY_POLICY), "it is not lent"
+    )
     assert "its calendar lends it never" in await said(agent.home, "policy", "explain")
 
     file = agent.home / "policy.toml"
     add(file, '\nbatery = "50 %"\n')
     wrong = await async_wait_for(
-        lambda: [report for report in mesh.driver.of(protocol.Report) if report.kind == "policy-rejected"], "a report"
+        lambda: [report for report in mesh.driver.of(NodeEvent) if report.kind == "policy-rejected"], "a report"
     )
     assert "line 7: there is no field 'batery'" in wrong[0].text
     assert "the last good one counts" in await said(agent.home, "status")
@@ -317,9 +322,9 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     assert below(agent) == [], "over a restart too"
 
     mesh.policy("n1", idle_after="0 s")
-    await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING, "lent again")
-    mesh.driver.tell(protocol.Rules(rules={"default": {"evict-after": "9 s"}, "ceiling": {"calendar": "never"}}))
-    await async_wait_for(lambda: harvest(mesh) is not Harvest.LENDING, "the ceiling counts")
+    await async_wait_for(lambda: harvest(mesh) is HarvestState.AVAILABLE, "lent again")
+    mesh.driver.tell(PolicyUpdate(rules={"default": {"evict-after": "9 s"}, "ceiling": {"calendar": "never"}}))
+    await async_wait_for(lambda: harvest(mesh) is not HarvestState.AVAILABLE, "the ceiling counts")
     shown: dict[str, Any] = {
         line.split()[0]: line for line in (await said(agent.home, "policy", "show")).splitlines() if line.strip()
     }
@@ -340,4 +345,4 @@ async def test_a_smaller_share_counts_from_the_next_loan(mesh: Mesh) -> None:
     await said(agent.home, "resume")
     (worker,) = await async_wait_for(lambda: list(mesh.scheduler.workers.values()), "a new worker")
     assert worker.memory_limit <= 1.001e9
-    await async_wait_for(lambda: mesh.driver.of(protocol.Hello)[-1].facts.ram <= 1.001e9, "the driver knows")
+    await async_wait_for(lambda: mesh.driver.of(Hello)[-1].info.ram <= 1.001e9, "the driver knows")

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.models.node import GpuSample, Harvest, Sample
+from computemesh.models.node import GpuSample, HarvestState, Sample
 from computemesh.node_agent.availability.reasons import explanation
 from computemesh.node_agent.availability.state_machine import Cause, Latch, Moment, Signs, Standing, decide
 from computemesh.policy.model import Policy
@@ -28,13 +28,13 @@ class Machine:
         self.signs = Signs(QUIET, input_age=1e9, **signs)  # type: ignore[arg-type]
         self.seconds = 1000.0
         self.standing = Standing(since=self.seconds)
-        self.seen: list[Harvest] = []
+        self.seen: list[HarvestState] = []
 
     @property
     def moment(self) -> Moment:
         return Moment(self.seconds, START + dt.timedelta(seconds=self.seconds - 1000))
 
-    def now(self, **changes: object) -> Harvest:
+    def now(self, **changes: object) -> HarvestState:
         """Decide at this moment."""
         own = set(Sample.__dataclass_fields__) - {"input_age"}
         sample = {name: changes.pop(name) for name in list(changes) if name in own}
@@ -44,7 +44,7 @@ class Machine:
             self.seen.append(self.standing.state)
         return self.standing.state
 
-    def after(self, seconds: float, **changes: object) -> Harvest:
+    def after(self, seconds: float, **changes: object) -> HarvestState:
         """Let time pass, deciding every second."""
         age = changes.get("input_age", self.signs.input_age)
         if changes:
@@ -57,7 +57,7 @@ class Machine:
             self.now(input_age=age)
         return self.standing.state
 
-    def touch(self) -> Harvest:
+    def touch(self) -> HarvestState:
         """Somebody presses a key."""
         return self.now(input_age=0.0)
 
@@ -67,23 +67,23 @@ class Machine:
 
 def lending(policy: Policy = POLICY, **signs: object) -> Machine:
     machine = Machine(policy, **signs)
-    assert machine.now() is Harvest.LENDING
+    assert machine.now() is HarvestState.AVAILABLE
     return machine
 
 
 def test_a_machine_is_lent_after_minutes_without_input():
     machine = Machine()
-    assert machine.touch() is Harvest.OWNER
-    assert machine.after(299) is Harvest.OWNER
-    assert machine.after(1) is Harvest.LENDING
+    assert machine.touch() is HarvestState.IN_USE
+    assert machine.after(299) is HarvestState.IN_USE
+    assert machine.after(1) is HarvestState.AVAILABLE
 
 
 def test_the_owners_key_freezes_at_once_and_a_short_absence_resumes_in_place():
     machine = lending()
-    assert machine.touch() is Harvest.SUSPENDED
-    assert machine.after(29) is Harvest.SUSPENDED
-    assert machine.after(1) is Harvest.LENDING
-    assert Harvest.EVICTING not in machine.seen
+    assert machine.touch() is HarvestState.SUSPENDED
+    assert machine.after(29) is HarvestState.SUSPENDED
+    assert machine.after(1) is HarvestState.AVAILABLE
+    assert HarvestState.EVICTING not in machine.seen
 
 
 def test_an_owner_who_stays_gets_all_of_it_back():
@@ -91,26 +91,26 @@ def test_an_owner_who_stays_gets_all_of_it_back():
     for _ in range(60):
         machine.touch()
         machine.after(1)
-    assert machine.standing.state is Harvest.EVICTING
-    assert machine.after(100) is Harvest.EVICTING, "until all is given back"
-    assert machine.now(cleared=True, input_age=100.0) is Harvest.OWNER
-    assert machine.after(199) is Harvest.OWNER
-    assert machine.after(1) is Harvest.LENDING
+    assert machine.standing.state is HarvestState.EVICTING
+    assert machine.after(100) is HarvestState.EVICTING, "until all is given back"
+    assert machine.now(cleared=True, input_age=100.0) is HarvestState.IN_USE
+    assert machine.after(199) is HarvestState.IN_USE
+    assert machine.after(1) is HarvestState.AVAILABLE
 
 
 def test_with_a_suspend_delay_a_single_key_changes_nothing_and_staying_does():
     machine = lending(replace(POLICY, suspend_after=5))
     machine.touch()
-    assert machine.after(29) is Harvest.LENDING
+    assert machine.after(29) is HarvestState.AVAILABLE
     for _ in range(5):
         machine.touch()
-        assert machine.after(1) in (Harvest.LENDING, Harvest.SUSPENDED)
+        assert machine.after(1) in (HarvestState.AVAILABLE, HarvestState.SUSPENDED)
     machine.touch()
     machine.after(1)
-    assert machine.standing.state is Harvest.SUSPENDED
+    assert machine.standing.state is HarvestState.SUSPENDED
 
 
-@pytest.mark.parametrize(("desktop", "state"), [(True, Harvest.OWNER), (False, Harvest.LENDING)])
+@pytest.mark.parametrize(("desktop", "state"), [(True, HarvestState.IN_USE), (False, HarvestState.AVAILABLE)])
 def test_where_nothing_can_tell_a_desktop_is_in_use_and_a_server_is_not(desktop, state):
     machine = Machine(desktop=desktop)
     assert machine.now(input_age=None) is state
@@ -118,28 +118,28 @@ def test_where_nothing_can_tell_a_desktop_is_in_use_and_a_server_is_not(desktop,
 
 def test_a_dedicated_machine_is_lent_unless_paused():
     machine = lending(dedicated=True)
-    assert machine.now(input_age=0.0, cpu=100.0, battery=5.0, charging=False) is Harvest.LENDING
-    assert machine.now(paused=True) is Harvest.EVICTING
-    assert machine.now(cleared=True) is Harvest.IDLE
-    assert machine.now(paused=False) is Harvest.LENDING
+    assert machine.now(input_age=0.0, cpu=100.0, battery=5.0, charging=False) is HarvestState.AVAILABLE
+    assert machine.now(paused=True) is HarvestState.EVICTING
+    assert machine.now(cleared=True) is HarvestState.BLOCKED_BY_POLICY
+    assert machine.now(paused=False) is HarvestState.AVAILABLE
 
 
 def test_a_presentation_counts_as_use():
     machine = lending()
-    assert machine.now(in_use="a presentation runs") is Harvest.SUSPENDED
+    assert machine.now(in_use="a presentation runs") is HarvestState.SUSPENDED
     assert machine.words().startswith("Not lent, and its tasks are frozen for 60 s more")
     assert "a presentation runs" in machine.words()
 
 
 def test_a_pause_wins_over_everything_and_gives_back_at_once():
     machine = lending()
-    assert machine.now(paused=True) is Harvest.EVICTING
+    assert machine.now(paused=True) is HarvestState.EVICTING
     assert machine.standing.grace == 0
     machine.now(cleared=True)
-    assert machine.after(10_000) is Harvest.IDLE
+    assert machine.after(10_000) is HarvestState.BLOCKED_BY_POLICY
     frozen = lending()
     frozen.touch()
-    assert frozen.now(paused=True) is Harvest.EVICTING
+    assert frozen.now(paused=True) is HarvestState.EVICTING
 
 
 CAUSES = {
@@ -156,17 +156,17 @@ def test_each_need_of_the_machine_freezes_within_two_seconds_and_then_evicts(cau
     bad, good, within = CAUSES[cause]
     machine = lending()
     machine.after(within, **bad)
-    assert machine.standing.state is Harvest.SUSPENDED
+    assert machine.standing.state is HarvestState.SUSPENDED
     assert machine.standing.causes == (cause,)
-    assert machine.after(60) is Harvest.EVICTING
-    assert machine.now(cleared=True) is Harvest.IDLE
+    assert machine.after(60) is HarvestState.EVICTING
+    assert machine.now(cleared=True) is HarvestState.BLOCKED_BY_POLICY
     machine.after(61, cleared=False, **good)
-    assert machine.standing.state is Harvest.LENDING
+    assert machine.standing.state is HarvestState.AVAILABLE
 
 
 def test_only_on_the_charger_means_that():
     machine = lending(replace(POLICY, only_on_charger=True))
-    assert machine.now(battery=100.0, charging=False) is Harvest.SUSPENDED
+    assert machine.now(battery=100.0, charging=False) is HarvestState.SUSPENDED
     assert "lent on the charger only" in machine.words()
 
 
@@ -178,8 +178,8 @@ def test_free_memory_of_a_gpu_is_kept():
 
 def test_when_the_calendar_ends_what_runs_may_end_within_the_grace():
     machine = lending(replace(POLICY, calendar=parse_calendar("daily 10:00-12:01", timezone="UTC")))
-    assert machine.after(59) is Harvest.LENDING
-    assert machine.after(1) is Harvest.EVICTING
+    assert machine.after(59) is HarvestState.AVAILABLE
+    assert machine.after(1) is HarvestState.EVICTING
     assert machine.standing.grace == 60
     machine.touch()
     assert machine.standing.grace == 0, "the owner has come meanwhile"
@@ -192,11 +192,11 @@ def test_when_the_calendar_ends_what_runs_may_end_within_the_grace():
 
 def test_a_metered_network_is_like_a_closed_calendar():
     machine = lending()
-    assert machine.now(metered=True) is Harvest.EVICTING
+    assert machine.now(metered=True) is HarvestState.EVICTING
     assert machine.standing.grace == 60
-    assert lending(replace(POLICY, allow_metered=True)).now(allow_metered=True) is Harvest.LENDING
-    assert lending().now(network_allowed=False) is Harvest.EVICTING
-    assert lending().now(metered=None) is Harvest.LENDING
+    assert lending(replace(POLICY, allow_metered=True)).now(allow_metered=True) is HarvestState.AVAILABLE
+    assert lending().now(network_allowed=False) is HarvestState.EVICTING
+    assert lending().now(metered=None) is HarvestState.AVAILABLE
 
 
 def test_it_says_why_and_until_when():
@@ -279,7 +279,7 @@ def test_load_around_the_ceiling_does_not_flap(loads):
     for load in loads:
         machine.after(1, cpu=load)
     # Back to lending takes the dwell time: within a minute that is possible only a few times.
-    assert machine.seen.count(Harvest.SUSPENDED) <= 60 / 15 + 1
+    assert machine.seen.count(HarvestState.SUSPENDED) <= 60 / 15 + 1
 
 
 @given(st.lists(st.floats(55, 66), min_size=50, max_size=50))
@@ -320,11 +320,11 @@ def test_whatever_happens_the_owner_comes_first(history):
         before = machine.standing.state
         state = machine.now(**change)
         causes = machine.standing.causes
-        assert not (state is Harvest.LENDING and causes)
+        assert not (state is HarvestState.AVAILABLE and causes)
         # What was given back is never thawed, and what is lent was never evicted in the same breath.
-        if before is Harvest.EVICTING:
-            assert state is not Harvest.SUSPENDED
-            assert machine.signs.cleared or state is Harvest.EVICTING
-        if state is Harvest.OWNER:
+        if before is HarvestState.EVICTING:
+            assert state is not HarvestState.SUSPENDED
+            assert machine.signs.cleared or state is HarvestState.EVICTING
+        if state is HarvestState.IN_USE:
             assert {Cause.INPUT, Cause.BUSY} & set(causes)
         machine.after(seconds)

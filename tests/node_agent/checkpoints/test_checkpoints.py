@@ -318,8 +318,8 @@ async def test_what_cannot_move_goes_on_elsewhere_once_it_has_saved_where_it_is(
     async with mesh(nodes=(node("a"), node("b"))) as found:
         for name in ("a", "b"):
             await found.join(
-                name, 1, plugins=[Keeps(tmp_path)], metrics={"mesh": lambda worker: {"executors": ["capsule"]}},
-                executor={"capsule": ThreadPoolExecutor(1)},
+                name, 1, plugins=[Keeps(tmp_path)], metrics={"mesh": lambda worker: {"executors": ["process"]}},
+                executor={"process": ThreadPoolExecutor(1)},
             )  # fmt: skip
         with dask.annotate(mesh={"checkpoint": True}):
             future = found.client.submit(counts_at_first, 4, pure=False)

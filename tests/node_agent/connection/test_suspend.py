@@ -10,7 +10,7 @@ import pytest
 
 from computemesh.node_agent.connection.reconnect import LATE_SECONDS, Clocks, Wakefulness, slept
 from computemesh.node_agent.platforms.processes import freeze, stands_still, thaw
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import Heartbeat, Hello
 from computemesh.testing import async_wait_for
 from computemesh.testing.clock import OffsetClock
 from tests.node_agent.real_agent import Mesh
@@ -45,16 +45,16 @@ async def test_a_stopped_machine_is_back_at_once_when_it_goes_on(mesh: Mesh) -> 
     stopped = freeze([agent.process.pid])
     await async_wait_for(lambda: all(map(stands_still, stopped)), "all processes to stop")
     await asyncio.sleep(LATE_SECONDS + 1.1)  # A minimum, including one sample period. Any longer stop also counts.
-    hellos = len(mesh.driver.of(protocol.Hello))
+    hellos = len(mesh.driver.of(Hello))
     thaw(agent.process.pid)
     await async_wait_for(lambda: "slept for" in agent.log(), "the agent to detect the stop")
-    await async_wait_for(lambda: len(mesh.driver.of(protocol.Hello)) > hellos, "a new connection")
-    beats = len(mesh.driver.of(protocol.Beat))
-    await async_wait_for(lambda: len(mesh.driver.of(protocol.Beat)) > beats, "a heartbeat")
+    await async_wait_for(lambda: len(mesh.driver.of(Hello)) > hellos, "a new connection")
+    beats = len(mesh.driver.of(Heartbeat))
+    await async_wait_for(lambda: len(mesh.driver.of(Heartbeat)) > beats, "a heartbeat")
     assert await mesh.submit(lambda: 7) == 7
 
 
-@pytest.mark.parametrize("executor", ["default", "capsule"])
+@pytest.mark.parametrize("executor", ["default", "process"])
 async def test_how_long_a_task_ran_is_right_though_the_clock_is_set_meanwhile(
     mesh: Mesh, tmp_path: Path, executor: str
 ) -> None:

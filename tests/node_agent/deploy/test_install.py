@@ -12,7 +12,7 @@ import pytest
 from computemesh.node_agent.deploy.install import COMPLETE, Installation, missing, places
 from computemesh.node_agent.deploy.upgrade import Upgrading, tried
 from computemesh.node_agent.monitor.accounting import Accounting
-from computemesh.protocol.control import Upgrade
+from computemesh.protocol.agent import PrepareUpgrade
 
 
 def environment(installation: Installation, version: str) -> Path:
@@ -75,14 +75,14 @@ async def test_an_owner_may_keep_upgrades_to_himself():
     said: list[str] = []
     with dask.config.set({"computemesh.agent.upgrade": False}):
         upgrading = Upgrading(None, False, Accounting(), lambda _, text: said.append(text))
-        await upgrading.prepare(Upgrade(wheel="computemesh-0.2.0-py3-none-any.whl", digest=""))
+        await upgrading.prepare(PrepareUpgrade(wheel="computemesh-0.2.0-py3-none-any.whl", digest=""))
     assert said == ["its owner upgrades it: computemesh.agent.upgrade is false there"]
 
 
 async def test_an_agent_in_somebody_elses_environment_declines_in_a_sentence():
     said: list[tuple[str, str]] = []
     upgrading = Upgrading(None, False, Accounting(), lambda kind, text: said.append((kind, text)))
-    await upgrading.prepare(Upgrade(wheel="computemesh-0.2.0-py3-none-any.whl", digest=""))
+    await upgrading.prepare(PrepareUpgrade(wheel="computemesh-0.2.0-py3-none-any.whl", digest=""))
     ((kind, text),) = said
     assert kind == "upgrade-declined"
     assert f"it runs from {sys.prefix}, which the driver's install script did not make" in text

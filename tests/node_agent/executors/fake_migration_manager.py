@@ -16,14 +16,8 @@ from pathlib import Path
 
 from computemesh.node_agent.executors.process.channel import prepare
 from computemesh.node_agent.executors.process.migratable import Movables
-from computemesh.protocol.control import (
-    CapsuleAdopted,
-    CapsuleEnded,
-    CapsuleSignal,
-    CapsuleStarted,
-    CapsuleWanted,
-    Message,
-)
+from computemesh.protocol.base import Message
+from computemesh.protocol.worker import AdoptProcess, ProcessExited, ProcessStarted, SignalProcess, StartProcess
 
 
 class PlainCarrier:
@@ -50,21 +44,21 @@ class PlainCarrier:
 
     def _obey(self, worker: Movables, message: Message) -> None:
         match message:
-            case CapsuleWanted(name=name):
+            case StartProcess(name=name):
                 if self.refuses:
-                    worker.hear(CapsuleEnded(name=name, code=1, text=self.refuses))
+                    worker.hear(ProcessExited(name=name, code=1, text=self.refuses))
                     return
                 self._start(worker, name)
-                worker.hear(CapsuleStarted(name=name))
-            case CapsuleAdopted(name=name):
+                worker.hear(ProcessStarted(name=name))
+            case AdoptProcess(name=name):
                 if name not in self.arrived:
-                    worker.hear(CapsuleEnded(name=name, code=1, text="it never arrived"))
+                    worker.hear(ProcessExited(name=name, code=1, text="it never arrived"))
                     return
                 self.arrived.discard(name)
                 self.here[name] = worker
-                worker.hear(CapsuleStarted(name=name))
+                worker.hear(ProcessStarted(name=name))
                 self._signal(name, signal.SIGCONT)
-            case CapsuleSignal(name=name, signal=number) if self.here.get(name) is worker:
+            case SignalProcess(name=name, signal=number) if self.here.get(name) is worker:
                 self._signal(name, number)
 
     def _start(self, worker: Movables, name: str) -> None:
@@ -81,7 +75,7 @@ class PlainCarrier:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         shutil.rmtree(self.folder / name, ignore_errors=True)
-        self.here[name].hear(CapsuleEnded(name=name, code=code))
+        self.here[name].hear(ProcessExited(name=name, code=code))
 
     def _signal(self, name: str, number: int) -> None:
         with suppress(ProcessLookupError):

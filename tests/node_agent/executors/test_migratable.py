@@ -26,7 +26,8 @@ from computemesh.node_agent.executors.process.channel import (
 )
 from computemesh.node_agent.executors.process.migratable import Movables
 from computemesh.node_agent.executors.process.plugin import CapsulePlugin
-from computemesh.protocol.control import ADOPT, CAPSULE_AT, CapsuleEnded
+from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, PROCESS_STARTED_OP
+from computemesh.protocol.worker import ProcessExited
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.node_agent.conftest import Cluster, capsule_cluster
@@ -40,7 +41,7 @@ class Travelling(Cluster):
     said: list[dict[str, object]]
 
     def moving(self, function: object, *args: object, **mesh: object) -> object:
-        with dask.annotate(executor="capsule", mesh={"migrate": True, **mesh}):
+        with dask.annotate(executor="process", mesh={"migrate": True, **mesh}):
             return self.client.submit(function, *args, pure=False)
 
 
@@ -57,7 +58,7 @@ async def travelling(tmp_path: Path) -> AsyncIterator[Travelling]:
     async with capsule_cluster(CapsulePlugin(spares=0, movables=carrier.movables())) as cluster:
         made = Travelling(**vars(cluster))
         made.carrier, made.said = carrier, []
-        made.scheduler.stream_handlers[CAPSULE_AT] = lambda **about: made.said.append(about)
+        made.scheduler.stream_handlers[PROCESS_STARTED_OP] = lambda **about: made.said.append(about)
         yield made
         carrier.end()
 
@@ -155,12 +156,12 @@ async def test_another_worker_goes_on_with_it_and_nothing_that_it_said_is_lost(
         await other.plugin_add(plugin)
         ts = scheduler.tasks[future.key]
         message = scheduler._task_to_msg(ts)
-        message["annotations"] = {**message["annotations"], ADOPT: {"name": name, "ran": 1.0}}
+        message["annotations"] = {**message["annotations"], ADOPT_ANNOTATION: {"name": name, "ran": 1.0}}
         before, after = ts.processing_on, scheduler.workers[other.address]
         before.remove_from_processing(ts)
         ts.processing_on = after
         after.add_to_processing(ts)
-        carrier.here[name].hear(CapsuleEnded(name=name, code=-9, text="moved"))
+        carrier.here[name].hear(ProcessExited(name=name, code=-9, text="moved"))
         await async_wait_for(lambda: not travelling.capsules.running, "its first worker lets go of it")
         scheduler.worker_send(other.address, message)
         assert await future == list(range(40))

@@ -27,7 +27,7 @@ import computemesh.runtime.output
 from computemesh.exceptions import RequestRejectedError, TaskDiedError, TaskInterruptedError
 from computemesh.node_agent.executors.process.channel import Kind, read_frame
 from computemesh.node_agent.executors.process.pool import Spares
-from computemesh.protocol.control import CAPSULE_SIGNAL
+from computemesh.protocol.dask_extensions import SIGNAL_TASK_OP
 from computemesh.testing import async_wait_for, wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.node_agent.conftest import Cluster
@@ -215,12 +215,12 @@ async def test_cancelled_and_asked_again_runs_again(cluster: Cluster, tmp_path: 
 
     import dask
 
-    with dask.annotate(executor="capsule"):
+    with dask.annotate(executor="process"):
         future = cluster.client.submit(first_long, started, key="again")
     await async_wait_for(lambda: started.exists() and started.read_text() == "x")
     await cluster.client.cancel(future)
     async with Client(cluster.scheduler.address, asynchronous=True) as other:
-        with dask.annotate(executor="capsule"):
+        with dask.annotate(executor="process"):
             assert await other.submit(first_long, started, key="again") == "second"
 
 
@@ -411,7 +411,7 @@ async def test_running_capsules_are_in_the_workers_metrics(cluster: Cluster) -> 
     future = cluster.submit(time.sleep, 600)
     await cluster.running(future.key)
     metrics = (await cluster.worker.get_metrics())["mesh"]
-    assert metrics["executors"] == ["capsule"]
+    assert metrics["executors"] == ["process"]
     assert metrics["capsules"] == 1
     assert metrics["memory"] > 1e6
     await async_wait_for(
@@ -470,7 +470,7 @@ async def test_no_orphan_after_the_worker_is_killed(cluster: Cluster) -> None:
     arrived = asyncio.Event()
     server = await asyncio.start_server(served, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
-    with dask.annotate(executor="capsule"):
+    with dask.annotate(executor="process"):
         future = cluster.client.submit(hold, port, workers=[address], pure=False)
     async with asyncio.timeout(BOUND):
         await arrived.wait()
@@ -488,7 +488,7 @@ async def test_no_orphan_after_the_worker_is_killed(cluster: Cluster) -> None:
 
 def send(cluster: Cluster, key: str, how: str) -> None:
     """Signal a capsule the way the scheduler plugin does."""
-    message = {"op": CAPSULE_SIGNAL, "key": key, "how": how, "stimulus_id": "test"}
+    message = {"op": SIGNAL_TASK_OP, "key": key, "how": how, "stimulus_id": "test"}
     cluster.scheduler.worker_send(cluster.worker.address, message)
 
 

@@ -8,7 +8,7 @@ import pytest
 from dask._task_spec import DataNode, Task
 
 from computemesh.node_agent.executors.process.plugin import EveryTask
-from computemesh.protocol.control import ADOPT
+from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION
 
 
 def plain() -> None:
@@ -28,7 +28,7 @@ def part_of_dask() -> None:
 
 part_of_dask.__module__ = "distributed.shuffle._core"
 
-MOVES = {"executor": "capsule", "mesh": {"migrate": True}}
+MOVES = {"executor": "process", "mesh": {"migrate": True}}
 
 
 @pytest.mark.parametrize(
@@ -36,12 +36,12 @@ MOVES = {"executor": "capsule", "mesh": {"migrate": True}}
     [
         (Task("a", plain), {}, MOVES),
         (Task("a", plain), {"priority": 1}, {"priority": 1, **MOVES}),
-        (Task("a", plain), {"mesh": {"timeout": 5}}, {"executor": "capsule", "mesh": {"timeout": 5, "migrate": True}}),
-        (Task("a", plain), {"executor": "capsule"}, MOVES),
+        (Task("a", plain), {"mesh": {"timeout": 5}}, {"executor": "process", "mesh": {"timeout": 5, "migrate": True}}),
+        (Task("a", plain), {"executor": "process"}, MOVES),
         (Task("a", in_thread), {}, {}),
         (Task("a", plain), {"mesh": {"executor": "thread"}}, {"mesh": {"executor": "thread"}}),
         (Task("a", part_of_dask), {}, {}),
-        (Task("a", plain), {ADOPT: {"name": "m-1"}}, {ADOPT: {"name": "m-1"}}),
+        (Task("a", plain), {ADOPT_ANNOTATION: {"name": "m-1"}}, {ADOPT_ANNOTATION: {"name": "m-1"}}),
         (DataNode("a", 1), {}, {}),
         (Task("a", plain), {"mesh": {"gpus": 1}}, {"mesh": {"gpus": 1}}),
     ],

@@ -29,8 +29,17 @@ from computemesh.node_agent.migration.manager import Carrier
 from computemesh.node_agent.migration.registry import Surroundings
 from computemesh.node_agent.migration.snapshots.store import Shelf
 from computemesh.node_agent.platforms.processes import state_of
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import (
+    MigrationResolved,
+    MigrationStatus,
+    PrepareMigration,
+    StartMigration,
+    TakeSnapshot,
+)
+from computemesh.protocol.base import Message
+from computemesh.protocol.worker import ProcessExited, ProcessStarted
 from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits, python_directories, sandbox_uid
+from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.certificates import Role
 from computemesh.testing import async_wait_for
 from tests.node_agent.fake_driver import Authority
@@ -49,9 +58,9 @@ class Node:
     folder: Path
     authority: Authority
     name: str
-    said: list[protocol.Message] = field(default_factory=list)
+    said: list[Message] = field(default_factory=list)
     """To the driver."""
-    told: list[protocol.Message] = field(default_factory=list)
+    told: list[Message] = field(default_factory=list)
     """To the worker."""
     house: House | None = None
     heard: bool = True
@@ -85,7 +94,7 @@ class Node:
             rate=lambda: self.rate,
         )
         self.carrier = Carrier(identity, around, random.Random(self.name))
-        self.carrier.update_allowlist(protocol.AllowlistUpdate(valid=self.authority.issued))
+        self.carrier.update_allowlist(AllowlistUpdate(valid=self.authority.issued))
         self.authority.subscribers.append(self.carrier.update_allowlist)
         self.movables = Movables(
             Path(self.house.tasks), lambda message: loop.call_soon_threadsafe(self.carrier.hear, message) and None
@@ -93,13 +102,13 @@ class Node:
         await self.carrier.open(lambda: ability)
         return self
 
-    def _to_driver(self, message: protocol.Message) -> bool:
+    def _to_driver(self, message: Message) -> bool:
         if self.heard:
             self.said.append(message)
         return self.heard
 
-    def _to_worker(self, message: protocol.Message) -> None:
-        assert isinstance(message, protocol.CapsuleStarted | protocol.CapsuleEnded)
+    def _to_worker(self, message: Message) -> None:
+        assert isinstance(message, ProcessStarted | ProcessExited)
         self.told.append(message)
         self.movables.hear(message)
 
@@ -121,17 +130,17 @@ class Node:
         """Return the first process of a capsule."""
         return self.carrier.stock.capsules[name].pid
 
-    async def says(self, what: str) -> protocol.MoveSaid:
+    async def says(self, what: str) -> MigrationStatus:
         """Wait until the driver is told how a move went."""
-        await async_wait_for(lambda: self.said and self.said[-1].what != "begun", f"{what} from {self.name}")
+        await async_wait_for(lambda: self.said and self.said[-1].what != "started", f"{what} from {self.name}")
         said = self.said[-1]
-        assert isinstance(said, protocol.MoveSaid)
-        assert said.what == what, said
+        assert isinstance(said, MigrationStatus)
+        assert said.phase == what, said
         return said
 
     def arrived(self) -> dict[str, Any]:
         """Return what the driver was told last of a capsule that came."""
-        return next(each.data for each in reversed(self.said) if isinstance(each, protocol.MoveSaid))
+        return next(each.data for each in reversed(self.said) if isinstance(each, MigrationStatus))
 
     async def has_nothing_of(self, name: str) -> None:
         """Wait until nothing is left of a capsule."""
@@ -215,15 +224,17 @@ def departs(source: Node, target: Node, name: str, by: str = "", follows: bool =
     """Order a move, as the driver does, `by` a cable or straight; the memory may come behind it if it `follows`."""
     source.said.clear()
     target.said.clear()
-    target.carrier.hear(protocol.Expect(ticket=name, name=name, source=source.name))
-    source.carrier.hear(protocol.Depart(ticket=name, name=name, to=by or target.carrier.address, follows=follows))
+    target.carrier.hear(PrepareMigration(transfer_id=name, name=name, source=source.name))
+    source.carrier.hear(
+        StartMigration(transfer_id=name, name=name, destination=by or target.carrier.address, post_copy=follows)
+    )
 
 
 async def adopts(source: Node, target: Node, name: str) -> MovableCapsule:
     """Have a task go on at its target, as the scheduler and the worker there do: its memory may still follow it."""
     capsule: MovableCapsule = await in_thread(target.movables.adopt, name)
-    await async_wait_for(lambda: not target.arrived().get("follows"), f"all memory of {name}")
-    source.carrier.hear(protocol.MoveSettled(ticket=name, stays=False))
+    await async_wait_for(lambda: not target.arrived().get("post_copy"), f"all memory of {name}")
+    source.carrier.hear(MigrationResolved(transfer_id=name, resume=False))
     return capsule
 
 
@@ -275,55 +286,57 @@ def right(result: dict[str, Any]) -> None:
 # ---------------------------------------------------------------- images
 
 
-def said_of(node: Node, ticket: str) -> list[protocol.MoveSaid]:
+def said_of(node: Node, transfer_id: str) -> list[MigrationStatus]:
     """Return what a node has told the driver of an image."""
-    return [each for each in node.said if isinstance(each, protocol.MoveSaid) and each.ticket == ticket]
+    return [each for each in node.said if isinstance(each, MigrationStatus) and each.transfer_id == transfer_id]
 
 
-async def says(node: Node, ticket: str, *what: str) -> protocol.MoveSaid:
+async def says(node: Node, transfer_id: str, *what: str) -> MigrationStatus:
     """Wait until a node has said one of these words of an image."""
 
-    def heard() -> list[protocol.MoveSaid]:
-        return [each for each in said_of(node, ticket) if each.what in what]
+    def heard() -> list[MigrationStatus]:
+        return [each for each in said_of(node, transfer_id) if each.phase in what]
 
     return (await async_wait_for(heard, f"{what} from {node.name}"))[0]
 
 
 async def saved(source: Node, target: Node, name: str) -> tuple[str, dict[str, Any]]:
     """Have an image taken, and a copy kept; return its name and the figures."""
-    ticket = next(TICKETS)
-    target.carrier.hear(protocol.Expect(ticket=ticket, name=name, source=source.name, keep=True))
-    source.carrier.hear(protocol.Save(ticket=ticket, name=name, to=target.carrier.address))
-    said = await says(source, ticket, "saved", "failed")
-    assert said.what == "saved", said
-    await says(target, ticket, "kept")
-    return ticket, said.data
+    transfer_id = next(TICKETS)
+    target.carrier.hear(PrepareMigration(transfer_id=transfer_id, name=name, source=source.name, snapshot_only=True))
+    source.carrier.hear(TakeSnapshot(transfer_id=transfer_id, name=name, destination=target.carrier.address))
+    said = await says(source, transfer_id, "saved", "failed")
+    assert said.phase == "saved", said
+    await says(target, transfer_id, "replicated")
+    return transfer_id, said.data
 
 
 async def interrupted(node: Node, name: str) -> tuple[str, str]:
     """Have images taken until the owner comes back in the middle of one; return what became of it and of the task."""
     for _ in range(10):
-        ticket = next(TICKETS)
-        node.carrier.hear(protocol.Save(ticket=ticket, name=name, to=""))
+        transfer_id = next(TICKETS)
+        node.carrier.hear(TakeSnapshot(transfer_id=transfer_id, name=name, destination=""))
         # A busy machine may have been too slow to see it stand still.
-        told = partial(said_of, node, ticket)
+        told = partial(said_of, node, transfer_id)
         await async_wait_for(
             lambda told=told: state_of(node.process_of(name)) in "Tt" or told(), "a task that is saved"
         )
         node.carrier.freeze()
-        said, state = await says(node, ticket, "saved", "failed"), state_of(node.process_of(name))
+        said, state = await says(node, transfer_id, "saved", "failed"), state_of(node.process_of(name))
         node.carrier.thaw()
-        if said.what == "failed":
+        if said.phase == "failed":
             break
-    return said.what, state
+    return said.phase, state
 
 
-async def revived(node: Node, name: str, images: tuple[str, ...]) -> protocol.MoveSaid:
+async def revived(node: Node, name: str, images: tuple[str, ...]) -> MigrationStatus:
     """Have a task go on from its images on the node that has them; return how that went."""
-    ticket = next(TICKETS)
-    node.carrier.hear(protocol.Expect(ticket=ticket, name=name, source=node.name))
-    node.carrier.hear(protocol.Depart(ticket=ticket, name=name, to=node.carrier.address, images=images))
-    return await says(node, ticket, "arrived", "failed")
+    transfer_id = next(TICKETS)
+    node.carrier.hear(PrepareMigration(transfer_id=transfer_id, name=name, source=node.name))
+    node.carrier.hear(
+        StartMigration(transfer_id=transfer_id, name=name, destination=node.carrier.address, snapshots=images)
+    )
+    return await says(node, transfer_id, "arrived", "failed")
 
 
 def shelves_of(node: Node, name: str) -> list[Shelf]:

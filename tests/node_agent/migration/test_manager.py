@@ -29,7 +29,7 @@ from computemesh.node_agent.migration.container.mounts import end_leftovers
 from computemesh.node_agent.migration.helper.protocol import Verb
 from computemesh.node_agent.platforms.linux.namespaces import mount
 from computemesh.node_agent.platforms.processes import state_of
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import MigrationResolved, PrepareMigration, StartMigration
 from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits
 from computemesh.testing import async_wait_for
 from tests.node_agent import hostile
@@ -237,8 +237,8 @@ async def test_from_its_arrival_on_only_the_schedulers_word_lets_a_copy_go_on(no
         node.carrier.thaw()
     assert [state_of(copy) for copy in copies] == ["T", "T"]
     # The target is lost before it says that the task runs.
-    there.carrier.hear(protocol.MoveSettled(ticket=capsule.name, stays=False))
-    here.carrier.hear(protocol.MoveSettled(ticket=capsule.name, stays=True))
+    there.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=False))
+    here.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=True))
     right(await here.result(capsule))
     await there.has_nothing_of(capsule.name)
 
@@ -271,9 +271,9 @@ async def test_what_cannot_move_is_said_before_it_is_stopped(nodes: Pair) -> Non
 async def test_a_capsule_that_the_driver_has_not_announced_is_not_taken(nodes: Pair) -> None:
     here, there = nodes
     capsule = await here.runs(counts)
-    there.carrier.hear(protocol.Expect(ticket=capsule.name, name=capsule.name, source="somebody"))
+    there.carrier.hear(PrepareMigration(transfer_id=capsule.name, name=capsule.name, source="somebody"))
     here.said.clear()
-    here.carrier.hear(protocol.Depart(ticket=capsule.name, name=capsule.name, to=there.carrier.address))
+    here.carrier.hear(StartMigration(transfer_id=capsule.name, name=capsule.name, destination=there.carrier.address))
     assert f"has announced {capsule.name} from somebody" in (await here.says("failed")).text
     right(await here.result(capsule))
 
@@ -332,7 +332,7 @@ async def test_a_killed_criu_leaves_its_task_running_or_without_blame(nodes: Pai
         with suppress(ProcessLookupError):
             os.kill(criu, signal.SIGKILL)
         said = await async_wait_for(
-            lambda: {each.what for each in (*here.said, *there.said)} - {"begun", "sent"}, "an end"
+            lambda: {each.what for each in (*here.said, *there.said)} - {"started", "sent"}, "an end"
         )
         if said == {"failed"}:
             try:

@@ -19,7 +19,8 @@ from computemesh.node_agent.migration.postcopy import session as memory_later
 from computemesh.node_agent.migration.postcopy import session as pipes
 from computemesh.node_agent.migration.transfer import protocol as crossing
 from computemesh.node_agent.platforms.processes import state_of
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import MigrationResolved
+from computemesh.protocol.worker import ProcessExited
 from computemesh.testing import async_wait_for
 from tests.node_agent.migration.harness import (
     MB,
@@ -54,14 +55,14 @@ async def test_a_copy_whose_memory_does_not_come_ends_instead_of_going_on_with_n
     (gives_memory,) = memory_below(there)
     gives_memory.kill()
     await there.has_nothing_of(capsule.name)
-    here.carrier.hear(protocol.MoveSettled(ticket=capsule.name, stays=True))
+    here.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=True))
     right(await here.result(capsule))
 
 
 async def follows(here: Node, there: Node, name: str, by: str = "") -> None:
     """Have a task go on at its target while most of its memory is still here."""
     departs(here, there, name, by, follows=True)
-    assert (await there.says("arrived")).data["follows"]
+    assert (await there.says("arrived")).data["post_copy"]
     await in_thread(there.movables.adopt, name)
 
 
@@ -79,7 +80,7 @@ async def test_a_task_runs_elsewhere_before_its_memory_is_there(nodes: Pair) -> 
     try:
         departs(here, there, capsule.name, follows=True)
         said = await there.says("arrived")
-        assert said.data["follows"]
+        assert said.data["post_copy"]
         assert said.data["bytes"] < 60 * MB
         (gives,), (takes,) = memory_below(here), memory_below(there)
         assert gives.net_connections("inet") == takes.net_connections("inet") == [], "nobody else can reach them"
@@ -91,10 +92,10 @@ async def test_a_task_runs_elsewhere_before_its_memory_is_there(nodes: Pair) -> 
     finally:
         here.rate = inf
     await async_wait_for(lambda: there.said[-1] != said, "all of its memory")
-    assert (await there.says("arrived")).data["follows"] is False
+    assert (await there.says("arrived")).data["post_copy"] is False
     left = here.process_of(capsule.name)
     await async_wait_for(lambda: state_of(left) == "T", "CRIU's end, after which it stands still by itself")
-    here.carrier.hear(protocol.MoveSettled(ticket=capsule.name, stays=False))
+    here.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=False))
     right(await there.result(after))
     await here.has_nothing_of(capsule.name)
 
@@ -158,15 +159,15 @@ async def test_a_task_may_change_its_memory_before_that_is_there(nodes: Pair) ->
     here.rate = 8 * 50 * MB
     try:
         departs(here, there, capsule.name, follows=True)
-        assert (await there.says("arrived")).data["follows"]
+        assert (await there.says("arrived")).data["post_copy"]
         after = await in_thread(there.movables.adopt, capsule.name)
         (there.home(capsule.name) / "change").touch()
         await asyncio.sleep(0.2)
         assert memory_below(there), "it is on its way"
     finally:
         here.rate = inf
-    await async_wait_for(lambda: not there.arrived().get("follows"), "all of its memory")
-    here.carrier.hear(protocol.MoveSettled(ticket=capsule.name, stays=False))
+    await async_wait_for(lambda: not there.arrived().get("post_copy"), "all of its memory")
+    here.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=False))
     found = await there.result(after)
     assert all(found.values()), found
 
@@ -189,15 +190,15 @@ async def test_without_its_memory_a_task_ends_and_goes_on_where_that_is(nodes: P
             await there.has_nothing_of(capsule.name)
     finally:
         here.rate = inf
-    ended = [each for each in there.told if isinstance(each, protocol.CapsuleEnded) and each.name == capsule.name]
+    ended = [each for each in there.told if isinstance(each, ProcessExited) and each.name == capsule.name]
     assert ended[-1].text, "no task is to blame"
     process = here.process_of(capsule.name)
     await async_wait_for(lambda: state_of(process) in "Tt", "a copy that only the scheduler lets go on")
-    here.carrier.hear(protocol.MoveSettled(ticket=capsule.name, stays=True))
+    here.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=True))
     left = here.carrier.stock.capsules[capsule.name]
-    await async_wait_for(lambda: not left.ticket and state_of(process) not in "Tt", "the copy that goes on")
+    await async_wait_for(lambda: not left.transfer_id and state_of(process) not in "Tt", "the copy that goes on")
     departs(here, there, capsule.name, follows=True)
-    assert not (await there.says("arrived")).data["follows"], "it takes no chance twice"
+    assert not (await there.says("arrived")).data["post_copy"], "it takes no chance twice"
     right(await there.result(await adopts(here, there, capsule.name)))
 
 
@@ -215,5 +216,5 @@ async def test_a_copy_that_cannot_be_made_without_its_memory_is_given_up_at_once
     await there.has_nothing_of(capsule.name)
     after = psutil.Process(there.carrier.stock.mover().process.pid).children(recursive=True)
     assert after == before
-    here.carrier.hear(protocol.MoveSettled(ticket=capsule.name, stays=True))
+    here.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=True))
     right(await here.result(capsule))

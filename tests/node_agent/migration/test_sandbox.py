@@ -12,8 +12,8 @@ import psutil
 import pytest
 
 from computemesh.node_agent.platforms.processes import stands_still
-from computemesh.protocol import control as protocol
-from computemesh.protocol.control import CAPSULE_AT
+from computemesh.protocol.agent import Heartbeat
+from computemesh.protocol.dask_extensions import PROCESS_STARTED_OP
 from computemesh.testing import async_wait_for
 from tests.node_agent.availability.test_owner import said
 from tests.node_agent.real_agent import Joined, Mesh
@@ -41,10 +41,12 @@ def capsules(agent: Joined) -> list[psutil.Process]:
 
 
 async def test_a_task_that_may_travel_is_frozen_for_the_owner_and_gone_with_the_agent(mesh: Mesh) -> None:
-    mesh.scheduler.stream_handlers[CAPSULE_AT] = lambda **_about: None
+    mesh.scheduler.stream_handlers[PROCESS_STARTED_OP] = lambda **_about: None
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "1")
     await mesh.worker_of(agent)
-    await async_wait_for(lambda: any(beat.carrier for beat in mesh.driver.of(protocol.Beat)), "an address for capsules")
+    await async_wait_for(
+        lambda: any(beat.migration_address for beat in mesh.driver.of(Heartbeat)), "an address for capsules"
+    )
     module = mesh.folder / "uploaded_for_all.py"
     module.touch()
     await mesh.client.upload_file(str(module))
@@ -53,7 +55,7 @@ async def test_a_task_that_may_travel_is_frozen_for_the_owner_and_gone_with_the_
     await async_wait_for((mesh.folder / "begun").exists, "the task's start")
     await said(agent.home, "pause")
     await async_wait_for(lambda: all(stands_still(each.pid) for each in capsules(agent)), "frozen capsules")
-    await async_wait_for(lambda: not mesh.driver.of(protocol.Beat)[-1].carrier, "who is frozen takes none")
+    await async_wait_for(lambda: not mesh.driver.of(Heartbeat)[-1].migration_address, "who is frozen takes none")
     await said(agent.home, "resume")
     (mesh.folder / "enough").touch()
     assert await task == (2, "/task/home")

@@ -19,7 +19,7 @@ from computemesh.node_agent.migration.snapshots.store import BLOCK, BLOCKS, Shel
 from computemesh.node_agent.migration.snapshots.writer import Tape
 from computemesh.node_agent.migration.transfer.archive import FILE_PIECE
 from computemesh.node_agent.platforms.processes import state_of
-from computemesh.protocol import control as protocol
+from computemesh.protocol.agent import PruneSnapshots, TakeSnapshot
 from computemesh.testing import async_wait_for
 from tests.node_agent.migration.harness import (
     ENOUGH,
@@ -150,7 +150,7 @@ async def test_a_task_goes_on_from_its_newest_whole_image_when_its_machine_is_go
     here.carrier.stock.mover().process.kill()
     await here.has_nothing_of(name)
     said = await revived(there, name, (third, second, first))
-    assert (said.what, said.data["image"]) == ("arrived", second)
+    assert (said.phase, said.data["image"]) == ("arrived", second)
     assert state_of(there.process_of(name)) == "T"
     again = await in_thread(there.movables.adopt, name)
     assert again.channel.life == ""
@@ -158,7 +158,7 @@ async def test_a_task_goes_on_from_its_newest_whole_image_when_its_machine_is_go
     assert right
     assert reached + 20 < count < between + 2000
     for node in nodes:
-        node.carrier.hear(protocol.KeepImages(name=name, keep=()))
+        node.carrier.hear(PruneSnapshots(name=name, keep=()))
         await async_wait_for(
             lambda one=node: not (one.folder / one.name / "node" / "images" / name).exists(), "no image"
         )
@@ -169,12 +169,12 @@ async def test_a_task_goes_on_from_its_newest_whole_image_when_its_machine_is_go
 async def test_a_task_whose_image_finds_no_room_goes_on(nodes: tuple[Node, Node]) -> None:
     here, there = nodes
     capsule = await here.runs(changes, 20)
-    ticket = next(TICKETS)
+    transfer_id = next(TICKETS)
     with dask.config.set({"computemesh.checkpoints.snapshot-quota": "10 MB"}):
-        here.carrier.hear(protocol.Save(ticket=ticket, name=capsule.name, to=""))
-        assert "there is no room" in (await says(here, ticket, "saved", "failed")).text
+        here.carrier.hear(TakeSnapshot(transfer_id=transfer_id, name=capsule.name, destination=""))
+        assert "there is no room" in (await says(here, transfer_id, "saved", "failed")).text
     assert (await here.result(capsule))[1]
-    assert (await revived(there, capsule.name, (ticket,))).what == "failed"
+    assert (await revived(there, capsule.name, (transfer_id,))).phase == "failed"
 
 
 @pytest.mark.asyncio(loop_scope="module")

@@ -70,7 +70,7 @@ def test_a_running_task_moves_between_agents_that_are_not_root(as_user: As) -> N
 
 @pytest.mark.criu
 def test_its_memory_follows_it_and_who_carries_that_cannot_change_it(as_user: As) -> None:
-    said = as_user(USER, "follows")
+    said = as_user(USER, "post_copy")
     lacked = dict.fromkeys(("altered", "source gone"), memory_later.NO_MEMORY)
     assert said == {"ended": lacked, "followed": True, "same": True}
 
@@ -228,7 +228,7 @@ def test_memory_that_follows_counts_only_in_its_place(meddling: str) -> None:
         wire.close()
 
 
-@pytest.mark.parametrize("other", ["", "image", "capsule", "key", "order", "seal", "no seal"])
+@pytest.mark.parametrize("other", ["", "image", "process", "key", "order", "seal", "no seal"])
 def test_an_image_becomes_a_move_only_if_its_own_seal_is_right(tmp_path: Path, other: str) -> None:
     secret, image, capsule = "ab" * 32, "0" * 16, "m-00000001"
     shelf = Shelf(tmp_path)
@@ -244,7 +244,7 @@ def test_an_image_becomes_a_move_only_if_its_own_seal_is_right(tmp_path: Path, o
     key = key_for_image(
         "cd" * 32 if other == "key" else secret,
         "1" * 16 if other == "image" else image,
-        "m-00000002" if other == "capsule" else capsule,
+        "m-00000002" if other == "process" else capsule,
     )
     target = Tape(shelf, 1 << 20)
     if other:

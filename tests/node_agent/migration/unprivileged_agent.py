@@ -33,8 +33,8 @@ from computemesh.node_agent.migration.transfer import protocol as crossing
 from computemesh.node_agent.migration.transfer.relay import SERVICE
 from computemesh.node_agent.migration.transfer.stream import Wire
 from computemesh.node_agent.platforms.processes import state_of
-from computemesh.protocol import control as protocol
-from computemesh.protocol.control import CapsuleEnded, MoveSaid
+from computemesh.protocol.agent import MigrationResolved, MigrationStatus
+from computemesh.protocol.worker import ProcessExited
 from computemesh.sandbox import seccomp
 from computemesh.sandbox.confinement import drop_privileges
 from computemesh.testing import async_wait_for
@@ -144,11 +144,11 @@ async def follows(home: Path) -> dict[str, Any]:
     await there.says("failed")
     await there.has_nothing_of(name)
     ended["altered"] = why_ended(there)
-    here.carrier.hear(protocol.MoveSettled(ticket=name, stays=True))
-    await async_wait_for(lambda: not left.ticket and state_of(left.pid) not in "Tt", "the copy that goes on")
+    here.carrier.hear(MigrationResolved(transfer_id=name, resume=True))
+    await async_wait_for(lambda: not left.transfer_id and state_of(left.pid) not in "Tt", "the copy that goes on")
     crossing.follow, left.heavy = honest, False
     departs(here, there, name, follows=True)
-    followed = (await there.says("arrived")).data["follows"]
+    followed = (await there.says("arrived")).data["post_copy"]
     result = await ends(await adopts(here, there, name))
     capsule = await begins(here, computes, 100)
     here.rate = 8 * 50 * MB
@@ -164,11 +164,11 @@ async def follows(home: Path) -> dict[str, Any]:
 
 def why_ended(node: Node) -> str:
     """Return what a node has said of a copy that was there, or was to be."""
-    said = [each.text for each in (*node.said, *node.told) if isinstance(each, MoveSaid | CapsuleEnded)]
+    said = [each.text for each in (*node.said, *node.told) if isinstance(each, MigrationStatus | ProcessExited)]
     return said[-1]
 
 
-def altered(shelf: Shelf, image: str, ticket: str) -> str:
+def altered(shelf: Shelf, image: str, transfer_id: str) -> str:
     """Put an image on a shelf that differs in one block of memory, as who can write there would do it."""
     blocks, records = shelf.opened(os.O_RDWR), shelf.records(image)
     at, memory = next((n, each) for n, each in enumerate(records) if each.name.startswith(b"pages") and each.runs)
@@ -179,21 +179,21 @@ def altered(shelf: Shelf, image: str, ticket: str) -> str:
     hash_of = shelf.hashing()
     hashes = b"".join(hash_of(data[start : start + BLOCK]) for start in range(0, len(data), BLOCK))
     records[at] = msgspec.structs.replace(memory, runs=[(place, -(-len(data) // BLOCK))], hashes=hashes)
-    shelf.add(ticket, packed(records), (shelf.folder / image / baggage.MANIFEST).read_bytes())
-    return ticket
+    shelf.add(transfer_id, packed(records), (shelf.folder / image / baggage.MANIFEST).read_bytes())
+    return transfer_id
 
 
-def made(shelf: Shelf, image: str, ticket: str) -> str:
+def made(shelf: Shelf, image: str, transfer_id: str) -> str:
     """Put an image on a shelf that no process ever was, with what could be a seal."""
     records = [Record(baggage.FOLDER, b"home", 0o755, 0), Record(baggage.END, b"", 0, 32, bytes(32))]
-    shelf.add(ticket, packed(records), (shelf.folder / image / baggage.MANIFEST).read_bytes())
-    return ticket
+    shelf.add(transfer_id, packed(records), (shelf.folder / image / baggage.MANIFEST).read_bytes())
+    return transfer_id
 
 
-def renamed(shelf: Shelf, image: str, ticket: str) -> str:
+def renamed(shelf: Shelf, image: str, transfer_id: str) -> str:
     """Put an image on a shelf once more, as another."""
-    shutil.copytree(shelf.folder / image, shelf.folder / ticket)
-    return ticket
+    shutil.copytree(shelf.folder / image, shelf.folder / transfer_id)
+    return transfer_id
 
 
 async def saves(home: Path) -> dict[str, Any]:
@@ -245,8 +245,8 @@ async def mixes(home: Path) -> dict[str, Any]:
         departs(source, target, name)
         await target.says("arrived")
         capsule = await in_thread(target.movables.adopt, name)
-        await async_wait_for(lambda target=target: not target.said[-1].data["follows"], "all of its memory")
-        source.carrier.hear(protocol.MoveSettled(ticket=name, stays=False))
+        await async_wait_for(lambda target=target: not target.said[-1].data["post_copy"], "all of its memory")
+        source.carrier.hear(MigrationResolved(transfer_id=name, resume=False))
         await source.has_nothing_of(name)
     others, _ = await saved(there, here, name)
     process = there.process_of(name)
@@ -258,7 +258,7 @@ async def mixes(home: Path) -> dict[str, Any]:
     said = {"why": capsule.why, "refused": refused.text, "same": []}
     for node, image in ((here, others), (there, roots)):
         arrived = await revived(node, name, (image,))
-        assert arrived.what == "arrived", arrived
+        assert arrived.phase == "arrived", arrived
         said["same"].append((await ends(await in_thread(node.movables.adopt, name)))["same"])
     for node in (here, there):
         await node.carrier.close()
@@ -382,7 +382,7 @@ def changes_its_mind(user: str) -> dict[str, Any]:
 def main() -> None:
     """Do what the command line names, and say in JSON how it went."""
     what, home = sys.argv[1], Path.home()
-    if what in (mesh := {"moves": moves, "follows": follows, "mixes": mixes, "saves": saves}):
+    if what in (mesh := {"moves": moves, "post_copy": follows, "mixes": mixes, "saves": saves}):
         said = asyncio.run(mesh[what](home))
     else:
         others = {"stranger": is_somebody_else, "root": changes_its_mind}

@@ -11,12 +11,20 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.models.node import Harvest
+from computemesh.models.node import HarvestState
 from computemesh.node_agent.monitor.accounting import Member
 from computemesh.node_agent.monitor.processes import Look, rows
 from computemesh.node_agent.platforms.processes import ProcessTimes
-from computemesh.protocol import control as protocol
-from computemesh.protocol.control import Obeyed, OwnerSays, PaceTask, Process, ProcessesSeen, WatchProcesses
+from computemesh.protocol.agent import (
+    CommandAck,
+    Heartbeat,
+    OwnerCommand,
+    ProcessInfo,
+    ProcessList,
+    ThrottleTask,
+    WatchProcesses,
+)
+from computemesh.protocol.dask_extensions import PROCESS_STARTED_OP
 from computemesh.testing import async_wait_for
 from tests.node_agent.availability.test_owner import below, harvest, said
 from tests.node_agent.real_agent import Joined, Mesh
@@ -33,8 +41,8 @@ def counts_up(file: str) -> None:
             written.write(str(number))
 
 
-def seen(mesh: Mesh) -> tuple[Process, ...]:
-    told = mesh.driver.of(ProcessesSeen)
+def seen(mesh: Mesh) -> tuple[ProcessInfo, ...]:
+    told = mesh.driver.of(ProcessList)
     return told[-1].processes if told else ()
 
 
@@ -42,10 +50,10 @@ async def ordered(mesh: Mesh, make: Any, **about: Any) -> str:
     """Give an order and return what the agent says is wrong with it."""
     number = next(NUMBERS)
 
-    def answered() -> list[Obeyed]:
+    def answered() -> list[CommandAck]:
         # As the driver does: the agent may just be connecting anew.
-        mesh.driver.tell(make(number=number, **about))
-        return [each for each in mesh.driver.of(Obeyed) if each.number == number]
+        mesh.driver.tell(make(request_id=number, **about))
+        return [each for each in mesh.driver.of(CommandAck) if each.request_id == number]
 
     return str((await async_wait_for(answered, f"an answer to {make.__name__}"))[0].error)
 
@@ -62,44 +70,46 @@ async def test_a_tasks_processes_are_shown_while_somebody_looks_and_stand_still_
     await mesh.worker_of(agent)
     task = mesh.submit(counts_up, str(tmp_path / "count"))
     await async_wait_for((tmp_path / "count").exists, "it counts")
-    assert mesh.driver.of(ProcessesSeen) == [], "nobody looks"
+    assert mesh.driver.of(ProcessList) == [], "nobody looks"
 
     mesh.driver.tell(WatchProcesses(seconds=600))
     mine = await async_wait_for(
         lambda: [each for each in seen(mesh) if each.task == task.key and each.cpu], "it is shown"
     )
-    assert (mine[0].role, mine[0].part, mine[0].memory > 10**6) == ("task", 1.0, True)
+    assert (mine[0].role, mine[0].duty_cycle, mine[0].memory > 10**6) == ("task", 1.0, True)
     assert [each.role for each in seen(mesh)].count("worker") == 1
     assert {each.pid for each in seen(mesh)} <= set(below(agent))
 
     process = mine[0].pid
-    assert await ordered(mesh, PaceTask, key=task.key, part=0.0) == ""
+    assert await ordered(mesh, ThrottleTask, key=task.key, duty_cycle=0.0) == ""
     await async_wait_for(lambda: stopped(process), "it stands still")
-    await async_wait_for(lambda: any(each.part == 0 for each in seen(mesh)), "that is shown")
+    await async_wait_for(lambda: any(each.duty_cycle == 0 for each in seen(mesh)), "that is shown")
     await one_that_may_travel_is_paused_too(mesh, tmp_path)
     await an_owners_pause_by_the_driver(mesh, agent)
-    assert await ordered(mesh, PaceTask, key="gone", part=0.0) == "gone does not run here any more"
+    assert await ordered(mesh, ThrottleTask, key="gone", duty_cycle=0.0) == "gone does not run here any more"
 
 
 async def one_that_may_travel_is_paused_too(mesh: Mesh, tmp_path: Path) -> None:
-    mesh.scheduler.stream_handlers[protocol.CAPSULE_AT] = lambda **_: None  # the plugin's, which is not here
+    mesh.scheduler.stream_handlers[PROCESS_STARTED_OP] = lambda **_: None  # the plugin's, which is not here
     task = mesh.submit(counts_up, str(tmp_path / "other"), migrate=True)
     (first, *_) = await async_wait_for(lambda: [each for each in seen(mesh) if each.task == task.key], "it is shown")
     await async_wait_for((tmp_path / "other").exists, "it counts")
-    assert await ordered(mesh, PaceTask, key=task.key, part=0.0) == ""
+    assert await ordered(mesh, ThrottleTask, key=task.key, duty_cycle=0.0) == ""
     await async_wait_for(lambda: stopped(first.pid), "it stands still")
-    assert await ordered(mesh, PaceTask, key=task.key, part=1.0) == ""
+    assert await ordered(mesh, ThrottleTask, key=task.key, duty_cycle=1.0) == ""
     await async_wait_for(lambda: not stopped(first.pid), "it goes on")
 
 
 async def an_owners_pause_by_the_driver(mesh: Mesh, agent: Joined) -> None:
-    assert await ordered(mesh, OwnerSays, pause=True) == ""
-    await async_wait_for(lambda: harvest(mesh) is Harvest.IDLE and not below(agent), "all is given back")
-    assert await ordered(mesh, OwnerSays, pause=False) == ""
-    await async_wait_for(lambda: harvest(mesh) is Harvest.LENDING, "it is lent again")
+    assert await ordered(mesh, OwnerCommand, pause=True) == ""
+    await async_wait_for(
+        lambda: harvest(mesh) is HarvestState.BLOCKED_BY_POLICY and not below(agent), "all is given back"
+    )
+    assert await ordered(mesh, OwnerCommand, pause=False) == ""
+    await async_wait_for(lambda: harvest(mesh) is HarvestState.AVAILABLE, "it is lent again")
     await said(agent.home, "pause")
-    assert "only `mesh resume` there" in await ordered(mesh, OwnerSays, pause=False)
-    await async_wait_for(lambda: "paused" in mesh.driver.of(protocol.Beat)[-1].reason, "the pause in a heartbeat")
+    assert "only `mesh resume` there" in await ordered(mesh, OwnerCommand, pause=False)
+    await async_wait_for(lambda: "paused" in mesh.driver.of(Heartbeat)[-1].reason, "the pause in a heartbeat")
     await said(agent.home, "resume")
     await mesh.worker_of(agent)
 
@@ -118,11 +128,11 @@ def test_a_task_is_all_that_it_has_started_and_one_process_is_the_worker() -> No
     }
     members, tasks, own = map(member, (1, 2, 3, 4, 5, 6)), {3: "sum-1", 5: ""}, frozenset({1, 2})
     found = rows(members, looks, {2: 4.0, 4: 7.5}, 2.0, 100.0, tasks, own, {3: 0.25})
-    assert [(each.pid, each.parent, each.role, each.task, each.part) for each in found] == [
+    assert [(each.pid, each.parent, each.role, each.task, each.duty_cycle) for each in found] == [
         (2, 0, "worker", "", 1.0),
         (3, 2, "task", "sum-1", 0.25),
         (4, 3, "", "sum-1", 0.25),
-        (5, 2, "spare", "", 1.0),
+        (5, 2, "warm", "", 1.0),
     ]
     assert [each.cpu for each in found] == [50.0, 0.0, 25.0, 0.0]
     assert found[2].seconds == 1.0

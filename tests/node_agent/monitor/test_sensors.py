@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 import pytest
 
-from computemesh.models.node import GpuFacts, GpuSample
+from computemesh.models.node import GpuInfo, GpuSample
 from computemesh.node_agent.monitor.accounting import Accounting
 from computemesh.node_agent.monitor.activity import LogindSource, has_desktop, least_age, terminal_source
 from computemesh.node_agent.monitor.gpu import Gpus, find_gpus
@@ -57,7 +57,7 @@ def test_samples_hold_what_the_machine_did(tmp_path: Path) -> None:
         child.kill()
         child.wait()
     assert first.net_in is None
-    assert sample.cpu_ours > 0
+    assert sample.cpu_mesh > 0
     assert 0 < sample.cpu <= 100
     assert 0 < sample.ram_free < psutil.virtual_memory().total
     assert sample.disk_free == pytest.approx(shutil.disk_usage(tmp_path).free, rel=0.1)
@@ -213,7 +213,7 @@ class RecordedNvml:
 
 def test_gpus_as_nvml_tells() -> None:
     gpus = Gpus(RecordedNvml())
-    assert gpus.facts() == (GpuFacts("NVIDIA H100 80GB HBM3", 85_520_809_984), GpuFacts("Tesla K80", 11_997_020_160))
+    assert gpus.facts() == (GpuInfo("NVIDIA H100 80GB HBM3", 85_520_809_984), GpuInfo("Tesla K80", 11_997_020_160))
     assert gpus.cuda() == (12, 4)
     assert gpus.samples() == (GpuSample(85_520_808_984, 37.0, 44.0), GpuSample(11_997_019_160, 0.0, 45.0))
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.models.node import GpuFacts, NodeFacts
+from computemesh.models.node import GpuInfo, NodeInfo
 from computemesh.node_agent.resources.allocation import Lent, held_to, share_of
 from computemesh.policy.model import Policy
 
@@ -14,7 +14,7 @@ TOTAL = 32 * 10**9
 
 
 def whole(cores: int = 8, gpus: int = 2) -> Lent:
-    facts = NodeFacts("n", cores=cores, ram=TOTAL, core_speed=3.0, gpus=(GpuFacts("test", 10**10),) * gpus)
+    facts = NodeInfo("n", cores=cores, ram=TOTAL, core_speed=3.0, gpus=(GpuInfo("test", 10**10),) * gpus)
     return Lent(share_of(cores, "", None), TOTAL, facts)
 
 
@@ -31,12 +31,12 @@ def test_a_share_of_one_core_makes_it_slower():
 
 
 def test_what_was_said_at_the_join_counts_where_it_is_less():
-    joined = Lent(share_of(8, "25%", None), 10**9, NodeFacts("n", cores=2, ram=10**9, core_speed=3.0))
+    joined = Lent(share_of(8, "25%", None), 10**9, NodeInfo("n", cores=2, ram=10**9, core_speed=3.0))
     assert held_to(joined, Policy(), TOTAL) == joined
 
 
 def test_more_threads_than_cores_stay_until_the_policy_lends_less():
-    joined = Lent(share_of(2, "", 6), 10**9, NodeFacts("n", cores=6, ram=10**9, core_speed=1.0))
+    joined = Lent(share_of(2, "", 6), 10**9, NodeInfo("n", cores=6, ram=10**9, core_speed=1.0))
     assert held_to(joined, Policy(), TOTAL) == joined
     assert held_to(joined, Policy(cpu=50), TOTAL).share.threads == 1
 

@@ -19,7 +19,7 @@ import pytest_asyncio
 from computemesh.exceptions import ConfigurationError
 from computemesh.node_agent.resources import sandbox as sandbox_choice
 from computemesh.node_agent.resources.sandbox import choose
-from computemesh.protocol import control as protocol
+from computemesh.protocol.base import NodeEvent
 from computemesh.sandbox import landlock, scratch
 from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits, python_directories, work_directory
 from computemesh.sandbox.scheduler import available_sandboxes
@@ -32,7 +32,7 @@ from tests.node_agent.real_agent import REPOSITORY, Joined, Mesh, running_mesh
 SECRET = "a-token-that-is-the-owners-alone"
 LAYERS = [Layer.BUBBLEWRAP, Layer.LANDLOCK, Layer.SECCOMP]
 HIDING = [Layer.BUBBLEWRAP, Layer.LANDLOCK]
-EXECUTORS = ["capsule", "default"]
+EXECUTORS = ["process", "default"]
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="Linux alone has a sandbox for tasks yet")
 
@@ -162,7 +162,7 @@ async def test_what_tasks_do_every_day_works(confined: Confined) -> None:
     shared = mesh.folder / "shared"
     for executor in EXECUTORS:
         got: dict[str, Any] = await mesh.submit(
-            hostile.works_as_ever, str(shared), executor == "capsule", executor=executor
+            hostile.works_as_ever, str(shared), executor == "process", executor=executor
         )
         assert got.pop("numpy") == pytest.approx(2500.0)
         assert got == {
@@ -227,7 +227,7 @@ async def test_the_task_that_fills_the_disk_is_ended(mesh: Mesh) -> None:
     with pytest.raises(Exception, match="its process was|ended|died|killed"):
         await mesh.submit(hostile.fills_slowly, 40, retries=0)
     reports = await async_wait_for(
-        lambda: [each for each in mesh.driver.of(protocol.Report) if each.kind == "disk-exceeded"], "it is told"
+        lambda: [each for each in mesh.driver.of(NodeEvent) if each.kind == "disk-exceeded"], "it is told"
     )
     assert "the one with most was ended" in reports[0].text
     assert worker.is_running()

@@ -22,7 +22,7 @@ def waits(folder: str) -> str:
     return "whole"
 
 
-@pytest.mark.parametrize("executor", ["capsule", "default"])
+@pytest.mark.parametrize("executor", ["process", "default"])
 async def test_a_function_of_a_package_that_a_node_lacks_fails_alone(mesh: Mesh, tmp_path: Path, executor: str) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "2")
     await mesh.worker_of(agent)

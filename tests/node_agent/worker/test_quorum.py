@@ -9,7 +9,7 @@ from typing import Any
 
 import cloudpickle
 
-from computemesh.models.usage import TOPIC, heard
+from computemesh.models.usage import USAGE_TOPIC, decode_usage
 from computemesh.node_agent.worker.quorum import AgreePlugin
 from computemesh.testing import async_wait_for
 from tests.node_agent.conftest import Cluster
@@ -60,6 +60,6 @@ async def test_the_scheduler_is_told_what_a_task_has_used(cluster: Cluster) -> N
     future = cluster.submit(work)
     await future
     run = cluster.scheduler.tasks[future.key].run_id
-    await async_wait_for(lambda: cluster.scheduler.get_events(TOPIC), "its usage")
-    [used] = [each for _, message in cluster.scheduler.get_events(TOPIC) for each in heard(message)]
-    assert (used.run, used.cpu > 0.05, used.peak > 0) == (run, True, True)
+    await async_wait_for(lambda: cluster.scheduler.get_events(USAGE_TOPIC), "its usage")
+    [used] = [each for _, message in cluster.scheduler.get_events(USAGE_TOPIC) for each in decode_usage(message)]
+    assert (used.run_id, used.cpu > 0.05, used.peak_memory > 0) == (run, True, True)

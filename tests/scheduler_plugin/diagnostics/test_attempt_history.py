@@ -9,7 +9,7 @@ import dask
 import pytest
 
 from computemesh.exceptions import ComputeMeshError
-from computemesh.models.usage import TOPIC, Used, heard, told
+from computemesh.models.usage import USAGE_TOPIC, AttemptUsage, decode_usage, encode_usage
 from computemesh.scheduler_plugin.diagnostics.attempt_history import kind_of
 from computemesh.scheduler_plugin.diagnostics.tasks import beginning_alike
 from computemesh.security.certificates import Peer, Role
@@ -234,17 +234,17 @@ async def test_the_record_has_a_bound():
         with dask.annotate(mesh={"cpu": 1}):
             await m.client.gather(m.client.map(int, range(30)))
         assert len(m.plugin.executions.keys()) == 8
-        m.plugin.log_event(TOPIC, told(Used(run, 1.0, 1.0, 1) for run in range(100)))
+        m.plugin.log_event(USAGE_TOPIC, encode_usage(AttemptUsage(run, 1.0, 1.0, 1) for run in range(100)))
         assert len(m.plugin.executions.used) == 8
 
 
 @pytest.mark.parametrize("message", [None, 3, {}, {"used": 3}, {"used": [["x"]]}, {"used": [[1, 2, 3, None]]}])
 def test_whatever_a_client_logs_as_usage_harms_nothing(message):
-    assert heard(message) == []
+    assert decode_usage(message) == []
 
 
 def test_usage_comes_as_it_was_told():
-    assert heard(told([Used(1, 2.0, 3.0, 4)])) == [Used(1, 2.0, 3.0, 4)]
+    assert decode_usage(encode_usage([AttemptUsage(1, 2.0, 3.0, 4)])) == [AttemptUsage(1, 2.0, 3.0, 4)]
 
 
 def test_keys_are_compared_as_they_are_written():

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from computemesh.models.node import Harvest, Health
+from computemesh.models.node import HarvestState, Health
 from computemesh.scheduler_plugin.diagnostics.failures import cause_of, seconds_run
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
@@ -20,8 +20,8 @@ LAPTOP = node("laptop")
     [
         (LAPTOP, False, "its worker died"),
         (LAPTOP, True, "its machine left the mesh"),
-        (replace(LAPTOP, harvest=Harvest.EVICTING), True, "its owner took the machine back"),
-        (replace(LAPTOP, harvest=Harvest.SUSPENDED), False, "its owner took the machine back"),
+        (replace(LAPTOP, harvest=HarvestState.EVICTING), True, "its owner took the machine back"),
+        (replace(LAPTOP, harvest=HarvestState.SUSPENDED), False, "its owner took the machine back"),
         (replace(LAPTOP, health=Health.DEAD), True, "its machine fell silent"),
     ],
 )

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.exceptions import ComputeMeshError
-from computemesh.models.jobs import CELL, KeptRecord, sender_of
+from computemesh.models.jobs import CELL_FILENAME_PREFIX, DetachedJobRecord, find_source_cell
 from computemesh.scheduler_plugin.diagnostics import job_progress as jobs
 from computemesh.scheduler_plugin.diagnostics.job_progress import counts, in_order
 from computemesh.security.certificates import Peer, Role
@@ -47,8 +47,8 @@ def test_no_stage_is_lost_or_twice(after):
 
 @pytest.mark.parametrize("code", [(), (SourceCode("x = 1", 1, 1, "/home/ada/x.py"),), (3,)])
 def test_only_what_our_notebooks_tell_of_a_cell_is_taken_for_one(code):
-    assert sender_of(code) == ("", "")
-    assert sender_of((*code, SourceCode("a = 1", 0, 0, f"{CELL}7"))) == ("7", "a = 1")
+    assert find_source_cell(code) == ("", "")
+    assert find_source_cell((*code, SourceCode("a = 1", 0, 0, f"{CELL_FILENAME_PREFIX}7"))) == ("7", "a = 1")
 
 
 # ---------------------------------------------------------------- on a scheduler
@@ -60,7 +60,7 @@ def is_user(m: Mesh, client: Any, name: str) -> None:
 
 def sends_from(client: Any, cell: str, title: str) -> None:
     """Have a client tell what a notebook's would."""
-    client._get_computation_code = lambda **_: (SourceCode(title, 0, 0, f"{CELL}{cell}"),)
+    client._get_computation_code = lambda **_: (SourceCode(title, 0, 0, f"{CELL_FILENAME_PREFIX}{cell}"),)
 
 
 async def jobs_of(m: Mesh, user: str = "") -> dict[str, dict[str, Any]]:
@@ -129,7 +129,7 @@ async def test_what_was_called_off_is_not_done_and_a_kept_job_is_its_users_when_
             is_user(m, client, "ada")
             kept = client.submit(held, 1, key="held-kept")
             dropped = client.map(held, range(5), key=[f"held-{number}" for number in range(5)])
-            record = KeptRecord("fit", "ada", "submit", "held", 1, 0.0, 5e9)
+            record = DetachedJobRecord("fit", "ada", "submit", "held", 1, 0.0, 5e9)
             await client.publish_dataset(kept, name=record.dataset)
             await client.cancel(dropped)
             await async_wait_for(lambda: list(m.scheduler.tasks) == ["held-kept"])

@@ -22,10 +22,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from computemesh.exceptions import ComputeMeshError
-from computemesh.models.node import Harvest, Health
+from computemesh.models.node import HarvestState, Health
 from computemesh.node_agent.executors.process.plugin import EveryTask
-from computemesh.placement.filters import Limits
-from computemesh.protocol.control import ADOPT, CAPSULE_AT, Message, MoveHeard, MoveSettledFor, MoveWanted
+from computemesh.placement.filters import EligibilityLimits
+from computemesh.protocol.base import Message
+from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, PROCESS_STARTED_OP
+from computemesh.protocol.scheduler import MigrationRequest, MigrationStatusRelay, ResolveMigrationRequest
 from computemesh.runtime.output import output_topic
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory
 from computemesh.scheduler_plugin.migration.state_machine import (
@@ -85,7 +87,7 @@ class World:
             return
         if word == "depart":
             self.source = "frozen"
-            self.to_target.append("capsule")
+            self.to_target.append("process")
         elif word == "go on":
             self.source = "runs"
         elif word == "end":
@@ -95,7 +97,7 @@ class World:
         word = self.to_target.popleft() if self.to_target else ""
         if self.target == "dead":
             return
-        if word == "capsule":
+        if word == "process":
             self.target = "frozen"
             self.to_arbiter.append(MigrationEvent.ARRIVED)
         elif word == "adopt" and self.target == "frozen":
@@ -184,14 +186,14 @@ def test_one_copy_runs_whoever_dies_and_none_is_left_standing(
         ({}, False, ""),
         ({}, True, "a is being drained"),
         ({"draining": True}, False, "a is being drained"),
-        ({"harvest": Harvest.SUSPENDED}, False, "a goes back to its owner"),
-        ({"harvest": Harvest.EVICTING}, False, "a goes back to its owner"),
+        ({"harvest": HarvestState.SUSPENDED}, False, "a goes back to its owner"),
+        ({"harvest": HarvestState.EVICTING}, False, "a goes back to its owner"),
         ({"sample": {"battery": 30.0, "charging": False}}, False, "a runs on battery at 30 %"),
         ({"sample": {"battery": 30.0, "charging": True}}, False, ""),
     ],
 )
 def test_running_tasks_leave_whom_they_burden(about: dict[str, Any], drained: bool, why: str) -> None:
-    assert why_leave(node("a", **about), drained, Limits()) == why
+    assert why_leave(node("a", **about), drained, EligibilityLimits()) == why
 
 
 @pytest.mark.parametrize(
@@ -199,13 +201,13 @@ def test_running_tasks_leave_whom_they_burden(about: dict[str, Any], drained: bo
     [
         ({}, True),
         ({"draining": True}, True),
-        ({"harvest": Harvest.SUSPENDED}, False),
+        ({"harvest": HarvestState.SUSPENDED}, False),
         ({"health": Health.SUSPECTED}, False),
         ({"sample": {"battery": 30.0, "charging": False}}, False),
     ],
 )
 def test_memory_follows_only_from_a_machine_that_stays_for_a_while(about: dict[str, Any], follows: bool) -> None:
-    assert may_follow(node("a", **about), Limits()) == follows
+    assert may_follow(node("a", **about), EligibilityLimits()) == follows
 
 
 # ---------------------------------------------------------------- on a real scheduler
@@ -224,16 +226,18 @@ class Carriers:
     def hear(self, message: Message) -> None:
         self.told.append(message)
 
-    def wanted(self) -> MoveWanted | None:
-        return next((each for each in reversed(self.told) if isinstance(each, MoveWanted)), None)
+    def wanted(self) -> MigrationRequest | None:
+        return next((each for each in reversed(self.told) if isinstance(each, MigrationRequest)), None)
 
-    def settled(self, ticket: str) -> dict[str, bool]:
-        return {each.node: each.stays for each in self.told if isinstance(each, MoveSettledFor)}
+    def settled(self, transfer_id: str) -> dict[str, bool]:
+        return {each.node: each.resume for each in self.told if isinstance(each, ResolveMigrationRequest)}
 
     def say(self, node: str, what: str, text: str = "", **data: Any) -> None:
         wanted = self.wanted()
         assert wanted is not None
-        self.m.plugin.moving.hear(MoveHeard(ticket=wanted.ticket, node=node, what=what, text=text, data=data))
+        self.m.plugin.moving.hear(
+            MigrationStatusRelay(transfer_id=wanted.transfer_id, node=node, phase=what, text=text, data=data)
+        )
 
 
 def anything() -> None:
@@ -252,8 +256,8 @@ class Capsules:
 
     def submit(self, function: Any, run_spec: Any, data: Any, delay: float) -> Any:
         ts = self.worker.state.tasks[run_spec.key]
-        adopts = ADOPT in (ts.annotations or {})
-        about = {"op": CAPSULE_AT, "key": ts.key, "run_id": ts.run_id, "name": "m-1"}
+        adopts = ADOPT_ANNOTATION in (ts.annotations or {})
+        about = {"op": PROCESS_STARTED_OP, "key": ts.key, "run_id": ts.run_id, "name": "m-1"}
 
         def runs() -> str:
             if adopts and self.refuses:
@@ -281,11 +285,11 @@ async def begun(
     carriers = Carriers(m)
     for name in names:
         worker = m.workers.get(name) or await m.join(name)
-        worker.executors["capsule"] = kind(worker, refuses)
-        worker.metrics["mesh"] = lambda _worker: {"executors": ["capsule", "movable"]}
+        worker.executors["process"] = kind(worker, refuses)
+        worker.metrics["mesh"] = lambda _worker: {"executors": ["process", "migratable"]}
         await worker.heartbeat()
         if name == "a":
-            await async_wait_for(lambda: "movable" in m.plugin.roster.place_of("a").executors)
+            await async_wait_for(lambda: "migratable" in m.plugin.roster.place_of("a").executors)
             with nullcontext() if plain else dask.annotate(mesh=asked or {"migrate": True}):
                 future = m.client.submit(anything, pure=False)
             await async_wait_for(lambda: m.plugin.moving.of)
@@ -293,7 +297,7 @@ async def begun(
 
 
 def carrying(name: str, **about: Any) -> Any:
-    return replace(node(name, **about), carries=True)
+    return replace(node(name, **about), accepts_migrations=True)
 
 
 def both() -> Any:
@@ -306,14 +310,14 @@ async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
     gate = latch("b")
     async with both() as m:
         future, carriers = await begun(m)
-        m.plugin.set_nodes((carrying("b"), carrying("a", harvest=Harvest.SUSPENDED)))
+        m.plugin.set_nodes((carrying("b"), carrying("a", harvest=HarvestState.SUSPENDED)))
         await async_wait_for(carriers.wanted)
         wanted = carriers.wanted()
         assert (wanted.name, wanted.source, wanted.target) == ("m-1", "a", "b")
         assert m.plugin.shadows.of == {}, "nothing runs twice meanwhile"
         carriers.say("b", "arrived", frozen=0.25)
-        await async_wait_for(lambda: carriers.settled(wanted.ticket))
-        assert carriers.settled(wanted.ticket) == {"a": False}
+        await async_wait_for(lambda: carriers.settled(wanted.transfer_id))
+        assert carriers.settled(wanted.transfer_id) == {"a": False}
         ((kind, text, data),) = [event for event in carriers.events if event[0].startswith("migration-")]
         assert kind == "migration-completed"
         assert "a goes back to its owner" in text
@@ -340,10 +344,10 @@ async def test_a_plain_task_on_a_node_that_wants_all_to_leave_does_and_holds_no_
         every.movable = True
         future, carriers = await begun(m, plain=True)
         await async_wait_for(lambda: (row := m.plugin.work.one(future.key)) and row["isolated"])
-        m.plugin.set_nodes((carrying("b"), carrying("a", harvest=Harvest.SUSPENDED)))
+        m.plugin.set_nodes((carrying("b"), carrying("a", harvest=HarvestState.SUSPENDED)))
         await async_wait_for(carriers.wanted)
         carriers.say("b", "arrived", frozen=0.25)
-        await async_wait_for(lambda: carriers.settled(carriers.wanted().ticket))
+        await async_wait_for(lambda: carriers.settled(carriers.wanted().transfer_id))
         left.set()
         gate.set()
         assert await future == "b"
@@ -361,13 +365,13 @@ async def test_on_a_busy_mesh_it_takes_the_next_slot_of_short_tasks_and_waits_fo
         others = m.client.map(held, range(3), workers=["b"], pure=False)
         await async_wait_for(lambda: len(m.scheduler.workers[m.workers["b"].address].processing) == 3)
         m.scheduler.tasks[others[0].key].prefix.duration_average = seconds
-        m.plugin.set_nodes((carrying("b"), carrying("a", harvest=Harvest.SUSPENDED)))
+        m.plugin.set_nodes((carrying("b"), carrying("a", harvest=HarvestState.SUSPENDED)))
         m.plugin.moving.look()
         assert bool(carriers.wanted()) is goes
         if goes:
             carriers.say("b", "arrived", frozen=0.25)
             busy.set()
-            await async_wait_for(lambda: carriers.settled(carriers.wanted().ticket))
+            await async_wait_for(lambda: carriers.settled(carriers.wanted().transfer_id))
         for each in (busy, home, gate):
             each.set()
         assert await future == ("b" if goes else "a")
@@ -449,10 +453,10 @@ async def test_until_its_memory_has_followed_a_task_can_go_on_where_it_was(end: 
         future, carriers = await begun(m)
         asked = asyncio.create_task(m.plugin.moving.migrate(future.key, "b"))
         await async_wait_for(carriers.wanted)
-        assert carriers.wanted().follows
+        assert carriers.wanted().post_copy
         move = m.plugin.moving.going[future.key]
         for _ in range(2):  # it may be said again
-            carriers.say("b", "arrived", follows=True)
+            carriers.say("b", "arrived", post_copy=True)
         await async_wait_for(lambda: move.runs)
         assert carriers.settled("") == {}
         assert m.scheduler.tasks[future.key].processing_on.name == "b"
@@ -465,7 +469,7 @@ async def test_until_its_memory_has_followed_a_task_can_go_on_where_it_was(end: 
             assert await future == "a"
         else:
             if end == "all has followed":
-                carriers.say("b", "arrived", follows=False)
+                carriers.say("b", "arrived", post_copy=False)
                 await asked
             there.set()
             assert await future == "b"
@@ -484,7 +488,7 @@ async def test_what_arrives_too_late_ends_there():
         gate.set()
         assert await future == "a", "it ended on its way"
         assert (await asked)["migrated"] is False
-        carriers.told = [message for message in carriers.told if isinstance(message, MoveWanted)]
+        carriers.told = [message for message in carriers.told if isinstance(message, MigrationRequest)]
         carriers.say("b", "arrived")
         carriers.say("a", "sent")
         assert carriers.settled("") == {"b": False, "a": False}

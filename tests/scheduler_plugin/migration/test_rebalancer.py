@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.models.node import Health, NodeFacts
+from computemesh.models.node import Health, NodeInfo
 from computemesh.models.requirements import Requirement
-from computemesh.protocol.control import MoveWanted
+from computemesh.protocol.scheduler import MigrationRequest
 from computemesh.scheduler_plugin.migration import coordinator as moving
 from computemesh.scheduler_plugin.migration import rebalancer as rebalancing
 from computemesh.scheduler_plugin.migration.rebalancer import gain, in_the_way
@@ -23,7 +23,7 @@ from tests.scheduler_plugin.real_mesh import GB, latch, mesh
 
 # ---------------------------------------------------------------- decisions
 
-NODE = NodeFacts(name="a", cores=8.0, ram=16 * GB)
+NODE = NodeInfo(name="a", cores=8.0, ram=16 * GB)
 
 
 def test_a_task_gains_what_the_other_machine_is_faster():
@@ -130,11 +130,11 @@ async def test_a_running_task_leaves_a_machine_that_fell_silent_and_is_doubled_o
         future, carriers = await begun(m)
         m.plugin.set_nodes((carrying("a", health=Health.SUSPECTED), carrying("b")))
         wanted = carriers.wanted()
-        assert isinstance(wanted, MoveWanted)
-        assert not wanted.follows, "it takes its memory along"
+        assert isinstance(wanted, MigrationRequest)
+        assert not wanted.post_copy, "it takes its memory along"
         assert m.plugin.shadows.of == {}
         if answers:
-            carriers.say("a", "begun")
+            carriers.say("a", "started")
             monkeypatch.setattr(moving, "HEARD_SECONDS", 0.0)
             m.plugin.moving.look()
             assert m.plugin.moving.going

@@ -10,9 +10,15 @@ import pytest
 from dask._task_spec import Task
 from distributed.worker import _run_task_simple
 
-from computemesh.models.node import LOANS_HALF_LIFE, Reliability
-from computemesh.models.task_options import TaskSpec, fused, task_spec_from
-from computemesh.protocol.control import CAPSULE_AT, IMAGED, ImagesWanted, MoveHeard, MoveWanted, SaveWanted
+from computemesh.models.node import RELIABILITY_HALF_LIFE, Reliability
+from computemesh.models.task_options import TaskOptions, merge_task_options, parse_task_options
+from computemesh.protocol.dask_extensions import HAS_SNAPSHOT_ANNOTATION, PROCESS_STARTED_OP
+from computemesh.protocol.scheduler import (
+    MigrationRequest,
+    MigrationStatusRelay,
+    PruneSnapshotsRequest,
+    SnapshotRequest,
+)
 from computemesh.scheduler_plugin.migration.snapshots import DEAREST, LONGEST, SHORTEST, between_losses, interval
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -21,8 +27,8 @@ from tests.scheduler_plugin.real_mesh import Mesh, held, latch
 
 
 def test_a_node_that_is_lost_once_a_day_is_taken_for_that():
-    daily = sum(0.5 ** (day * 86400 / LOANS_HALF_LIFE) for day in range(1000))
-    assert between_losses(Reliability(broken=daily)) == pytest.approx(86400, rel=0.05)
+    daily = sum(0.5 ** (day * 86400 / RELIABILITY_HALF_LIFE) for day in range(1000))
+    assert between_losses(Reliability(failures=daily)) == pytest.approx(86400, rel=0.05)
     assert between_losses(None) > 30 * 86400
 
 
@@ -43,12 +49,17 @@ def test_images_are_taken_as_often_as_asked_or_as_is_worth_it(
 
 
 def test_of_fused_tasks_the_more_careful_counts():
-    often, seldom, auto, own = (task_spec_from({"checkpoint": each}) for each in ("30 s", 300, "auto", True))
-    assert (often.images, auto.images, own.images, TaskSpec().images) == (30.0, 0.0, None, None)
-    assert fused(seldom, often).checkpoint == fused(often, auto).checkpoint == 30.0
-    assert fused(own, auto).checkpoint == "auto"
-    assert fused(own, TaskSpec()).checkpoint is True
-    assert task_spec_from(often.to_spec()) == often
+    often, seldom, auto, own = (parse_task_options({"checkpoint": each}) for each in ("30 s", 300, "auto", True))
+    assert (
+        often.snapshot_interval,
+        auto.snapshot_interval,
+        own.snapshot_interval,
+        TaskOptions().snapshot_interval,
+    ) == (30.0, 0.0, None, None)
+    assert merge_task_options(seldom, often).checkpoint == merge_task_options(often, auto).checkpoint == 30.0
+    assert merge_task_options(own, auto).checkpoint == "auto"
+    assert merge_task_options(own, TaskOptions()).checkpoint is True
+    assert parse_task_options(often.to_spec()) == often
 
 
 class Asking(Capsules):
@@ -56,8 +67,8 @@ class Asking(Capsules):
 
     def submit(self, function: Any, run_spec: Any, data: Any, delay: float) -> Any:
         ts, worker = self.worker.state.tasks[run_spec.key], self.worker
-        about = {"op": CAPSULE_AT, "key": ts.key, "run_id": ts.run_id}
-        first = IMAGED not in (ts.annotations or {})
+        about = {"op": PROCESS_STARTED_OP, "key": ts.key, "run_id": ts.run_id}
+        first = HAS_SNAPSHOT_ANNOTATION not in (ts.annotations or {})
 
         def runs() -> str:
             answer = {"name": "m-1"} if first else answer_to(worker, ts.key)
@@ -83,23 +94,23 @@ async def taken(m: Mesh, carriers: Carriers, key: Any) -> str:
     images = m.plugin.moving.images
     images.of[key].due = 0.0
     images.look()
-    wanted = last(carriers, SaveWanted)
+    wanted = last(carriers, SnapshotRequest)
     assert (wanted.name, wanted.source, wanted.target) == ("m-1", "a", "b")
-    for node, what, said in (("a", "saved", {"frozen": 0.2, "busy": 0.5}), ("b", "kept", {})):
-        m.plugin.moving.hear(MoveHeard(ticket=wanted.ticket, node=node, what=what, data=said))
-    return str(wanted.ticket)
+    for node, what, said in (("a", "saved", {"frozen": 0.2, "busy": 0.5}), ("b", "replicated", {})):
+        m.plugin.moving.hear(MigrationStatusRelay(transfer_id=wanted.transfer_id, node=node, phase=what, data=said))
+    return str(wanted.transfer_id)
 
 
-async def lost_with_an_image(m: Mesh) -> tuple[Any, Carriers, tuple[str, ...], MoveWanted]:
+async def lost_with_an_image(m: Mesh) -> tuple[Any, Carriers, tuple[str, ...], MigrationRequest]:
     """Lose the machine of a task that was saved twice; return what its next worker asks for."""
     future, carriers = await begun(m, kind=Asking, checkpoint="1 hour")
     names = tuple([await taken(m, carriers, future.key) for _ in range(3)][:0:-1])
-    kept = {each.node: each.keep for each in carriers.told if isinstance(each, ImagesWanted)}
+    kept = {each.node: each.keep for each in carriers.told if isinstance(each, PruneSnapshotsRequest)}
     assert kept == {"a": names, "b": names}, "the newest, and one in case that is damaged"
     await m.scheduler.remove_worker(m.workers["a"].address, stimulus_id="test")
-    await async_wait_for(lambda: last(carriers, MoveWanted))
-    wanted = last(carriers, MoveWanted)
-    assert (wanted.source, wanted.target, wanted.images) == ("b", "b", names)
+    await async_wait_for(lambda: last(carriers, MigrationRequest))
+    wanted = last(carriers, MigrationRequest)
+    assert (wanted.source, wanted.target, wanted.snapshots) == ("b", "b", names)
     return future, carriers, names, wanted
 
 
@@ -107,7 +118,7 @@ async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
     gate = latch("home")
     async with both() as m:
         future, carriers, names, wanted = await lost_with_an_image(m)
-        said = MoveHeard(ticket=wanted.ticket, node="b", what="arrived", data={"image": names[1]})
+        said = MigrationStatusRelay(transfer_id=wanted.transfer_id, node="b", phase="arrived", data={"image": names[1]})
         m.plugin.moving.hear(said)
         m.plugin.moving.hear(said)
         await async_wait_for(lambda: [text for kind, text, _ in carriers.events if kind == "checkpoint-restored"])
@@ -116,23 +127,34 @@ async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
         rows = m.plugin.records.task(future.key)["attempts"]
         assert rows[0]["recovery"] == "went on from an image of its process"
         assert rows[1]["checkpoint"] is not None
-        assert carriers.settled(wanted.ticket) == {}, "heard twice, it ends nothing"
+        assert carriers.settled(wanted.transfer_id) == {}, "heard twice, it ends nothing"
         gate.set()
         assert await future == "b: m-1"
         await async_wait_for(lambda: not m.plugin.moving.images.of)
-        assert {each.node: each.keep for each in carriers.told if isinstance(each, ImagesWanted)} == {"a": (), "b": ()}
-        m.plugin.moving.hear(MoveHeard(ticket="", node="c", what="has", data={"name": "m-1"}))
-        assert last(carriers, ImagesWanted) == ImagesWanted(node="c", name="m-1", keep=()), "it was away"
+        assert {each.node: each.keep for each in carriers.told if isinstance(each, PruneSnapshotsRequest)} == {
+            "a": (),
+            "b": (),
+        }
+        m.plugin.moving.hear(MigrationStatusRelay(transfer_id="", node="c", phase="inventory", data={"name": "m-1"}))
+        assert last(carriers, PruneSnapshotsRequest) == PruneSnapshotsRequest(node="c", name="m-1", keep=()), (
+            "it was away"
+        )
 
 
 async def test_where_no_image_can_be_used_it_begins_anew_and_says_why():
     gate = latch("home")
     async with both() as m:
         future, carriers, _, wanted = await lost_with_an_image(m)
-        m.plugin.moving.hear(MoveHeard(ticket=wanted.ticket, node="b", what="failed", text="an image of it is damaged"))
-        await async_wait_for(lambda: last(carriers, MoveWanted).source == "a")
-        other = last(carriers, MoveWanted).ticket
-        m.plugin.moving.hear(MoveHeard(ticket=other, node="a", what="failed", text="a is not connected"))
+        m.plugin.moving.hear(
+            MigrationStatusRelay(
+                transfer_id=wanted.transfer_id, node="b", phase="failed", text="an image of it is damaged"
+            )
+        )
+        await async_wait_for(lambda: last(carriers, MigrationRequest).source == "a")
+        other = last(carriers, MigrationRequest).transfer_id
+        m.plugin.moving.hear(
+            MigrationStatusRelay(transfer_id=other, node="a", phase="failed", text="a is not connected")
+        )
         gate.set()
         assert await future == "b: anew"
         assert [
@@ -148,13 +170,15 @@ async def test_what_cannot_be_saved_is_said_once_and_what_raised_does_not_go_on_
         for _ in range(2):
             images.of[future.key].due = 0.0
             images.look()
-            ticket = last(carriers, SaveWanted).ticket
-            m.plugin.moving.hear(MoveHeard(ticket=ticket, node="a", what="failed", text="it uses a GPU"))
+            transfer_id = last(carriers, SnapshotRequest).transfer_id
+            m.plugin.moving.hear(
+                MigrationStatusRelay(transfer_id=transfer_id, node="a", phase="failed", text="it uses a GPU")
+            )
         assert len([text for kind, text, _ in carriers.events if kind == "snapshot-failed" and "GPU" in text]) == 1
         await taken(m, carriers, future.key)
         m.plugin.losses.stopped(future.key)
         assert images.kept == set()
-        assert IMAGED not in m.scheduler.tasks[future.key].annotations
+        assert HAS_SNAPSHOT_ANNOTATION not in m.scheduler.tasks[future.key].annotations
         gate.set()
         await future
 

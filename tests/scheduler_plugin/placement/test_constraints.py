@@ -12,7 +12,7 @@ import pytest
 from dask._task_spec import Alias
 
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.models.node import Harvest
+from computemesh.models.node import HarvestState
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import GB, held, latch, mesh, node
 
@@ -270,7 +270,7 @@ async def test_what_nobody_knows_is_not_met_and_says_so():
 
 
 async def test_a_fitting_node_behind_a_gate_is_waited_for_not_given_up():
-    async with mesh("lab", nodes=(node("lab", gpus=(24,), harvest=Harvest.OWNER),)) as m:
+    async with mesh("lab", nodes=(node("lab", gpus=(24,), harvest=HarvestState.IN_USE),)) as m:
         with dask.annotate(mesh={"gpu": 1}):
             future = m.client.submit(plain, 4)
         await async_wait_for(lambda: m.state(future) == "no-worker")

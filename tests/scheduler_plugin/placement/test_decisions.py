@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.models.node import GpuFacts, NodeFacts
-from computemesh.models.requirements import Requirement, requirement_from
-from computemesh.models.task_options import PLAIN, TaskSpec, fused, task_spec_from
+from computemesh.models.node import GpuInfo, NodeInfo
+from computemesh.models.requirements import Requirement, parse_requirement
+from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions, merge_task_options, parse_task_options
 from computemesh.scheduler_plugin.diagnostics.explain import asked_in_words, unschedulable_sentence
 from computemesh.scheduler_plugin.placement.policy import sampled
 from computemesh.scheduler_plugin.placement.resources import FreeResources, capacity_of, fitting, lacking
@@ -21,7 +21,7 @@ from tests.scheduler_plugin.real_mesh import GB, node
 
 
 def facts(*gpus, cores=8.0, ram=32):
-    return NodeFacts("n", cores=cores, ram=ram * GB, gpus=tuple(GpuFacts("g", size * GB) for size in gpus))
+    return NodeInfo("n", cores=cores, ram=ram * GB, gpus=tuple(GpuInfo("g", size * GB) for size in gpus))
 
 
 # ---------------------------------------------------------------- capacity
@@ -45,12 +45,12 @@ def facts(*gpus, cores=8.0, ram=32):
     ],
 )
 def test_what_fits_and_on_which_gpus(asked, gpus, indices):
-    hold = fitting(requirement_from(asked), capacity_of(facts(*gpus)))
+    hold = fitting(parse_requirement(asked), capacity_of(facts(*gpus)))
     assert (None if hold is None else [index for index, _ in hold.gpus]) == indices
 
 
 def test_two_halves_share_a_gpu_and_a_third_takes_another():
-    half = requirement_from({"gpu": 0.5})
+    half = parse_requirement({"gpu": 0.5})
     holds = []
     for _ in range(4):
         hold = fitting(half, capacity_of(facts(24, 24), holds))
@@ -191,22 +191,24 @@ def test_a_lone_node_waits_for_nobody():
 )
 def test_nonsense_is_refused_with_the_value_named(written, word):
     with pytest.raises(InvalidRequirementError, match=word.replace("[", r"\[")):
-        task_spec_from(written)
+        parse_task_options(written)
 
 
 def test_a_spec_survives_being_written_and_read():
-    spec = task_spec_from({"cpu": 2, "executor": "capsule", "timeout": "10 min", "retries": 2, "packages": ["torch"]})
-    assert task_spec_from(spec.to_spec()) == spec
-    assert not PLAIN
+    spec = parse_task_options(
+        {"cpu": 2, "executor": "process", "timeout": "10 min", "retries": 2, "packages": ["torch"]}
+    )
+    assert parse_task_options(spec.to_spec()) == spec
+    assert not DEFAULT_TASK_OPTIONS
     assert spec
 
 
 def test_when_tasks_fuse_the_most_demanding_wins():
-    first = task_spec_from({"cpu": 2, "ram": "1GB", "timeout": 5})
-    second = task_spec_from({"cpu": 1, "gpu": 1, "executor": "capsule", "timeout": 7})
-    merged = fused(first, second)
-    assert merged == TaskSpec(requirement_from({"cpu": 2, "ram": "1GB", "gpu": 1}), "capsule", 12.0)
-    assert fused(first, task_spec_from({"cpu": 1})).timeout == 0
+    first = parse_task_options({"cpu": 2, "ram": "1GB", "timeout": 5})
+    second = parse_task_options({"cpu": 1, "gpu": 1, "executor": "process", "timeout": 7})
+    merged = merge_task_options(first, second)
+    assert merged == TaskOptions(parse_requirement({"cpu": 2, "ram": "1GB", "gpu": 1}), "process", 12.0)
+    assert merge_task_options(first, parse_task_options({"cpu": 1})).timeout == 0
 
 
 @pytest.mark.parametrize(
@@ -223,11 +225,11 @@ def test_when_tasks_fuse_the_most_demanding_wins():
     ],
 )
 def test_what_is_missing_is_said_in_words(asked, nodes, words):
-    assert words in unschedulable_sentence(requirement_from(asked), nodes)
+    assert words in unschedulable_sentence(parse_requirement(asked), nodes)
 
 
 def test_everything_that_can_be_asked_has_words():
-    everything = requirement_from(
+    everything = parse_requirement(
         {"cpu": 1.5, "ram": "4GB", "gpu": 0.5, "vram": "8GB", "cuda": "12.1", "network": "1Gbps", "battery": 50,
          "pool": "gpu", "packages": ["torch>=2"]}
     )  # fmt: skip

@@ -9,8 +9,8 @@ from computemesh.models.node import Reliability
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
 
-GOOD = node("good", reliability=Reliability(kept=50.0))
-POOR = node("poor", sample={"ram_free": 10**9, "cpu": 70.0}, reliability=Reliability(broken=50.0))
+GOOD = node("good", reliability=Reliability(clean_exits=50.0))
+POOR = node("poor", sample={"ram_free": 10**9, "cpu": 70.0}, reliability=Reliability(failures=50.0))
 
 
 def plain(x, *_):
@@ -137,7 +137,7 @@ async def test_copies_of_results_go_to_the_better_half():
 @pytest.mark.parametrize("speeds", [(1.0, 1.0), (1.0, 8.0)])
 async def test_a_lone_free_node_always_gets_queued_work(speeds):
     """Nothing may wait for a faster node that never comes: all but the slowest are gated in the middle of a run."""
-    from computemesh.models.node import Harvest
+    from computemesh.models.node import HarvestState
 
     first, second = speeds
     open_nodes = (node("one", first), node("two", second))
@@ -145,7 +145,7 @@ async def test_a_lone_free_node_always_gets_queued_work(speeds):
         go = latch("go")
         futures = m.client.map(held, range(20), name="go")
         await async_wait_for(lambda: m.scheduler.queued)
-        m.plugin.set_nodes([open_nodes[0], node("two", second, harvest=Harvest.OWNER)])
+        m.plugin.set_nodes([open_nodes[0], node("two", second, harvest=HarvestState.IN_USE)])
         go.set()
         assert await m.client.gather(futures) == list(range(20))
 

@@ -10,17 +10,17 @@ import dask
 import pytest
 from distributed import Client
 
-from computemesh.models.node import ANY_TASK, Terms
-from computemesh.placement.filters import against_terms
+from computemesh.models.node import ALLOW_ALL_TASKS, TaskAllowlist
+from computemesh.placement.filters import allowlist_violation
 from computemesh.scheduler_plugin.server.auth import ClientUsers
 from computemesh.security.certificates import Peer, Role
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
 
-OF_ADA = Terms(users=("ada",))
-NIGHT = Terms(pools=("night",))
-CAPSULES = Terms(executors=("capsule",))
+OF_ADA = TaskAllowlist(users=("ada",))
+NIGHT = TaskAllowlist(pools=("night",))
+CAPSULES = TaskAllowlist(executors=("process",))
 
 
 def increment(x):
@@ -30,21 +30,21 @@ def increment(x):
 @pytest.mark.parametrize(
     ("terms", "pool", "executor", "user", "why"),
     [
-        (ANY_TASK, "", "", "", ""),
+        (ALLOW_ALL_TASKS, "", "", "", ""),
         (OF_ADA, "", "", "ada", ""),
         (OF_ADA, "", "", "eve", "only tasks of ada"),
         (OF_ADA, "", "", "", "only tasks of ada"),
         (NIGHT, "night", "", "", ""),
         (NIGHT, "", "", "ada", "only to tasks of pool night"),
-        (CAPSULES, "", "capsule", "", ""),
+        (CAPSULES, "", "process", "", ""),
         (CAPSULES, "", "", "", "only as capsule"),
-        (Terms(executors=("thread",)), "", "", "", ""),
-        (Terms(users=()), "", "", "ada", "of nobody"),
-        (Terms(users=("ada",), pools=("night",)), "day", "", "ada", "pool night"),
+        (TaskAllowlist(executors=("thread",)), "", "", "", ""),
+        (TaskAllowlist(users=()), "", "", "ada", "of nobody"),
+        (TaskAllowlist(users=("ada",), pools=("night",)), "day", "", "ada", "pool night"),
     ],
 )
 def test_terms_in_words(terms, pool, executor, user, why):
-    found = against_terms(terms, pool, executor, user)
+    found = allowlist_violation(terms, pool, executor, user)
     assert (why in found) if why else not found
 
 
@@ -54,7 +54,7 @@ async def is_of(m: Mesh, client: Client, name: str) -> None:
 
 @pytest.mark.parametrize("saturation", [1.1, "inf"])
 async def test_plain_tasks_go_round_an_owner_with_terms(saturation):
-    nodes = (node("choosy", terms=NIGHT, pools=("night",)), node("open"))
+    nodes = (node("choosy", task_allowlist=NIGHT, pools=("night",)), node("open"))
     async with mesh("choosy", "open", nodes=nodes, distributed__scheduler__worker_saturation=saturation) as m:
         plain = m.client.map(increment, range(40))
         await m.client.gather(plain)
@@ -69,7 +69,7 @@ async def test_plain_tasks_go_round_an_owner_with_terms(saturation):
 
 
 async def test_only_the_named_persons_tasks_run_there():
-    async with mesh("choosy", "open", nodes=(node("choosy", terms=OF_ADA), node("open"))) as m:
+    async with mesh("choosy", "open", nodes=(node("choosy", task_allowlist=OF_ADA), node("open"))) as m:
         latch("latch")
         await is_of(m, m.client, "ada")
         async with Client(m.scheduler.address, asynchronous=True) as other:
@@ -88,7 +88,7 @@ async def test_only_the_named_persons_tasks_run_there():
 
 
 async def test_what_waited_before_its_owner_was_named_runs_there():
-    async with mesh("choosy", nodes=(node("choosy", terms=Terms(users=("grace",))),)) as m:
+    async with mesh("choosy", nodes=(node("choosy", task_allowlist=TaskAllowlist(users=("grace",))),)) as m:
         await is_of(m, m.client, "ada")
         roots = m.client.map(increment, range(5))
         total = m.client.submit(sum, roots)
@@ -96,12 +96,12 @@ async def test_what_waited_before_its_owner_was_named_runs_there():
         answer = m.why(roots[0])
         assert "its owner lets only tasks of grace run there" in str(answer["excluded"])
         assert not answer["eligible"]
-        m.plugin.change_nodes([node("choosy", terms=OF_ADA)])
+        m.plugin.change_nodes([node("choosy", task_allowlist=OF_ADA)])
         assert await asyncio.wait_for(total, DEFAULT_TIMEOUT) == 15
 
 
 async def test_terms_that_are_lifted_let_everything_in():
-    async with mesh("choosy", nodes=(node("choosy", terms=CAPSULES),)) as m:
+    async with mesh("choosy", nodes=(node("choosy", task_allowlist=CAPSULES),)) as m:
         roots = m.client.map(increment, range(5))
         total = m.client.submit(sum, roots)
         await async_wait_for(lambda: m.state(roots[0]) in ("no-worker", "queued"))
@@ -111,7 +111,7 @@ async def test_terms_that_are_lifted_let_everything_in():
 
 async def test_an_actor_waits_for_terms_to_be_lifted():
     # Dask's own checks say of any actor that waits for a worker that it must not.
-    terms = (node("choosy", terms=CAPSULES),)
+    terms = (node("choosy", task_allowlist=CAPSULES),)
     async with mesh("choosy", nodes=terms, distributed__scheduler__validate=False) as m:
         actor = m.client.submit(dict, actor=True)
         await async_wait_for(lambda: m.state(actor) == "no-worker")
@@ -129,7 +129,7 @@ async def test_terms_that_come_while_tasks_run_move_what_has_not_begun():
         (ws,) = m.scheduler.workers.values()
         await async_wait_for(lambda: len(ws.processing) == 10)
         await m.join("open")
-        m.plugin.change_nodes([replace(nodes[0], terms=NIGHT)])
+        m.plugin.change_nodes([replace(nodes[0], task_allowlist=NIGHT)])
         await async_wait_for(lambda: len(ws.processing) <= 2)
         gate.set()
         assert await m.client.gather(futures) == list(range(10))
@@ -137,7 +137,7 @@ async def test_terms_that_come_while_tasks_run_move_what_has_not_begun():
 
 
 async def test_the_plugin_taken_off_forgets_terms():
-    async with mesh("choosy", nodes=(node("choosy", terms=NIGHT),)) as m:
+    async with mesh("choosy", nodes=(node("choosy", task_allowlist=NIGHT),)) as m:
         future = m.client.submit(increment, 1)
         await async_wait_for(lambda: m.state(future) in ("no-worker", "queued"))
         await m.scheduler.unregister_scheduler_plugin(m.plugin.name)

@@ -30,7 +30,7 @@ class Capsules(ThreadPoolExecutor):
     """Stands for processes, and notes whose functions it is given."""
 
     def __init__(self) -> None:
-        super().__init__(2, thread_name_prefix="capsule")
+        super().__init__(2, thread_name_prefix="process")
         self.modules: set[str] = set()
 
     def submit(self, function: Any, *arguments: Any, **named: Any) -> Any:
@@ -40,8 +40,8 @@ class Capsules(ThreadPoolExecutor):
 
 async def begun(m: Mesh) -> Capsules:
     worker, capsules = m.workers["a"], Capsules()
-    worker.executors["capsule"] = capsules
-    worker.metrics["mesh"] = lambda _worker: {"executors": ["capsule"]}
+    worker.executors["process"] = capsules
+    worker.metrics["mesh"] = lambda _worker: {"executors": ["process"]}
     await worker.heartbeat()
     await async_wait_for(lambda: m.plugin.roster.place_of("a").executors)
     return capsules
@@ -50,13 +50,13 @@ async def begun(m: Mesh) -> Capsules:
 async def test_plain_dask_runs_in_capsules_and_what_is_dasks_own_does_not():
     pandas = pytest.importorskip("pandas")
     frames = pytest.importorskip("dask.dataframe")
-    with dask.config.set({"computemesh.placement.task-defaults": {"executor": "capsule"}}):
+    with dask.config.set({"computemesh.placement.task-defaults": {"executor": "process"}}):
         async with mesh("a") as m:
             capsules = await begun(m)
             places = [dask.delayed(where)(), dask.delayed(where)(dask.delayed(where)())]
-            assert await m.client.gather(m.client.compute(places)) == ["capsule", "capsule"]
+            assert await m.client.gather(m.client.compute(places)) == ["process", "process"]
             with dask.annotate(mesh={"executor": "thread"}):
-                assert "capsule" not in await m.client.submit(where, pure=False)
+                assert "process" not in await m.client.submit(where, pure=False)
             actor = await m.client.submit(Counter, actor=True)
             assert await actor.where() == "a"
             table = frames.from_pandas(pandas.DataFrame({"x": [3, 1, 2, 1]}), npartitions=2)

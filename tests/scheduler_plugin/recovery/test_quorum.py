@@ -10,7 +10,7 @@ import pytest
 from distributed import get_worker
 
 from computemesh.exceptions import InvalidRequirementError, QuorumError, SerializationError
-from computemesh.models.task_options import Agree, agreement_from
+from computemesh.models.task_options import Comparator, parse_comparator
 from computemesh.node_agent.worker.quorum import AgreePlugin, DigestPlugin, judged
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
@@ -119,19 +119,19 @@ def test_a_function_that_cannot_compare_one_result_finds_it_different_and_is_not
 
 
 def test_the_function_travels_as_bytes_that_nobody_opens():
-    name, data = pickle.loads(pickle.dumps(Agree(close)))
+    name, data = pickle.loads(pickle.dumps(Comparator(close)))
     assert name == "close"
     assert pickle.loads(data)(1.0, 1.0)
-    assert agreement_from((name, data)) == agreement_from([name, data]) == (name, data)
+    assert parse_comparator((name, data)) == parse_comparator([name, data]) == (name, data)
 
 
 @pytest.mark.parametrize("value", ["equal", 3, float, ("x", "y")])
 def test_what_is_no_function_is_refused_with_its_value(value: Any):
     with pytest.raises(InvalidRequirementError, match="give a function of two results"):
-        agreement_from(value)
+        parse_comparator(value)
 
 
 def test_a_function_that_drags_data_along_is_refused():
     data = b"x" * 200_000
     with pytest.raises(SerializationError, match="let it hold no data"):
-        Agree(lambda one, other: one == other == data).packed()
+        Comparator(lambda one, other: one == other == data).serialize()

@@ -13,17 +13,17 @@ from distributed import Client, Worker
 from tornado.netutil import bind_unix_socket
 
 from computemesh.protocol.channel import AsyncChannel, PeerError
-from computemesh.protocol.control import (
-    AllowlistUpdate,
-    Ask,
-    FromChild,
-    Logged,
-    Nodes,
-    NodesChanged,
+from computemesh.protocol.scheduler import (
+    NodesDelta,
+    NodesSnapshot,
     NodeState,
-    Started,
-    WorkerSeen,
+    SchedulerLog,
+    SchedulerRequest,
+    SchedulerStarted,
+    SchedulerToDriver,
+    WorkerUpdate,
 )
+from computemesh.security.allowlist import AllowlistUpdate
 from computemesh.security.certificates import (
     Role,
     certificate_digest,
@@ -77,7 +77,7 @@ class Driver:
     async def converse(self, reader, writer):
         self.writer = writer
         self.connected.set()
-        self.channel = AsyncChannel(reader, writer, FromChild, "scheduler")
+        self.channel = AsyncChannel(reader, writer, SchedulerToDriver, "scheduler")
         await self.channel.serve(self.record)
 
     def record(self, message):
@@ -98,7 +98,7 @@ class Driver:
                 await self.news.wait()
 
     async def ask(self, what, argument=""):
-        return await self.channel.request(Ask(what=what, argument=argument), dict, DEFAULT_TIMEOUT)
+        return await self.channel.request(SchedulerRequest(method=what, argument=argument), dict, DEFAULT_TIMEOUT)
 
 
 async def start_child(tmp_path, who, stderr):
@@ -117,7 +117,7 @@ async def running_child(tmp_path):
     process = await start_child(tmp_path, who, asyncio.subprocess.DEVNULL)
     await driver.connect(tmp_path / "link")
     try:
-        address = (await driver.hear(Started)).address
+        address = (await driver.hear(SchedulerStarted)).address
         valid = {certificate_digest(each.certificate.read_bytes()): each.name for each in who.values()}
         driver.say(AllowlistUpdate(valid=valid))
         yield who, driver, process, address
@@ -132,7 +132,7 @@ async def running_child(tmp_path):
 async def test_the_child_serves_answers_and_ends_with_its_link(tmp_path):
     async with running_child(tmp_path) as (who, driver, process, address):
         assert address.startswith("tls://127.0.0.1:")
-        driver.say(Nodes(nodes=(node("desk", pools=("day",)),)))
+        driver.say(NodesSnapshot(nodes=(node("desk", pools=("day",)),)))
         node_security, user_security = (
             MeshSecurity(who[Role.NODE], PeerVerifier(allowlist=None)),
             MeshSecurity(who[Role.USER]),
@@ -141,7 +141,7 @@ async def test_the_child_serves_answers_and_ends_with_its_link(tmp_path):
             Worker(address, name="desk", nthreads=1, security=node_security, protocol="tls", host="127.0.0.1"),
             Client(address, security=user_security, asynchronous=True) as client,
         ):
-            assert (await driver.hear(WorkerSeen)).node == "desk"
+            assert (await driver.hear(WorkerUpdate)).node == "desk"
             future = client.submit(sum, [1, 2])
             assert await future == 3
             why = await driver.ask("why", future.key)
@@ -149,14 +149,14 @@ async def test_the_child_serves_answers_and_ends_with_its_link(tmp_path):
             assert (await driver.ask("tasks"))["states"] == {"memory": 1}
             told = (await driver.ask("metrics"))["text"]
             assert 'dask_scheduler_tasks{state="memory"} 1.0' in told.splitlines(), "as on Dask's own page"
-            driver.say(NodesChanged(states={"desk": NodeState(cordoned=True)}))
+            driver.say(NodesDelta(states={"desk": NodeState(cordoned=True)}))
             [desk] = (await driver.ask("nodes"))["nodes"]
             assert desk["unschedulable_reasons"] == ["is cordoned"]
-            driver.say(NodesChanged(states={"desk": NodeState()}))
+            driver.say(NodesDelta(states={"desk": NodeState()}))
             with pytest.raises(PeerError, match="knows no question"):
                 await driver.ask("weather")
             assert (await driver.ask("drain", "desk"))["left"] == 1
-        assert (await driver.hear(WorkerSeen, lambda seen: seen.gone)).node == "desk"
+        assert (await driver.hear(WorkerUpdate, lambda seen: seen.removed)).node == "desk"
         driver.die()
         async with asyncio.timeout(20):
             assert await process.wait() == 0, "no other driver has come"
@@ -189,18 +189,18 @@ async def test_the_next_driver_goes_on_with_the_scheduler_of_one_that_died(tmp_p
             host="127.0.0.1",
         ) as desk,
     ):
-        await driver.hear(WorkerSeen)
+        await driver.hear(WorkerUpdate)
         first = driver.heard.pop(0)
         driver.heard.clear()
         driver.die()
         await driver.connect(tmp_path / "link")
-        again = await driver.hear(Started)
-        assert (again.address, again.since, again.outlived) == (address, first.since, True)
-        assert (await driver.hear(WorkerSeen)).node == "desk", "whom it has is said again"
+        again = await driver.hear(SchedulerStarted)
+        assert (again.address, again.started_at, again.orphaned) == (address, first.started_at, True)
+        assert (await driver.hear(WorkerUpdate)).node == "desk", "whom it has is said again"
         assert (await driver.ask("tasks"))["states"] == {}
-        assert "waits 0.5 s for the next one" in (await driver.hear(Logged)).text
+        assert "waits 0.5 s for the next one" in (await driver.hear(SchedulerLog)).text
         await desk.close()
-        assert await driver.hear(Logged, lambda line: "distributed.scheduler: Remove worker" in line.text)
+        assert await driver.hear(SchedulerLog, lambda line: "distributed.scheduler: Remove worker" in line.text)
 
 
 async def test_without_a_driver_at_the_socket_it_says_so_and_ends(tmp_path):

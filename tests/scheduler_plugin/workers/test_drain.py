@@ -7,7 +7,7 @@ import asyncio
 import dask
 import pytest
 
-from computemesh.models.node import Harvest
+from computemesh.models.node import HarvestState
 from computemesh.scheduler_plugin.workers import drain as draining
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -74,7 +74,7 @@ async def test_a_drain_of_a_node_without_a_worker_is_done_at_once():
 
 
 async def test_why_names_the_chosen_node_its_parts_and_what_was_wrong_with_the_others():
-    nodes = (node("fast", 4.0), node("slow", 1.0), node("laptop", harvest=Harvest.OWNER), node("away"))
+    nodes = (node("fast", 4.0), node("slow", 1.0), node("laptop", harvest=HarvestState.IN_USE), node("away"))
     async with mesh("fast", "slow", "laptop", nodes=nodes) as m:
         future = m.client.submit(plain, 1)
         await future
@@ -129,17 +129,17 @@ async def test_a_capsule_task_runs_where_capsules_are_and_gets_signals_there():
     heard = []
     async with mesh(("thread", 1), nodes=(node("thread"), node("capsules"))) as m:
         worker = await m.join(
-            "capsules", 1, metrics={"mesh": lambda worker: {"executors": ["capsule"]}},
-            executor={"capsule": ThreadPoolExecutor(1)},
+            "capsules", 1, metrics={"mesh": lambda worker: {"executors": ["process"]}},
+            executor={"process": ThreadPoolExecutor(1)},
         )  # fmt: skip
-        worker.stream_handlers["mesh-capsule-signal"] = lambda key, how, **_: heard.append((key, how))
+        worker.stream_handlers["mesh-signal-task"] = lambda key, how, **_: heard.append((key, how))
         go = latch("go")
-        with dask.annotate(mesh={"executor": "capsule", "timeout": "1 min"}):
+        with dask.annotate(mesh={"executor": "process", "timeout": "1 min"}):
             future = m.client.submit(held, 1, name="go")
         await async_wait_for(lambda: m.state(future) == "processing")
         ts = m.scheduler.tasks[future.key]
         assert ts.processing_on.name == "capsules"
-        assert ts.annotations["executor"] == "capsule"
+        assert ts.annotations["executor"] == "process"
         assert ts.annotations["mesh"]["timeout"] == 60
         assert list(await m.client.scheduler.mesh_capsule_signal(keys=[future.key], how="interrupt")) == [future.key]
         await async_wait_for(lambda: heard)
@@ -150,7 +150,7 @@ async def test_a_capsule_task_runs_where_capsules_are_and_gets_signals_there():
 
 async def test_a_capsule_task_runs_in_a_thread_where_nobody_has_capsules():
     async with mesh("a", nodes=(node("a"),)) as m:
-        with dask.annotate(mesh={"executor": "capsule"}):
+        with dask.annotate(mesh={"executor": "process"}):
             future = m.client.submit(plain, 1)
         assert await future == 2
 

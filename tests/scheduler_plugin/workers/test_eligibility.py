@@ -9,18 +9,18 @@ import dask.dataframe as dd
 import pandas as pd
 import pytest
 
-from computemesh.models.node import Harvest, Health
+from computemesh.models.node import HarvestState, Health
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
 
 OPEN = node("desk")
 GATED = {
-    "owner": node("laptop", harvest=Harvest.OWNER),
+    "owner": node("laptop", harvest=HarvestState.IN_USE),
     "suspected": node("laptop", health=Health.SUSPECTED),
     "battery": node("laptop", sample={"battery": 30.0, "charging": False}),
     "cordoned": node("laptop", cordoned=True),
     "hot": node("laptop", sample={"temperature": 99.0}),
-    "refused": node("laptop", refused="cannot be reached from its peers"),
+    "refused": node("laptop", rejection_reason="cannot be reached from its peers"),
 }
 
 
@@ -138,11 +138,11 @@ async def test_what_queues_on_a_node_moves_when_its_owner_returns(stealing):
     async with mesh(("desk", 1), ("laptop", 1), nodes=(OPEN, node("laptop")), **setting) as m:
         go = latch("go")
         laptop = m.scheduler.workers[m.workers["laptop"].address]
-        m.plugin.set_nodes([node("desk", harvest=Harvest.OWNER), node("laptop")])
+        m.plugin.set_nodes([node("desk", harvest=HarvestState.IN_USE), node("laptop")])
         futures = m.client.map(held, range(10), name="go", workers=["desk", "laptop"])
         await async_wait_for(lambda: len(m.workers["laptop"].state.executing) == 1 and len(laptop.processing) == 10)
         m.plugin.set_nodes([OPEN, node("laptop")])
-        m.plugin.set_nodes([OPEN, node("laptop", harvest=Harvest.OWNER)])
+        m.plugin.set_nodes([OPEN, node("laptop", harvest=HarvestState.IN_USE)])
         await async_wait_for(lambda: len(laptop.processing) == 1)
         go.set()
         assert await m.client.gather(futures) == list(range(10))

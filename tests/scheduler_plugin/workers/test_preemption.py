@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from distributed.core import Status
 
-from computemesh.models.node import Harvest, Health
+from computemesh.models.node import HarvestState, Health
 from computemesh.node_agent.worker.preemption import go_on, hand_back
 from computemesh.scheduler_plugin.recovery import failure_attribution as blame
 from computemesh.scheduler_plugin.recovery.failure_attribution import expected_to_go
@@ -27,10 +27,10 @@ def increment(x):
     ("about", "gone", "expected"),
     [
         (LENT, False, False),
-        (replace(LENT, harvest=Harvest.SUSPENDED), False, True),
-        (replace(LENT, harvest=Harvest.EVICTING), False, True),
-        (replace(LENT, harvest=Harvest.EVICTING, worker=""), True, True),
-        (replace(LENT, harvest=Harvest.OWNER, worker=""), True, True),
+        (replace(LENT, harvest=HarvestState.SUSPENDED), False, True),
+        (replace(LENT, harvest=HarvestState.EVICTING), False, True),
+        (replace(LENT, harvest=HarvestState.EVICTING, worker=""), True, True),
+        (replace(LENT, harvest=HarvestState.IN_USE, worker=""), True, True),
         (replace(LENT, worker=""), False, False),
         (None, False, False),
     ],
@@ -49,21 +49,21 @@ async def test_what_ran_on_a_machine_that_is_given_back_runs_elsewhere_and_is_no
             await async_wait_for(lambda future=future: m.state(future) == "processing")
             address = m.workers["laptop"].address
             m.plugin.set_nodes((node("laptop", worker=address), node("desk")))
-            m.plugin.set_nodes((node("laptop", harvest=Harvest.EVICTING), node("desk")))
+            m.plugin.set_nodes((node("laptop", harvest=HarvestState.EVICTING), node("desk")))
             await async_wait_for(lambda address=address: address not in m.scheduler.workers)
             assert m.scheduler.tasks["work"].suspicious == 0
             await m.workers["laptop"].close(timeout=0, executor_wait=False)
             m.plugin.set_nodes((node("laptop"), node("desk")))
             await m.join("laptop")
         await m.join("desk")
-        m.plugin.set_nodes((node("laptop", harvest=Harvest.OWNER), node("desk")))
+        m.plugin.set_nodes((node("laptop", harvest=HarvestState.IN_USE), node("desk")))
         gate.set()
         assert await m.client.submit(increment, 1) == 2
 
 
 @pytest.mark.parametrize(
     "after",
-    [(node("laptop", health=Health.SUSPECTED),), (node("laptop", harvest=Harvest.EVICTING),), ()],
+    [(node("laptop", health=Health.SUSPECTED),), (node("laptop", harvest=HarvestState.EVICTING),), ()],
     ids=["silent", "given back", "forgotten"],
 )
 async def test_the_end_of_a_whole_machine_or_loan_blames_no_task_once_it_shows(after):
@@ -100,7 +100,7 @@ async def test_a_frozen_worker_whose_connection_breaks_blames_no_task():
     async with mesh("laptop", nodes=(node("laptop"),)) as m:
         future = m.client.submit(held, 5, pure=False)
         await async_wait_for(lambda: m.state(future) == "processing")
-        m.plugin.set_nodes((node("laptop", harvest=Harvest.SUSPENDED),))
+        m.plugin.set_nodes((node("laptop", harvest=HarvestState.SUSPENDED),))
         worker = m.workers["laptop"]
         worker.batched_stream.comm.abort()
         await async_wait_for(lambda: worker.address not in m.scheduler.workers)
@@ -121,7 +121,7 @@ async def test_what_a_worker_had_queued_that_was_frozen_in_the_middle_of_a_word_
         await async_wait_for(lambda: len(m.scheduler.workers[frozen.address].processing) == 7)
         # It answers nothing any more.
         frozen.stream_handlers["steal-request"] = frozen.stream_handlers["free-keys"] = lambda **_: None
-        m.plugin.set_nodes((node("laptop", harvest=Harvest.SUSPENDED), node("desk")))
+        m.plugin.set_nodes((node("laptop", harvest=HarvestState.SUSPENDED), node("desk")))
         await m.join("desk")
         assert await m.client.gather([*queued, once]) == [1, 2, 3, 4, 5, 6]
         assert m.ran(queued) == {"desk": 5}
@@ -131,7 +131,7 @@ async def test_what_a_worker_had_queued_that_was_frozen_in_the_middle_of_a_word_
 
 
 async def test_silence_that_was_announced_is_no_end():
-    async with mesh("laptop", nodes=(node("laptop", harvest=Harvest.SUSPENDED),)) as m:
+    async with mesh("laptop", nodes=(node("laptop", harvest=HarvestState.SUSPENDED),)) as m:
         (ws,) = m.scheduler.workers.values()
         ws.last_seen = 0.0
         await async_wait_for(lambda: time.time() - ws.last_seen < 60)

@@ -1,0 +1,271 @@
+"""Messages between an agent and the driver, exchanged over a WebSocket.
+
+In migration and snapshot messages, ``name`` identifies a migratable task process. ``transfer_id`` identifies one
+migration or snapshot of that process.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from computemesh.models.node import (
+    ALLOW_ALL_TASKS,
+    HarvestState,
+    NetworkInterface,
+    NetworkStats,
+    NodeInfo,
+    Sample,
+    TaskAllowlist,
+)
+from computemesh.protocol.base import Message, NodeEvent
+from computemesh.security.allowlist import AllowlistUpdate
+
+WORKER_DIED = "worker-died"
+"""Kind of the `NodeEvent` for an unexpected worker exit. Its data holds the ``worker`` address and the ``reason``."""
+
+# Agent to driver
+
+
+class Hello(Message, frozen=True, kw_only=True, tag="hello"):
+    """The first message of an agent on each connection."""
+
+    version: int
+    incarnation: int
+    """Increases with every agent start, so that the driver can recognize a stale connection."""
+    info: NodeInfo
+
+
+class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
+    """A periodic liveness signal with the node's state and its latest samples."""
+
+    sequence: int
+    samples: tuple[Sample, ...] = ()
+    harvest: HarvestState = HarvestState.AVAILABLE
+    reason: str = ""
+    """One sentence that explains `harvest`."""
+    task_allowlist: TaskAllowlist = ALLOW_ALL_TASKS
+    network: NetworkStats = NetworkStats()
+    worker: str = ""
+    """Address of the node's Dask worker, or empty if there is none."""
+    migration_address: str = ""
+    """``host:port`` for incoming migrations, or empty if the node cannot accept them."""
+
+
+class Leaving(Message, frozen=True, kw_only=True, tag="leaving"):
+    """The agent is disconnecting gracefully. This counts as a clean exit in the node's reliability."""
+
+    reason: str
+    permanent: bool = False
+    """The owner withdrew the node, so the mesh must not wake it."""
+
+
+class MigrationStatus(Message, frozen=True, kw_only=True, tag="migration-status"):
+    """Progress of a migration or snapshot.
+
+    A migration has these phases:
+
+    - ``started``: the source received the command.
+    - ``sent``: the source sent everything. It now resumes its copy only on `MigrationResolved`.
+    - ``arrived``: the target restored the process, which is suspended. If ``data["post_copy"]`` is true, a second
+      ``arrived`` follows when all memory is transferred.
+    - ``failed``: sent by either node, with an explanation for the user in `text`. If the process was not yet
+      suspended, ``data["fault"]`` is ``task`` (it cannot migrate anywhere now) or ``target``.
+
+    A snapshot has these phases, each with the process name in ``data["name"]``:
+
+    - ``saved``: the node that runs the process stored the snapshot.
+    - ``replicated``: another node stored a replica.
+    - ``inventory``: a node holds snapshots of the process and asks whether they are still needed.
+    """
+
+    transfer_id: str
+    phase: str
+    text: str = ""
+    data: dict[str, Any] = {}
+    """Details and statistics, such as ``bytes`` and ``frozen`` (seconds suspended)."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessInfo:
+    """A process that the mesh runs on a node."""
+
+    pid: int
+    parent: int = 0
+    """PID of the parent if it is in the same `ProcessList`, otherwise 0."""
+    command: str = ""
+    """Executable name. Arguments are omitted because they may contain secrets."""
+    role: str = ""
+    """``worker``, ``fork-server``, ``task`` (the root process of a task), ``warm`` (waiting for a task) or empty."""
+    cpu: float = 0.0
+    """Percent of one core."""
+    memory: int = 0
+    """Bytes."""
+    seconds: float = 0.0
+    """Time since the process started."""
+    task: str = ""
+    """Key of the task that the process belongs to."""
+    duty_cycle: float = 1.0
+    """See `ThrottleTask`."""
+
+
+class ProcessList(Message, frozen=True, kw_only=True, tag="process-list"):
+    """The mesh's processes on the node, sent in response to `WatchProcesses`."""
+
+    processes: tuple[ProcessInfo, ...]
+    omitted: int = 0
+    """Number of processes left out to limit the message size."""
+
+
+class CommandAck(Message, frozen=True, kw_only=True, tag="command-ack"):
+    """The response to `ThrottleTask` or `OwnerCommand`. `error` is empty on success."""
+
+    request_id: int
+    error: str = ""
+
+
+ProcessReport = ProcessList | CommandAck
+AgentToDriver = Hello | Heartbeat | NodeEvent | Leaving | MigrationStatus | ProcessReport
+
+# Driver to agent
+
+
+class Welcome(Message, frozen=True, kw_only=True, tag="welcome"):
+    """The response to `Hello` when the driver accepts the connection."""
+
+    scheduler: str
+    """Address of the Dask scheduler, such as ``tls://10.0.0.1:8791``."""
+    heartbeat_interval: float
+    """Seconds."""
+    allowlist: AllowlistUpdate = msgspec.field(default_factory=AllowlistUpdate)
+    rules: dict[str, dict[str, Any]] = {}
+    """The unparsed sections of the administrator's sharing policy."""
+
+
+class HeartbeatAck(Message, frozen=True, kw_only=True, tag="heartbeat-ack"):
+    """The response to `Heartbeat`. The agent uses it to measure the round-trip time."""
+
+    sequence: int
+    unschedulable_reasons: tuple[str, ...] = ()
+    persisted_sequence: int = 0
+    """Last heartbeat of this connection whose samples are on disk. Later samples are resent after a reconnect."""
+
+
+class PolicyUpdate(Message, frozen=True, kw_only=True, tag="policy-update"):
+    """The administrator's sharing policy changed. Replaces `Welcome.rules`."""
+
+    rules: dict[str, dict[str, Any]]
+
+
+class Leave(Message, frozen=True, kw_only=True, tag="leave"):
+    """Leave the mesh permanently, because the node was revoked."""
+
+    reason: str
+
+
+class PrepareUpgrade(Message, frozen=True, kw_only=True, tag="prepare-upgrade"):
+    """Download ``/install/<wheel>`` from the driver and install it next to the running version.
+
+    The agent responds with an ``upgrade-ready``, ``upgrade-declined`` or ``upgrade-failed`` event.
+    """
+
+    wheel: str
+    digest: str
+    """Hexadecimal SHA-256 of the wheel."""
+
+
+class ApplyUpgrade(Message, frozen=True, kw_only=True, tag="apply-upgrade"):
+    """Restart with the prepared version. Sent once the node is drained.
+
+    The agent that runs afterwards, new or rolled back, sends an ``upgrade-applied`` or ``upgrade-failed`` event.
+    """
+
+
+class WakePeer(Message, frozen=True, kw_only=True, tag="wake-peer"):
+    """Send a Wake-on-LAN packet to a sleeping node on the same network."""
+
+    interface: NetworkInterface
+
+
+class PrepareMigration(Message, frozen=True, kw_only=True, tag="prepare-migration"):
+    """Accept a process from the node `source`. Agents reject transfers that were not announced this way."""
+
+    transfer_id: str
+    name: str
+    source: str
+    snapshot_only: bool = False
+    """Store a snapshot replica instead of restoring the process."""
+
+
+class StartMigration(Message, frozen=True, kw_only=True, tag="start-migration"):
+    """Migrate a process to the agent at `destination` (``host:port``)."""
+
+    transfer_id: str
+    name: str
+    destination: str
+    post_copy: bool = False
+    """Allow memory to be transferred after the process resumes. The source must stay online until then."""
+    snapshots: tuple[str, ...] = ()
+    """For a process that has exited, the snapshots to restore it from. The first intact one is used."""
+
+
+class MigrationResolved(Message, frozen=True, kw_only=True, tag="migration-resolved"):
+    """Finish a migration: resume this node's copy of the process if `resume` is true, otherwise kill it."""
+
+    transfer_id: str
+    resume: bool
+
+
+class TakeSnapshot(Message, frozen=True, kw_only=True, tag="take-snapshot"):
+    """Take a snapshot named `transfer_id`, and replicate it to `destination` unless that is empty."""
+
+    transfer_id: str
+    name: str
+    destination: str
+
+
+class PruneSnapshots(Message, frozen=True, kw_only=True, tag="prune-snapshots"):
+    """Delete the snapshots of a process except those in `keep`. An empty `name` selects all processes."""
+
+    name: str
+    keep: tuple[str, ...]
+
+
+class WatchProcesses(Message, frozen=True, kw_only=True, tag="watch-processes"):
+    """Send a `ProcessList` every second for the given duration."""
+
+    seconds: float
+
+
+class ThrottleTask(Message, frozen=True, kw_only=True, tag="throttle-task"):
+    """Pause, throttle or resume the processes of a task."""
+
+    request_id: int
+    key: str
+    duty_cycle: float
+    """Fraction of the time that the task may run, from 0 (paused) to 1 (not throttled)."""
+
+
+class OwnerCommand(Message, frozen=True, kw_only=True, tag="owner-command"):
+    """Pause or resume sharing at the remote request of the node's owner."""
+
+    request_id: int
+    pause: bool
+
+
+MigrationCommand = PrepareMigration | StartMigration | MigrationResolved | TakeSnapshot | PruneSnapshots
+ProcessCommand = WatchProcesses | ThrottleTask | OwnerCommand
+DriverToAgent = (
+    Welcome
+    | HeartbeatAck
+    | AllowlistUpdate
+    | PolicyUpdate
+    | WakePeer
+    | Leave
+    | PrepareUpgrade
+    | ApplyUpgrade
+    | MigrationCommand
+    | ProcessCommand
+)
