@@ -17,7 +17,7 @@ from benchmarks._simulated_jobs import SimulatedJobs, record_usage
 from computemesh.driver.app import ListenConfig, serve
 from computemesh.driver.core import Driver
 from computemesh.driver.nodes.processes import ProcessService
-from computemesh.driver.scheduler.supervisor import SchedulerChild
+from computemesh.driver.scheduler.supervisor import SchedulerSupervisor
 from computemesh.driver.state.model import EnrolledNode
 from computemesh.models.node import GpuInfo, GpuSample, HarvestState, Health, NodeInfo, Sample
 from computemesh.protocol.agent import Heartbeat, WatchProcesses
@@ -87,15 +87,20 @@ def send_heartbeat(driver: Driver, facts: NodeInfo, sequence: int, random: Rando
 
 def patch_scheduler_queries(jobs: SimulatedJobs) -> None:
     """Answer the driver's scheduler queries from `jobs`. Other queries still reach the real scheduler."""
-    original = SchedulerChild.ask
+    original = SchedulerSupervisor.request
 
     async def ask(
-        self: SchedulerChild, query: str, argument: str = "", timeout: float = 10.0, seconds: float = 0, **kwargs: str
+        self: SchedulerSupervisor,
+        query: str,
+        argument: str = "",
+        timeout: float = 10.0,
+        seconds: float = 0,
+        **kwargs: str,
     ) -> dict[str, Any]:
         response = jobs.respond(query, argument, kwargs.get("node", ""))
         return await original(self, query, argument, timeout, seconds, **kwargs) if response is None else response
 
-    SchedulerChild.ask = ask  # type: ignore[method-assign]
+    SchedulerSupervisor.request = ask  # type: ignore[method-assign]
 
 
 def make_process_monitor(driver: Driver, jobs: SimulatedJobs) -> ProcessService:

@@ -33,7 +33,7 @@ from computemesh.driver.deploy.rolling_upgrade import UpgradeService
 from computemesh.driver.nodes.announcement import announce
 from computemesh.driver.nodes.registry import HeartbeatConfig
 from computemesh.driver.scheduler.process import STATE_FILE, SchedulerProcess
-from computemesh.driver.scheduler.supervisor import ChildSettings
+from computemesh.driver.scheduler.supervisor import SchedulerConfig
 from computemesh.driver.state.recovery import open_journal
 from computemesh.exceptions import ConfigurationError, DriverError
 from computemesh.net.enrollment import local_tailscale_address, local_tailscale_name, tailscale_status
@@ -222,7 +222,7 @@ def create_driver(place: ListenConfig, now: datetime.datetime) -> Driver:
             clock_skew=config.get_seconds("driver.max-clock-skew"),
             enrol_per_minute=config.get("driver.enrollments-per-minute"),
         ),
-        child=ChildSettings(
+        child=SchedulerConfig(
             place.home / "scheduler",
             f"tls://{f'[{listen}]' if ':' in listen else listen}:{place.scheduler_port}",
             sockets / "scheduler",
@@ -261,7 +261,7 @@ async def serve(place: ListenConfig, ready: Callable[[Driver], None], stop: asyn
         sockets = _free(place.host, place.port, "the driver", "--port")
         page_sockets = _free(place.host, place.dashboard.port, "the page", "--ui-port") if place.dashboard else []
         driver = create_driver(place, datetime.datetime.now(datetime.UTC))
-        feed = Feed(driver.lately, driver.limits, driver.child.ask, Topics(driver).make)
+        feed = Feed(driver.lately, driver.limits, driver.child.request, Topics(driver).make)
         upgrades = UpgradeService(driver)
         websockets: list[Any] = [
             (r"/v1/agent", AgentSocket, {"driver": driver}),

@@ -37,7 +37,7 @@ from computemesh.driver.nodes.sites import SiteResolver
 from computemesh.driver.nodes.sites import parse_site_rules as site_rules
 from computemesh.driver.nodes.wake_on_lan import WakeOnLan
 from computemesh.driver.scheduler.migration_relay import MigrationRelay
-from computemesh.driver.scheduler.supervisor import ChildSettings, SchedulerChild
+from computemesh.driver.scheduler.supervisor import SchedulerConfig, SchedulerSupervisor
 from computemesh.driver.state.event_kinds import resolve_scheduler_kind
 from computemesh.driver.state.model import ClusterState, JournalRecord
 from computemesh.driver.state.sqlite import Journal
@@ -68,7 +68,7 @@ class DriverSettings:
 
     identity: Identity
     rights: AuthConfig
-    child: ChildSettings
+    child: SchedulerConfig
     patience: HeartbeatConfig
     history: int
     """Samples kept per node."""
@@ -113,7 +113,7 @@ class Driver:
         self._listeners: set[Callable[[JournalRecord], None]] = set()
         self.agents = ConnectedAgents()
         self.processes = ProcessService(self.agents.send)
-        self.child = SchedulerChild(
+        self.child = SchedulerSupervisor(
             settings.child,
             self._on_scheduler_event,
             self._on_worker,
@@ -122,9 +122,9 @@ class Driver:
             self.rights.delegate,
         )
         self.moves = MigrationRelay(
-            lambda name: self.registry.runtime(name).carrier, self.agents.send, self.child.send_moved
+            lambda name: self.registry.runtime(name).carrier, self.agents.send, self.child.send_migration_status
         )
-        self.child.on_move = self.moves.handle_scheduler_message
+        self.child.on_migration = self.moves.handle_scheduler_message
         self.follow(self._forward_certificate)
         self._scheduler_starts = 0
         self._scheduler_started = 0.0
@@ -135,7 +135,7 @@ class Driver:
         self._probes: set[asyncio.Task[None]] = set()
         self.limits = EligibilityLimits(config.get("placement.min-battery"), config.get("placement.max-temperature"))
         self.pool_rules = parse_pool_rules(config.get("pools"))
-        self.wake_on_lan = WakeOnLan(self.nodes, self.agents.send, self.child.ask, self.record)
+        self.wake_on_lan = WakeOnLan(self.nodes, self.agents.send, self.child.request, self.record)
         self.sites = SiteResolver(site_rules(config.get("sites")))
         self.weights = scoring.ScoreWeights(**config.get_section("scores"))
         self._read_journal()
@@ -307,7 +307,7 @@ class Driver:
             Refused: they are not within `timeout` seconds, or the scheduler is not there.
         """
         self._tell_nodes()
-        answer = await self.child.ask("drain", name, timeout + 10, seconds=timeout)
+        answer = await self.child.request("drain", name, timeout + 10, seconds=timeout)
         if running := answer.get("running", 0):
             raise RequestRejectedError(
                 f"{name} still runs {running} task{'s' * (running != 1)} after {timeout:g} s", 504
@@ -328,7 +328,7 @@ class Driver:
         from computemesh.driver.api.metrics import SCHEDULER_SECONDS, ClusterCollector, render_metrics
 
         try:
-            dask = str((await self.child.ask("metrics", timeout=SCHEDULER_SECONDS))["text"])
+            dask = str((await self.child.request("metrics", timeout=SCHEDULER_SECONDS))["text"])
         except RequestRejectedError:
             dask = ""
         return render_metrics(ClusterCollector(self.nodes(), self.ledger.total, self._scheduler_starts)) + dask.encode()

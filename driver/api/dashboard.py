@@ -36,7 +36,7 @@ class TaskOrder(Handler):
             raise RequestRejectedError(f"duty_cycle={part!r} is not usable: give a part of the time, such as 0.25", 400)
         user = "" if self.peer.role is Role.ADMIN else self.peer.name
         if what in ("stop", "kill"):
-            said = await self.driver.child.ask(what, key, user=user)
+            said = await self.driver.child.request(what, key, user=user)
         else:
             said = await self._pace(key, {"pause": 0.0, "resume": 1.0}.get(what, float(part)), user)
         text = f"{self.peer.name} {DONE[what]} {said['key']} on {said['node']}"
@@ -46,7 +46,7 @@ class TaskOrder(Handler):
         self.write_json(said)
 
     async def _pace(self, key: str, part: float, user: str) -> dict[str, Any]:
-        ask = self.driver.child.ask
+        ask = self.driver.child.request
         said = await ask("throttle" if part < 1 else "unthrottle", key, user=user)
         try:
             await self.driver.processes.throttle(said["node"], said["key"], part)
@@ -83,7 +83,7 @@ class About(Handler):
             self.write_json(machine(self.driver, name, self.peer.name))
             return
         user = "" if self.peer.role is Role.ADMIN else self.peer.name
-        found = await self.driver.child.ask("task-details" if what == "task" else what, name, user=user)
+        found = await self.driver.child.request("task-details" if what == "task" else what, name, user=user)
         if found.get("running"):
             (found["running"],) = with_resource_usage([found["running"]], self.driver.processes.watch)
         self.write_json(found)

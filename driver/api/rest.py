@@ -188,7 +188,7 @@ class NodeAction(Handler):
         """Return what is still to be taken off a node that is being drained."""
         if action != "drain":
             raise RequestRejectedError(f"Nothing can be read of {action}: `mesh node {name}` shows the node", 405)
-        self.write_json(await self.driver.child.ask("draining", name))
+        self.write_json(await self.driver.child.request("draining", name))
 
     async def post(self, name: str, action: str) -> None:
         """Cordon, uncordon, drain, label or wake a node."""
@@ -224,7 +224,7 @@ class OneTask(Handler):
         if not isinstance(key, str) or not key:
             raise RequestRejectedError("Give the task's key, as `future.key` shows it, or the beginning of it", 400)
         user = "" if self.peer.role is Role.ADMIN else self.peer.name
-        self.write_json(await self.driver.child.ask(question, key, user=user))
+        self.write_json(await self.driver.child.request(question, key, user=user))
 
 
 class Migrate(Handler):
@@ -248,7 +248,7 @@ class Placements(Handler):
 
     async def get(self) -> None:
         """Return the newest placements that the scheduler remembers: key, prefix, node, when."""
-        self.write_json((await self.driver.child.ask("placements", self.count()))["placements"])
+        self.write_json((await self.driver.child.request("placements", self.count()))["placements"])
 
 
 class Failures(Handler):
@@ -256,7 +256,7 @@ class Failures(Handler):
 
     async def get(self) -> None:
         """Return the newest: task, node, when, cause, seconds lost, and where the task went on."""
-        self.write_json((await self.driver.child.ask("failures", self.count()))["failures"])
+        self.write_json((await self.driver.child.request("failures", self.count()))["failures"])
 
 
 class Tokens(Handler):

@@ -148,7 +148,7 @@ class AgentSocket(PeerSocket):
             case NodeEvent():
                 self._driver.record(kind, f"{peer.name}: {message.text}", peer.name, **message.data)
                 if message.kind == WORKER_DIED:
-                    self._driver.child.tell_end(peer.name, message.data)
+                    self._driver.child.send_worker_exit(peer.name, message.data)
             case ProcessList() | CommandAck():
                 self._driver.processes.handle_message(peer.name, message)
             case MigrationStatus():

@@ -268,7 +268,7 @@ class Topics:
         Raises:
             Refused: there is no such topic or node, or the scheduler does not answer just now.
         """
-        ask = self._driver.child.ask
+        ask = self._driver.child.request
         match topic:
             case "jobs":
                 return await ask("stages")
@@ -292,8 +292,8 @@ class Topics:
         about, history = driver.about(name), driver.registry.runtime(name).history
         processes, tasks, lost = driver.processes.watch(name), [], []
         with contextlib.suppress(RequestRejectedError):  # a scheduler that is away hides nothing of the machine
-            tasks = (await driver.child.ask("running-tasks", node=name))["tasks"]
-            lost = (await driver.child.ask("failures", str(FAILURES)))["failures"]
+            tasks = (await driver.child.request("running-tasks", node=name))["tasks"]
+            lost = (await driver.child.request("failures", str(FAILURES)))["failures"]
         return {
             **about_node(about, history, driver.events(EVENTS, name), lost),
             "tasks": with_resource_usage(tasks, driver.processes.watch),

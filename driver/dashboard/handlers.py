@@ -56,7 +56,7 @@ async def drawn(driver: Driver) -> PlotServer:
     Raises:
         Refused: it is being restarted, or cannot draw.
     """
-    await driver.child.ask("plots", timeout=DRAWING_SECONDS)
+    await driver.child.request("plots", timeout=DRAWING_SECONDS)
     return PlotServer("http://scheduler", socket=str(driver.settings.child.plots))
 
 
@@ -78,7 +78,7 @@ class Glance(Handler):
             for node in self.driver.nodes()
             if node.health is Health.ALIVE and node.harvest is HarvestState.AVAILABLE and node.worker
         ]
-        self.write_json({"available": len(lent), **await self.driver.child.ask("running-for", user=self.peer.name)})
+        self.write_json({"available": len(lent), **await self.driver.child.request("running-for", user=self.peer.name)})
 
 
 class PlotPage(Handler):
@@ -87,7 +87,7 @@ class PlotPage(Handler):
     async def get(self, path: str) -> None:
         """Return a plot's page or one of its files; without a path, the plots' names."""
         if not path:
-            names = (await self.driver.child.ask("plots", timeout=DRAWING_SECONDS))["plots"]
+            names = (await self.driver.child.request("plots", timeout=DRAWING_SECONDS))["plots"]
             self.write_json({"plots": [name for name in names if name != ERRORS or self.peer.role is Role.ADMIN]})
             return
         check_plot(path, self.peer)

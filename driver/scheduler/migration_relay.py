@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from computemesh.driver.scheduler.supervisor import SchedulerChild
+from computemesh.driver.scheduler.supervisor import SchedulerSupervisor
 from computemesh.protocol.agent import (
     MigrationResolved,
     MigrationStatus,
@@ -130,10 +130,10 @@ class MigrationRelay:
             self._pass_on(node, PruneSnapshots(name="", keep=()))
 
 
-async def migrate(child: SchedulerChild, key: str, node: str, user: str) -> dict[str, Any]:
+async def migrate(child: SchedulerSupervisor, key: str, node: str, user: str) -> dict[str, Any]:
     """Have a running task moved to `node`, empty for the best, for `user`, empty for an administrator.
 
     Raises:
         Refused: it cannot, or did not; it goes on where it was.
     """
-    return await child.ask("migrate", key, MIGRATE_SECONDS, node=node, user=user)
+    return await child.request("migrate", key, MIGRATE_SECONDS, node=node, user=user)

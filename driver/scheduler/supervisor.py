@@ -54,7 +54,7 @@ LARGE, MEASURES_SECONDS = 50, 2.0
 
 
 @dataclass(frozen=True)
-class ChildSettings:
+class SchedulerConfig:
     """How the child is started."""
 
     identity: Path
@@ -74,7 +74,7 @@ class ChildSettings:
         return self.socket.with_name("plots")
 
 
-class SchedulerChild:
+class SchedulerSupervisor:
     """The child, restarted when it dies. One that has outlived another driver is taken over with all that runs.
 
     `on_event`, `on_worker` and `on_started` are called with what it says; `on_died` with how it ended; `on_delegate`
@@ -83,7 +83,7 @@ class SchedulerChild:
 
     def __init__(
         self,
-        settings: ChildSettings,
+        settings: SchedulerConfig,
         on_event: Callable[[SchedulerEvent], None],
         on_worker: Callable[[WorkerUpdate], None],
         on_started: Callable[[SchedulerStarted], None],
@@ -94,7 +94,7 @@ class SchedulerChild:
         self._on_event, self._on_worker = on_event, on_worker
         self._on_started, self._on_died = on_started, on_died
         self._on_delegate = on_delegate
-        self.on_move: Callable[[TransferRequest], None] = lambda message: None
+        self.on_migration: Callable[[TransferRequest], None] = lambda message: None
         """Called with what it says of tasks that move."""
         self._channel: AsyncChannel | None = None
         self._told: dict[str, Node] | None = None
@@ -150,16 +150,16 @@ class SchedulerChild:
         """Send a change of the valid certificates to the scheduler."""
         self._send(update)
 
-    def tell_end(self, node: str, about: Mapping[str, Any]) -> None:
+    def send_worker_exit(self, node: str, about: Mapping[str, Any]) -> None:
         """Tell the child how the worker of `node` ended, as its agent reports it."""
         if about.get("worker") and about.get("reason"):
             self._send(WorkerDied(node=node, address=str(about["worker"]), reason=str(about["reason"])))
 
-    def send_moved(self, said: MigrationStatusRelay) -> None:
+    def send_migration_status(self, said: MigrationStatusRelay) -> None:
         """Tell the child what is heard of a task that moves."""
         self._send(said)
 
-    async def ask(
+    async def request(
         self, what: str, argument: str = "", timeout: float = 10.0, seconds: float = 0, **about: str
     ) -> dict[str, Any]:
         """Return the child's answer to a question, which may take it `seconds` where it has to do something.
@@ -314,7 +314,7 @@ class SchedulerChild:
             case WorkerUpdate():
                 self._on_worker(message)
             case MigrationRequest() | ResolveMigrationRequest() | SnapshotRequest() | PruneSnapshotsRequest():
-                self.on_move(message)
+                self.on_migration(message)
             case DelegateRequest():
                 return self._on_delegate(message)
         return None
