@@ -1,19 +1,19 @@
-"""What a notebook tells the scheduler of its work beside the tasks: which cell sends them, and which jobs are kept."""
+"""Job metadata that a notebook passes to the scheduler through Dask's source code and dataset features."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
-from typing import Any
 
 CELL_FILENAME_PREFIX = "computemesh cell "
-"""Begins the name of the source file that Dask's clients send with a graph, where a cell's first line is its text."""
+"""Marks the source code entry of a graph that identifies the submitting cell. Its code is the cell's first line."""
 DATASET_PREFIX = "computemesh-job "
+"""Marks the published dataset of a detached job."""
 
 
-def find_source_cell(code: Iterable[Any]) -> tuple[str, str]:
-    """Return from what came with a graph which cell sent it, and its first line; empty: no notebook of ours did."""
+def find_source_cell(code: Iterable[object]) -> tuple[str, str]:
+    """Return the ID and first line of the cell that submitted a graph, or empty strings if no cell did."""
     for source in code:
         file, text = getattr(source, "filename", ""), getattr(source, "code", "")
         if isinstance(file, str) and isinstance(text, str) and file.startswith(CELL_FILENAME_PREFIX):
@@ -23,7 +23,7 @@ def find_source_cell(code: Iterable[Any]) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class DetachedJobRecord:
-    """What the mesh remembers of a kept job. Times are seconds since the epoch, since several machines read them."""
+    """Metadata of a job that outlives its notebook. Times are seconds since the epoch."""
 
     id: str
     user: str
@@ -35,12 +35,12 @@ class DetachedJobRecord:
 
     @property
     def dataset(self) -> str:
-        """The name of its published data set."""
+        """The name of the job's published dataset, which encodes this record."""
         return DATASET_PREFIX + json.dumps(asdict(self), sort_keys=True)
 
 
-def parse_job_record(dataset: Any) -> DetachedJobRecord | None:
-    """Read the name of a published data set; None when it is none of ours."""
+def parse_job_record(dataset: object) -> DetachedJobRecord | None:
+    """Decode a dataset name. Return None if the dataset is not a detached job."""
     if not isinstance(dataset, str) or not dataset.startswith(DATASET_PREFIX):
         return None
     try:

@@ -1,7 +1,6 @@
-"""The vocabulary of machines: what a node is, what it reports, and how the rest of the house sees it.
+"""Inventory, metrics and state of a node.
 
-All of it is plain frozen data that `msgspec` writes to and reads from JSON, so that the same words travel between
-agent, driver, scheduler child, notebook and screen.
+All classes are immutable and serializable to JSON with `msgspec`, so every component uses the same models.
 """
 
 from __future__ import annotations
@@ -11,9 +10,12 @@ from enum import StrEnum
 
 from computemesh.policy.schedule import Calendar
 
+RELIABILITY_HALF_LIFE = 30 * 86400.0
+"""Half-life of the counts in `Reliability`, in seconds."""
+
 
 class HarvestState(StrEnum):
-    """Whether a machine is lent, as its agent decides from its owner's policy."""
+    """Whether the owner's policy lets the mesh use a node. Set by the agent. Only an available node gets new tasks."""
 
     IN_USE = "in-use"
     BLOCKED_BY_POLICY = "blocked-by-policy"
@@ -23,7 +25,7 @@ class HarvestState(StrEnum):
 
 
 class Health(StrEnum):
-    """Whether a machine is there, as the driver decides from its beats."""
+    """Liveness of a node. The driver derives it from heartbeats."""
 
     ALIVE = "alive"
     SUSPECTED = "suspected"
@@ -32,7 +34,7 @@ class Health(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class GpuInfo:
-    """One GPU of a node; memory in bytes."""
+    """A GPU model and its total memory in bytes."""
 
     name: str
     vram: int
@@ -40,7 +42,7 @@ class GpuInfo:
 
 @dataclass(frozen=True, slots=True)
 class GpuSample:
-    """What one GPU was doing; memory in bytes, load in percent, temperature in °C."""
+    """GPU metrics: free memory in bytes, load in percent and temperature in °C."""
 
     vram_free: int
     load: float
@@ -49,77 +51,77 @@ class GpuSample:
 
 @dataclass(frozen=True, slots=True)
 class NetworkInterface:
-    """A network card of a node."""
+    """A network interface that can receive Wake-on-LAN packets."""
 
     mac: str
-    """Such as ``52:54:00:12:34:56``."""
+    """MAC address, such as ``52:54:00:12:34:56``."""
     network: str
-    """The IPv4 network that it is on, such as ``10.1.2.0/24``."""
+    """IPv4 subnet, such as ``10.1.2.0/24``."""
 
 
 @dataclass(frozen=True, slots=True)
 class WakeOnLanInfo:
-    """How and when the mesh may wake a node from sleep."""
+    """The interfaces and times at which the mesh may wake a sleeping node."""
 
     interfaces: tuple[NetworkInterface, ...]
     calendar: Calendar = field(default_factory=Calendar)
-    """When it is lent, by the owner's policy."""
+    """The sharing schedule from the owner's policy."""
 
 
 def enclosing_sites(site: str) -> tuple[str, ...]:
-    """Return a site and all that it is a part of, the largest first: london/floor2 is in london."""
+    """Return a site and its ancestors, outermost first, such as ``("london", "london/floor2")``."""
     parts = site.split("/") if site else []
     return tuple("/".join(parts[: count + 1]) for count in range(len(parts)))
 
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """What a node is; changes only when its agent restarts."""
+    """Hardware, software and labels of a node, as reported by its agent on connecting."""
 
     name: str
     hostname: str = ""
     os: str = ""
-    """Its kind, such as ``Linux``."""
+    """Operating system family, such as ``Linux``."""
     system: str = ""
-    """Its name and version."""
+    """Operating system name and version."""
     container: str = ""
-    """The kind of container that the agent is in, such as ``docker``; empty: none that is known."""
+    """The agent's container runtime, such as ``docker``, or empty if none was detected."""
     architecture: str = ""
     python: str = ""
-    """Major and minor version, such as ``3.11``: pickles do not cross minors."""
+    """Major and minor version, such as ``3.11``. Pickled code is not portable between minor versions."""
     computemesh: str = ""
     distributed: str = ""
     cores: float = 1.0
-    """Cores lent to the mesh; less than the machine has when its owner lends a share."""
+    """Cores allocated to the mesh. The owner may share only part of the machine."""
     cpus: int = 0
-    """Logical processors of the machine."""
+    """Total number of logical processors."""
     ram: int = 0
-    """Bytes of memory lent to the mesh."""
+    """Memory allocated to the mesh, in bytes."""
     cpu_model: str = ""
     core_speed: float = 0.0
-    """Passes per second of the join benchmark on one core, in millions."""
+    """Result of the single-core benchmark that runs on joining, in millions of iterations per second."""
     gpus: tuple[GpuInfo, ...] = ()
     cuda: tuple[int, int] = (0, 0)
-    """Newest CUDA version that the GPU driver supports; (0, 0) without one."""
+    """Latest CUDA version that the GPU driver supports, or (0, 0) without CUDA."""
     site: str = ""
-    """Where the machine stands, as a path such as ``london/floor2``."""
+    """Location as a path, such as ``london/floor2``."""
     pools: tuple[str, ...] = ()
     dedicated: bool = False
-    """No owner to protect: a headless server, or the demo."""
+    """The node has no interactive user to yield to, for example a headless server."""
     owner: str = ""
     priority: str = ""
-    """How tasks are kept from the owner's way, and why not by something better; empty when it is not known."""
+    """The mechanism that lowers task priority and the reason for any fallback. Empty if unknown."""
     sandbox: str = ""
-    """How tasks are confined, likewise."""
+    """The sandbox mechanism and the reason for any fallback. Empty if unknown."""
     wake_on_lan: WakeOnLanInfo | None = None
-    """None: its owner does not let the mesh wake it."""
+    """None unless the owner allows Wake-on-LAN."""
     packages: dict[str, str] | None = None
-    """Installed Python packages, normalised name to version; None when unknown."""
+    """Versions of the installed Python packages by normalized name, or None if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class TaskAllowlist:
-    """Which tasks an owner lets run on the machine; None: all."""
+    """The tasks that an owner allows on a node. A field of None allows any value. False if all tasks are allowed."""
 
     users: tuple[str, ...] | None = None
     pools: tuple[str, ...] | None = None
@@ -134,16 +136,16 @@ ALLOW_ALL_TASKS = TaskAllowlist()
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One second of a node's life. None means that this machine cannot say.
+    """Metrics of a node for one sampling interval. A metric is None if the node cannot measure it.
 
-    CPU in percent of the whole machine, memory and disk in bytes, rates in bytes per second.
+    CPU usage is in percent of the whole machine, sizes are in bytes and rates are in bytes per second.
     """
 
     time: float
-    """Wall clock, for display only."""
+    """Seconds since the epoch, for display only."""
     cpu: float = 0.0
     cpu_mesh: float = 0.0
-    """The part of `cpu` that the mesh's own processes use."""
+    """The part of `cpu` used by mesh processes."""
     ram_free: int = 0
     disk_free: int | None = None
     disk_read: float | None = None
@@ -152,44 +154,40 @@ class Sample:
     net_out: float | None = None
     gpus: tuple[GpuSample, ...] = ()
     battery: float | None = None
-    """Charge in percent; None without a battery."""
+    """Charge in percent, or None without a battery."""
     charging: bool | None = None
-    """On mains power; None without a battery."""
+    """Whether the node is on AC power, or None without a battery."""
     temperature: float | None = None
-    """Hottest sensor in °C."""
+    """Highest sensor reading in °C."""
     input_age: float | None = None
-    """Seconds since somebody last used keyboard, mouse or terminal."""
+    """Seconds since the last keyboard, mouse or terminal input."""
     users: tuple[str, ...] = ()
     sequence: int = 0
-    """Counts the samples of one agent's life from 1; by it one that comes twice is known."""
+    """Counts from 1 after each agent start. The driver uses it to drop duplicates."""
     seconds: float = 0.0
-    """How long it covers, by the agent's monotonic clock."""
+    """Length of the interval, measured with the agent's monotonic clock."""
     available: bool = False
-    """The machine was lent in these seconds, and a worker was there."""
+    """Whether the node was available and had a worker during the interval."""
 
     @property
     def cpu_owner(self) -> float:
-        """CPU that is not ours, in percent of the machine."""
+        """The part of `cpu` used by processes outside the mesh."""
         return max(0.0, self.cpu - self.cpu_mesh)
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkStats:
-    """What an agent measured between its node and the driver."""
+    """Measurements of the connection between a node and the driver."""
 
     round_trip: float = 0.0
     """Seconds."""
     throughput: float = 0.0
-    """Bits per second; 0 when not measured."""
-
-
-RELIABILITY_HALF_LIFE = 30 * 86400.0
-"""Seconds after which a loan counts half in a node's reliability."""
+    """Bits per second, or 0 if not measured."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reliability:
-    """How past loans of a node ended; counts decay with time, so they are not whole numbers."""
+    """Exponentially decayed counts of how a node's availability periods ended."""
 
     clean_exits: float = 0.0
     failures: float = 0.0
@@ -197,7 +195,7 @@ class Reliability:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node as the driver knows it now: facts, newest sample, and what was decided about it."""
+    """The driver's current view of a node."""
 
     info: NodeInfo
     sample: Sample | None = None
@@ -208,18 +206,17 @@ class Node:
     network: NetworkStats = field(default_factory=NetworkStats)
     reliability: Reliability = field(default_factory=Reliability)
     harvest_reason: str = ""
-    """Why it is or is not lent, and when that changes, in its agent's words."""
+    """The agent's explanation of `harvest`, including when it will change."""
     task_allowlist: TaskAllowlist = ALLOW_ALL_TASKS
     worker: str = ""
-    """Address of its Dask worker; empty while it has none."""
+    """Address of the node's Dask worker, or empty if there is none."""
     accepts_migrations: bool = False
-    """Whether it takes running tasks from other nodes."""
     rejection_reason: str = ""
-    """Why the node is not admitted, in words; empty when it is."""
+    """Why the driver does not admit the node, or empty if it does."""
     speed: float = 0.0
-    """Observed task speed relative to what the benchmark promises; 0 when not observed yet."""
+    """Observed task speed relative to `NodeInfo.core_speed`, or 0 before the first observation."""
 
     @property
     def name(self) -> str:
-        """The node's name in the mesh."""
+        """The unique name of the node."""
         return self.info.name

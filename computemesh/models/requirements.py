@@ -1,7 +1,7 @@
-"""What a task asks of a node, and whether a node has it.
+"""Resource requirements of a task.
 
-A requirement is written by people (``@mesh.task(ram="64GB", gpu=0.5)``), checked once where it is written, and then
-carried as plain canonical data: bytes, bits per second, counts. Nothing here knows Dask.
+User input such as ``@mesh.task(ram="64GB", gpu=0.5)`` is validated and converted to base units here.
+`computemesh.placement.filters` matches the result against nodes.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from typing import Any
 
 from computemesh.exceptions import InvalidRequirementError
 
+MIN_MEMORY_BYTES = 1_000_000
+"""Smaller memory requirements are rejected, because a user who writes ``ram=8`` means gigabytes."""
 _BYTE_UNITS = {
     unit.lower(): factor
     for power, letter in enumerate("KMGTP", start=1)
@@ -29,10 +31,10 @@ _VERSION = re.compile(r"^\s*(\d+)(?:\.(\d+))?\s*$")
 
 @dataclass(frozen=True, slots=True)
 class Requirement:
-    """What a task needs from the node that runs it; a zero or empty field asks nothing.
+    """The resources and properties that a task requires of its node. Zero or empty means no requirement.
 
-    `cpu`, `ram`, `gpu` and `vram` are *counted*: they are taken from the node while the task is there and given back
-    when it ends. The others are *conditions*, looked at when the task is placed.
+    `cpu`, `ram`, `gpu` and `vram` are reserved while the task is assigned to the node. The other fields are only
+    checked at placement.
     """
 
     cpu: float = 0.0
@@ -40,25 +42,25 @@ class Requirement:
     ram: int = 0
     """Bytes of memory."""
     gpu: float = 0.0
-    """GPUs; half a GPU is a counted share of one."""
+    """Number of GPUs. A fraction reserves a share of one GPU."""
     vram: int = 0
-    """Bytes of GPU memory on one GPU."""
+    """Bytes of memory per GPU."""
     cuda: tuple[int, int] = (0, 0)
-    """Oldest CUDA version that the node's driver must support."""
+    """Minimum CUDA version that the GPU driver must support."""
     network: int = 0
-    """Bits per second between the node and the driver."""
+    """Minimum throughput between the node and the driver, in bits per second."""
     battery: float = 0.0
-    """Least charge in percent; a node on mains power always has enough."""
+    """Minimum charge in percent. Ignored for nodes on AC power."""
     pool: str = ""
-    """Name of a pool that the node must be in."""
+    """A pool that the node must belong to."""
     packages: tuple[str, ...] = ()
-    """Python packages with version bounds (PEP 508), such as ``torch>=2.4``."""
+    """PEP 508 requirements, such as ``torch>=2.4``."""
 
     def __bool__(self) -> bool:
         return self != NO_REQUIREMENT
 
     def to_spec(self) -> dict[str, Any]:
-        """Return the fields that ask something as plain data, which `requirement_from` reads back."""
+        """Return the non-default fields in the form that `parse_requirement` accepts."""
         items = ((field.name, getattr(self, field.name)) for field in fields(self))
         spec = {name: value for name, value in items if value != getattr(NO_REQUIREMENT, name)}
         if "cuda" in spec:
@@ -68,22 +70,22 @@ class Requirement:
         return spec
 
 
-MIN_MEMORY_BYTES = 1_000_000
-"""Less than any process needs."""
 NO_REQUIREMENT = Requirement()
 REQUIREMENT_FIELDS = tuple(field.name for field in fields(Requirement))
 
 
-def parse_requirement(spec: Mapping[str, Any]) -> Requirement:
-    """Read what a person wrote, such as ``{"cpu": 16, "ram": "64GB", "cuda": "12.2"}``.
+def parse_requirement(spec: Mapping[str, object]) -> Requirement:
+    """Parse user input such as ``{"cpu": 16, "ram": "64GB", "cuda": "12.2"}``.
 
-    Raises:
-        InvalidRequirementError: an unknown field or a value that makes no sense, named in the message.
+    Raises
+    ------
+    InvalidRequirementError
+        If a key is unknown or a value is invalid.
     """
     unknown = sorted(set(spec) - set(REQUIREMENT_FIELDS))
     if unknown:
         raise InvalidRequirementError(
-            f"Unknown requirement {unknown[0]!r}: a task can ask for {', '.join(REQUIREMENT_FIELDS)}"
+            f"Unknown requirement {unknown[0]!r}. Valid requirements are: {', '.join(REQUIREMENT_FIELDS)}."
         )
     parsers: dict[str, Callable[[str, object], Any]] = {
         "cpu": _parse_count,
@@ -100,35 +102,37 @@ def parse_requirement(spec: Mapping[str, Any]) -> Requirement:
 
 
 def merge_requirements(first: Requirement, second: Requirement) -> Requirement:
-    """Merge the requirements of two tasks that Dask fused into one.
+    """Return the smallest requirement that covers two fused tasks.
 
-    Raises:
-        InvalidRequirementError: the two name different pools.
+    Raises
+    ------
+    InvalidRequirementError
+        If the tasks require different pools.
     """
     if first.pool and second.pool and first.pool != second.pool:
         raise InvalidRequirementError(
-            f"Tasks that Dask fused into one ask for two pools, {first.pool!r} and {second.pool!r}: "
-            "compute them apart, or give both the same pool"
+            f"Dask fused tasks that require different pools, {first.pool!r} and {second.pool!r}. "
+            "Compute them separately or use the same pool for both."
         )
-    largest = {name: max(getattr(first, name), getattr(second, name)) for name in REQUIREMENT_FIELDS[:7]}
+    numeric_fields = (name for name in REQUIREMENT_FIELDS if name not in ("pool", "packages"))
+    maxima = {name: max(getattr(first, name), getattr(second, name)) for name in numeric_fields}
     packages = tuple(sorted({*first.packages, *second.packages}))
-    return Requirement(**largest, pool=first.pool or second.pool, packages=packages)
+    return Requirement(**maxima, pool=first.pool or second.pool, packages=packages)
 
 
 def invalid_value_error(name: str, value: object, expected: str) -> InvalidRequirementError:
-    return InvalidRequirementError(f"{name}={value!r} is not usable: give {expected}")
+    """Build the error for an invalid option value. `expected` describes the valid values."""
+    return InvalidRequirementError(f"Invalid value {name}={value!r}. Expected {expected}.")
 
 
 def _parse_positive(name: str, value: object, expected: str) -> float:
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise invalid_value_error(name, value, expected)
-    if not 0 < value < float("inf"):
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < float("inf"):
         raise invalid_value_error(name, value, expected)
     return float(value)
 
 
 def _parse_count(name: str, value: object) -> float:
-    expected = "a number above 0, such as 4 or 0.5"
+    expected = "a positive number, such as 4 or 0.5"
     if isinstance(value, str) and _QUANTITY.match(value) and value.strip().replace(".", "", 1).isdigit():
         value = float(value)
     return _parse_positive(name, value, expected)
@@ -144,16 +148,15 @@ def _parse_quantity(name: str, value: object, units: Mapping[str, int], expected
 
 
 def _parse_bytes(name: str, value: object) -> int:
-    expected = "bytes, such as '64GB', '24GiB' or a whole number"
+    expected = "a size such as '64GB' or '24GiB', or a number of bytes"
     nbytes = _parse_quantity(name, value, _BYTE_UNITS, expected)
     if nbytes < MIN_MEMORY_BYTES:
-        # Whoever writes ram=8 thinks of gigabytes.
-        raise invalid_value_error(name, value, f"{expected}; this is {nbytes} bytes")
+        raise invalid_value_error(name, value, f"a size of at least 1 MB, such as '8GB', but got {nbytes} bytes")
     return nbytes
 
 
 def _parse_bit_rate(name: str, value: object) -> int:
-    return _parse_quantity(name, value, _RATE_UNITS, "bits per second, such as '10Gbps', '100Mbps' or a whole number")
+    return _parse_quantity(name, value, _RATE_UNITS, "a rate such as '10Gbps', or a number of bits per second")
 
 
 def _parse_percent(name: str, value: object) -> float:
@@ -180,7 +183,7 @@ def _parse_cuda_version(name: str, value: object) -> tuple[int, int]:
 
 def _parse_pool(name: str, value: object) -> str:
     if not isinstance(value, str) or not re.fullmatch(r"[a-z0-9][a-z0-9._-]*", value):
-        raise invalid_value_error(name, value, "a pool's name in lower case, such as 'gpu' or 'night'")
+        raise invalid_value_error(name, value, "a lowercase pool name, such as 'gpu' or 'night'")
     return value
 
 

@@ -1,6 +1,7 @@
-"""Finds what a task asks for: on its functions as ``__mesh__``, wherever Dask has put them, and in its annotations.
+"""Extract `TaskOptions` from a Dask task.
 
-An attribute on the function survives fusion, where annotations of collections are lost; an annotation overrides it.
+Options come from the ``__mesh__`` attribute of the task's functions and from its ``mesh`` annotation, which takes
+precedence. The attribute is needed because task fusion can drop annotations.
 """
 
 from __future__ import annotations
@@ -9,55 +10,39 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from dask._task_spec import Alias, DataNode, NestedContainer, Task, TaskRef
-from dask._task_spec import GraphNode as _GraphNode
+from dask._task_spec import Alias, DataNode, GraphNode, NestedContainer, Task, TaskRef
 
 from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions, merge_task_options, parse_task_options
 
 OPTIONS_ATTRIBUTE = "__mesh__"
 OPTIONS_ANNOTATION = "mesh"
 MAX_DEPTH = 12
-"""Levels of nested tasks and partials that are looked into."""
+"""Maximum nesting of tasks and partials to search for functions."""
+MAX_CACHE_SIZE = 10_000
 
 _LEAF_TYPES = frozenset(
-    {
-        int,
-        float,
-        str,
-        bytes,
-        bool,
-        type(None),
-        complex,
-        TaskRef,
-        Alias,
-        DataNode,
-        slice,
-        range,
-        type,
-        list,
-        set,
-    }
+    {int, float, str, bytes, bool, type(None), complex, TaskRef, Alias, DataNode, slice, range, type, list, set}
 )
-"""Types that hold no function: a list with a task in it has become a `NestedContainer`."""
-
-
+"""Types that are not searched. Dask converts a list or set that contains tasks to a `NestedContainer`."""
 _DASK_INTERNAL_MODULES = ("distributed.", "dask.dataframe.dask_expr._shuffle")
-"""Modules of Dask's whose functions speak with the worker that runs them."""
+"""Modules whose task functions access the worker and therefore must run in its process."""
 
 
 class TaskOptionsReader:
-    """Reads specs, each distinct one once."""
+    """Read the options of tasks, with a cache of parsed values."""
 
     def __init__(self) -> None:
-        self._cache: dict[Any, TaskOptions] = {}
-        self._last_plain_function: Any = None
-        """The function of the last task that asked for nothing: most tasks of a graph share one."""
+        self._cache: dict[tuple[object, ...], TaskOptions] = {}
+        self._last_plain_function: object = None
+        """The function of the last task without options. A fast path, since most tasks of a graph share one."""
 
-    def read(self, run_spec: Any, annotations: Mapping[str, Any] | None) -> TaskOptions:
-        """Return what a task asks for.
+    def read(self, run_spec: object, annotations: Mapping[str, object] | None) -> TaskOptions:
+        """Return the options of a task.
 
-        Raises:
-            InvalidRequirementError: what was written makes no sense.
+        Raises
+        ------
+        InvalidRequirementError
+            If the options are invalid.
         """
         if (
             not annotations
@@ -67,7 +52,7 @@ class TaskOptionsReader:
             and _LEAF_TYPES.issuperset(map(type, run_spec.args))
         ):
             return DEFAULT_TASK_OPTIONS
-        attributes: list[Any] = []
+        attributes: list[object] = []
         _collect_options(run_spec, attributes, 0)
         annotation = annotations.get(OPTIONS_ANNOTATION) if annotations else None
         if not attributes and annotation is None:
@@ -82,24 +67,26 @@ class TaskOptionsReader:
             return self._parse(annotation)
         return self._parse({**options.to_spec(), **annotation})
 
-    def apply_defaults(self, options: TaskOptions, run_spec: Any, defaults: Mapping[str, Any]) -> TaskOptions:
-        """Return what a task asks for that has `asked` for something itself, where all others ask for the `usual`.
+    def apply_defaults(self, options: TaskOptions, run_spec: object, defaults: Mapping[str, object]) -> TaskOptions:
+        """Fill in the unset `options` of a task from `defaults`.
 
-        Data, and what is a part of Dask itself, such as of a shuffle, are left alone.
+        Data, tasks that request the thread executor and Dask's internal tasks, such as shuffles, get no defaults.
 
-        Raises:
-            InvalidRequirementError: the two together make no sense.
+        Raises
+        ------
+        InvalidRequirementError
+            If the combined options are invalid.
         """
         if options.executor == "thread" or not isinstance(run_spec, Task) or _is_dask_internal(run_spec):
             return options
         return self._parse({**defaults, **options.to_spec()})
 
     @staticmethod
-    def is_mesh_task(run_spec: Any, annotations: Mapping[str, Any] | None) -> bool:
-        """Return whether a task comes from ``@mesh.task`` or ``%%mesh``, though it may ask for nothing."""
+    def is_mesh_task(run_spec: object, annotations: Mapping[str, object] | None) -> bool:
+        """Return whether a task was created by ``@mesh.task`` or ``%%mesh``, with or without options."""
         if annotations and OPTIONS_ANNOTATION in annotations:
             return True
-        attributes: list[Any] = []
+        attributes: list[object] = []
         _collect_options(run_spec, attributes, 0)
         return bool(attributes)
 
@@ -111,26 +98,27 @@ class TaskOptionsReader:
             return parse_task_options(raw)
         if options is None:
             options = parse_task_options(raw)
-            if len(self._cache) >= 10_000:
+            if len(self._cache) >= MAX_CACHE_SIZE:
                 self._cache.clear()
             self._cache[cache_key] = options
         return options
 
 
-def _is_dask_internal(run_spec: Any) -> bool:
-    """Return whether a task is of `_WORKERS_OWN`, alone or fused with others."""
+def _is_dask_internal(run_spec: object) -> bool:
+    """Return whether a task, or any task fused into it, calls a function from `_DASK_INTERNAL_MODULES`."""
     if str(getattr(getattr(run_spec, "func", None), "__module__", "")).startswith(_DASK_INTERNAL_MODULES):
         return True
     inner = (task for item in getattr(run_spec, "args", ()) if type(item) is dict for task in item.values())
     return any(_is_dask_internal(task) for task in inner if isinstance(task, Task))
 
 
-def _make_hashable(value: Any) -> Any:
-    # A type goes along, so that True and 1 are told apart.
+def _make_hashable(value: object) -> tuple[type, object]:
+    # Include the type to distinguish True from 1.
     return (type(value), tuple(value) if isinstance(value, list) else value)
 
 
-def _collect_options(item: Any, attributes: list[Any], depth: int) -> None:
+def _collect_options(item: Any, attributes: list[object], depth: int) -> None:
+    """Append the ``__mesh__`` attribute of every function nested in `item` to `attributes`."""
     kind = type(item)
     if kind in _LEAF_TYPES or depth > MAX_DEPTH:
         return
@@ -149,8 +137,8 @@ def _collect_options(item: Any, attributes: list[Any], depth: int) -> None:
         for argument in (*item.args, *item.keywords.values()):
             _collect_options(argument, attributes, depth + 1)
     elif kind is dict:
-        # The inner tasks of a fused one; other dicts are data, however large.
-        if item and isinstance(next(iter(item.values())), _GraphNode):
+        # Search only the subgraph of a fused task. Other dicts are user data and can be large.
+        if item and isinstance(next(iter(item.values())), GraphNode):
             for inner in item.values():
                 _collect_options(inner, attributes, depth + 1)
     elif kind is tuple:

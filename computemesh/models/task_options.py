@@ -1,44 +1,52 @@
-"""Everything a task may say about how it wants to run: its requirement, and the few keys that ask nothing of a node.
+"""Task options: resource requirements and execution settings such as timeouts, replicas and checkpoints.
 
-This is what travels as ``__mesh__`` on a decorated function and as ``dask.annotate(mesh={…})``.
+Users set them with ``@mesh.task(...)`` or ``dask.annotate(mesh={...})``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, cast
+from dataclasses import dataclass, fields
+from typing import Any
 
 from computemesh.exceptions import InvalidRequirementError, SerializationError
 from computemesh.models.requirements import (
     NO_REQUIREMENT,
     REQUIREMENT_FIELDS,
     Requirement,
+    invalid_value_error,
     merge_requirements,
     parse_requirement,
 )
 from computemesh.utils.time import parse_duration
 
-# The user's function that says whether two results agree (``agree=``), on its way from the notebook to the nodes.  It
-# is called on a node. On its way it is bytes that nobody opens: the scheduler may lack what the function imports.
-
-
+EXECUTORS = ("thread", "process")
+AUTO = "auto"
+"""Value of ``checkpoint`` that lets the scheduler choose the snapshot interval."""
+MIN_SNAPSHOT_INTERVAL = 2.0
+"""Seconds."""
+MAX_REPLICAS = 16
 MAX_COMPARATOR_BYTES = 100_000
-"""Bytes of such a function: it goes along with each task."""
+"""Size limit of a pickled ``agree`` function, which is sent with every task."""
 
+CheckpointOption = bool | float | str
 SerializedComparator = tuple[str, bytes]
-"""Its name and its pickle."""
+"""The name and pickle of a `Comparator`."""
 
 
 class Comparator:
-    """The function where it was written. Pickled it becomes an `Agreement`, and only then are its globals read."""
+    """The user's ``agree`` function, which compares two results of a quorum task.
+
+    An instance unpickles as a `SerializedComparator`. Only workers load the function itself, because the scheduler may
+    lack its imports. The function's globals are captured at pickling time.
+    """
 
     __slots__ = ("function",)
 
-    def __init__(self, function: Callable[[Any, Any], Any]) -> None:
+    def __init__(self, function: Callable[[Any, Any], object]) -> None:
         self.function = function
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         return tuple, (list(self.serialize()),)
 
     def __repr__(self) -> str:
@@ -46,41 +54,43 @@ class Comparator:
 
     @property
     def name(self) -> str:
-        """What the function is called."""
+        """The function name for display."""
         return str(getattr(self.function, "__name__", None) or repr(self.function))[:100]
 
     def serialize(self) -> SerializedComparator:
-        """Return it as it travels.
+        """Pickle the function.
 
-        Raises:
-            SerializationError: it cannot be pickled, or holds too much.
+        Raises
+        ------
+        SerializationError
+            If pickling fails or the result exceeds `MAX_COMPARATOR_BYTES`.
         """
         import cloudpickle
 
         try:
             data = cloudpickle.dumps(self.function)
-        except Exception as error:  # pickling runs the user's own code
-            raise SerializationError(
-                f"Cannot send agree={self.name} to the mesh: {type(error).__name__}: {error}"
-            ) from None
+        except Exception as error:  # Pickling can run user code.
+            raise SerializationError(f"Cannot serialize agree={self.name}: {type(error).__name__}: {error}") from None
         if len(data) > MAX_COMPARATOR_BYTES:
             raise SerializationError(
-                f"agree={self.name} takes {len(data)} bytes and goes along with each task: at most {MAX_COMPARATOR_BYTES} are "
-                "allowed, so let it hold no data"
+                f"agree={self.name} serializes to {len(data)} bytes. The limit is {MAX_COMPARATOR_BYTES} because it "
+                "is sent with every task. Remove its references to large objects."
             )
         return self.name, data
 
 
 def serialize_comparator(comparator: Comparator | SerializedComparator) -> SerializedComparator:
-    """Return the function as it travels, whether it has just been written or has come here that way."""
+    """Serialize a comparator unless it is already serialized."""
     return comparator.serialize() if isinstance(comparator, Comparator) else comparator
 
 
 def parse_comparator(value: object) -> Comparator | SerializedComparator | None:
-    """Read what stands after ``agree=``, or what became of it on the way.
+    """Parse the ``agree`` option, which is a function or its serialized form.
 
-    Raises:
-        InvalidRequirementError: it is no function.
+    Raises
+    ------
+    InvalidRequirementError
+        If the value is neither.
     """
     if value is None or isinstance(value, Comparator):
         return value
@@ -90,87 +100,62 @@ def parse_comparator(value: object) -> Comparator | SerializedComparator | None:
             return name, data
     if callable(value) and not isinstance(value, type):
         return Comparator(value)
-    raise InvalidRequirementError(
-        f"agree={value!r} is not usable: give a function of two results that says whether they agree, such as "
-        "numpy.allclose, or leave it out: then equal contents agree"
+    raise invalid_value_error(
+        "agree", value, "a function that compares two results, such as numpy.allclose, or None to require equality"
     )
-
-
-EXECUTORS = ("thread", "process")
-OPTION_FIELDS = (
-    "executor",
-    "timeout",
-    "retries",
-    "replicas",
-    "quorum",
-    "agree",
-    "speculation",
-    "checkpoint",
-    "migrate",
-)
-"""The keys that are no requirement."""
-AUTO = "auto"
-"""Images of a process as often as is worth it."""
-MIN_SNAPSHOT_INTERVAL = 2.0
-"""Seconds from one image of a process to the next."""
-CheckpointOption = bool | float | str
-
-MAX_REPLICAS = 16
-"""Of one task at a time."""
 
 
 @dataclass(frozen=True, slots=True)
 class TaskOptions:
-    """A task's wishes, checked; a zero or empty field asks nothing."""
+    """Validated options of a task. False if all options have their default values."""
 
     requirement: Requirement = NO_REQUIREMENT
     executor: str = ""
-    """``thread`` or ``capsule``; empty leaves it to the mesh."""
+    """``thread``, ``process``, or empty for the default executor."""
     timeout: float = 0.0
-    """Seconds after which a capsule is ended."""
+    """Seconds after which the task process is terminated, or 0 for no limit."""
     retries: int = 0
     replicas: int = 1
-    """Machines that run it at once; the first to end well counts."""
+    """Number of nodes that run the task concurrently. The first successful result is used."""
     quorum: int = 1
-    """Machines that must come to the same result."""
+    """Number of nodes that must produce the same result."""
     agree: Comparator | SerializedComparator | None = None
-    """The function by which results of a quorum are the same; None: their contents are equal."""
+    """Compares results for `quorum`. If None, their contents must be equal."""
     speculation: bool = True
-    """Whether it may run once more elsewhere when it is late or its machine falls silent."""
+    """Allow a duplicate attempt if the task is slow or its node is unresponsive."""
     checkpoint: CheckpointOption = False
-    """It goes on when its node leaves: from what it keeps itself (True), or from an image of its process that is taken
-    every so many seconds, or as often as is worth it (`AUTO`)."""
+    """True to resume from the task's own checkpoints, or the interval of process snapshots in seconds or `AUTO`."""
     migrate: bool = False
-    """It may move to another node while it runs."""
+    """Allow live migration to another node."""
 
     @property
     def copies(self) -> int:
-        """On how many machines the task is to run."""
+        """The number of nodes to run the task on."""
         return max(self.replicas, self.quorum)
 
     @property
     def snapshot_interval(self) -> float | None:
-        """Seconds from one image of its process to the next, 0 for as often as is worth it; None: there are none."""
+        """Seconds between process snapshots, 0 for automatic, or None if snapshots are disabled."""
         if isinstance(self.checkpoint, bool):
             return None
         return 0.0 if self.checkpoint == AUTO else float(self.checkpoint)
 
     @property
     def needs_migratable_process(self) -> bool:
-        """Whether its process must be one that can be saved whole."""
+        """Whether the task must run in a process that supports snapshots and migration."""
         return self.migrate or self.snapshot_interval is not None
 
     def __bool__(self) -> bool:
         return self != DEFAULT_TASK_OPTIONS
 
     def to_spec(self) -> dict[str, Any]:
-        """Return what asks something as plain data, which `task_spec_from` reads back."""
+        """Return the non-default options in the form that `parse_task_options` accepts."""
         items = ((name, getattr(self, name)) for name in OPTION_FIELDS)
         options = {name: value for name, value in items if value != getattr(DEFAULT_TASK_OPTIONS, name)}
         return {**self.requirement.to_spec(), **options}
 
     def to_display_dict(self) -> dict[str, Any]:
-        """Return it as people and other programs are told: of a function its name."""
+        """Like `to_spec`, but with the ``agree`` function replaced by its name."""
         items = self.to_spec()
         if self.agree is not None:
             items["agree"] = repr(self.agree) if isinstance(self.agree, Comparator) else self.agree[0]
@@ -178,35 +163,34 @@ class TaskOptions:
 
 
 DEFAULT_TASK_OPTIONS = TaskOptions()
+OPTION_FIELDS = tuple(field.name for field in fields(TaskOptions) if field.name != "requirement")
 
 
-def parse_task_options(spec: Mapping[str, Any]) -> TaskOptions:
-    """Read what a person wrote, such as ``{"cpu": 4, "executor": "process", "timeout": "10 min"}``.
+def parse_task_options(spec: Mapping[str, object]) -> TaskOptions:
+    """Parse user input such as ``{"cpu": 4, "executor": "process", "timeout": "10 min"}``.
 
-    Raises:
-        InvalidRequirementError: an unknown key or a value that makes no sense, named in the message.
+    Raises
+    ------
+    InvalidRequirementError
+        If a key is unknown, a value is invalid or two options conflict.
     """
     if not isinstance(spec, Mapping):
-        raise InvalidRequirementError(f"mesh={spec!r} is not usable: give a dict, such as {{'cpu': 4, 'ram': '8GB'}}")
-    unknown = sorted(str(name) for name in spec if name not in REQUIREMENT_FIELDS and name not in OPTION_FIELDS)
-    if unknown:
-        raise InvalidRequirementError(
-            f"Unknown requirement {unknown[0]!r}: a task can ask for {', '.join((*REQUIREMENT_FIELDS, *OPTION_FIELDS))}"
-        )
+        raise invalid_value_error("mesh", spec, "a dict, such as {'cpu': 4, 'ram': '8GB'}")
+    valid = REQUIREMENT_FIELDS + OPTION_FIELDS
+    if unknown := sorted(str(name) for name in spec if name not in valid):
+        raise InvalidRequirementError(f"Unknown task option {unknown[0]!r}. Valid options are: {', '.join(valid)}.")
     requirement = parse_requirement({name: value for name, value in spec.items() if name in REQUIREMENT_FIELDS})
     checkpoint, migrate = _parse_checkpoint(spec.get("checkpoint")), _parse_bool("migrate", spec.get("migrate"), False)
     if spec.get("executor") == "thread":
         if migrate:
-            raise InvalidRequirementError(
-                "migrate=True needs executor='process': a thread cannot move to another machine"
-            )
+            raise InvalidRequirementError("migrate=True requires executor='process'. Threads cannot be migrated.")
         if not isinstance(checkpoint, bool):
             raise InvalidRequirementError(
-                f"checkpoint={checkpoint!r} needs executor='process': a thread cannot be saved"
+                f"checkpoint={checkpoint!r} requires executor='process'. Threads do not support snapshots."
             )
     return TaskOptions(
         requirement,
-        # What is put back, such as the state of random generators, is a whole process's; so is what moves.
+        # Checkpoints restore process-wide state, such as random generators, and migration moves a whole process.
         _parse_executor(spec.get("executor")) or ("process" if checkpoint or migrate else ""),
         _parse_timeout(spec.get("timeout")),
         _parse_retries(spec.get("retries")),
@@ -220,16 +204,18 @@ def parse_task_options(spec: Mapping[str, Any]) -> TaskOptions:
 
 
 def merge_task_options(first: TaskOptions, second: TaskOptions) -> TaskOptions:
-    """Merge the specs of two tasks that Dask fused into one: the most demanding wins.
+    """Merge the options of two fused tasks so that the result satisfies both.
 
-    Raises:
-        InvalidRequirementError: the two name different pools.
+    Raises
+    ------
+    InvalidRequirementError
+        If the tasks require different pools.
     """
     timeouts = (first.timeout, second.timeout)
     return TaskOptions(
         merge_requirements(first.requirement, second.requirement),
         "process" if "process" in (first.executor, second.executor) else first.executor or second.executor,
-        # Both run one after the other, so both their times may pass.
+        # Fused tasks run sequentially, so their timeouts add up.
         sum(timeouts) if all(timeouts) else 0.0,
         max(first.retries, second.retries),
         max(first.replicas, second.replicas),
@@ -245,7 +231,7 @@ def _parse_executor(value: object) -> str:
     if value is None:
         return ""
     if not isinstance(value, str) or value not in EXECUTORS:
-        raise InvalidRequirementError(f"executor={value!r} is not usable: give {' or '.join(map(repr, EXECUTORS))}")
+        raise invalid_value_error("executor", value, " or ".join(map(repr, EXECUTORS)))
     return value
 
 
@@ -254,15 +240,13 @@ def _parse_checkpoint(value: object) -> CheckpointOption:
         return bool(value)
     if value == AUTO:
         return AUTO
-    try:
-        seconds = parse_duration(cast(Any, value))
-    except ValueError:
-        seconds = 0.0
-    if not MIN_SNAPSHOT_INTERVAL <= seconds < float("inf"):
-        raise InvalidRequirementError(
-            f"checkpoint={value!r} is not usable: give how often to save the whole process, 'auto' or a time from "
-            f"{MIN_SNAPSHOT_INTERVAL:g} s on such as '5 min'; or True (%%mesh --checkpoint) for a task that goes over mesh.resume(…)"
-        )
+    expected = (
+        f"'auto' or a snapshot interval of at least {MIN_SNAPSHOT_INTERVAL:g} s, such as '5 min'. "
+        "For a task that loops over mesh.resume(), use True (%%mesh --checkpoint)"
+    )
+    seconds = _parse_seconds("checkpoint", value, expected)
+    if seconds < MIN_SNAPSHOT_INTERVAL:
+        raise invalid_value_error("checkpoint", value, expected)
     return seconds
 
 
@@ -275,12 +259,16 @@ def _merge_checkpoints(first: CheckpointOption, second: CheckpointOption) -> Che
 def _parse_timeout(value: object) -> float:
     if value is None:
         return 0.0
+    return _parse_seconds("timeout", value, "a positive duration, such as 30 (seconds) or '10 min'")
+
+
+def _parse_seconds(name: str, value: object, expected: str) -> float:
     try:
-        seconds = parse_duration(cast(Any, value))
+        seconds = parse_duration(value) if isinstance(value, str | int | float) else 0.0
     except ValueError:
         seconds = 0.0
     if not 0 < seconds < float("inf"):
-        raise InvalidRequirementError(f"timeout={value!r} is not usable: give seconds above 0, such as 30 or '10 min'")
+        raise invalid_value_error(name, value, expected)
     return seconds
 
 
@@ -288,22 +276,22 @@ def _parse_retries(value: object) -> int:
     if value is None:
         return 0
     if isinstance(value, bool) or not isinstance(value, int) or value < 0:
-        raise InvalidRequirementError(f"retries={value!r} is not usable: give a whole number, 0 or more")
+        raise invalid_value_error("retries", value, "a non-negative integer")
     return value
 
 
 def parse_replica_count(name: str, value: object) -> int:
-    """Read on how many machines something is to be; None: on one.
+    """Parse the option `name` as a number of nodes. None means 1.
 
-    Raises:
-        InvalidRequirementError: it is no such number; `name` is what the user called it.
+    Raises
+    ------
+    InvalidRequirementError
+        If the value is not an integer from 1 to `MAX_REPLICAS`.
     """
     if value is None:
         return 1
     if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= MAX_REPLICAS:
-        raise InvalidRequirementError(
-            f"{name}={value!r} is not usable: give a whole number of machines, 1 to {MAX_REPLICAS}"
-        )
+        raise invalid_value_error(name, value, f"an integer from 1 to {MAX_REPLICAS}")
     return value
 
 
@@ -311,5 +299,5 @@ def _parse_bool(name: str, value: object, default: bool) -> bool:
     if value is None:
         return default
     if not isinstance(value, bool):
-        raise InvalidRequirementError(f"{name}={value!r} is not usable: give True or False")
+        raise invalid_value_error(name, value, "True or False")
     return value

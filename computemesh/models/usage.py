@@ -1,33 +1,32 @@
-"""What executions in processes of their own have used: told by their workers, kept by the scheduler's plugin."""
+"""Resource usage of task processes, which workers report to the scheduler plugin."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import astuple, dataclass
-from typing import Any
 
 USAGE_TOPIC = "mesh-usage"
-"""Topic of Dask's events under which workers tell it: a scheduler without the plugin merely logs them."""
+"""Dask event topic of the reports. A scheduler without the plugin only logs them."""
 
 
 @dataclass(frozen=True, slots=True)
 class AttemptUsage:
-    """One execution's. Times in seconds, memory in bytes."""
+    """Wall time and CPU time in seconds, and peak memory in bytes, of one attempt."""
 
     run_id: int
-    """Dask's number of the execution."""
+    """Dask's ``TaskState.run_id``."""
     seconds: float
     cpu: float
     peak_memory: int
 
 
-def encode_usage(records: Iterable[AttemptUsage]) -> dict[str, Any]:
-    """Return a worker's message of `TOPIC`."""
+def encode_usage(records: Iterable[AttemptUsage]) -> dict[str, list[list[float]]]:
+    """Build an event for `USAGE_TOPIC`."""
     return {"used": [list(astuple(record)) for record in records]}
 
 
-def decode_usage(message: Any) -> list[AttemptUsage]:
-    """Read such a message; what is none says nothing: any client of the scheduler can log events."""
+def decode_usage(message: object) -> list[AttemptUsage]:
+    """Parse an event from `USAGE_TOPIC`. Malformed events are ignored, because any client can log events."""
     rows = message.get("used") if isinstance(message, Mapping) else None
     try:
         return [AttemptUsage(int(run), float(seconds), float(cpu), int(peak)) for run, seconds, cpu, peak in rows or ()]

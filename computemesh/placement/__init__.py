@@ -1,1 +1,1 @@
-"""Task placement."""
+"""Pure functions that filter and score nodes for task placement."""

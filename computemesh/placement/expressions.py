@@ -1,7 +1,7 @@
-"""Conditions over a node's facts, such as ``ram > 32 and site == 'berlin'``, read safely and decided at once.
+"""Node selector expressions, such as ``ram > 32 and site == 'berlin'``.
 
-Only comparisons, ``and``, ``or``, ``not``, ``in``, numbers, sizes, texts and the facts' names mean something; the rest
-is refused with its name. A fact that nobody knows makes a comparison unknown, and unknown is no match.
+The syntax is a subset of Python: variables, literals, comparisons, ``in``, ``and``, ``or`` and ``not``. Expressions are
+interpreted without `eval`. As with NULL in SQL, a comparison with an unknown value is unknown and does not match.
 """
 
 from __future__ import annotations
@@ -11,11 +11,6 @@ import operator
 import re
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
-
-
-class ExpressionError(ValueError):
-    """It is no condition, or asks for something that is no fact; says which."""
-
 
 _COMPARISONS: dict[type[ast.cmpop], Callable[[Any, Any], bool]] = {
     ast.Eq: operator.eq,
@@ -32,16 +27,25 @@ _QUOTED = re.compile(r"""("[^"]*"|'[^']*')""")
 _SIZE = re.compile(r"(?<![\w.])(\d+(?:\.\d+)?)\s*(kB|MB|GB|TB|KiB|MiB|GiB|TiB)\b")
 
 
-def parse(text: str, variables: Collection[str], functions: Collection[str] = ()) -> ast.expr:
-    """Read a condition over `facts`; `functions` may be called with one text. Sizes such as 8GB become numbers of GB.
+class ExpressionError(ValueError):
+    """An expression is invalid. Callers prefix the message with the source of the expression."""
 
-    Raises:
-        BadCondition: it is none, or asks for something else, named.
+
+def parse(text: str, variables: Collection[str], functions: Collection[str] = ()) -> ast.expr:
+    """Parse and validate an expression.
+
+    It may refer to `variables`, and call `functions` with one string literal. Sizes such as ``8GiB`` are converted to
+    gigabytes.
+
+    Raises
+    ------
+    ExpressionError
+        If the syntax is invalid or unsupported, or a name is unknown.
     """
     try:
         tree = ast.parse(_expand_sizes(text.strip()), mode="eval")
     except (SyntaxError, ValueError) as error:
-        raise ExpressionError(f"{text!r} is no condition ({error})") from None
+        raise ExpressionError(f"{text!r} is not a valid expression ({error})") from None
     called = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Call):
@@ -49,12 +53,12 @@ def parse(text: str, variables: Collection[str], functions: Collection[str] = ()
             _check_call(node, functions)
         elif isinstance(node, ast.Name):
             if node.id not in variables and id(node) not in called:
-                raise ExpressionError(f"there is no fact {node.id!r}; there are {', '.join(variables)}")
+                raise ExpressionError(f"unknown variable {node.id!r} (choose from {', '.join(variables)})")
         elif isinstance(node, ast.Constant):
             if not isinstance(node.value, int | float | str | bool):
-                raise ExpressionError(f"{node.value!r} has no meaning in a condition")
+                raise ExpressionError(f"`{node.value!r}` is not allowed in an expression")
         elif not isinstance(node, (*_ALLOWED_NODES, *_COMPARISONS, ast.Tuple, ast.List)):
-            raise ExpressionError(f"`{_unparse(node)}` is not allowed in a condition")
+            raise ExpressionError(f"`{_unparse(node)}` is not allowed in an expression")
     return tree.body
 
 
@@ -62,7 +66,7 @@ def _check_call(node: ast.Call, functions: Collection[str]) -> None:
     name = node.func.id if isinstance(node.func, ast.Name) else ""
     strings = [item for item in node.args if isinstance(item, ast.Constant) and isinstance(item.value, str)]
     if name not in functions or node.keywords or len(strings) != 1 or len(node.args) != 1:
-        raise ExpressionError(f"`{_unparse(node)}` is not allowed in a condition")
+        raise ExpressionError(f"`{_unparse(node)}` is not allowed in an expression")
 
 
 def _expand_sizes(text: str) -> str:
@@ -76,17 +80,21 @@ def _expand_sizes(text: str) -> str:
 
 
 def referenced_names(expression: ast.expr) -> list[str]:
-    """Return the facts that a condition asks for."""
+    """Return the sorted variable and function names in an expression."""
     return sorted({node.id for node in ast.walk(expression) if isinstance(node, ast.Name)})
 
 
 def evaluate(
-    expression: ast.expr, variables: Mapping[str, Any], functions: Mapping[str, Callable[[str], Any]] | None = None
+    expression: ast.expr,
+    variables: Mapping[str, object],
+    functions: Mapping[str, Callable[[str], object]] | None = None,
 ) -> Any:
-    """Return what a condition says of `facts`; None is unknown, and stays unknown through ``not``, ``and``, ``or``.
+    """Evaluate a parsed expression with three-valued logic, where None means unknown.
 
-    Raises:
-        BadCondition: it compares what cannot be compared.
+    Raises
+    ------
+    ExpressionError
+        If the expression compares incompatible types.
     """
     match expression:
         case ast.Name(id=name):
@@ -109,15 +117,12 @@ def evaluate(
                 return short_circuit
             return None if None in values else not short_circuit
         case ast.Compare(left=left, ops=ops, comparators=comparators):
-            return _compare(
-                evaluate(left, variables, functions),
-                ops,
-                [evaluate(part, variables, functions) for part in comparators],
-            )
-    raise ExpressionError(f"`{_unparse(expression)}` is not allowed in a condition")
+            first, *rest = (evaluate(part, variables, functions) for part in (left, *comparators))
+            return _compare(first, ops, rest)
+    raise ExpressionError(f"`{_unparse(expression)}` is not allowed in an expression")
 
 
-def _compare(left: Any, ops: list[ast.cmpop], comparators: list[Any]) -> bool | None:
+def _compare(left: object, ops: list[ast.cmpop], comparators: list[object]) -> bool | None:
     for op, right in zip(ops, comparators, strict=True):
         if left is None or right is None:
             return None
@@ -125,9 +130,7 @@ def _compare(left: Any, ops: list[ast.cmpop], comparators: list[Any]) -> bool | 
             if not _COMPARISONS[type(op)](left, right):
                 return False
         except TypeError:
-            raise ExpressionError(
-                f"{left!r} cannot be compared with {right!r}; ram and vram are numbers of GB"
-            ) from None
+            raise ExpressionError(f"cannot compare {left!r} with {right!r} (ram and vram are numbers in GB)") from None
         left = right
     return True
 
@@ -135,5 +138,5 @@ def _compare(left: Any, ops: list[ast.cmpop], comparators: list[Any]) -> bool | 
 def _unparse(node: ast.AST) -> str:
     try:
         return ast.unparse(node) or type(node).__name__
-    except Exception:  # operators alone cannot be written
+    except Exception:  # Some nodes, such as bare operators, have no source form.
         return type(node).__name__

@@ -1,7 +1,7 @@
-"""Whether a node may be given work at all, and whether it has what a task asks.
+"""Filters that decide whether a node can run a task. Only nodes that pass them are scored.
 
-Gates come before scores: a node behind a closed gate gets nothing however good it is. A fact that nobody knows never
-closes a gate; a requirement on an unknown fact is not met and says so.
+A missing metric never makes a node unschedulable, but it cannot satisfy a task's network or package requirement.
+Reasons are phrases that follow the node name in a message, such as "is cordoned".
 """
 
 from __future__ import annotations
@@ -11,21 +11,28 @@ from dataclasses import dataclass
 from computemesh.models.node import HarvestState, Health, Node, TaskAllowlist
 from computemesh.models.requirements import Requirement
 
+_HARVEST_REASONS = {
+    HarvestState.IN_USE: "is in use by its owner",
+    HarvestState.BLOCKED_BY_POLICY: "is blocked by its sharing policy",
+    HarvestState.SUSPENDED: "is suspended for its owner",
+    HarvestState.EVICTING: "is evicting its tasks",
+}
+
 
 @dataclass(frozen=True, slots=True)
 class EligibilityLimits:
-    """The bounds that gates look at, from configuration (``computemesh.placement``)."""
+    """Thresholds beyond which a node is unschedulable, from the ``computemesh.placement`` configuration."""
 
-    battery: float = 60.0
-    """Least charge in percent of a node that is not on mains power."""
-    temperature: float = 90.0
-    """Hottest sensor in °C."""
+    min_battery: float = 60.0
+    """Percent. Ignored for nodes on AC power."""
+    max_temperature: float = 90.0
+    """Degrees Celsius."""
 
 
 def unschedulable_reasons(node: Node, limits: EligibilityLimits) -> tuple[str, ...]:
-    """Return why `node` may not be given work, one phrase a reason; empty when it may."""
+    """Return the reasons why `node` cannot accept any task, or an empty tuple if it is schedulable."""
     if node.health is Health.DEAD:
-        # What a node that is not there last said of itself is no reason.
+        # The rest of a dead node's state is stale.
         return (node.rejection_reason or "is dead",)
     reasons: list[str] = []
     if node.rejection_reason:
@@ -38,26 +45,17 @@ def unschedulable_reasons(node: Node, limits: EligibilityLimits) -> tuple[str, .
         reasons.append(_HARVEST_REASONS[node.harvest])
     sample = node.sample
     if sample is not None:
-        if sample.battery is not None and not sample.charging and sample.battery < limits.battery:
-            reasons.append(f"runs on battery at {sample.battery:.0f} %, below {limits.battery:.0f} %")
-        if sample.temperature is not None and sample.temperature > limits.temperature:
-            reasons.append(f"is too hot: {sample.temperature:.0f} °C, above {limits.temperature:.0f} °C")
+        if sample.battery is not None and not sample.charging and sample.battery < limits.min_battery:
+            reasons.append(f"runs on battery at {sample.battery:.0f} %, below {limits.min_battery:.0f} %")
+        if sample.temperature is not None and sample.temperature > limits.max_temperature:
+            reasons.append(f"is too hot: {sample.temperature:.0f} °C, above {limits.max_temperature:.0f} °C")
     return tuple(reasons)
 
 
-_HARVEST_REASONS = {
-    HarvestState.IN_USE: "is in use by its owner",
-    HarvestState.BLOCKED_BY_POLICY: "is idle but not lent yet",
-    HarvestState.SUSPENDED: "is suspended for its owner",
-    HarvestState.EVICTING: "is being given back to its owner",
-}
-
-
 def unmet_requirements(requirement: Requirement, node: Node) -> tuple[str, ...]:
-    """Return what `node` lacks of `requirement` even when nothing else runs there, one phrase a lack.
+    """Return a reason for each part of `requirement` that `node` cannot meet even when it is empty.
 
-    Counted resources are compared with all that the node lends; what other tasks hold at the moment is the
-    scheduler's to subtract.
+    The scheduler accounts separately for resources that other tasks have reserved.
     """
     info, sample = node.info, node.sample
     reasons: list[str] = []
@@ -68,12 +66,12 @@ def unmet_requirements(requirement: Requirement, node: Node) -> tuple[str, ...]:
     if requirement.gpu > len(info.gpus):
         reasons.append(f"has {len(info.gpus)} of {requirement.gpu:g} GPUs")
     if requirement.vram:
-        best = max((gpu.vram for gpu in info.gpus), default=0)
+        largest = format_size(max((gpu.vram for gpu in info.gpus), default=0))
         required = max(1, round(requirement.gpu + 0.499))
         suitable = sum(gpu.vram >= requirement.vram for gpu in info.gpus)
         if suitable < required:
             reasons.append(
-                f"has {suitable} of {required} GPUs with {format_size(requirement.vram)}; its best has {format_size(best)}"
+                f"has {suitable} of {required} GPUs with {format_size(requirement.vram)} (largest: {largest})"
                 if info.gpus
                 else f"has no GPU with {format_size(requirement.vram)}"
             )
@@ -82,7 +80,7 @@ def unmet_requirements(requirement: Requirement, node: Node) -> tuple[str, ...]:
         reasons.append("{}, needs {}.{}".format(supported, *requirement.cuda))
     if requirement.network > node.network.throughput:
         reasons.append(
-            f"reaches {node.network.throughput / 1e6:.0f} of {requirement.network / 1e6:.0f} Mbit/s"
+            f"has {node.network.throughput / 1e6:.0f} of {requirement.network / 1e6:.0f} Mbit/s network throughput"
             if node.network.throughput
             else "has no measured network throughput"
         )
@@ -96,28 +94,28 @@ def unmet_requirements(requirement: Requirement, node: Node) -> tuple[str, ...]:
 
 
 def allowlist_violation(allowlist: TaskAllowlist, pool: str, executor: str, user: str) -> str:
-    """Return in words why an owner's terms keep a task off the machine; empty when they let it in.
+    """Return why the owner's allowlist excludes a task, or an empty string if the task is allowed.
 
-    An empty `executor` is the worker's own threads; an empty `user`: nobody knows whose the task is.
+    An empty `executor` means the thread executor. An empty `user` means that the user is unknown.
     """
     if allowlist.users is not None and user not in allowlist.users:
-        return f"its owner lets only tasks of {_join_names(allowlist.users)} run there"
+        return f"only accepts tasks from user {_join_names(allowlist.users)}"
     if allowlist.pools is not None and pool not in allowlist.pools:
-        return f"its owner lends it only to tasks of pool {_join_names(allowlist.pools)}"
+        return f"only accepts tasks for pool {_join_names(allowlist.pools)}"
     if allowlist.executors is not None and (executor or "thread") not in allowlist.executors:
-        return f"its owner lets tasks run there only as {_join_names(allowlist.executors)}"
+        return f"only accepts tasks with executor {_join_names(allowlist.executors)}"
     return ""
 
 
 def _join_names(names: tuple[str, ...]) -> str:
-    return " or ".join(names) or "nobody"
+    return " or ".join(names) or "(none)"
 
 
 def _unmet_packages(required: tuple[str, ...], installed: dict[str, str] | None) -> list[str]:
     if not required:
         return []
     if installed is None:
-        return ["does not say which packages it has"]
+        return ["does not report its installed packages"]
     from packaging.requirements import Requirement as PackageRequirement
     from packaging.utils import canonicalize_name
 
@@ -133,7 +131,7 @@ def _unmet_packages(required: tuple[str, ...], installed: dict[str, str] | None)
 
 
 def format_size(nbytes: float) -> str:
-    """Return bytes as people say them, such as ``16 GB``."""
+    """Format a number of bytes with a decimal unit, such as ``16 GB``."""
     for unit in ("B", "kB", "MB", "GB"):
         if nbytes < 1000:
             return f"{nbytes:.3g} {unit}"

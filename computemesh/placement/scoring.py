@@ -1,7 +1,11 @@
-"""How good a node is for the next task: NodeScore, its parts, and the penalty in seconds that placement adds.
+"""Score nodes for task placement.
 
-NodeScore = 0.35 CPU + 0.25 memory + 0.15 GPU + 0.15 reliability + 0.10 network, each part in 0…1 (DESIGN.md,
-section 4). Candidates are ordered by NodeScore × (0.8 + 0.1 battery + 0.1 idleness).
+Each component of a score is between 0 and 1, and higher is better. With the default weights::
+
+    total = 0.35 * cpu + 0.25 * memory + 0.15 * gpu + 0.15 * reliability + 0.10 * network
+    order = total * (0.8 + 0.1 * battery + 0.1 * idleness)
+
+`penalty` converts ``order`` to seconds, so that the scheduler can add it to a task's estimated start time.
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ from computemesh.models.node import Node, Reliability
 
 @dataclass(frozen=True, slots=True)
 class ScoreWeights:
-    """How much each part counts, from configuration (``computemesh.scores``)."""
+    """Weights of the score components, from the ``computemesh.scores`` configuration."""
 
     cpu: float = 0.35
     memory: float = 0.25
@@ -25,12 +29,12 @@ class ScoreWeights:
     battery: float = 0.1
     idleness: float = 0.1
     max_penalty: float = 2.0
-    """Penalty in seconds of the worst possible node against the best possible."""
+    """Penalty in seconds for a node with a score of 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class MaxCapacity:
-    """The mesh's best in each measure: what the parts are relative to."""
+    """The largest free capacity of any node, per resource. Used to normalize scores."""
 
     cpu: float = 0.0
     memory: float = 0.0
@@ -39,7 +43,7 @@ class MaxCapacity:
 
 @dataclass(frozen=True, slots=True)
 class NodeScore:
-    """A node's score with its parts, each in 0…1."""
+    """The score of a node and its components, each between 0 and 1."""
 
     cpu: float
     memory: float
@@ -49,39 +53,39 @@ class NodeScore:
     battery: float
     idleness: float
     total: float
-    """NodeScore."""
+    """Weighted sum of the CPU, memory, GPU, reliability and network components."""
     order: float
-    """What candidates are ordered by."""
+    """The ranking key: `total` adjusted for battery and idleness."""
 
 
 def effective_speed(node: Node) -> float:
-    """Return how fast one task runs on `node`, in the join benchmark's unit corrected by what was observed.
+    """Return the node's single-core benchmark result, corrected by its observed task speed.
 
-    An unmeasured node counts as 1, so that a mesh without measurements treats all nodes alike.
+    Missing measurements count as 1, so that unmeasured nodes rank equally.
     """
     return (node.info.core_speed or 1.0) * (node.speed or 1.0)
 
 
 def free_cpu(node: Node) -> float:
-    """Return the CPU that others leave, in the join benchmark's unit."""
+    """Return the CPU capacity that the owner is not using, as cores times `effective_speed`."""
     owner_load = node.sample.cpu_owner / 100 if node.sample else 0.0
     return effective_speed(node) * node.info.cores * max(0.0, 1.0 - owner_load)
 
 
 def free_memory(node: Node) -> float:
-    """Return the memory in bytes that a task could use now."""
+    """Return the memory currently available to tasks, in bytes."""
     return float(min(node.info.ram, node.sample.ram_free) if node.sample else node.info.ram)
 
 
 def free_gpu(node: Node) -> float:
-    """Return the free GPU memory in bytes, or all of it while unsampled."""
+    """Return the free GPU memory in bytes, or the total if there is no sample."""
     if node.sample is not None and node.sample.gpus:
         return float(sum(gpu.vram_free for gpu in node.sample.gpus))
     return float(sum(gpu.vram for gpu in node.info.gpus))
 
 
 def max_capacity(nodes: Iterable[Node]) -> MaxCapacity:
-    """Return the best free capacity in the mesh, measure by measure."""
+    """Return the largest free capacity among `nodes` for each resource."""
     capacities = [(free_cpu(node), free_memory(node), free_gpu(node)) for node in nodes]
     if not capacities:
         return MaxCapacity()
@@ -90,14 +94,14 @@ def max_capacity(nodes: Iterable[Node]) -> MaxCapacity:
 
 
 def reliability_score(history: Reliability) -> float:
-    """Return the share of loans that ended by plan, Beta(2, 1)-smoothed so that a new node starts at 2/3."""
+    """Return the fraction of clean exits, with a Beta(2, 1) prior so that a new node starts at 2/3."""
     return (history.clean_exits + 2.0) / (history.clean_exits + history.failures + 3.0)
 
 
 def network_score(round_trip: float, throughput: float) -> float:
-    """Return 0…1 from a round trip in seconds and a throughput in bits per second, half each.
+    """Score a round-trip time in seconds and a throughput in bits per second, with equal weight.
 
-    10 ms and 1 Gbit/s score one half; a node that measured nothing counts as such a one.
+    10 ms, 1 Gbit/s and missing measurements each score 0.5.
     """
     latency_score = 0.010 / (0.010 + round_trip) if round_trip > 0 else 0.5
     throughput_score = throughput / (throughput + 1e9) if throughput > 0 else 0.5
@@ -105,7 +109,7 @@ def network_score(round_trip: float, throughput: float) -> float:
 
 
 def score(node: Node, maximum: MaxCapacity, weights: ScoreWeights) -> NodeScore:
-    """Return the score of `node` in a mesh whose best capacities are `largest`."""
+    """Score `node` relative to the largest free capacities in the mesh."""
     sample = node.sample
     on_battery = sample is not None and sample.battery is not None and not sample.charging
     components = {
@@ -129,5 +133,5 @@ def _normalize(amount: float, maximum: float) -> float:
 
 
 def penalty(order: float, weights: ScoreWeights) -> float:
-    """Return the seconds that placement adds to a node's estimated start for its place in the order."""
+    """Convert `NodeScore.order` to seconds to add to a task's estimated start time on that node."""
     return weights.max_penalty * (1.0 - min(1.0, max(0.0, order)))

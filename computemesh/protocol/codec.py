@@ -1,4 +1,4 @@
-"""How the messages of `protocol` are written and read: as JSON, never pickle."""
+"""JSON encoding and validated decoding of messages. Pickle is never used, so decoding cannot run code."""
 
 from __future__ import annotations
 
@@ -11,20 +11,25 @@ from computemesh.exceptions import DriverError
 
 T = TypeVar("T")
 
+_decoders: dict[object, msgspec.json.Decoder[Any]] = {}
 
-_decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
+
+class _Envelope(msgspec.Struct):
+    op: str
 
 
 def encode(message: msgspec.Struct) -> bytes:
-    """Return `message` as one line of JSON without the line's end."""
+    """Encode a message as one line of JSON, without a trailing newline."""
     return msgspec.json.encode(message)
 
 
 def decode(data: bytes | str, message_types: Any) -> Any:
-    """Read one message that must be of `kinds`, such as `AgentMessage`.
+    """Decode a message of one of `message_types`, a union such as `AgentToDriver`.
 
-    Raises:
-        DriverError: it is not, with the place that is wrong.
+    Raises
+    ------
+    DriverError
+        If the message is malformed or has another type.
     """
     decoder = _decoders.get(message_types)
     if decoder is None:
@@ -32,15 +37,11 @@ def decode(data: bytes | str, message_types: Any) -> Any:
     try:
         return decoder.decode(data)
     except msgspec.DecodeError as error:
-        raise DriverError(f"A message on the wire could not be read: {error}") from None
+        raise DriverError(f"Cannot decode message: {error}") from None
 
 
 def decode_known(data: bytes | str, message_types: Any) -> Any:
-    """Read one message of a partner that may be newer; None for a kind that only the newer one knows.
-
-    Raises:
-        DriverError: it is none, with the place that is wrong.
-    """
+    """Like `decode`, but return None for an unknown message type, which a newer peer may send."""
     try:
         return decode(data, message_types)
     except DriverError:
@@ -51,22 +52,20 @@ def decode_known(data: bytes | str, message_types: Any) -> Any:
         raise
 
 
-class _Envelope(msgspec.Struct):
-    op: str
-
-
-def to_builtins(value: Any) -> Any:
-    """Return frozen data as plain dicts, lists and numbers, for answers and ``--json``."""
+def to_builtins(value: object) -> Any:
+    """Convert a model to JSON-compatible built-in types."""
     return msgspec.to_builtins(value)
 
 
-def from_builtins(data: Any, cls: type[T]) -> T:
-    """Return plain data as the frozen type `kind`.
+def from_builtins(data: object, cls: type[T]) -> T:
+    """Convert built-in types to an instance of `cls`.
 
-    Raises:
-        DriverError: it does not fit, with the place that is wrong.
+    Raises
+    ------
+    DriverError
+        If `data` does not match the fields of `cls`.
     """
     try:
         return msgspec.convert(data, cls)
     except msgspec.ValidationError as error:
-        raise DriverError(f"An answer could not be read as {cls.__name__}: {error}") from None
+        raise DriverError(f"Invalid {cls.__name__} data: {error}") from None

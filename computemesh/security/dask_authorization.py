@@ -26,7 +26,8 @@ NODE_TO_SCHEDULER = frozenset(
 
 NODE_STREAM = frozenset(
     {
-        "add-keys", "close-stream", "keep-alive", "log-event", "long-running", "mesh-process-started", "release-worker-data",
+        "add-keys", "close-stream", "keep-alive", "log-event", "long-running", "mesh-process-started",
+        "release-worker-data",
         "request-refresh-who-has", "reschedule", "steal-response", "task-erred", "task-finished",
         "worker-status-change",
     }

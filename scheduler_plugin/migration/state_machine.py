@@ -127,7 +127,12 @@ def why_leave(node: Node | None, drained: bool, limits: EligibilityLimits) -> st
     if node.health is Health.SUSPECTED:
         return f"{node.name} has fallen silent"
     sample = node.sample
-    if sample is not None and sample.battery is not None and not sample.charging and sample.battery < limits.battery:
+    if (
+        sample is not None
+        and sample.battery is not None
+        and not sample.charging
+        and sample.battery < limits.min_battery
+    ):
         return f"{node.name} runs on battery at {sample.battery:.0f} %"
     return ""
 

@@ -417,7 +417,7 @@ async def test_lower_priority_disabled(mesh: Mesh) -> None:
         (["--cpu", "half"], "--cpu 'half' is not usable"),
         (["--memory", "9999TB"], "--memory '9999TB' is not usable: this machine has"),
         (["--memory", "lots"], "--memory 'lots' is not usable"),
-        (["--pool", "A B"], "pool='A B' is not usable"),
+        (["--pool", "A B"], "Invalid value pool='A B'"),
         (["--name", "No Name"], "--name 'No Name' is not usable"),
     ],
 )

@@ -1,4 +1,4 @@
-"""A requirement is understood as written, refused when it makes no sense, and survives its journey."""
+"""Tests for parsing, serializing and merging requirements."""
 
 import pytest
 from hypothesis import given
@@ -31,7 +31,7 @@ from computemesh.models.requirements import REQUIREMENT_FIELDS, Requirement, mer
         ({"gpu": None, "cpu": 1}, Requirement(cpu=1)),
     ],
 )
-def test_what_people_write_is_understood(spec, expected):
+def test_parse(spec, expected):
     assert parse_requirement(spec) == expected
 
 
@@ -45,16 +45,16 @@ def test_what_people_write_is_understood(spec, expected):
         {"packages": [None]}, {"ram": 8}, {"vram": "24"},
     ],
 )  # fmt: skip
-def test_nonsense_is_refused_and_named(spec):
+def test_error_names_field_and_value(spec):
     (name, value), *_ = spec.items()
-    with pytest.raises(InvalidRequirementError) as refused:
+    with pytest.raises(InvalidRequirementError) as excinfo:
         parse_requirement(spec)
-    shown = value[0] if isinstance(value, list) and value else value
-    assert name in str(refused.value)
-    assert repr(shown) in str(refused.value)
+    invalid = value[0] if isinstance(value, list) and value else value
+    assert name in str(excinfo.value)
+    assert repr(invalid) in str(excinfo.value)
 
 
-def test_an_unknown_field_is_refused_with_the_known_ones():
+def test_unknown_field_lists_valid_fields():
     with pytest.raises(InvalidRequirementError, match="'memory'.*cpu, ram, gpu"):
         parse_requirement({"memory": "4GB"})
 
@@ -74,19 +74,19 @@ requirements = st.builds(
 
 
 @given(requirements)
-def test_a_requirement_survives_its_journey(requirement):
+def test_spec_roundtrip(requirement):
     assert parse_requirement(requirement.to_spec()) == requirement
 
 
 @given(requirements, requirements)
-def test_the_most_demanding_asks_all_that_either_asks(first, second):
-    both = merge_requirements(first, second)
-    assert both == merge_requirements(second, first)
+def test_merge_covers_both_requirements(first, second):
+    merged = merge_requirements(first, second)
+    assert merged == merge_requirements(second, first)
     for name in REQUIREMENT_FIELDS[:7]:
-        assert getattr(both, name) == max(getattr(first, name), getattr(second, name))
-    assert set(first.packages) | set(second.packages) == set(both.packages)
+        assert getattr(merged, name) == max(getattr(first, name), getattr(second, name))
+    assert set(first.packages) | set(second.packages) == set(merged.packages)
 
 
-def test_two_pools_cannot_be_fused():
+def test_merge_rejects_different_pools():
     with pytest.raises(InvalidRequirementError, match=r"'cpu'.*'gpu'"):
         merge_requirements(Requirement(pool="cpu"), Requirement(pool="gpu"))

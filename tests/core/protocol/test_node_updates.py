@@ -1,4 +1,4 @@
-"""What is told of nodes: all of it once, then only what is different."""
+"""Tests for the incremental node updates that the driver sends to the scheduler."""
 
 from dataclasses import fields, replace
 
@@ -36,41 +36,46 @@ def nodes(name: str) -> st.SearchStrategy[Node]:
 
 
 @given(meshes(), meshes())
-def test_what_is_different_leads_from_what_was_to_what_is(before, now):
-    change = decode(encode(diff_nodes(before, now.values())), DriverToScheduler)
-    after = {node.name: node for node in apply_nodes_delta(before, change)}
-    kept = {name: node for name, node in before.items() if name not in change.removed}
-    assert {**kept, **after} == now
+def test_delta_roundtrip(previous, current):
+    delta = decode(encode(diff_nodes(previous, current.values())), DriverToScheduler)
+    updated = {node.name: node for node in apply_nodes_delta(previous, delta)}
+    remaining = {name: node for name, node in previous.items() if name not in delta.removed}
+    assert {**remaining, **updated} == current
 
 
 @given(meshes())
-def test_nothing_is_said_when_nothing_is_different(mesh):
+def test_delta_is_empty_without_changes(mesh):
     assert not diff_nodes(mesh, list(mesh.values()))
 
 
-def test_facts_are_told_again_only_when_they_are_different():
+def test_delta_omits_unchanged_info():
     packages = {f"package-{number}": "1.0" for number in range(300)}
-    was = Node(info=NodeInfo("desk", packages=packages), sample=Sample(time=1))
-    moved = Node(info=NodeInfo("desk", packages=dict(packages)), sample=Sample(time=2))
-    said = encode(diff_nodes({"desk": was}, [moved]))
-    assert b"package-1" not in said
-    assert len(said) < 600
+    old = Node(info=NodeInfo("desk", packages=packages), sample=Sample(time=1))
+    new = Node(info=NodeInfo("desk", packages=dict(packages)), sample=Sample(time=2))
+    payload = encode(diff_nodes({"desk": old}, [new]))
+    assert b"package-1" not in payload
+    assert len(payload) < 600
 
 
-def test_a_state_of_an_unknown_node_says_nothing():
+def test_state_of_unknown_node_is_ignored():
     assert apply_nodes_delta({}, NodesDelta(states={"desk": NodeState()})) == []
 
 
-def test_a_state_is_all_of_a_node_but_its_facts():
-    assert {*NodeState.__struct_fields__} == {each.name for each in fields(Node)} - {"info"}
+def test_state_has_all_fields_except_info():
+    assert {*NodeState.__struct_fields__} == {field.name for field in fields(Node)} - {"info"}
 
 
-def test_what_was_merely_measured_can_wait_and_all_else_cannot():
-    before = {name: Node(NodeInfo(name), Sample(1.0, cpu=5.0)) for name in ("calm", "paused", "stronger")}
-    now = [
-        replace(before["calm"], sample=Sample(2.0, cpu=9.0), network=NetworkStats(0.1, 1e9), harvest_reason="Lent"),
-        replace(before["paused"], sample=Sample(2.0), harvest=HarvestState.SUSPENDED),
-        replace(before["stronger"], sample=Sample(2.0), info=NodeInfo("stronger", cores=8)),
+def test_only_metric_updates_are_deferred():
+    previous = {name: Node(NodeInfo(name), Sample(1.0, cpu=5.0)) for name in ("unchanged", "paused", "resized")}
+    current = [
+        replace(
+            previous["unchanged"],
+            sample=Sample(2.0, cpu=9.0),
+            network=NetworkStats(0.1, 1e9),
+            harvest_reason="Available",
+        ),
+        replace(previous["paused"], sample=Sample(2.0), harvest=HarvestState.SUSPENDED),
+        replace(previous["resized"], sample=Sample(2.0), info=NodeInfo("resized", cores=8)),
         Node(NodeInfo("new")),
     ]
-    assert defer_metric_updates(before, now) == [before["calm"], *now[1:]]
+    assert defer_metric_updates(previous, current) == [previous["unchanged"], *current[1:]]

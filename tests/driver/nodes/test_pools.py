@@ -47,9 +47,9 @@ def test_a_node_is_in_the_pools_whose_rules_it_meets(facts, now, pools):
 @pytest.mark.parametrize(
     ("rule", "says"),
     [
-        ("vram >= 8 gigabytes", "pools.p: 'vram >= 8 gigabytes' is no condition"),
-        ("memory > 4", "there is no fact 'memory'; there are name, site"),
-        ("ram > 'much'", "cannot be compared"),
+        ("vram >= 8 gigabytes", "pools.p: 'vram >= 8 gigabytes' is not a valid expression"),
+        ("memory > 4", r"unknown variable 'memory' \(choose from name, site"),
+        ("ram > 'much'", "cannot compare"),
         ("calendar('sometimes')", "'sometimes' is no calendar"),
         ("open('/etc/passwd')", "is not allowed"),
         ("calendar(name)", "is not allowed"),

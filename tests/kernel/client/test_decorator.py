@@ -85,8 +85,8 @@ def test_the_function_stays_an_ordinary_function():
         ({"replicas": 0}, "replicas=0"),
         ({"quorum": 99}, "quorum=99"),
         ({"speculation": "no"}, "speculation='no'"),
-        ({"checkpoint": "1 s"}, "checkpoint='1 s' is not usable"),
-        ({"checkpoint": 300, "executor": "thread"}, "checkpoint=300.0 needs executor='process'"),
+        ({"checkpoint": "1 s"}, "Invalid value checkpoint='1 s'"),
+        ({"checkpoint": 300, "executor": "thread"}, "checkpoint=300.0 requires executor='process'"),
         ({"replicas": True}, "replicas=True"),
     ],
 )

@@ -45,7 +45,7 @@ def test_where_chooses_nodes(notebook, mesh):
 
 def test_nonsense_is_refused_by_name(notebook):
     ran = notebook.cell("%%mesh --checkpoint soon\n1")
-    assert "checkpoint='soon' is not usable" in ran.err
+    assert "Invalid value checkpoint='soon'" in ran.err
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,7 @@ def test_conditions(text, workers):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("ram >", "no condition"),
+        ("ram >", "not a valid expression"),
         ("memory > 3", "memory"),
         ("__import__('os').system('x')", "not allowed"),
         ("name.startswith('a')", "not allowed"),
@@ -60,7 +60,7 @@ def test_conditions(text, workers):
         ("f'{name}' == 'x'", "not allowed"),
         ("name is 'x'", "not allowed"),
         ("b'x' == name", "no meaning"),
-        ("", "no condition"),
+        ("", "not a valid expression"),
     ],
 )
 def test_anything_else_is_refused_by_name(text, said):
@@ -69,7 +69,7 @@ def test_anything_else_is_refused_by_name(text, said):
 
 
 def test_a_text_is_not_compared_with_a_number():
-    with pytest.raises(InvalidCellError, match="numbers of GB"):
+    with pytest.raises(InvalidCellError, match="numbers in GB"):
         matching("ram > '32GB'", ROWS)
 
 

@@ -186,7 +186,7 @@ def test_a_lone_node_waits_for_nobody():
         ({"retries": -1}, "retries=-1"),
         ({"retries": True}, "retries=True"),
         ({"colour": 1}, "'colour'"),
-        (["cpu"], "give a dict"),
+        (["cpu"], "Expected a dict"),
     ],
 )
 def test_nonsense_is_refused_with_the_value_named(written, word):

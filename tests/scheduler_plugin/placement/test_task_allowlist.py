@@ -32,12 +32,12 @@ def increment(x):
     [
         (ALLOW_ALL_TASKS, "", "", "", ""),
         (OF_ADA, "", "", "ada", ""),
-        (OF_ADA, "", "", "eve", "only tasks of ada"),
-        (OF_ADA, "", "", "", "only tasks of ada"),
+        (OF_ADA, "", "", "eve", "only accepts tasks from user ada"),
+        (OF_ADA, "", "", "", "only accepts tasks from user ada"),
         (NIGHT, "night", "", "", ""),
-        (NIGHT, "", "", "ada", "only to tasks of pool night"),
+        (NIGHT, "", "", "ada", "only accepts tasks for pool night"),
         (CAPSULES, "", "process", "", ""),
-        (CAPSULES, "", "", "", "only as capsule"),
+        (CAPSULES, "", "", "", "only accepts tasks with executor process"),
         (TaskAllowlist(executors=("thread",)), "", "", "", ""),
         (TaskAllowlist(users=()), "", "", "ada", "of nobody"),
         (TaskAllowlist(users=("ada",), pools=("night",)), "day", "", "ada", "pool night"),
@@ -94,7 +94,7 @@ async def test_what_waited_before_its_owner_was_named_runs_there():
         total = m.client.submit(sum, roots)
         await async_wait_for(lambda: m.state(roots[0]) in ("no-worker", "queued"))
         answer = m.why(roots[0])
-        assert "its owner lets only tasks of grace run there" in str(answer["excluded"])
+        assert "only accepts tasks from user grace" in str(answer["excluded"])
         assert not answer["eligible"]
         m.plugin.change_nodes([node("choosy", task_allowlist=OF_ADA)])
         assert await asyncio.wait_for(total, DEFAULT_TIMEOUT) == 15

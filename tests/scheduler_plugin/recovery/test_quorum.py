@@ -127,11 +127,11 @@ def test_the_function_travels_as_bytes_that_nobody_opens():
 
 @pytest.mark.parametrize("value", ["equal", 3, float, ("x", "y")])
 def test_what_is_no_function_is_refused_with_its_value(value: Any):
-    with pytest.raises(InvalidRequirementError, match="give a function of two results"):
+    with pytest.raises(InvalidRequirementError, match="Expected a function that compares two results"):
         parse_comparator(value)
 
 
 def test_a_function_that_drags_data_along_is_refused():
     data = b"x" * 200_000
-    with pytest.raises(SerializationError, match="let it hold no data"):
+    with pytest.raises(SerializationError, match="Remove its references to large objects"):
         Comparator(lambda one, other: one == other == data).serialize()

@@ -89,7 +89,7 @@ async def test_what_somebody_asked_for_is_kept_whatever_its_size_also_when_it_is
         assert await future == "x"
         assert RUNS["x"] == 2
         assert m.plugin.keeping.wanted == {future.key: 2}
-        with pytest.raises(InvalidRequirementError, match="copies=0 is not usable"):
+        with pytest.raises(InvalidRequirementError, match="Invalid value copies=0"):
             m.plugin.keeping.keep([future.key], 0)
 
 
