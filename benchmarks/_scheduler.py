@@ -23,7 +23,7 @@ async def main(link_socket: str) -> None:
     async with Scheduler(host="127.0.0.1", port=0, dashboard=False, dashboard_address="127.0.0.1:0") as scheduler:
         beside: list[asyncio.Task[None]] = []
         if link_socket:
-            plugin = MeshPlugin(foreign_sampling=False)
+            plugin = MeshPlugin(monitor_workers=False)
             link = Link(plugin, lambda update: None)
             listener = socket.create_server(link_socket, family=socket.AF_UNIX)
             await link.open(listener)

@@ -38,6 +38,6 @@ async def simulated(
         "distributed.scheduler.default-task-durations": {name: f"{mean}s" for name, mean in durations.items()},
         "distributed.admin.tick.limit": "60s",
     }
-    plugins = [MeshPlugin(nodes(speeds), foreign_sampling=False, random=Random(0))] if mesh else []
+    plugins = [MeshPlugin(nodes(speeds), monitor_workers=False, random=Random(0))] if mesh else []
     async with in_process_cluster(dict.fromkeys(speeds, 1), plugins=plugins, config=settings) as cluster:
         yield cluster.scheduler, cluster.client

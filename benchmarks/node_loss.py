@@ -55,7 +55,7 @@ def cluster(mesh: bool) -> Iterator[Client]:
             facts = [NodeInfo(name=name, cores=THREADS, ram=8 * GB, core_speed=1.0) for name in names]
             sample = Sample(time=0.0, ram_free=8 * GB)
             client.register_plugin(
-                MeshPlugin([Node(info=each, sample=sample) for each in facts], foreign_sampling=False)
+                MeshPlugin([Node(info=each, sample=sample) for each in facts], monitor_workers=False)
             )
         client.gather(client.map(abs, range(100)))
         yield client

@@ -1,14 +1,14 @@
-"""The scheduler plugin: makes every placement decision of a Dask scheduler follow the mesh's nodes.
+"""A Dask scheduler plugin that places tasks by the availability, resources and speed of nodes.
 
-Usable alone on anybody's Dask cluster::
+The plugin also works on a Dask cluster without a ComputeMesh driver. Register a `MeshPlugin` from a client, or preload
+this package::
 
-    client.register_plugin(computemesh.scheduler_plugin.MeshPlugin())
     dask scheduler --preload computemesh.scheduler_plugin
 """
 
 from __future__ import annotations
 
-from distributed.scheduler import Scheduler
+from distributed import Scheduler
 
 from computemesh.scheduler_plugin.plugin import MeshPlugin
 
@@ -16,6 +16,6 @@ __all__ = ["MeshPlugin", "dask_setup"]
 
 
 async def dask_setup(scheduler: Scheduler) -> None:
-    """Called by ``dask scheduler --preload``."""
-    if scheduler.plugins.get(MeshPlugin.name) is None:
+    """Register the plugin. Called by ``dask scheduler --preload``."""
+    if MeshPlugin.name not in scheduler.plugins:
         await scheduler.register_scheduler_plugin(MeshPlugin(), name=MeshPlugin.name, idempotent=True)

@@ -41,7 +41,7 @@ def find_leaked_state(dask_scheduler: Any = None) -> list[str]:
 
 def migratable_tasks(dask_scheduler: Any = None) -> list[str]:
     """Return the tasks that run where they can move from; runs in the scheduler."""
-    return [str(key) for key in dask_scheduler.plugins["computemesh"].moving.of]
+    return [str(key) for key in dask_scheduler.plugins["computemesh"].lifecycle.migration.of]
 
 
 def dump_scheduler(dask_scheduler: Any = None) -> str:

@@ -1,1 +1,1 @@
-"""Adapter for Dask's scheduler internals."""
+"""The only part of the plugin that patches Dask, uses its private names or writes task state outside a transition."""

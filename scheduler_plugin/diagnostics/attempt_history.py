@@ -19,6 +19,7 @@ from distributed import metrics
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh.models.usage import AttemptUsage, decode_usage
+from computemesh.scheduler_plugin.compat.task_state import get_run_id
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
@@ -127,7 +128,7 @@ class AttemptHistory:
         place = self._roster.places.get(details.get("worker", ""))
         if place is not None:
             ts = self._scheduler.tasks[key]
-            run = ts.run_id
+            run = get_run_id(ts)
             began, seconds = computed(details)
             came = self._shadows.get(run, began)
             if came > began:
@@ -185,7 +186,7 @@ class AttemptHistory:
             return
         ws = place.worker
         if ts in ws.executing or placed[3] >= ws.last_seen:
-            self.ended(ts, place.address, ts.run_id, AttemptOutcome.CANCELLED)
+            self.ended(ts, place.address, get_run_id(ts), AttemptOutcome.CANCELLED)
 
     def of(self, key: Key) -> Iterator[tuple[int, AttemptRecord]]:
         """Yield what has ended of `key`, with Dask's numbers."""

@@ -25,8 +25,10 @@ from distributed import metrics
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh.models.node import HarvestState, Health, Node
-from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.compat.adapter import WorkerMessage
+from computemesh.scheduler_plugin.compat.task_state import get_run_id, get_worker
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome, computed, kind_of
+from computemesh.scheduler_plugin.hooks import Hook
 
 REMEMBERED = 10_000
 """Newest losses that are kept."""
@@ -110,23 +112,10 @@ class FailureLog:
         self._raised: list[FailedAttempt] = []
         self._went_on: list[FailedAttempt] = []
         """What `look` has to report."""
-        self.beside: Callable[[], list[tuple[TaskState, int]]] = list
-        """Returns what a worker that is about to go runs of tasks that run elsewhere too, with Dask's run ids."""
-        self.erred: Callable[[int], None] = lambda run: None
+        self.attempt_erred: Hook[int] = Hook()
         """Told Dask's number of each execution that raised."""
-        self.stopped: Callable[[Key], None] = lambda key: None
+        self.task_retried: Hook[Key] = Hook()
         """Told of each task that raised and runs again."""
-
-    def install(self, overrides: PatchSet) -> None:
-        """Hear of errors: those that `retries=` forgives reach nobody else."""
-        handlers = self._scheduler.stream_handlers
-        stock = handlers["task-erred"]
-
-        def erred(key: Key, worker: str, run_id: int, **about: Any) -> None:
-            self._hear_error(key, worker, run_id, about)
-            stock(key=key, worker=worker, run_id=run_id, **about)
-
-        overrides.entry(handlers, "task-erred", erred)
 
     def newest(self, count: int) -> list[dict[str, Any]]:
         """Return the newest `count`, oldest first."""
@@ -153,16 +142,16 @@ class FailureLog:
         executing = {ts: seconds for ts, seconds in worker.executing.items() if ts in worker.processing}
         return seconds_run(given, executing, max(0.0, now - worker.last_seen), worker.nthreads, now)
 
-    def add(self, node: str, cause: str, worker: WorkerState) -> None:
-        """A worker is about to go, and with it what it has begun."""
+    def add(self, node: str, cause: str, worker: WorkerState, duplicated: Iterable[tuple[TaskState, int]]) -> None:
+        """Record the attempts of a departing worker. `duplicated` lists, with run IDs, those running elsewhere."""
         now, begun = metrics.time(), self.begun(worker)
-        for ts, run in self.beside():
+        for ts, run in duplicated:
             self._goes_on_beside(ts, run, node, cause, now)
         if not begun:
             return
         lost = [_loss(ts, node, now, cause, ran) for ts, ran in begun.items()]
         for ts in begun:
-            self._executions.ended(ts, worker.address, ts.run_id, AttemptOutcome.LOST)
+            self._executions.ended(ts, worker.address, get_run_id(ts), AttemptOutcome.LOST)
         self.open.update(zip((ts.key for ts in begun), lost, strict=True))
         self._all.extend(lost)
         seconds = sum(loss.seconds for loss in lost)
@@ -171,19 +160,21 @@ class FailureLog:
 
     def _goes_on_beside(self, ts: TaskState, run: int, node: str, cause: str, now: float) -> None:
         loss = _loss(ts, node, now, cause, 0.0, run)
-        loss.recovery_node, loss.recovery = str(ts.processing_on.name), "ran there too"
+        loss.recovery_node, loss.recovery = str(get_worker(ts).name), "ran there too"
         self._all.append(loss)
         self._went_on.append(loss)
 
-    def _hear_error(self, key: Key, worker: str, run: int, about: dict[str, Any]) -> None:
+    def record_error(self, message: WorkerMessage) -> None:
+        """Record a ``task-erred`` message. Dask does not notify plugins of an error that it retries."""
+        key, worker, run = message["key"], message["worker"], message["run_id"]
         ts, ws = self._scheduler.tasks.get(key), self._scheduler.workers.get(worker)
         if ws is None or ts is None or ts.state != "processing" or ts.run_id != run:
             return
-        spent, text = computed(about), str(about.get("exception_text", ""))
+        spent, text = computed(message), str(message.get("exception_text", ""))
         self._executions.ended(
             ts, worker, run, AttemptOutcome.LOST if ts.retries else AttemptOutcome.ERRED, text, spent
         )
-        self.erred(run)
+        self.attempt_erred(run)
         loss = _loss(ts, str(ws.name), metrics.time(), f"it raised {kind_of(text)}", spent[1])
         self._all.append(loss)
         if not ts.retries:
@@ -191,7 +182,7 @@ class FailureLog:
             return
         self._raised.append(loss)
         self.open[key] = loss
-        self.stopped(key)
+        self.task_retried(key)
 
     def look(self) -> None:
         """Called once a second: report what raised and runs again, and what went on after its machine had gone."""
@@ -220,7 +211,7 @@ class FailureLog:
         """A task that was lost went to `finish`: to another worker, or nowhere any more."""
         if finish == "processing":
             loss, ts = self.open.pop(key), self._scheduler.tasks[key]
-            loss.recovery_node, loss.recovery_delay = str(ts.processing_on.name), round(metrics.time() - loss.time, 3)
+            loss.recovery_node, loss.recovery_delay = str(get_worker(ts).name), round(metrics.time() - loss.time, 3)
             loss.recovery = "began again"
             self._went_on.append(loss)
         elif finish == "memory":
@@ -248,7 +239,7 @@ class FailureLog:
 
 def _loss(ts: TaskState, node: str, now: float, cause: str, ran: float, run: int | None = None) -> FailedAttempt:
     ran = round(ran, 3)
-    number = ts.run_id if run is None else run
+    number = get_run_id(ts) if run is None else run
     return FailedAttempt(str(ts.key), key_split(ts.key), node, now, cause, ran, runtime=ran, run=number)
 
 

@@ -15,14 +15,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 from statistics import median, quantiles
-from typing import Any
+from typing import Any, cast
 
 from dask.typing import Key
+from distributed.client import SourceCode
 from distributed.scheduler import Scheduler, TaskGroup, TaskState
 
 from computemesh.exceptions import ComputeMeshError
 from computemesh.models.jobs import find_source_cell, parse_job_record
-from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
@@ -68,7 +68,7 @@ class StageState:
     @property
     def states(self) -> Mapping[str, int]:
         """How many tasks are in which of Dask's states, as far as they have been counted."""
-        return self.group.states if self.whole else self.counted or {}
+        return cast(Mapping[str, int], self.group.states) if self.whole else self.counted or {}
 
 
 @dataclass(slots=True, eq=False)
@@ -124,15 +124,9 @@ class JobTracker:
         self._looked = 0.0
         people.sender = self._sender_of
 
-    def install(self, overrides: PatchSet) -> None:
-        """Hear which cell a graph comes from: Dask tells its plugins all else."""
-        stock = self._scheduler._create_taskstate_from_graph
-
-        def create(*, code: tuple[Any, ...] = (), **graph: Any) -> Any:
-            self._told = find_source_cell(code)
-            return stock(code=code, **graph)
-
-        overrides.method(self._scheduler, "_create_taskstate_from_graph", create)
+    def record_source(self, code: tuple[SourceCode, ...]) -> None:
+        """Remember which cell submitted the next graph."""
+        self._told = find_source_cell(code)
 
     # ------------------------------------------------------------ what comes and goes
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from dask.typing import Key
@@ -10,7 +9,9 @@ from distributed import metrics
 from distributed.scheduler import Scheduler
 
 from computemesh.protocol.dask_extensions import REUSE_GROUP_ANNOTATION
+from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
+from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.placement.speed_model import SHORTEST, SpeedModel
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
@@ -39,7 +40,7 @@ class TaskObserver:
         self._places, self._tasks = roster.places, scheduler.tasks
         self._placements = placements
         self._learned = False
-        self.timed: Callable[[str, float], None] = lambda prefix, seconds: None
+        self.runtime_observed: Hook[str, float] = Hook()
         """Told the run time of each task that is not short."""
 
     def placement(self, key: Key) -> None:
@@ -68,11 +69,11 @@ class TaskObserver:
             return seconds
         prefix = ts.prefix
         self._speeds.observe(prefix.name, place.name, seconds)
-        self.timed(prefix.name, seconds)
+        self.runtime_observed(prefix.name, seconds)
         self._learned = True
         if self._roster.uneven:
             # Dask's mean follows whichever node ran last; this one has the nodes' speeds taken out.
-            prefix.duration_average = self._speeds.work[prefix.name].value / self._roster.mean_speed
+            task_state.set_expected_duration(ts, self._speeds.work[prefix.name].value / self._roster.mean_speed)
         return seconds
 
     def apply(self) -> None:

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import ast
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any
 
 from dask.typing import Key
 from dask.utils import key_split
-from distributed.scheduler import Scheduler
 
 from computemesh.models.requirements import NO_REQUIREMENT
 from computemesh.placement.scoring import NodeScore
 from computemesh.protocol.codec import to_builtins
 from computemesh.protocol.dask_extensions import SIGNAL_TASK_OP
-from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.diagnostics.explain import (
     PlacementHistory,
     PlacementRecord,
@@ -26,6 +25,7 @@ from computemesh.scheduler_plugin.diagnostics.explain import (
     unschedulable_sentence,
 )
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog
+from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.constraints import (
     BlockedTask,
     ConstraintClass,
@@ -45,28 +45,25 @@ class SchedulerQueries:
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        adapter: SchedulerAdapter,
         roster: WorkerRegistry,
         needs: ConstraintIndex,
         placements: PlacementHistory,
         losses: FailureLog,
     ) -> None:
-        self._scheduler, self._roster, self._needs = scheduler, roster, needs
+        self._scheduler, self._roster, self._needs = adapter.scheduler, roster, needs
         self._placements, self._losses = placements, losses
-        self.stopping: Callable[[Key], None] = lambda key: None
+        self.before_signal: Hook[Key] = Hook()
         """Told of each task that is about to be signalled."""
-
-    def install(self, overrides: PatchSet) -> None:
-        """Add the handlers."""
-        for name, method in (
-            ("mesh_why", self.why),
-            ("mesh_nodes", self.nodes),
-            ("mesh_tasks", self.tasks),
-            ("mesh_capsule_signal", self.capsule_signal),
-            # Under a driver `Delegating` stands here instead.
-            ("mesh_delegate", _no_rights),
-        ):
-            overrides.entry(self._scheduler.handlers, name, method)
+        adapter.add_handlers(
+            {
+                "mesh_why": self.why,
+                "mesh_nodes": self.nodes,
+                "mesh_tasks": self.tasks,
+                "mesh_capsule_signal": self.capsule_signal,
+                "mesh_delegate": _no_rights,  # `DelegationHandler` replaces this if there is a driver.
+            }
+        )
 
     def metrics(self) -> str:
         """Return Dask's own metrics for Prometheus."""
@@ -123,7 +120,7 @@ class SchedulerQueries:
         if key in self._scheduler.tasks or not (isinstance(key, str) and key.startswith("(")):
             return key
         try:
-            read = ast.literal_eval(key)
+            read: Key = ast.literal_eval(key)
             hash(read)
         except (ValueError, SyntaxError, TypeError):
             return key
@@ -233,7 +230,7 @@ class SchedulerQueries:
             raise ValueError(f"how={how!r} is not usable: give {' or '.join(SIGNALS)}")
         sent = []
         for key in keys:
-            self.stopping(key)
+            self.before_signal(key)
             ts = self._scheduler.tasks.get(key)
             ws = ts.processing_on if ts is not None else None
             place = self._roster.places.get(ws.address) if ws is not None else None

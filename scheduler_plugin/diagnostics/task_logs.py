@@ -112,12 +112,12 @@ class TaskLogFetcher:
 
     def hear(self, message: object) -> None:
         """A worker says that an execution has begun to print."""
-        key, run = parse_log_event(message) or (None, -1)
+        key, run = parse_log_event(message) or ("", -1)
         ts = self._scheduler.tasks.get(key)
         if ts is None or run in self._printers:
             return
         # Only an execution that goes on is taken up: a user could name another's that has ended under the same key.
-        address = next((address for address, number in self._shadows.runs(ts).items() if number == run), None)
+        address = next((address for address, number in self._shadows.runs(ts).items() if number == run), "")
         ws = self._scheduler.workers.get(address)
         if ws is not None:
             self._printers[run] = LogSource(key, str(ws.name), ws.address, self._people.for_whom(ts))

@@ -15,7 +15,8 @@ from distributed.scheduler import Scheduler, TaskGroup, TaskState, WorkerState
 
 from computemesh.exceptions import ComputeMeshError
 from computemesh.runtime.output import MAX_LOG_CHARACTERS, output_topic
-from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
+from computemesh.scheduler_plugin.compat.task_state import get_run_id
 from computemesh.scheduler_plugin.diagnostics.attempt_history import (
     AttemptHistory,
     AttemptOutcome,
@@ -28,10 +29,9 @@ from computemesh.scheduler_plugin.diagnostics.job_progress import JobTracker
 from computemesh.scheduler_plugin.diagnostics.rpc import SchedulerQueries
 from computemesh.scheduler_plugin.diagnostics.task_logs import TaskLogFetcher, plain
 from computemesh.scheduler_plugin.migration.coordinator import MigrationCoordinator
-from computemesh.scheduler_plugin.migration.snapshots import SnapshotCoordinator
 from computemesh.scheduler_plugin.placement.speed_model import SHORTEST
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, in_capsule
-from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointTracker, progress_at
+from computemesh.scheduler_plugin.recovery.checkpoints import progress_at
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
 from computemesh.scheduler_plugin.server.auth import ClientUsers
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
@@ -43,7 +43,7 @@ SHOWN = 3
 """Keys that are named when several begin alike."""
 
 
-def beginning_alike(text: str, keys: Iterable[Key]) -> dict[str, Any]:
+def beginning_alike(text: str, keys: Iterable[Key]) -> dict[str, Key]:
     """Return those of `keys` that begin with `text`, by how they are written; a tuple's may begin with its name."""
     bare = text.removeprefix("('")
     found = ((str(key), key) for key in keys)
@@ -55,7 +55,7 @@ class TaskRecords:
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        adapter: SchedulerAdapter,
         people: ClientUsers,
         answers: SchedulerQueries,
         placements: PlacementHistory,
@@ -63,31 +63,9 @@ class TaskRecords:
         losses: FailureLog,
         shadows: DuplicateAttempts,
     ) -> None:
-        self._scheduler, self._people, self._answers, self._placements = scheduler, people, answers, placements
+        self._scheduler, self._people, self._answers, self._placements = adapter.scheduler, people, answers, placements
         self._executions, self._losses, self._shadows = executions, losses, shadows
-
-    def install(self, overrides: PatchSet, checkpoints: CheckpointTracker, images: SnapshotCoordinator) -> None:
-        """Add the handler, and hear of what becomes of lost tasks."""
-        overrides.entry(self._scheduler.handlers, "mesh_task", self.asked)
-        self._losses.install(overrides)
-        self._losses.beside = lambda: self._shadows.left
-        checkpoints.resumed = images.resumed = self._resumed
-
-        def stopped(key: Key) -> None:
-            checkpoints.stopped(key)
-            images.end(key)
-
-        self._losses.stopped = stopped
-
-    def _resumed(self, key: Key, worker: str, saved: float, lost: float, image: bool = False) -> float:
-        ts = self._scheduler.tasks.get(key)
-        run = self._shadows.of.get(key, {}).get(worker, ts.run_id if ts is not None else None)
-        if run is not None:
-            self._executions.keep(self._executions.resumed, run, saved)
-            if image:
-                # Its process began elsewhere, but this execution here.
-                self._executions.doubled(run)
-        return self._losses.resumed(key, lost, "an image of its process" if image else "a checkpoint")
+        adapter.add_handlers({"mesh_task": self.asked})
 
     async def named(self, text: str) -> Key:
         """Return the key that a person means by `text`: the whole key, or a beginning that only one task has.
@@ -99,7 +77,7 @@ class TaskRecords:
         remembered = [*self._placements, *self._executions.keys(), *self._losses.keys()]
         if key in tasks or key in remembered:
             return key
-        keys, found = [*tasks, *remembered], dict[str, Any]()
+        keys, found = [*tasks, *remembered], dict[str, Key]()
         for start in range(0, len(keys), AT_A_TIME):
             found |= beginning_alike(text, keys[start : start + AT_A_TIME])
             await asyncio.sleep(0)
@@ -142,13 +120,13 @@ class TaskRecords:
             if run not in losses:
                 why = each.why if own or each.end is not AttemptOutcome.ERRED else kind_of(each.why)
                 rows.append(self._row(run, each.node, each.began, each.seconds, each.end, why))
-        rows += self._going_on(ts)
+        rows += self._going_on(ts) if ts is not None else []
         if not any(row["outcome"] == AttemptOutcome.SUCCEEDED for row in rows) and about["state"] in (
             "memory",
             "released",
             "forgotten",
         ):
-            rows += self._brief(key, -1 if ts is None else ts.run_id, rows)
+            rows += self._brief(key, -1 if ts is None else get_run_id(ts), rows)
         if rows and about["state"] == "unknown":
             about = {"state": "forgotten", "message": f"{key} ran, and its result has been released"}
         return {
@@ -196,7 +174,7 @@ class TaskRecords:
     def _going_on(self, ts: TaskState) -> list[dict[str, Any]]:
         workers = self._scheduler.workers
         rows = []
-        for address, run in self._shadows.runs(ts).items() if ts is not None else ():
+        for address, run in self._shadows.runs(ts).items():
             ws = workers.get(address)
             if ws is not None:
                 began, seconds = self._executions.since(ts, run, ws)
@@ -240,14 +218,12 @@ class TaskDetails:
         jobs: JobTracker,
         executions: AttemptHistory,
         running: Callable[[Key], dict[str, Any] | None],
-        shadows: DuplicateAttempts,
-        losses: FailureLog,
+        logs: TaskLogFetcher,
     ) -> None:
         self._scheduler, self._roster, self._people = scheduler, roster, people
         self._placements, self._answers, self._records = placements, answers, records
         self._jobs, self._executions, self._running_now = jobs, executions, running
-        self.printed = TaskLogFetcher(scheduler, people, shadows)
-        losses.erred = self.printed.save
+        self._logs = logs
 
     def stage(self, name: str) -> dict[str, Any]:
         """Return tasks of a job's stage: those that run, those that failed, then the newest that were placed.
@@ -297,7 +273,7 @@ class TaskDetails:
 
     async def task(self, key: Key, user: str) -> dict[str, Any]:
         """Return a task whole for `user`, empty for an administrator; what it said is its owner's alone."""
-        printed = self._of_cell(key, user) + await self.printed.page(key, user)
+        printed = self._of_cell(key, user) + await self._logs.page(key, user)
         why, ts = self._answers.why(key), self._scheduler.tasks.get(key)
         found = self._records.task(key, user)
         own = not user or self._records.owns(user, key)
@@ -314,7 +290,7 @@ class TaskDetails:
             "traceback": self._raised(key, ts) if own else "",
         }
 
-    def _raised(self, key: Key, ts: TaskState) -> str:
+    def _raised(self, key: Key, ts: TaskState | None) -> str:
         if ts is not None and ts.state == "erred":
             # One that failed by another that it reads from has that one's.
             return str((ts.exception_blame or ts).traceback_text or (ts.exception_blame or ts).exception_text or "")
@@ -361,9 +337,8 @@ class RunningTasks:
     ) -> None:
         self._scheduler, self._roster, self._people = scheduler, roster, people
         self._moving, self._signal = moving, signal
-        self._slowed: dict[Key, int] = {}
+        self._slowed = replication.slowed
         """Tasks that somebody has slowed or paused, with Dask's number of the execution."""
-        replication.slowed = self._slowed
 
     def running(self, node: str = "") -> dict[str, Any]:
         """Return the tasks that run now, on all nodes or on one, those that have run for longest first."""
@@ -383,9 +358,9 @@ class RunningTasks:
     def one(self, key: Key) -> dict[str, Any] | None:
         """Return one task as `running` has it; None: it does not run."""
         ts = self._scheduler.tasks.get(key)
-        ws = ts.processing_on if ts is not None else None
-        seconds = ws.executing.get(ts) if ws is not None else None
-        return None if seconds is None else self._row(ts, ws, seconds)
+        if ts is None or (ws := ts.processing_on) is None or ts not in ws.executing:
+            return None
+        return self._row(ts, ws, ws.executing[ts])
 
     def _row(self, ts: TaskState, ws: WorkerState, seconds: float) -> dict[str, Any]:
         return {

@@ -25,10 +25,10 @@ from computemesh.models.node import HarvestState, Health
 from computemesh.protocol.base import Message
 from computemesh.protocol.dask_extensions import PROCESS_STARTED_OP
 from computemesh.protocol.scheduler import MigrationRequest, MigrationStatusRelay, ResolveMigrationRequest
-from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, WorkerRemoval
+from computemesh.scheduler_plugin.compat.task_state import get_worker
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptOutcome
-from computemesh.scheduler_plugin.diagnostics.observer import TaskObserver
-from computemesh.scheduler_plugin.diagnostics.rpc import SchedulerQueries
+from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.migration.rebalancer import Rebalancer
 from computemesh.scheduler_plugin.migration.snapshots import SnapshotCoordinator
 from computemesh.scheduler_plugin.migration.state_machine import (
@@ -230,25 +230,29 @@ class ActiveMigration:
 class MigrationCoordinator:
     """The moves on one scheduler.
 
-    `tell` reaches the driver, None where there is none; `left` is called when a task has left a worker by moving.
+    `tell` reaches the driver, None where there is none.
     """
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        adapter: SchedulerAdapter,
         roster: WorkerRegistry,
         decisions: PlacementPolicy,
+        needs: ConstraintIndex,
         shadows: DuplicateAttempts,
+        speculation: SpeculationPolicy,
+        checkpoints: CheckpointTracker,
         people: ClientUsers,
         report: EventReporter,
-        left: Callable[[], None],
-        needs: ConstraintIndex,
+        resumed: Callable[[Key, str, float, float, bool], float],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._scheduler, self._roster = scheduler, roster
-        self._shadows, self._people, self._report, self._left = shadows, people, report, left
+        self._scheduler, self._roster = adapter.scheduler, roster
+        self._shadows, self._people, self._report = shadows, people, report
+        self._may_run_twice, self._checkpoints = speculation.may_run_twice, checkpoints
         self._clock = clock
-        self._placed: Callable[[Key], None] = lambda key: None
+        self.task_moved: Hook[Key] = Hook()
+        """Called when a running task has changed workers, which involves no Dask transition."""
         self.tell: Callable[[Message], None] | None = None
         self.away = False
         """The driver has died: what is said waits for the next one, and nothing begins to move."""
@@ -258,29 +262,14 @@ class MigrationCoordinator:
         """By key."""
         self._settled: OrderedDict[tuple[str, str], bool] = OrderedDict()
         """By transfer_id and node: whether its copy stays, for an agent that did not hear it."""
-        self.images = SnapshotCoordinator(scheduler, roster, needs, self.of, self.going, report, self._say, clock)
-        self._targets = TargetSelector(scheduler, roster, decisions, shadows, self.of, self.going, clock)
-        self._rebalancing = Rebalancer(scheduler, roster, needs, self._targets.where, self._targets.elsewhere)
+        self.images = SnapshotCoordinator(
+            adapter, roster, needs, self.of, self.going, report, self._say, resumed, clock
+        )
+        self._targets = TargetSelector(adapter.scheduler, roster, decisions, shadows, self.of, self.going, clock)
+        self._rebalancing = Rebalancer(adapter.scheduler, roster, needs, self._targets.where, self._targets.elsewhere)
         self._rebalances = config.get("placement.rebalance")
-
-    def install(
-        self,
-        overrides: PatchSet,
-        replication: SpeculationPolicy,
-        answers: SchedulerQueries,
-        observing: TaskObserver,
-        checkpoints: CheckpointTracker,
-    ) -> None:
-        """Hear of capsules and of executions that end; have others hear which tasks are on their way, and where to."""
-        overrides.entry(self._scheduler.stream_handlers, PROCESS_STARTED_OP, self.is_at)
-        replication.moving, answers.stopping, self._placed = self.going, self.stay, observing.placement
-        replication.leave, self._rebalancing.held = self.look, replication.slowed
-        self.images.install(overrides)
-        self._may_run_twice, self._checkpoints = replication.may_run_twice, checkpoints
-        checkpoints.safe = self._go_on_elsewhere
-        replication.imaged = self.images.kept
-        self._shadows.left_by = self._worker_left
-        self._shadows.gave_up = self._gave_up
+        self._rebalancing.held = speculation.slowed
+        adapter.add_handlers({PROCESS_STARTED_OP: self.is_at}, stream=True)
 
     # ------------------------------------------------------------ what workers say
 
@@ -308,7 +297,9 @@ class MigrationCoordinator:
                 self._say_moved(move)  # it was quicker than its memory
             self._take(move, MigrationEvent.ENDED)
 
-    def _worker_left(self, address: str) -> None:
+    def before_worker_removal(self, removal: WorkerRemoval) -> None:
+        """Fail the migrations to the worker, and shorten the deadline of those from it."""
+        address = removal.worker.address
         if (place := self._roster.places.get(address)) is not None:
             self.images.lose(place)
         for move in list(self.going.values()):
@@ -318,7 +309,8 @@ class MigrationCoordinator:
                 self._take(move, MigrationEvent.SOURCE_GONE)
                 move.due = min(move.due, self._clock() + ARRIVAL_SECONDS)
 
-    def _gave_up(self, key: Key, worker: str) -> None:
+    def on_attempt_failed(self, key: Key, worker: str) -> None:
+        """Fail a migration if its attempt on the target has failed."""
         move = self.going.get(key)
         if move is not None and move.to == worker and move.phase in (MigrationPhase.LANDS, MigrationPhase.LANDS_ALONE):
             self._fail(move, f"{move.target} could not go on with it")
@@ -361,7 +353,7 @@ class MigrationCoordinator:
     def _arrived(self, move: ActiveMigration, about: dict[str, Any]) -> None:
         if self._scheduler.workers.get(move.to) is None:
             self._fail(move, f"{move.target} has left")
-        elif move.ts.state != "processing" or move.ts.processing_on.address == move.to:
+        elif move.ts.state != "processing" or get_worker(move.ts).address == move.to:
             # It has ended, or has begun anew right there meanwhile.
             self._take(move, MigrationEvent.ENDED)
         else:
@@ -397,15 +389,14 @@ class MigrationCoordinator:
         ts = move.ts
         match act:
             case MigrationAction.HAND_OVER:
-                move.behind = ts.processing_on.address
+                move.behind = get_worker(ts).address
                 ran = self._clock() - move.began
                 self._shadows.adopt(ts, move.to, {"name": move.capsule.name, "ran": ran})
             case MigrationAction.TAKE_BACK:
                 self._shadows.take_back(ts, move.to)
             case MigrationAction.LET_GO:
                 self._shadows.let_go(ts, move.behind, AttemptOutcome.MIGRATED, move.target)
-                self._placed(ts.key)
-                self._left()
+                self.task_moved(ts.key)
             case MigrationAction.SOURCE_GOES_ON | MigrationAction.SOURCE_ENDS:
                 self._settle(move.transfer_id, move.source, stays=act is MigrationAction.SOURCE_GOES_ON)
             case MigrationAction.TARGET_ENDS:
@@ -485,17 +476,16 @@ class MigrationCoordinator:
         node = self._roster.nodes.get(move.source)
         return node is not None and node.health is Health.SUSPECTED
 
-    def _go_on_elsewhere(self, key: Key) -> None:
+    def on_checkpoint_replicated(self, key: Key) -> None:
         """A running task has just saved where it is: if it should leave and cannot move, it goes on from there."""
         ts, capsule = self._scheduler.tasks.get(key), self.of.get(key)
         place = self._roster.places.get(ts.processing_on.address) if ts is not None and ts.processing_on else None
-        if place is None or not in_capsule(ts) or (capsule is not None and not capsule.failures):
+        if ts is None or place is None or not in_capsule(ts) or (capsule is not None and not capsule.failures):
             return
         why = why_leave(place.node, place.name in self._roster.forced, self._roster.limits)
         if why and self._may_run_twice(ts) and self._shadows.replace(ts, why):
             self._checkpoints.stopped(key)
-            self._placed(key)
-            self._left()
+            self.task_moved(key)
 
     def _begin(self, key: Key, target: WorkerInfo, why: str) -> ActiveMigration | None:
         if self.tell is None or self.away:

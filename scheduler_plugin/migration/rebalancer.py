@@ -140,7 +140,7 @@ class Rebalancer:
         gains: list[tuple[float, int, Key]] = []
         for key, address in movable.items():
             place, ts = places.get(address), self._scheduler.tasks.get(key)
-            if place is not None and place.slowness >= FASTER * best:
+            if ts is not None and place is not None and place.slowness >= FASTER * best:
                 saved = gain(place.worker.executing.get(ts, 0.0), place.slowness, best)
                 if saved >= WORTH:
                     gains.append((-saved, len(gains), key))

@@ -18,7 +18,7 @@ from typing import Any
 
 from dask.typing import Key
 from distributed.comm import Comm
-from distributed.scheduler import Scheduler, TaskState
+from distributed.scheduler import TaskState
 
 from computemesh.models.node import RELIABILITY_HALF_LIFE, HarvestState, Health, Reliability
 from computemesh.protocol.base import Message
@@ -30,7 +30,8 @@ from computemesh.protocol.scheduler import (
     ResolveMigrationRequest,
     SnapshotRequest,
 )
-from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.compat import task_state
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.placement.queue import EventReporter
 from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointRecord, speaker, to_keep
@@ -148,16 +149,17 @@ class SnapshotCoordinator:
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        adapter: SchedulerAdapter,
         roster: WorkerRegistry,
         needs: ConstraintIndex,
         running: Mapping[Key, Any],
         going: Mapping[Key, Any],
         report: EventReporter,
         tell: Callable[[Message], None],
+        resumed: Callable[[Key, str, float, float, bool], float],
         clock: Callable[[], float],
     ) -> None:
-        self._scheduler, self._roster, self._needs = scheduler, roster, needs
+        self._scheduler, self._roster, self._needs = adapter.scheduler, roster, needs
         self._running, self._going = running, going
         self._report, self._tell, self._clock = report, tell, clock
         self.of: dict[Key, TaskSnapshots] = {}
@@ -166,12 +168,9 @@ class SnapshotCoordinator:
         """Keys of tasks that have an image."""
         self._coming: dict[str, PendingRestore] = {}
         """By transfer_id."""
-        self.resumed: Callable[[Key, str, float, float, bool], float] = lambda key, worker, saved, lost, image: lost
+        self.resumed = resumed
         """Told of each task that goes on, as `Checkpoints.resumed` is; returns the time lost."""
-
-    def install(self, overrides: PatchSet) -> None:
-        """Add the handler by which workers ask."""
-        overrides.entry(self._scheduler.handlers, "mesh_image", self.ask)
+        adapter.add_handlers({"mesh_image": self.ask})
 
     # ------------------------------------------------------------ a task's life
 
@@ -206,10 +205,7 @@ class SnapshotCoordinator:
         book = self.of.pop(key, None)
         if book is None:
             return
-        if HAS_SNAPSHOT_ANNOTATION in (book.ts.annotations or {}):
-            book.ts.annotations = {
-                name: about for name, about in book.ts.annotations.items() if name != HAS_SNAPSHOT_ANNOTATION
-            }
+        task_state.remove_annotation(book.ts, HAS_SNAPSHOT_ANNOTATION)
         for coming in self._coming.values():
             if coming.book is book:
                 self._fail(coming, "nobody wants it any more")
@@ -306,8 +302,7 @@ class SnapshotCoordinator:
         book.saved.insert(0, image)
         book.why_not = ""
         self.kept.add(book.key)
-        if HAS_SNAPSHOT_ANNOTATION not in (book.ts.annotations or {}):
-            book.ts.annotations = {**(book.ts.annotations or {}), HAS_SNAPSHOT_ANNOTATION: True}
+        task_state.annotate(book.ts, {HAS_SNAPSHOT_ANNOTATION: True})
         return image
 
     def _has(self, book: TaskSnapshots, image: SnapshotRecord, said: MigrationStatusRelay) -> None:

@@ -1,7 +1,7 @@
 """Constrained tasks: which places each kind of task may go to, what it holds there, and who waits for what.
 
-Tasks with the same spec share one `ConstraintClass`, with the set of places that could ever run them and the part of it that
-has room now. Both are kept up to date when a node changes or a task comes or goes, never by looking over all tasks.
+Tasks with the same options share one `ConstraintClass`, which holds their eligible workers and those with free
+capacity. Both sets are updated incrementally, without a scan of all tasks.
 """
 
 from __future__ import annotations

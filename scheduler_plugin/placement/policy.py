@@ -14,8 +14,10 @@ from itertools import islice
 from random import Random
 from typing import Any, TypeVar
 
-from distributed.scheduler import Scheduler, TaskState, WorkerState
+from distributed.scheduler import TaskState, WorkerState
 
+from computemesh.scheduler_plugin.compat import task_state
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.placement.slots import SHORT
 from computemesh.scheduler_plugin.placement.speed_model import rest_done, worth_starting
@@ -53,14 +55,13 @@ class PlacementPolicy:
     """Where a task goes."""
 
     def __init__(
-        self, scheduler: Scheduler, roster: WorkerRegistry, needs: ConstraintIndex, sample: int, random: Random
+        self, adapter: SchedulerAdapter, roster: WorkerRegistry, needs: ConstraintIndex, sample: int, random: Random
     ) -> None:
-        self._scheduler = scheduler
+        self._scheduler = adapter.scheduler
         self._roster, self._needs = roster, needs
         self._places = roster.places
         self._sample, self._random = sample, random
-        self._stock: dict[str, Any] = {name: getattr(scheduler, name) for name in self.OVERRIDDEN}
-        self._stock_valid, self._stock_rootish = scheduler.valid_workers, scheduler.is_rootish
+        self._adapter, self._original = adapter, adapter.original
         self._asking: TaskState | None = None
         """The task that Dask asks about where its question carries none."""
         self.withheld: set[WorkerState] = set()
@@ -70,21 +71,11 @@ class PlacementPolicy:
         self.considered = 0
         """How many workers the last decision compared."""
 
-    OVERRIDDEN = (
-        "valid_workers",
-        "is_rootish",
-        "worker_objective",
-        "decide_worker_non_rootish",
-        "decide_worker_rootish_queuing_enabled",
-        "decide_worker_rootish_queuing_disabled",
-        "stimulus_queue_slots_maybe_opened",
-    )
-
     # ------------------------------------------------------------ what may be
 
     def valid_workers(self, ts: TaskState) -> set[WorkerState] | None:
         """Return the workers that may run `ts` now; None for all that run."""
-        allowed: set[WorkerState] | None = self._stock_valid(ts)
+        allowed: set[WorkerState] | None = self._original.valid_workers(ts)
         need = self._needs.of.get(ts.key) if self._needs.of else None
         if need is None:
             return (
@@ -121,7 +112,7 @@ class PlacementPolicy:
         """Return whether Dask may queue `ts` and then place it without looking at it."""
         if self._needs.of and ts.key in self._needs.of:
             return False
-        rootish: bool = self._stock_rootish(ts)
+        rootish: bool = self._original.is_rootish(ts)
         if rootish:
             self._asking = ts
         return rootish
@@ -135,8 +126,7 @@ class PlacementPolicy:
 
     def duration(self, ts: TaskState) -> float:
         """Return the seconds that `ts` takes on a node of mean speed, as far as is known."""
-        seconds: float = self._scheduler._get_prefix_duration(ts.prefix)
-        return seconds
+        return self._adapter.get_prefix_duration(ts.prefix)
 
     def cost(
         self, ts: TaskState, ws: WorkerState, backlog: float, transfer: float, duration: float
@@ -157,8 +147,7 @@ class PlacementPolicy:
     def worker_objective(self, ts: TaskState, ws: WorkerState) -> tuple[float, ...]:
         """Return what the best worker for `ts` has least of."""
         if not self._roster.awake:
-            stock: tuple[float, ...] = self._stock["worker_objective"](ts, ws)
-            return stock
+            return self._original.worker_objective(ts, ws)
         place = self._places.get(ws.address)
         transfer = self._scheduler.get_comm_cost(ts, ws) if ts.dependencies else 0.0
         cost, tie = self.cost(ts, ws, self.backlog(ws, place), transfer, self.duration(ts))
@@ -185,11 +174,11 @@ class PlacementPolicy:
         """Return the worker for `ts`, or None when no worker has room for it."""
         need = self._needs.of.get(ts.key) if self._needs.of else None
         if need is None and not self._roster.awake:
-            return self._stock["decide_worker_non_rootish"](ts)
+            return self._original.decide_worker_non_rootish(ts)
         running = self._scheduler.running
         if not running or (need is not None and not isinstance(need, ConstraintClass)):
             return None
-        ws = self._stock["decide_worker_non_rootish"](ts) if ts.actor else self._decided(ts, need)
+        ws = self._original.decide_worker_non_rootish(ts) if ts.actor else self._decided(ts, need)
         if ws is not None and isinstance(need, ConstraintClass):
             self._settle(ts, need, ws)
         return ws
@@ -258,16 +247,16 @@ class PlacementPolicy:
         wanted = "process" if need.spec.executor == "process" and "process" in place.executors else None
         annotations = ts.annotations or {}
         if wanted is not None and annotations.get("executor") != wanted:
-            ts.annotations = {**annotations, "executor": wanted}
+            task_state.annotate(ts, {"executor": wanted})
         elif wanted is None and annotations.get("executor") == "process" and need.spec.executor == "process":
-            ts.annotations = {name: value for name, value in annotations.items() if name != "executor"}
+            task_state.remove_annotation(ts, "executor")
 
     def decide_worker_rootish_queuing_disabled(self, ts: TaskState) -> WorkerState | None:
         """Return the worker for a root-ish task where Dask does not queue: siblings together, faster nodes more."""
         self._asking = None
         roster, s = self._roster, self._scheduler
         if not roster.awake:
-            return self._stock["decide_worker_rootish_queuing_disabled"](ts)
+            return self._original.decide_worker_rootish_queuing_disabled(ts)
         pool = self._plain(s.running)
         if not pool:
             return None
@@ -290,7 +279,7 @@ class PlacementPolicy:
         """Return the worker for the next root-ish task, or None when it is to wait in the queue."""
         ts, self._asking = self._asking, None
         if not self._roster.awake:
-            return self._stock["decide_worker_rootish_queuing_enabled"]()
+            return self._original.decide_worker_rootish_queuing_enabled()
         s = self._scheduler
         pool = s.idle_task_count
         if self.withheld:
@@ -321,8 +310,7 @@ class PlacementPolicy:
     def _known_long(ts: TaskState) -> bool:
         """Return whether it matters which free node runs `ts`; a duration that is a guess decides nothing."""
         prefix = ts.prefix
-        known: bool = prefix.duration_average >= SHORT or (prefix.duration_average < 0 and prefix.max_exec_time > 0)
-        return known
+        return prefix.duration_average >= SHORT or (prefix.duration_average < 0 and prefix.max_exec_time > 0)
 
     def _soonest_done(self, ts: TaskState, duration: float, looked_at: Collection[WorkerState]) -> WorkerState | None:
         """Return the worker that is done first, if the queue should not rather wait for a faster one."""
@@ -335,14 +323,14 @@ class PlacementPolicy:
             # The penalty orders nodes of like speed; it must not make a slow node seem fast.
             if key < best_key:
                 best, best_key, best_done = ws, key, done
-        if self._worth(best, best_done, duration, ts.state != "queued"):
+        if best is not None and self._worth(best, best_done, duration, ts.state != "queued"):
             return best
         self._withhold()
         return None
 
     def _worth(self, ws: WorkerState, done: float, duration: float, unqueued: bool) -> bool:
         s = self._scheduler
-        if not s._task_prefix_count_global:
+        if not self._adapter.has_processing_tasks():
             return True
         place = self._places.get(ws.address)
         slowness = place.slowness if place is not None else 1.0
@@ -379,7 +367,7 @@ class PlacementPolicy:
         if len(s.task_prefixes) > PREFIXES:
             return len(s.queued) * self.duration(s.queued.peek()) if s.queued else 0.0
         found = ((prefix, prefix.states["queued"]) for prefix in s.task_prefixes.values())
-        return sum((count * s._get_prefix_duration(prefix) for prefix, count in found if count), 0.0)
+        return sum((count * self._adapter.get_prefix_duration(prefix) for prefix, count in found if count), 0.0)
 
     # ------------------------------------------------------------ the queue
 
@@ -389,7 +377,7 @@ class PlacementPolicy:
         if not s.queued or not (s.idle_task_count or self.withheld):
             return
         if not self._roster.awake:
-            self._stock["stimulus_queue_slots_maybe_opened"](stimulus_id=stimulus_id)
+            self._original.stimulus_queue_slots_maybe_opened(stimulus_id=stimulus_id)
             return
         while s.queued and (s.idle_task_count or self.withheld):
             self._asking = ts = s.queued.peek()

@@ -11,13 +11,15 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from dask.typing import Key
-from distributed.protocol import pickle as dask_pickle
-from distributed.scheduler import Scheduler, TaskState, WorkerState
+from distributed.scheduler import Recs, Scheduler, TaskState, WorkerState
 
 from computemesh import config
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.task_annotations import TaskOptionsReader
 from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions
+from computemesh.scheduler_plugin.compat import task_state
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
+from computemesh.scheduler_plugin.compat.task_state import get_priority
 from computemesh.scheduler_plugin.diagnostics.explain import unschedulable_sentence
 from computemesh.scheduler_plugin.placement.constraints import BlockedTask, ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.server.auth import ClientUsers
@@ -33,22 +35,24 @@ _UNPLACED = frozenset({"released", "waiting", "no-worker"})
 
 
 class ConstrainedQueue:
-    """Constrained tasks on one scheduler. `soon` asks for a turn of ``waiting`` or ``refused`` in the loop's next."""
+    """Constrained tasks on one scheduler."""
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        adapter: SchedulerAdapter,
         roster: WorkerRegistry,
         needs: ConstraintIndex,
         people: ClientUsers,
         report: EventReporter,
-        soon: Callable[[str], None],
     ) -> None:
-        self._scheduler, self._roster, self._needs, self._people = scheduler, roster, needs, people
-        self._report, self._soon = report, soon
+        self._scheduler, self._roster, self._needs, self._people = adapter.scheduler, roster, needs, people
+        self._report = report
         self._reader = TaskOptionsReader()
         self._usual = config.get_task_options("placement.task-defaults").to_spec()
-        self._stock_bulk = scheduler.bulk_schedule_unrunnable_after_adding_worker
+        self._original = adapter.original
+        self.start_waiting_soon = adapter.defer(self.start_waiting)
+        self.start_unconstrained_soon = adapter.defer(self.start_plain)
+        self._fail_invalid_soon = adapter.defer(self.fail_refused)
 
     # ------------------------------------------------------------ a graph comes
 
@@ -67,7 +71,7 @@ class ConstrainedQueue:
                     spec = self._reader.apply_defaults(spec, ts.run_spec, self._usual)
             except InvalidRequirementError as error:
                 self._needs.refuse(key, error)
-                self._soon("refused")
+                self._fail_invalid_soon()
                 continue
             if spec or user:
                 self._take(ts, spec, user)
@@ -75,7 +79,7 @@ class ConstrainedQueue:
     def name_people(self) -> None:
         """An owner's terms name somebody anew: what is not placed yet of that person's tasks may go there too."""
         asked: dict[str, frozenset[str]] = {}
-        steps: dict[Key, str] = {}
+        steps: Recs = {}
         for key, ts in self._scheduler.tasks.items():
             known = self._needs.of.get(key)
             if ts.run_spec is None or ts.state not in _UNPLACED | {"queued"} or isinstance(known, BlockedTask):
@@ -92,20 +96,20 @@ class ConstrainedQueue:
         self._scheduler.transitions(steps, f"mesh-named-{time.time()}")
 
     def _take(self, ts: TaskState, spec: TaskOptions, user: str) -> None:
-        if spec.retries and not ts.retries:
-            ts.retries = spec.retries
+        if spec.retries:
+            task_state.set_default_retries(ts, spec.retries)
         if spec.timeout or spec.needs_migratable_process:
             # The capsule executor reads it there.
             annotations = ts.annotations or {}
             told = {"timeout": spec.timeout} if spec.timeout else {}
             told |= {"migrate": True} if spec.needs_migratable_process else {}
-            ts.annotations = {**annotations, "mesh": {**annotations.get("mesh", {}), **told}}
+            task_state.annotate(ts, {"mesh": {**annotations.get("mesh", {}), **told}})
         if spec.requirement or spec.executor == "process" or user or spec.copies > 1:
             self._say_if_unschedulable(self._needs.enter(ts.key, spec, not ts.dependencies, user))
             if ts.state == "no-worker":
                 # A later graph names it and asks for something else: its old place in a queue is gone.
-                self._needs.wait(ts.key, ts.priority)
-                self._soon("waiting")
+                self._needs.wait(ts.key, get_priority(ts))
+                self.start_waiting_soon()
 
     def look_again(self) -> None:
         """Nodes have changed: say what can run nowhere now."""
@@ -134,9 +138,9 @@ class ConstrainedQueue:
             self._needs.go(key)
         if finish == "no-worker":
             if isinstance(self._needs.of[key], BlockedTask):
-                self._soon("refused")
+                self._fail_invalid_soon()
             else:
-                self._needs.wait(key, ts.priority)
+                self._needs.wait(key, get_priority(ts))
         elif finish == "forgotten":
             self._needs.leave(key)
 
@@ -156,7 +160,7 @@ class ConstrainedQueue:
     def start_plain(self) -> None:
         """An owner takes any task again: start what asks for nothing and found nobody."""
         s = self._scheduler
-        steps = {ts.key: "processing" for ts in s.unrunnable if ts.key not in self._needs.of}
+        steps: Recs = {ts.key: "processing" for ts in s.unrunnable if ts.key not in self._needs.of}
         s.transitions(steps, f"mesh-terms-{time.time()}")
 
     def fail_refused(self) -> None:
@@ -168,17 +172,9 @@ class ConstrainedQueue:
                 self.fail(ts, refused.error)
 
     def fail(self, ts: TaskState, error: Exception) -> None:
-        """Let a task that runs nowhere fail with `error`."""
-        s, key = self._scheduler, ts.key
-        exception, text = dask_pickle.dumps(error), "\n".join([str(error), *getattr(error, "__notes__", ())])
-        stimulus = f"mesh-refused-{time.time()}"
-        if ts.state == "no-worker":
-            # What follows is returned: the tasks that depend on it fail with it.
-            about = {"cause": key, "exception": exception, "exception_text": text}
-            s.transitions(s.transition(key, "erred", stimulus, **about), stimulus)
-        elif ts.state == "waiting":
-            ts.exception, ts.exception_text, ts.exception_blame = exception, text, ts
-            s.transitions({key: "erred"}, stimulus)
+        """Fail a task that is blocked from running."""
+        if ts.state in ("no-worker", "waiting"):
+            task_state.fail(self._scheduler, ts, error)
 
     def hold(self, key: Key) -> None:
         """Have a task run nowhere until `let_go`."""
@@ -188,21 +184,23 @@ class ConstrainedQueue:
         """Let a task that was held back run again, if it has not failed."""
         need = self._needs.let_go(ts.key)
         if need is not None and ts.state == "no-worker":
-            self._needs.wait(ts.key, ts.priority)
-        self._soon("plain" if need is None else "waiting")
+            self._needs.wait(ts.key, get_priority(ts))
+        if need is None:
+            self.start_unconstrained_soon()
+        else:
+            self.start_waiting_soon()
 
-    def bulk_schedule(self, ws: WorkerState) -> dict[Key, str]:
+    def bulk_schedule(self, ws: WorkerState) -> Recs:
         """Override: which waiting tasks a new worker may take; constrained ones start from their own heaps."""
         if not self._needs.waiting:
-            found: dict[Key, str] = self._stock_bulk(ws)
-            return found
-        self._soon("waiting")
+            return self._original.bulk_schedule(ws)
+        self.start_waiting_soon()
         s = self._scheduler
         if len(self._needs.waiting) == len(s.unrunnable):
             return {}
         runnable = [ts for ts in s.unrunnable if ts.key not in self._needs.of]
         runnable = [ts for ts in runnable if (valid := s.valid_workers(ts)) is None or ws in valid]
-        runnable.sort(key=lambda ts: ts.priority, reverse=True)
+        runnable.sort(key=get_priority, reverse=True)
         return {ts.key: "processing" for ts in runnable}
 
 

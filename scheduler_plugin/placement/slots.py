@@ -10,9 +10,9 @@ import math
 from collections.abc import Iterable
 
 from distributed.core import Status
-from distributed.scheduler import Scheduler, WorkerState
+from distributed.scheduler import WorkerState
 
-from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 SHORT = 0.1
@@ -25,16 +25,12 @@ _RUNNING = Status.running
 class SlotTracker:
     """Keeps Dask's sets of idle, saturated and open workers on one scheduler."""
 
-    def __init__(self, scheduler: Scheduler, roster: WorkerRegistry, reserved: set[WorkerState]) -> None:
+    def __init__(self, adapter: SchedulerAdapter, roster: WorkerRegistry, reserved: set[WorkerState]) -> None:
         """`reserved` holds the workers with a slot that Dask is not to see, since their owners are choosy."""
-        self._scheduler, self._places = scheduler, roster.places
+        self._scheduler, self._places = adapter.scheduler, roster.places
         self._choosy, self._reserved = roster.choosy, reserved
-        self._stock = scheduler.check_idle_saturated
+        self._original = adapter.original.check_idle_saturated
         self._by_threads: dict[int, float] = {}
-
-    def install(self, overrides: PatchSet) -> None:
-        """Put the override on."""
-        overrides.method(self._scheduler, "check_idle_saturated", self.check_idle_saturated)
 
     def check_idle_saturated(self, ws: WorkerState, occ: float = -1.0) -> None:
         """Note whether `ws` is idle or saturated, and whether it may be sent a task from the queue.
@@ -45,7 +41,7 @@ class SlotTracker:
         s = self._scheduler
         # Dask's Status compares in Python; its members are single objects.
         if ws.status is not _RUNNING or not s.total_nthreads:
-            self._stock(ws, occ)
+            self._original(ws, occ)
             return
         assigned, threads, address = len(ws.processing), ws.nthreads, ws.address
         saturated, idle = False, assigned < threads

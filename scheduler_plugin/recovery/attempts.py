@@ -2,7 +2,6 @@
 
 Dask knows one execution of a task, the official one. A shadow is a second ``compute-task`` for the same key with a run
 id of its own; when it wins it is made the official one, and Dask goes on as ever. Users see one task and one future.
-While there are no shadows nothing of this stands in Dask's way.
 """
 
 from __future__ import annotations
@@ -11,15 +10,17 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from dask._task_spec import Task
 from dask.typing import Key
 from distributed import metrics
-from distributed.protocol.serialize import ToPickle
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, DUPLICATE_ANNOTATION
-from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.compat import task_state
+from computemesh.scheduler_plugin.compat.adapter import WorkerMessage, WorkerRemoval
+from computemesh.scheduler_plugin.compat.stealing import StealingAdapter
+from computemesh.scheduler_plugin.compat.task_state import get_run_id, get_worker
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome, computed
+from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.constraints import ConstraintIndex
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
@@ -33,7 +34,7 @@ FIRST = (-(10**9), 0, 0)
 class DuplicateAttempts:
     """The shadows on one scheduler.
 
-    `stealing` returns Dask's work stealing, if it is on; `freed` is called when a worker has a slot more.
+    `freed` is called when a worker has a slot more.
     """
 
     def __init__(
@@ -43,7 +44,7 @@ class DuplicateAttempts:
         needs: ConstraintIndex,
         decisions: PlacementPolicy,
         executions: AttemptHistory,
-        stealing: Callable[[], Any],
+        stealing: StealingAdapter,
         freed: Callable[[], None],
     ) -> None:
         self._scheduler, self._roster, self._needs, self._decisions = scheduler, roster, needs, decisions
@@ -51,38 +52,22 @@ class DuplicateAttempts:
         self._stealing, self._freed = stealing, freed
         self.of: dict[Key, RunIds] = {}
         """The shadows of each task, by key."""
-        self.judge: Callable[[TaskState, str, dict[str, Any]], bool] = lambda ts, worker, message: False
-        """Asked of each execution that ended well whether its result must wait for others."""
-        self.left_by: Callable[[str], None] = lambda address: None
-        """Told of each worker that leaves, before Dask places its tasks anew."""
-        self.gave_up: Callable[[Key, str], None] = lambda key, worker: None
+        self.attempt_failed: Hook[Key, str] = Hook()
         """Told of each execution that came to nothing while another of its task goes on."""
         self._beaten: dict[Key, RunIds] = {}
         """Executions that were called off and whose last word may be under way."""
         self._lingering: dict[tuple[Key, str], float] = {}
         """Threads that nobody can stop, by key and address, and since when their results are not wanted."""
-        self._stock: dict[str, Any] = {}
-        """Dask's own handlers while ours stand before them."""
         self.left: list[tuple[TaskState, int]] = []
         """What the worker that went last was running of tasks that run elsewhere too, with Dask's run ids."""
 
-    def install(self, overrides: PatchSet) -> None:
-        """Hear of workers that leave before Dask does."""
-        s = self._scheduler
-        stock_remove = s.remove_worker
-
-        async def remove_worker(address: str, **about: Any) -> Any:
-            self.leave(s.coerce_address(address))
-            self.left_by(s.coerce_address(address))
-            return await stock_remove(address, **about)
-
-        overrides.method(s, "remove_worker", remove_worker)
-        overrides.entry(s.handlers, "unregister", remove_worker)
-        overrides.on_removal(self._end_all)
-
     def runs(self, ts: TaskState) -> RunIds:
         """Return all executions of `ts` that go on, the official one first."""
-        return {ts.processing_on.address: ts.run_id, **self.of.get(ts.key, {})} if ts.processing_on is not None else {}
+        return (
+            {ts.processing_on.address: get_run_id(ts), **self.of.get(ts.key, {})}
+            if ts.processing_on is not None
+            else {}
+        )
 
     def readers(self, ts: TaskState) -> set[WorkerState]:
         """Return the workers on which a shadow reads the result of `ts`."""
@@ -94,10 +79,14 @@ class DuplicateAttempts:
             if address in workers
         }
 
-    def _end_all(self) -> None:
+    def has_duplicates(self, ts: TaskState) -> bool:
+        """Return whether the task has more than one running attempt."""
+        return ts.key in self.of
+
+    def cancel_all(self) -> None:
+        """Cancel every duplicate attempt."""
         for key in list(self.of):
             self.settle(key)
-        self._restore()
 
     # ------------------------------------------------------------ one more execution
 
@@ -113,8 +102,7 @@ class DuplicateAttempts:
 
     def is_moving(self, ts: TaskState) -> bool:
         """Return whether Dask is just asking for `ts` to be run on another worker."""
-        stealing = self._stealing()
-        return stealing is not None and ts in stealing.in_flight
+        return self._stealing.is_in_flight(ts)
 
     def run_on(self, ts: TaskState, ws: WorkerState) -> None:
         """Run `ts`, which runs elsewhere, on this worker as well."""
@@ -123,16 +111,12 @@ class DuplicateAttempts:
 
     def _send(self, ts: TaskState, address: str, annotations: dict[str, Any], **otherwise: Any) -> None:
         """Send a further execution to a worker with room for it."""
-        s, stealing, official = self._scheduler, self._stealing(), ts.run_id
-        message = {**s._task_to_msg(ts), **otherwise}  # takes a fresh run id, which is the shadow's
+        message = task_state.build_compute_message(self._scheduler, ts) | otherwise
         message["annotations"] = {**message["annotations"], **annotations}
-        run, ts.run_id = ts.run_id, official
-        self.of.setdefault(ts.key, {})[address] = run
-        self.executions.doubled(run)
-        self.stand_before_dask()
-        if stealing is not None:
-            stealing.remove_key_from_stealable(ts)
-        s.worker_send(address, message)
+        self.of.setdefault(ts.key, {})[address] = message["run_id"]
+        self.executions.doubled(message["run_id"])
+        self._stealing.mark_unstealable(ts)
+        self._scheduler.worker_send(address, message)
 
     def hold_room(self, ts: TaskState, address: str) -> None:
         """Keep a slot of a worker, and what `ts` needs there, for an execution that is about to come."""
@@ -153,13 +137,18 @@ class DuplicateAttempts:
     def adopt(self, ts: TaskState, address: str, capsule: dict[str, Any]) -> None:
         """Have a worker with room kept for it go on with a capsule that came there; it is official from now on."""
         # It has all that it needs, and is not to wait behind others.
-        nothing = {"who_has": {}, "nbytes": {}, "run_spec": ToPickle(Task(ts.key, dict)), "priority": FIRST}
-        self._send(ts, address, {ADOPT_ANNOTATION: capsule, "executor": "process"}, **nothing)
+        self._send(
+            ts,
+            address,
+            {ADOPT_ANNOTATION: capsule, "executor": "process"},
+            priority=FIRST,
+            **task_state.build_placeholder_fields(ts),
+        )
         self.promote(ts, address)
 
     def _best(self, ts: TaskState, idle_only: bool) -> WorkerState | None:
         places = self._roster.places
-        addresses = {ts.processing_on.address, *self.of.get(ts.key, ())}
+        addresses = {get_worker(ts).address, *self.of.get(ts.key, ())}
         there = [place.node.info for address in addresses if (place := places.get(address)) and place.node]
         hosts = {facts.hostname for facts in there} - {""}
         sites = {facts.site for facts in there} - {""}
@@ -187,22 +176,16 @@ class DuplicateAttempts:
 
     def promote(self, ts: TaskState, address: str) -> None:
         """Make the execution at `address` the official one, and the official one a shadow."""
-        s = self._scheduler
-        if self.is_moving(ts):
-            # The answer to that question will be about an execution that is not the official one any more.
-            thief = self._stealing()._remove_from_in_flight(ts)["thief"]
+        # A pending steal request refers to the previous primary attempt.
+        if (thief := self._stealing.cancel_request(ts)) is not None:
             place = self._roster.places.get(thief.address)
             if place is not None and thief.address not in self.of[ts.key]:
                 self._needs.release_at(ts.key, place)
-        old, new = ts.processing_on, s.workers[address]
+        old = get_worker(ts)
         runs = self.of[ts.key]
         run = runs.pop(address)
-        runs[old.address] = ts.run_id
-        old.remove_from_processing(ts)
-        s.release_resources(ts, old)
-        ts.processing_on, ts.run_id = new, run
-        new.add_to_processing(ts)
-        s.acquire_resources(ts, new)
+        runs[old.address] = get_run_id(ts)
+        task_state.reassign(self._scheduler, ts, self._scheduler.workers[address], run)
         self._occupy(old.address, 1)
         self._occupy(address, -1)
 
@@ -235,7 +218,7 @@ class DuplicateAttempts:
     def take_back(self, ts: TaskState, address: str) -> None:
         """Make another execution official if the one at `address` is, which comes to nothing."""
         if ts.processing_on is not None and ts.processing_on.address == address:
-            self._goes_on(ts.key, address, ts.run_id)
+            self._goes_on(ts.key, address, get_run_id(ts))
 
     def let_go(self, ts: TaskState, address: str, end: AttemptOutcome, why: str) -> None:
         """End one that is not the official execution."""
@@ -250,7 +233,7 @@ class DuplicateAttempts:
 
     def replace(self, ts: TaskState, why: str) -> bool:
         """Have a free machine run `ts` in the place of the one that does; return whether there was one."""
-        before = ts.processing_on.address
+        before = get_worker(ts).address
         if not self.add(ts, idle_only=True):
             return False
         self.promote(ts, next(reversed(self.of[ts.key])))
@@ -270,12 +253,9 @@ class DuplicateAttempts:
             place.shadows += slots
             self._scheduler.check_idle_saturated(place.worker)
 
-    def leave(self, address: str) -> None:
+    def before_worker_removal(self, removal: WorkerRemoval) -> None:
         """A worker is about to go: tasks with a living shadow go on there, and lose no time."""
-        ws = self._scheduler.workers.get(address)
-        self.left = []
-        if ws is None:
-            return
+        ws, address = removal.worker, removal.worker.address
         for ts in list(ws.processing) if self.of else ():
             living = [other for other in self.of.get(ts.key, ()) if other in self._scheduler.workers]
             if living:
@@ -290,11 +270,8 @@ class DuplicateAttempts:
         place: WorkerInfo | None = self._roster.places.get(address)
         return place is not None and bool(place.gates)
 
-    def look(self, judging: bool) -> None:
-        """Called once a second: see which threads have ended at last, and forget whose last word has come.
-
-        `judging` says that results may have to wait for others.
-        """
+    def look(self) -> None:
+        """Called once a second: see which threads have ended at last, and forget whose last word has come."""
         s = self._scheduler
         for (key, address), since in list(self._lingering.items()):
             ws, ts = s.workers.get(address), s.tasks.get(key)
@@ -306,69 +283,40 @@ class DuplicateAttempts:
                 self._freed()
         if self._beaten:
             self._beaten = {key: runs for key, runs in self._beaten.items() if runs and key in s.tasks}
-        if self._stock and not (self.of or self._beaten or judging):
-            self._restore()
 
     # ------------------------------------------------------------ what workers say of executions
 
-    def stand_before_dask(self) -> None:
-        """Hear first what workers say of executions, until `look` finds no more need for it."""
-        if self._stock:
-            return
-        handlers = self._scheduler.stream_handlers
-        ours = {"task-finished": self._finished, "task-erred": self._erred, "reschedule": self._rescheduled}
-        self._stock = {name: handlers[name] for name in ours}
-        handlers.update(ours)
+    def drop_if_cancelled(self, message: WorkerMessage) -> bool:
+        """Consume the last report of a cancelled attempt.
 
-    def _restore(self) -> None:
-        self._scheduler.stream_handlers.update(self._stock)
-        self._stock = {}
-
-    def pass_on(self, **message: Any) -> None:
-        """Give Dask a worker's word that a task is finished."""
-        self._stock["task-finished"](**message)
-
-    def _is_beaten(self, key: Key, worker: str, run: int) -> bool:
-        runs = self._beaten.get(key)
-        if runs is None or runs.get(worker) != run:
+        Dask would free the key on that worker again, including a replica that another task may have fetched since.
+        """
+        run_ids = self._beaten.get(message["key"]) if self._beaten else None
+        if run_ids is None or run_ids.get(message["worker"]) != message["run_id"]:
             return False
-        # Dask would free the key there once more, and with it a copy that another task may have fetched meanwhile.
-        del runs[worker]
+        del run_ids[message["worker"]]
         return True
 
-    def _finished(self, key: Key, worker: str, run_id: int, **about: Any) -> None:
-        if self._is_beaten(key, worker, run_id):
-            return
-        message = {"key": key, "worker": worker, "run_id": run_id, **about}
-        ts = self._scheduler.tasks.get(key)
-        if ts is not None and ts.state == "processing":
-            shadow = self.of.get(key, {}).get(worker) == run_id
-            official = ts.run_id == run_id and ts.processing_on.address == worker
-            if (shadow or official) and self.judge(ts, worker, message):
-                return
-            if shadow:
-                self.promote(ts, worker)
-        self._stock["task-finished"](**message)
+    def promote_winner(self, message: WorkerMessage) -> None:
+        """Make a finished duplicate the primary attempt, so that Dask accepts its result."""
+        if self.of and self.of.get(message["key"], {}).get(message["worker"]) == message["run_id"]:
+            ts = self._scheduler.tasks.get(message["key"])
+            if ts is not None and ts.state == "processing":
+                self.promote(ts, message["worker"])
 
-    def _erred(self, key: Key, worker: str, run_id: int, **about: Any) -> None:
-        """An execution failed: only the last that lives may fail the task."""
-        if self._is_beaten(key, worker, run_id):
-            return
+    def absorb_error(self, message: WorkerMessage) -> bool:
+        """Consume the error of an attempt if another one still runs. Only the last attempt can fail the task."""
+        key, worker, run_id = message["key"], message["worker"], message["run_id"]
         if self.of.get(key) and (ts := self._scheduler.tasks.get(key)) is not None:
-            self.executions.ended(
-                ts, worker, run_id, AttemptOutcome.ERRED, about.get("exception_text", ""), computed(about)
-            )
-        if not self._goes_on(key, worker, run_id):
-            self._stock["task-erred"](key=key, worker=worker, run_id=run_id, **about)
+            error = message.get("exception_text", "")
+            self.executions.ended(ts, worker, run_id, AttemptOutcome.ERRED, error, computed(message))
+        return self._goes_on(key, worker, run_id)
 
-    def _rescheduled(self, key: Key, worker: str | None = None, **about: Any) -> None:
-        ts = self._scheduler.tasks.get(key)
-        runs = self.of.get(key, {})
-        run = runs.get(worker or "")
-        if run is None and ts is not None and ts.processing_on is not None and ts.processing_on.address == worker:
-            run = ts.run_id
-        if run is None or not self._goes_on(key, str(worker), run):
-            self._stock["reschedule"](key=key, worker=worker, **about)
+    def absorb_reschedule(self, message: WorkerMessage) -> bool:
+        """Consume the reschedule request of an attempt if another one still runs."""
+        ts, worker = self._scheduler.tasks.get(message["key"]), message.get("worker", "")
+        run_id = self.runs(ts).get(worker) if ts is not None else None
+        return run_id is not None and self._goes_on(message["key"], worker, run_id)
 
     def _goes_on(self, key: Key, worker: str, run: int) -> bool:
         """Drop one execution that came to nothing; return whether another of the same task goes on."""
@@ -386,7 +334,7 @@ class DuplicateAttempts:
         if not runs:
             del self.of[key]
         self.call_off(key, worker, run)
-        self.gave_up(key, worker)
+        self.attempt_failed(key, worker)
         return True
 
 

@@ -19,7 +19,9 @@ from distributed.scheduler import Scheduler, TaskState, WorkerState
 
 from computemesh.protocol.dask_extensions import CHECKPOINT_OP, HAS_CHECKPOINT_ANNOTATION
 from computemesh.runtime.checkpoints import EXTENSION, FINAL_SEQUENCE_NUMBER, format_progress
-from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.compat import task_state
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
+from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 from computemesh.security.certificates import get_comm_peer
 
@@ -28,8 +30,6 @@ MOST = 10_000
 GENERATIONS = 2
 """Checkpoints of a task that are kept: the newest, and one in case that cannot be read."""
 NOTHING = ("", "", "")
-ENDED = frozenset({"memory", "forgotten"})
-"""States of a task that needs its checkpoints no more. One that failed may be tried again."""
 
 
 @dataclass(slots=True)
@@ -96,28 +96,25 @@ class CheckpointTracker:
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        adapter: SchedulerAdapter,
         roster: WorkerRegistry,
         sampled: Callable[[Collection[WorkerState]], Collection[WorkerState]],
         shadows: Callable[[Key], Iterable[str]],
         report: Callable[[str, str, str, dict[str, Any]], None],
+        resumed: Callable[[Key, str, float, float], float],
     ) -> None:
-        self._scheduler, self._roster, self._sampled = scheduler, roster, sampled
+        self._scheduler, self._roster, self._sampled = adapter.scheduler, roster, sampled
         self._shadows, self._report = shadows, report
         self.of: dict[Key, TrackedCheckpoints] = {}
         """By key, only tasks that have asked."""
-        self.resumed: Callable[[Key, str, float, float], float] = lambda key, worker, saved, lost: lost
+        self.resumed = resumed
         """Told of each task that goes on: where, from when its checkpoint is (seconds since the epoch), and how long
         before the task was given up that was. Returns the time lost."""
-        self.safe: Callable[[Key], None] = lambda key: None
+        self.checkpoint_replicated: Hook[Key] = Hook()
         """Told of each task whose newest checkpoint outlives its machine."""
         self._alone: set[Key] = set()
         """Tasks whose newest checkpoint nobody else could take."""
-
-    def install(self, overrides: PatchSet) -> None:
-        """Add the handlers."""
-        overrides.entry(self._scheduler.handlers, "mesh_checkpoints", self.ask)
-        overrides.entry(self._scheduler.handlers, "mesh_checkpoint_told", self.hear)
+        adapter.add_handlers({"mesh_checkpoints": self.ask, "mesh_checkpoint_told": self.hear})
 
     # ------------------------------------------------------------ what workers ask and tell
 
@@ -179,7 +176,7 @@ class CheckpointTracker:
         answer = {"keep": list(keep), "order": book.orders}
         self._arrange(book, keep)
         if what == "kept" and (shared or worker != book.runner):
-            self.safe(book.key)
+            self.checkpoint_replicated(book.key)
         return answer
 
     def _kept(self, book: TrackedCheckpoints, worker: str, name: str) -> bool:
@@ -192,8 +189,7 @@ class CheckpointTracker:
                 return False
             known = CheckpointRecord(name, set(), time.monotonic())
             book.saved.insert(0, known)
-            if HAS_CHECKPOINT_ANNOTATION not in (book.ts.annotations or {}):
-                book.ts.annotations = {**(book.ts.annotations or {}), HAS_CHECKPOINT_ANNOTATION: True}
+            task_state.annotate(book.ts, {HAS_CHECKPOINT_ANNOTATION: True})
         if not book.shared:
             known.holders.add(worker)
         return True
@@ -320,7 +316,7 @@ def progress_at(ws: WorkerState, ts: TaskState) -> Sequence[Any]:
     return told
 
 
-def progress_of(ts: TaskState) -> str:
+def progress_of(ts: TaskState | None) -> str:
     """Return how far a running task says that it is, in words; empty when it says nothing."""
     told = progress_at(ts.processing_on, ts) if ts is not None and ts.processing_on is not None else ()
     return format_progress(*told) if told else ""

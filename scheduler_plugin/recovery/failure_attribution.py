@@ -10,13 +10,15 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from dask.typing import Key
-from distributed.scheduler import KilledWorker, Scheduler, TaskState, WorkerState
+from distributed.scheduler import KilledWorker, TaskState, WorkerState
 
 from computemesh.models.node import HarvestState, Health, Node
+from computemesh.scheduler_plugin.compat import task_state
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog, cause_of
 from computemesh.scheduler_plugin.placement.queue import ConstrainedQueue, EventReporter
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
@@ -56,23 +58,20 @@ def in_words(deaths: Iterable[WorkerDeath]) -> str:
 
 
 class FailureAttribution:
-    """The blame on one scheduler.
-
-    `told` says whether there is a driver that passes on how workers ended, `soon` asks for a call of `judge`.
-    """
+    """The blame on one scheduler."""
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        adapter: SchedulerAdapter,
         roster: WorkerRegistry,
         losses: FailureLog,
         constrained: ConstrainedQueue,
         report: EventReporter,
-        told: Callable[[], bool],
-        soon: Callable[[], None],
     ) -> None:
-        self._scheduler, self._roster, self._losses, self._constrained = scheduler, roster, losses, constrained
-        self._report, self._told, self._soon = report, told, soon
+        self._scheduler, self._roster, self._losses, self._constrained = adapter.scheduler, roster, losses, constrained
+        self._report, self._soon = report, adapter.defer(self.judge)
+        self.has_driver = False
+        """Whether a driver is connected that relays the exit status of workers."""
         self._open: dict[str, WorkerDeath] = {}
         """Deaths of which it may still turn out that no task did it, by the worker's address."""
         self._of: dict[Key, list[WorkerDeath]] = {}
@@ -92,7 +91,7 @@ class FailureAttribution:
             self._of.setdefault(ts.key, []).append(death)
             if ts.suspicious >= limit:
                 # With this one Dask would give it up at once.
-                ts.suspicious = limit - 1
+                task_state.set_suspicious(ts, limit - 1)
                 self.held[ts.key] = False
                 self._constrained.hold(ts.key)
         node, how = self._early.pop(address, ("", ""))
@@ -139,15 +138,17 @@ class FailureAttribution:
             if self.held.get(ts.key) is False:
                 self.held[ts.key] = True
             elif ts.suspicious:
-                ts.suspicious -= 1
-            ts.prefix.suspicious -= 1
+                task_state.set_suspicious(ts, ts.suspicious - 1)
+            task_state.decrement_prefix_suspicious(ts)
 
     def judge(self) -> None:
         """Let those tasks fail whose workers' ends are all known, or will not be, and the others run again."""
         now = time.monotonic()
         for key, innocent in list(self.held.items()):
             ts, deaths = self._scheduler.tasks.get(key), self._of.get(key, [])
-            may_hear = self._told() and any(not death.how and now - death.since < LAST_WORD_SECONDS for death in deaths)
+            may_hear = self.has_driver and any(
+                not death.how and now - death.since < LAST_WORD_SECONDS for death in deaths
+            )
             if ts is not None and not innocent and may_hear:
                 continue
             del self.held[key]
@@ -158,7 +159,8 @@ class FailureAttribution:
             self._constrained.let_go(ts)
 
     def _give_up(self, ts: TaskState, deaths: list[WorkerDeath]) -> None:
-        limit = ts.suspicious = self._scheduler.allowed_failures + 1
+        limit = self._scheduler.allowed_failures + 1
+        task_state.set_suspicious(ts, limit)
         error = KilledWorker(ts.key, deaths[-1].worker.clean(), limit - 1)
         text = in_words(deaths)
         # A note travels with Dask's own exception to clients that have no computemesh.

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dask.typing import Key
 from distributed.scheduler import Scheduler
 
-from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.compat.task_state import get_priority
 from computemesh.scheduler_plugin.workers.drain import NodeDrainer
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
@@ -27,18 +27,11 @@ class PartitionHandler:
 
     def __init__(self, scheduler: Scheduler, roster: WorkerRegistry, draining: NodeDrainer) -> None:
         self._scheduler, self._roster, self._draining = scheduler, roster, draining
-        self._answer = scheduler.stream_handlers["request-refresh-who-has"]
         self.waits: set[tuple[str, Key]] = set()
         """Workers with the results that they asked for a moment ago."""
 
-    def install(self, overrides: PatchSet) -> None:
-        """Hear what workers miss."""
-        overrides.entry(self._scheduler.stream_handlers, "request-refresh-who-has", self.asked)
-
-    def asked(self, keys: Iterable[Key], worker: str, stimulus_id: str) -> None:
+    def on_who_has_request(self, keys: Iterable[Key], worker: str, stimulus_id: str) -> None:
         """A worker asks where results are."""
-        keys = list(keys)
-        self._answer(keys=keys, worker=worker, stimulus_id=stimulus_id)
         if self._roster.awake and stimulus_id.startswith(MISSING):
             new = {(worker, key) for key in keys} - self.waits
             if new:
@@ -53,4 +46,4 @@ class PartitionHandler:
         ws = place.worker
         missed = [ts for _, key in asked if (ts := tasks.get(key)) is not None and ts.who_has and ws not in ts.who_has]
         waiting = {each for ts in missed for each in ts.dependents if each.processing_on is ws} - set(ws.executing)
-        self._draining.move(place, sorted(waiting, key=lambda ts: ts.priority))
+        self._draining.move(place, sorted(waiting, key=get_priority))

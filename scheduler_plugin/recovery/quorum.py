@@ -9,19 +9,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from dask.typing import Key
-from distributed.protocol import pickle as dask_pickle
 from distributed.scheduler import Scheduler, TaskState
 
 from computemesh.exceptions import ComputeMeshError, QuorumError
 from computemesh.models.task_options import Comparator, SerializedComparator, serialize_comparator
 from computemesh.placement.filters import format_size
+from computemesh.scheduler_plugin.compat import task_state
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, WorkerMessage
+from computemesh.scheduler_plugin.compat.task_state import get_worker
 from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptOutcome
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.placement.queue import EventReporter
@@ -157,7 +158,7 @@ class QuorumValidator:
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        adapter: SchedulerAdapter,
         roster: WorkerRegistry,
         needs: ConstraintIndex,
         shadows: DuplicateAttempts,
@@ -165,7 +166,7 @@ class QuorumValidator:
         agreeing: ResultComparator,
         report: EventReporter,
     ) -> None:
-        self._scheduler, self._roster, self._needs = scheduler, roster, needs
+        self._scheduler, self._roster, self._needs = adapter.scheduler, roster, needs
         self._shadows, self._replication, self._report = shadows, replication, report
         self._agreeing = agreeing
         self._turns: dict[Key, asyncio.Lock] = {}
@@ -173,34 +174,28 @@ class QuorumValidator:
         self._votes: dict[Key, dict[str, _Vote]] = {}
         """By key and worker address."""
         self._asking: set[asyncio.Task[None]] = set()
-        shadows.judge = self.hear
+        self._finish_task = adapter.original.handle_task_finished
 
-    def step(self, key: Key, start: str, finish: str) -> None:
-        """A task that asks for something took a step."""
-        need = self._needs.of.get(key)
-        if finish == "processing" and isinstance(need, ConstraintClass) and need.spec.quorum > 1:
-            self._shadows.stand_before_dask()
-        elif start == "processing":
+    def step(self, key: Key, start: str) -> None:
+        """Discard the votes of a task that is no longer processing."""
+        if start == "processing":
             self._votes.pop(key, None)
             self._turns.pop(key, None)
 
-    def judging(self) -> bool:
-        """Return whether any task wants a quorum."""
-        return any(need.spec.quorum > 1 for need in self._needs.kinds())
-
-    def hear(self, ts: TaskState, worker: str, message: dict[str, Any]) -> bool:
-        """An execution has ended well; return whether its result must wait for others."""
-        need = self._needs.of.get(ts.key)
+    def hold_result(self, message: WorkerMessage) -> bool:
+        """Consume a ``task-finished`` message whose result needs a quorum, and request the result's digest."""
+        need = self._needs.of.get(message["key"]) if self._needs.of else None
         if not isinstance(need, ConstraintClass) or need.spec.quorum < 2:
+            return False
+        ts, worker = self._scheduler.tasks.get(message["key"]), message["worker"]
+        if ts is None or self._shadows.runs(ts).get(worker) != message["run_id"]:
             return False
         self._votes.setdefault(ts.key, {})[worker] = _Vote(message)
         ws, place = self._scheduler.workers[worker], self._roster.places.get(worker)
         if place is not None:
             # It runs no more: what it held there is free for others, whose results may be waited for.
             self._needs.release_at(ts.key, place)
-        if ts.processing_on is ws and ts not in ws.long_running:
-            ws.add_to_long_running(ts)
-            self._scheduler.check_idle_saturated(ws)
+        task_state.release_slot(self._scheduler, ts, ws)
         asking = asyncio.create_task(self._ask(ts.key, worker, message["run_id"]))
         self._asking.add(asking)
         asking.add_done_callback(self._asking.discard)
@@ -273,14 +268,14 @@ class QuorumValidator:
         for worker, vote in votes.items():
             if vote.digest != digest and vote.digest and not vote.unsure:
                 self._say_odd(ts, worker, vote.message["run_id"])
-        official = ts.processing_on.address
+        official = get_worker(ts).address
         winner = official if official in agreeing else agreeing[0]
         if winner != official:
             self._shadows.promote(ts, winner)
         copies = [worker for worker in agreeing if worker != winner]
         for worker in copies:
             self._shadows.let_be(key, worker)
-        self._shadows.pass_on(**votes[winner].message)
+        self._finish_task(**votes[winner].message)
         for worker in copies:
             # Their results are good: the mesh has copies of this one at once.
             self._scheduler.add_keys(worker=worker, keys=[key])
@@ -302,12 +297,8 @@ class QuorumValidator:
 
     def _fail(self, key: Key, error: QuorumError) -> None:
         ts = self._scheduler.tasks.get(key)
-        if ts is None or ts.state != "processing":
-            return
-        stimulus, worker = f"mesh-quorum-{time.time()}", ts.processing_on.address
-        about = {"cause": key, "exception": dask_pickle.dumps(error), "exception_text": str(error), "worker": worker}
-        # What follows is returned: the tasks that depend on it fail with it.
-        self._scheduler.transitions(self._scheduler.transition(key, "erred", stimulus, **about), stimulus)
+        if ts is not None and ts.state == "processing":
+            task_state.fail(self._scheduler, ts, error)
 
     def _name(self, worker: str) -> str:
         place = self._roster.places.get(worker)

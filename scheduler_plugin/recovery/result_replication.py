@@ -7,7 +7,7 @@ Small results that took some time to compute are copied as they come, unasked; o
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from dask.typing import Key
@@ -16,7 +16,7 @@ from distributed.scheduler import Scheduler, TaskState, WorkerState
 from computemesh import config
 from computemesh.models.task_options import parse_replica_count
 from computemesh.protocol.dask_extensions import SHARED_INPUT_ANNOTATION
-from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.compat.adapter import ReplicaSelector, SchedulerAdapter
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex, terms_against
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
@@ -56,19 +56,18 @@ class ReplicationConfig:
 
 
 class ResultReplicator:
-    """Keeps copies of results on one scheduler. `soon` asks for a call of `copy` in the loop's next turn."""
+    """Keeps copies of results on one scheduler."""
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        adapter: SchedulerAdapter,
         roster: WorkerRegistry,
         needs: ConstraintIndex,
         decisions: PlacementPolicy,
         worth: ReplicationConfig,
-        soon: Callable[[], None],
     ) -> None:
-        self._scheduler, self._roster, self._needs, self._decisions = scheduler, roster, needs, decisions
-        self.worth, self._soon = worth, soon
+        self._scheduler, self._roster, self._needs, self._decisions = adapter.scheduler, roster, needs, decisions
+        self.worth, self._soon = worth, adapter.defer(self.copy)
         self.wanted: dict[Key, int] = {}
         """On how many machines a result is to be, by key, oldest first."""
         self._asked: dict[Key, float] = {}
@@ -76,10 +75,7 @@ class ResultReplicator:
         task may be unknown."""
         self._short: dict[Key, float] = {}
         """Results with fewer copies than wanted, by key, and when one was last asked for."""
-
-    def install(self, overrides: PatchSet) -> None:
-        """Add the handler ``mesh_keep``."""
-        overrides.entry(self._scheduler.handlers, "mesh_keep", self.keep)
+        adapter.add_handlers({"mesh_keep": self.keep})
 
     def keep(self, keys: Iterable[Key], copies: int) -> int:
         """Have these results on so many machines from now on; return how many they are.
@@ -165,7 +161,7 @@ class ResultReplicator:
     def _recipient(self, ts: TaskState) -> WorkerState | None:
         """Return the worker that a copy goes to: on another machine, else nobody."""
         places = self._roster.places
-        there = [(ws, place.node.info) for ws in ts.who_has if (place := places.get(ws.address)) and place.node]
+        there = [(ws, place.node.info) for ws in ts.who_has or () if (place := places.get(ws.address)) and place.node]
         # Names alone do not tell machines apart: many are called localhost.
         machines = {(facts.hostname, ws.host) for ws, facts in there if facts.hostname}
         sites = {facts.site for _, facts in there} - {""}
@@ -177,7 +173,7 @@ class ResultReplicator:
                 return False
             return place.node is None or (place.node.info.hostname, place.worker.host) not in machines
 
-        pool = self._decisions.sampled(self._scheduler.running - ts.who_has)
+        pool = self._decisions.sampled(self._scheduler.running.difference(ts.who_has or ()))
         fitting = [ws for ws in pool if takes(places.get(ws.address))]
 
         def cost(ws: WorkerState) -> tuple[float, ...]:
@@ -198,22 +194,17 @@ class ReplicaPlacement:
         self, scheduler: Scheduler, roster: WorkerRegistry, shadows: DuplicateAttempts, keeping: ResultReplicator
     ) -> None:
         self._scheduler, self._roster, self._shadows, self._keeping = scheduler, roster, shadows, keeping
-        self._amm = scheduler.extensions.get("amm")
-        if self._amm is not None:
-            self._recipient, self._dropper = self._amm._find_recipient, self._amm._find_dropper
-
-    def install(self, overrides: PatchSet) -> None:
-        """Put the overrides on, where the scheduler has a memory manager."""
-        if self._amm is not None:
-            overrides.method(self._amm, "_find_recipient", self.find_recipient)
-            overrides.method(self._amm, "_find_dropper", self.find_dropper)
 
     def find_recipient(
-        self, ts: TaskState, candidates: set[WorkerState] | None, pending_repl: set[WorkerState]
+        self,
+        original: ReplicaSelector,
+        ts: TaskState,
+        candidates: set[WorkerState] | None,
+        pending_repl: set[WorkerState],
     ) -> WorkerState | None:
         """Return who gets a copy of a result: among those that Dask would take, one of the better half."""
         if not self._roster.awake:
-            return self._recipient(ts, candidates, pending_repl)
+            return original(ts, candidates, pending_repl)
         running = self._scheduler.running
         pool = set(running) if candidates is None else candidates & running
         free = [ws for ws in pool if ws not in (ts.who_has or ()) and ws not in pending_repl]
@@ -221,10 +212,14 @@ class ReplicaPlacement:
             places = self._roster.places
             free.sort(key=lambda ws: places[ws.address].penalty if ws.address in places else 0.0)
             free = free[: (len(free) + 1) // 2]
-        return self._recipient(ts, set(free) if free else pool, pending_repl)
+        return original(ts, set(free) if free else pool, pending_repl)
 
     def find_dropper(
-        self, ts: TaskState, candidates: set[WorkerState] | None, pending_drop: set[WorkerState]
+        self,
+        original: ReplicaSelector,
+        ts: TaskState,
+        candidates: set[WorkerState] | None,
+        pending_drop: set[WorkerState],
     ) -> WorkerState | None:
         """Return who drops its copy of a result; nobody of what a notebook shares with all that it sends.
 
@@ -237,4 +232,4 @@ class ReplicaPlacement:
             return None
         if self._shadows.of and (reading := self._shadows.readers(ts)):
             candidates = set(ts.who_has or () if candidates is None else candidates) - reading
-        return self._dropper(ts, candidates, pending_drop)
+        return original(ts, candidates, pending_drop)

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from statistics import median
 
 from dask.typing import Key
 from distributed import metrics
-from distributed.scheduler import Scheduler, TaskState
+from distributed.scheduler import TaskState
 
 from computemesh import config
 from computemesh.models.node import HarvestState, Health
 from computemesh.models.task_annotations import TaskOptionsReader
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
+from computemesh.scheduler_plugin.compat.task_state import get_priority
+from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
@@ -53,19 +56,18 @@ def is_straggler(elapsed: float, known: Iterable[float], patience: SpeculationCo
 
 
 class SpeculationPolicy:
-    """Decides which tasks get shadows. `soon` asks for a call of `replenish` in the loop's next turn."""
+    """Decides which tasks get shadows."""
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        adapter: SchedulerAdapter,
         roster: WorkerRegistry,
         needs: ConstraintIndex,
         shadows: DuplicateAttempts,
         patience: SpeculationConfig,
-        soon: Callable[[], None],
     ) -> None:
-        self._scheduler, self._roster, self._needs, self._shadows = scheduler, roster, needs, shadows
-        self._patience, self._soon = patience, soon
+        self._scheduler, self._roster, self._needs, self._shadows = adapter.scheduler, roster, needs, shadows
+        self._patience = patience
         self._reader = TaskOptionsReader()
         self._short: dict[Key, None] = {}
         """Tasks that run on fewer machines than they ask for, by key, oldest first."""
@@ -73,13 +75,14 @@ class SpeculationPolicy:
         """How many more executions than it asked for a task needs until its results agree, by key."""
         self.moving: Collection[Key] = ()
         """Tasks that are on their way to another machine, by key."""
-        self.leave: Callable[[], None] = lambda: None
-        """Sends running tasks away from machines that should not have them."""
+        self.node_unresponsive: Hook[[]] = Hook()
+        """Called before the tasks of an unresponsive node are duplicated."""
         self.imaged: Collection[Key] = ()
         """Tasks of which there is an image: they go on from that, and need not begin anew beside a late one."""
-        self.slowed: Collection[Key] = ()
+        self.slowed: dict[Key, int | None] = {}
         """Tasks that somebody has slowed or paused: their being late says nothing of their machines."""
         self._times: dict[str, deque[float]] = {}
+        self.replenish_soon = adapter.defer(self.replenish)
 
     def look(self) -> None:
         """Called once a second: see what no event announces."""
@@ -104,7 +107,7 @@ class SpeculationPolicy:
     def is_short(self, key: Key) -> None:
         """`key` should run on one machine more."""
         self._short[key] = None
-        self._soon()
+        self.replenish_soon()
 
     def wanted(self, key: Key) -> int:
         """Return on how many machines `key` is to run."""
@@ -141,8 +144,8 @@ class SpeculationPolicy:
         if place.node is None or place.node.health is not Health.SUSPECTED:
             return False
         # What can move loses nothing so, should the machine only be slow to answer.
-        self.leave()
-        for ts in sorted(place.worker.processing, key=lambda ts: ts.priority)[:AT_ONCE]:
+        self.node_unresponsive()
+        for ts in sorted(place.worker.processing, key=get_priority)[:AT_ONCE]:
             if ts.key not in self._shadows.of and ts.key not in self.imaged and self.may_run_twice(ts):
                 self._shadows.add(ts)
         return True

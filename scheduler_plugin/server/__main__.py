@@ -21,7 +21,6 @@ import dask
 from distributed import Scheduler
 
 from computemesh.exceptions import ComputeMeshError
-from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.plugin import MeshPlugin
 from computemesh.scheduler_plugin.server.auth import DelegationHandler
 from computemesh.scheduler_plugin.server.dashboard import DaskDashboardServer
@@ -96,7 +95,7 @@ async def serve(
         OSError: the address cannot be listened on, or no driver connects.
     """
     install_steady_clock()
-    plugin = MeshPlugin(foreign_sampling=False)
+    plugin = MeshPlugin(monitor_workers=False)
     guard = RpcAuthorizer("scheduler", lambda kind, node, text: link.report(kind, text, node, {}))
     verifier = PeerVerifier(Allowlist(), guard.report, unpickle_from=(Role.USER, Role.ADMIN))
     security = MeshSecurity(load_identity(identity_folder), verifier)
@@ -114,7 +113,7 @@ async def serve(
         dashboard_address=f"127.0.0.1:{dashboard or 0}",
         preload=[],
     )
-    delegating = DelegationHandler(scheduler, plugin.people, link.delegate)
+    delegating = DelegationHandler(scheduler, plugin.users, link.delegate)
     guard.on_client = delegating.on_client
     guard.install(scheduler)
     plots = None if plots_socket is None else DaskDashboardServer(scheduler, plots_socket)
@@ -122,8 +121,8 @@ async def serve(
         link.plots = plots.names
     async with scheduler:
         await scheduler.register_scheduler_plugin(plugin, idempotent=True)
-        delegating.install(PatchSet())
-        ReconnectHandler(scheduler, plugin.taking_up.wants).install(PatchSet())
+        plugin.adapter.add_handlers({"mesh_delegate": delegating.delegate})
+        ReconnectHandler(plugin.adapter, plugin.lifecycle.reattachment.wants)
         collecting = asyncio.create_task(collect_in_pauses())
         link.started(scheduler.address)
         ending = asyncio.create_task(_until_told())

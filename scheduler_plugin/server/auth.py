@@ -13,7 +13,6 @@ from distributed.scheduler import Scheduler, TaskState
 from computemesh.exceptions import ComputeMeshError
 from computemesh.protocol.dask_extensions import SECEDE_OP
 from computemesh.runtime.output import output_topic
-from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.security.certificates import Peer, Role, get_comm_peer
 
 LOOKED_AT = 10_000
@@ -97,16 +96,11 @@ class DelegationHandler:
         self._tasks: dict[int, Key] = {}
         """Keys of running tasks that were granted a certificate, by its serial number."""
 
-    def install(self, overrides: PatchSet) -> None:
-        """Add the handler."""
-        overrides.entry(self._scheduler.handlers, "mesh_delegate", self.delegate)
-
     def on_client(self, client: str, peer: Peer) -> None:
         """A client is being registered by `peer`; one of a running task gives that task's slot to others."""
         self._people.is_behind(client, peer, self._scheduler)
-        ts = self._scheduler.tasks.get(self._tasks.get(peer.serial))
-        ws = ts.processing_on if ts is not None else None
-        if ws is not None:
+        ts = self._scheduler.tasks.get(self._tasks[peer.serial]) if peer.serial in self._tasks else None
+        if ts is not None and (ws := ts.processing_on) is not None:
             self._scheduler.stream_comms[ws.address].send({"op": SECEDE_OP, "key": ts.key})
 
     async def delegate(self, comm: Comm, key: Key, request: str) -> dict[str, Any]:
@@ -132,7 +126,7 @@ class DelegationHandler:
         """
         ts = self._scheduler.tasks.get(key)
         ws = ts.processing_on if ts is not None else None
-        if node is None or node.role is not Role.NODE or ws is None or str(ws.name) != node.name:
+        if ts is None or node is None or node.role is not Role.NODE or ws is None or str(ws.name) != node.name:
             raise ComputeMeshError(f"{key} does not run on this node")
         people = self._people.of_task(ts)
         if len(people) > 1:

@@ -90,9 +90,8 @@ class Link:
         self._listener = listener
         listener.setblocking(False)
         await self._accept()
-        self._plugin.reports.append(self.report)
-        self._plugin.worker_watchers.append(self._on_worker)
-        self._plugin.has_driver = True
+        self._plugin.event_reported.connect(self.report)
+        self._plugin.membership_changed.connect(self._on_worker)
 
     async def _accept(self) -> None:
         timeout = config.get_seconds("driver.scheduler-orphan-timeout")
@@ -105,7 +104,8 @@ class Link:
 
     def started(self, address: str) -> None:
         """Say where the scheduler listens; from now on tasks can move."""
-        self._plugin.moving.tell = self._send
+        self._plugin.recovery.attribution.has_driver = True
+        self._plugin.lifecycle.migration.tell = self._send
         self._address, self._since = address, time.time()
         self._send(SchedulerStarted(address=address, started_at=self._since))
 
@@ -134,13 +134,13 @@ class Link:
         """Converse with the driver, and with the next one should it die, until none comes in time."""
         while True:
             await self._converse()
-            self._plugin.moving.away = True
+            self._plugin.lifecycle.migration.away = True
             if not await self._found_again():
                 return
             self._outgoing.appendleft(SchedulerStarted(address=self._address, started_at=self._since, orphaned=True))
-            for place in list(self._plugin.roster.places.values()):
+            for place in list(self._plugin.registry.places.values()):
                 self._on_worker(place, gone=False)
-            self._plugin.moving.driver_is_back()
+            self._plugin.lifecycle.migration.driver_is_back()
 
     async def _found_again(self) -> bool:
         """Wait for the next driver; return whether one has come."""
@@ -170,13 +170,13 @@ class Link:
             case NodesSnapshot():
                 self._plugin.set_nodes(message.nodes)
             case NodesDelta():
-                self._plugin.change_nodes(apply_nodes_delta(self._plugin.roster.nodes, message), message.removed)
+                self._plugin.change_nodes(apply_nodes_delta(self._plugin.registry.nodes, message), message.removed)
             case WorkerDied():
-                self._plugin.blame.hear(message.node, message.address, message.reason)
+                self._plugin.recovery.attribution.hear(message.node, message.address, message.reason)
             case AllowlistUpdate():
                 self._update_allowlist(message)
             case MigrationStatusRelay():
-                self._plugin.moving.hear(message)
+                self._plugin.lifecycle.migration.hear(message)
             case SchedulerRequest():
                 return self._answer(message)
         return None
@@ -192,51 +192,55 @@ class Link:
     async def _found(self, ask: SchedulerRequest) -> dict[str, Any]:
         match ask.method:
             case "why":
-                return self._plugin.answers.why(await self._plugin.records.named(ask.argument))
+                return self._plugin.diagnostics.queries.why(await self._plugin.diagnostics.records.named(ask.argument))
             case "task":
-                return self._plugin.records.task(await self._plugin.records.named(ask.argument), ask.user)
+                return self._plugin.diagnostics.records.task(
+                    await self._plugin.diagnostics.records.named(ask.argument), ask.user
+                )
             case "migrate":
-                return await self._plugin.moving.migrate(
-                    await self._plugin.records.named(ask.argument), ask.node, ask.user
+                return await self._plugin.lifecycle.migration.migrate(
+                    await self._plugin.diagnostics.records.named(ask.argument), ask.node, ask.user
                 )
             case "stop" | "kill" as how:
-                key = await self._plugin.records.named(ask.argument)
-                return self._plugin.work.stop(key, ask.user, "interrupt" if how == "stop" else how)
+                key = await self._plugin.diagnostics.records.named(ask.argument)
+                return self._plugin.diagnostics.running.stop(key, ask.user, "interrupt" if how == "stop" else how)
             case "throttle" | "unthrottle" as what:
-                key = await self._plugin.records.named(ask.argument)
-                return self._plugin.work.hold_back(key, ask.user, what == "throttle")
+                key = await self._plugin.diagnostics.records.named(ask.argument)
+                return self._plugin.diagnostics.running.hold_back(key, ask.user, what == "throttle")
             case "task-details":
-                return await self._plugin.pages.task(await self._plugin.records.named(ask.argument), ask.user)
+                return await self._plugin.diagnostics.details.task(
+                    await self._plugin.diagnostics.records.named(ask.argument), ask.user
+                )
             case "stage":
-                return self._plugin.pages.stage(ask.argument)
+                return self._plugin.diagnostics.details.stage(ask.argument)
             case "placements":
-                return {"placements": self._plugin.answers.placements(int(ask.argument))}
+                return {"placements": self._plugin.diagnostics.queries.placements(int(ask.argument))}
             case "failures":
-                return {"failures": self._plugin.losses.newest(int(ask.argument))}
+                return {"failures": self._plugin.recovery.failures.newest(int(ask.argument))}
             case "tasks":
-                return self._plugin.answers.tasks()
+                return self._plugin.diagnostics.queries.tasks()
             case "running":
-                return self._plugin.answers.running()
+                return self._plugin.diagnostics.queries.running()
             case "stages":
-                return await self._plugin.stages.work()
+                return await self._plugin.diagnostics.progress.work()
             case "titles":
                 return self._plugin.jobs.titles(ask.user)
             case "running-tasks":
-                return self._plugin.work.running(ask.node)
+                return self._plugin.diagnostics.running.running(ask.node)
             case "running-for":
-                return self._plugin.work.running_for(ask.user)
+                return self._plugin.diagnostics.running.running_for(ask.user)
             case "plots":
                 return await self.plots()
             case "demand":
-                return {"kinds": self._plugin.answers.demand()}
+                return {"kinds": self._plugin.diagnostics.queries.demand()}
             case "nodes":
-                return {"nodes": self._plugin.answers.nodes()}
+                return {"nodes": self._plugin.diagnostics.queries.nodes()}
             case "metrics":
-                return {"text": self._plugin.answers.metrics()}
+                return {"text": self._plugin.diagnostics.queries.metrics()}
             case "drain":
-                return await self._plugin.draining.drain(ask.argument, ask.seconds or None)
+                return await self._plugin.lifecycle.drainer.drain(ask.argument, ask.seconds or None)
             case "draining":
-                return self._plugin.draining.left_at(ask.argument)
+                return self._plugin.lifecycle.drainer.left_at(ask.argument)
         raise ComputeMeshError(f"The scheduler knows no question {ask.method!r}: is the driver of another version?")
 
     # ------------------------------------------------------------ saying
@@ -269,13 +273,13 @@ class Link:
         self._send(WorkerUpdate(node=place.name, address=place.address, removed=gone, speed=speed))
 
     def _observed(self, node: str) -> float:
-        speeds = self._plugin.speeds
+        speeds = self._plugin.registry.speeds
         return round(speeds.correction(node), 4) if node in speeds.corrections else 0.0
 
     async def _tell_speeds(self) -> None:
         while True:
             await asyncio.sleep(SPEED_SECONDS)
-            for place in list(self._plugin.roster.places.values()):
+            for place in list(self._plugin.registry.places.values()):
                 speed = self._observed(place.name)
                 before = self._told.get(place.name, 0.0)
                 if abs(speed - before) > SPEED_CHANGE * max(speed, before):

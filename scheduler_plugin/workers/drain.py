@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from dask.typing import Key
 from distributed.active_memory_manager import ActiveMemoryManagerExtension, RetireWorker
 from distributed.scheduler import Scheduler, TaskState, WorkerState
 
+from computemesh.scheduler_plugin.compat.stealing import StealingAdapter
+from computemesh.scheduler_plugin.compat.task_state import get_priority
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
@@ -30,7 +32,7 @@ class NodeDrainer:
         scheduler: Scheduler,
         roster: WorkerRegistry,
         decisions: PlacementPolicy,
-        stealing: Callable[[], Any],
+        stealing: StealingAdapter,
     ) -> None:
         self._scheduler, self._roster, self._decisions = scheduler, roster, decisions
         self._stealing = stealing
@@ -51,7 +53,7 @@ class NodeDrainer:
 
         The worker refuses what it already executes, so nothing runs twice.
         """
-        tasks = sorted(place.worker.processing, key=lambda ts: ts.priority)
+        tasks = sorted(place.worker.processing, key=get_priority)
         return self.move(
             place,
             [ts for ts in tasks if ts not in place.worker.long_running and not ts.actor],
@@ -84,7 +86,7 @@ class NodeDrainer:
         coming: dict[WorkerState, int] = {}
         for ts in tasks:
             thief = self._thief(ts, ws, coming)
-            if thief is None or self._stealing().move_task_request(ts, ws, thief) == "in-flight":
+            if thief is None or not self._stealing.request_move(ts, ws, thief):
                 self.stuck[ts.key] = place
                 continue
             coming[thief] = coming.get(thief, 0) + 1

@@ -7,13 +7,13 @@ opening the gate does not wake a worker that paused itself for want of memory.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
 
+from dask.typing import Key
 from distributed.core import Status
-from distributed.scheduler import Scheduler, WorkerState
+from distributed.scheduler import WorkerState
 
-from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 _STIMULUS = "mesh-gate-"
@@ -22,17 +22,13 @@ _STIMULUS = "mesh-gate-"
 class EligibilityFilter:
     """Keeps the scheduler's view of each worker's status in line with its node's gates."""
 
-    def __init__(self, scheduler: Scheduler, roster: WorkerRegistry, on_closed: Callable[[WorkerInfo], None]) -> None:
-        self._scheduler, self._roster, self._on_closed = scheduler, roster, on_closed
+    def __init__(
+        self, adapter: SchedulerAdapter, roster: WorkerRegistry, on_closed: Callable[[WorkerInfo], None]
+    ) -> None:
+        self._scheduler, self._roster, self._on_closed = adapter.scheduler, roster, on_closed
         self._count = itertools.count()
-        self._reported = scheduler.stream_handlers["worker-status-change"]
-        self._rebalance = scheduler.handlers["rebalance"]
-
-    def install(self, overrides: PatchSet) -> None:
-        """Hear what workers report, keep Dask's rebalance off gated nodes, and open all gates at the end."""
-        overrides.on_removal(self._open_all)
-        overrides.entry(self._scheduler.stream_handlers, "worker-status-change", self.on_report)
-        overrides.entry(self._scheduler.handlers, "rebalance", self.rebalance)
+        self._rebalance = adapter.original.rebalance
+        adapter.on_close(self._open_all)
 
     def apply(self, places: list[WorkerInfo]) -> None:
         """Pause and wake workers as their nodes' gates say."""
@@ -44,25 +40,22 @@ class EligibilityFilter:
             elif ws.status == Status.paused and not place.gates and place.reported == "running":
                 self._set(ws, Status.running)
 
-    def on_report(self, status: Any, worker: WorkerState, stimulus_id: str) -> None:
-        """A worker says how it is."""
-        name = worker if isinstance(worker, str) else worker.address
-        place = self._roster.places.get(name)
-        if place is not None:
-            place.reported = status if isinstance(status, str) else status.name
-        self._reported(status=status, worker=worker, stimulus_id=stimulus_id)
+    def record_status(self, address: str, status: str) -> None:
+        """Remember the status that a worker reports for itself."""
+        if (info := self._roster.places.get(address)) is not None:
+            info.reported = status
 
-    def on_log_event(self, topic: str, message: object) -> None:
-        """Called by Dask's event log, in the middle of each change of status: close the gate again at once."""
-        if not isinstance(message, dict) or message.get("action") != "worker-status-change":
-            return
-        place = self._roster.places.get(topic)
+    def on_status_change(self, address: str, message: Mapping[str, object]) -> None:
+        """Pause an unschedulable worker again as soon as it resumes, before Dask assigns tasks to it."""
+        place = self._roster.places.get(address)
         if place is None or str(message.get("stimulus_id", "")).startswith(_STIMULUS):
             return
         if message.get("status") == "running" and place.gates:
             self._set(place.worker, Status.paused)
 
-    async def rebalance(self, keys: Any = None, workers: Any = None, stimulus_id: str | None = None) -> Any:
+    async def rebalance(
+        self, keys: Iterable[Key] | None = None, workers: Iterable[str] | None = None, stimulus_id: str | None = None
+    ) -> object:
         """Rebalance as Dask does, but only among workers that run."""
         s = self._scheduler
         if self._roster.awake:

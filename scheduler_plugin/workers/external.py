@@ -10,7 +10,6 @@ from distributed.scheduler import Scheduler, WorkerState
 from computemesh.exceptions import DriverError
 from computemesh.models.node import Node, NodeInfo, Sample
 from computemesh.protocol.codec import from_builtins
-from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.workers import external_monitor as foreign
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
@@ -22,14 +21,9 @@ class HeartbeatReader:
 
     def __init__(self, scheduler: Scheduler, roster: WorkerRegistry) -> None:
         self._scheduler, self._roster = scheduler, roster
-        self._heartbeat = scheduler.handlers["heartbeat_worker"]
         self._found: dict[str, Node] = {}
         self._dirty = False
         self.sampling = False
-
-    def install(self, overrides: PatchSet) -> None:
-        """Look at each heartbeat after Dask has."""
-        overrides.entry(self._scheduler.handlers, "heartbeat_worker", self._on_heartbeat)
 
     async def start(self) -> None:
         """Send the sampler to all workers, by value, so that they need nothing of ours."""
@@ -48,13 +42,6 @@ class HeartbeatReader:
         self.sampling = False
         if foreign.NAME in self._scheduler.worker_plugins:
             await self._scheduler.unregister_worker_plugin(None, foreign.NAME)
-
-    def _on_heartbeat(self, **message: Any) -> Any:
-        reply = self._heartbeat(**message)
-        ws = self._scheduler.workers.get(message.get("address"))
-        if ws is not None and "mesh" in ws.metrics:
-            self.take(ws)
-        return reply
 
     def take(self, ws: WorkerState) -> None:
         """Read the newest heartbeat of one worker."""

@@ -15,8 +15,11 @@ from distributed import metrics
 from distributed.scheduler import Scheduler, TaskState
 
 from computemesh.models.node import HarvestState, Health, Node
-from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.compat import task_state
+from computemesh.scheduler_plugin.compat.adapter import WorkerRemoval
+from computemesh.scheduler_plugin.compat.task_state import get_priority
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog, cause_of
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
 from computemesh.scheduler_plugin.recovery.failure_attribution import FailureAttribution, expected_to_go
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
@@ -50,30 +53,27 @@ class PreemptionHandler:
         roster: WorkerRegistry,
         losses: FailureLog,
         blame: FailureAttribution,
+        duplicates: DuplicateAttempts,
         may_run_twice: Callable[[TaskState], bool],
     ) -> None:
         self._scheduler, self._roster, self._losses, self._blame = scheduler, roster, losses, blame
         self._may_run_twice = may_run_twice
         self._speechless: set[str] = set()
         """Nodes that were frozen a second ago before their workers could hand back what they had not begun."""
-        self._stock = scheduler.remove_worker
+        self._duplicates = duplicates
         self._removals: set[asyncio.Task[Any]] = set()
         self._named: set[str] = set()
         """Nodes that have named their worker: only such a one can take it away."""
 
-    def install(self, overrides: PatchSet) -> None:
-        """See to it that no task is blamed for its machine's owner."""
-        overrides.method(self._scheduler, "remove_worker", self.remove_worker)
-
-    async def remove_worker(self, address: str, *, stimulus_id: str, expected: bool = False, close: bool = True) -> Any:
-        """Remove a worker as Dask does; one whose owner is back was expected to go."""
-        place = self._roster.places.get(address)
-        if place is not None and place.node is not None:
-            self._losses.add(place.name, cause_of(place.node, expected), place.worker)
-        expected = expected or (place is not None and expected_to_go(place.node))
-        if not expected and place is not None and place.node is not None and place.worker.processing:
-            self._blame.add(place)
-        return await self._stock(address, stimulus_id=stimulus_id, expected=expected, close=close)
+    def before_worker_removal(self, removal: WorkerRemoval) -> None:
+        """Record the worker's attempts as failed. If its owner reclaimed the node, the tasks are not at fault."""
+        info = self._roster.places.get(removal.worker.address)
+        if info is None or info.node is None:
+            return
+        self._losses.add(info.name, cause_of(info.node, removal.expected), info.worker, self._duplicates.left)
+        removal.expected = removal.expected or expected_to_go(info.node)
+        if not removal.expected and info.worker.processing:
+            self._blame.add(info)
 
     def look(self, places: list[WorkerInfo]) -> None:
         """Remove the workers of those nodes that have given them back."""
@@ -93,7 +93,6 @@ class PreemptionHandler:
 
     async def _removed(self, address: str, gone: bool) -> None:
         stream = self._scheduler.stream_comms.get(address)
-        # By the scheduler's own name: whoever stands before this method hears of it.
         await self._scheduler.remove_worker(
             address, stimulus_id=f"mesh-evict-{time.time()}", expected=True, close=False
         )
@@ -107,9 +106,9 @@ class PreemptionHandler:
         Should it have begun one after all, that run ends when it wakes, and its result is too old to count.
         """
         ws = place.worker
-        for ts in sorted(set(ws.processing) - set(ws.executing) - ws.long_running, key=lambda ts: ts.priority):
+        for ts in sorted(set(ws.processing) - set(ws.executing) - ws.long_running, key=get_priority):
             if not ts.actor and self._may_run_twice(ts):
-                self._scheduler._reschedule(ts.key, ws.address, stimulus_id=f"mesh-frozen-{time.time()}")
+                task_state.reschedule(self._scheduler, ts, ws)
 
     def listen(self) -> None:
         """Called once a second: let Dask's limit on silence not count for workers whose freezing was announced, see

@@ -10,14 +10,13 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable
-from typing import Any
 
 from dask.typing import Key
 from distributed.comm import Comm
-from distributed.scheduler import Scheduler, TaskState, WorkerState
+from distributed.scheduler import TaskState, WorkerState
 
 from computemesh.protocol.dask_extensions import RUNNING_TASKS_KEY
-from computemesh.scheduler_plugin.compat.patches import PatchSet
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, WorkerMessage, WorkerRemoval
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, in_capsule
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo
@@ -38,33 +37,22 @@ class TaskReattachment:
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        adapter: SchedulerAdapter,
         shadows: DuplicateAttempts,
         losses: FailureLog,
         may_run_twice: Callable[[TaskState], bool],
     ) -> None:
-        self._scheduler, self._shadows, self._losses = scheduler, shadows, losses
+        self._scheduler, self._shadows, self._losses = adapter.scheduler, shadows, losses
         self._may_run_twice = may_run_twice
         self._left: dict[str, dict[Key, TaskState]] = {}
         """By node, what its last worker had: Dask's tasks by key. One that is sent anew under a key is another task."""
         self._back: dict[Key, tuple[TaskState, WorkerState]] = {}
         """By key: a task that still runs on a worker that is back, and that worker."""
+        adapter.add_handlers({"mesh_still_wanted": self.asked})
 
-    def install(self, overrides: PatchSet) -> None:
-        """Hear of workers that go before anybody else does."""
-        s = self._scheduler
-        stock = s.remove_worker
-
-        async def remove_worker(address: str, **about: Any) -> Any:
-            self._leaves(s.workers.get(s.coerce_address(address)))
-            return await stock(address, **about)
-
-        overrides.method(s, "remove_worker", remove_worker)
-        overrides.entry(s.handlers, "mesh_still_wanted", self.asked)
-
-    def _leaves(self, ws: WorkerState) -> None:
-        if ws is None:
-            return
+    def before_worker_removal(self, removal: WorkerRemoval) -> None:
+        """Remember the tasks of the worker, in case it reconnects."""
+        ws = removal.worker
         tasks = self._scheduler.tasks
         shadows = {key: tasks[key] for key, runs in self._shadows.of.items() if ws.address in runs}
         if had := {ts.key: ts for ts in ws.processing} | shadows:
@@ -161,24 +149,20 @@ class ReconnectHandler:
     `wants` says whether any of the tasks that a node's worker still runs is wanted.
     """
 
-    def __init__(self, scheduler: Scheduler, wants: Callable[[str, Iterable[Key]], bool]) -> None:
-        self._scheduler, self._wants = scheduler, wants
-        self._stock = scheduler.handlers["register-worker"]
+    def __init__(self, adapter: SchedulerAdapter, wants: Callable[[str, Iterable[Key]], bool]) -> None:
+        self._scheduler, self._wants = adapter.scheduler, wants
+        adapter.filter_registrations(self._admit)
 
-    def install(self, overrides: PatchSet) -> None:
-        """Replace the handler."""
-        overrides.entry(self._scheduler.handlers, "register-worker", self.add_worker)
-
-    async def add_worker(self, comm: Comm, *, address: str, name: Any, **about: Any) -> None:
-        """Register a worker as Dask does, after an earlier one of its name was removed; no task is blamed for that."""
+    async def _admit(self, message: WorkerMessage) -> str | None:
+        """Remove the node's previous worker. Return a reason if the new one is rejected."""
+        name, address = message["name"], message["address"]
         earlier = self._scheduler.aliases.get(name)
         if earlier is not None and earlier != address:
             logger.info("%s is at %s now, it was at %s", name, address, earlier)
             await self._scheduler.remove_worker(earlier, stimulus_id=f"mesh-returned-{time.time()}", expected=True)
-        runs = (about.get("extra") or {}).get(RUNNING_TASKS_KEY)
+        runs = (message.get("extra") or {}).get(RUNNING_TASKS_KEY)
         if runs and not self._wants(str(name), runs):
             text = "nothing that it still runs is wanted"
             logger.info("%s is to start anew: %s", name, text)
-            await comm.write({"status": "error", "message": text, "time": time.time()})
-            return
-        await self._stock(comm, address=address, name=name, **about)
+            return text
+        return None

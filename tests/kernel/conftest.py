@@ -167,7 +167,7 @@ def capsule_cluster() -> Iterator[LocalCluster]:
     from computemesh.node_agent.executors.process.plugin import CapsulePlugin
     from computemesh.scheduler_plugin import MeshPlugin
 
-    with process_cluster(2, 2, plugins=[MeshPlugin(foreign_sampling=False), CapsulePlugin(1)]) as made:
+    with process_cluster(2, 2, plugins=[MeshPlugin(monitor_workers=False), CapsulePlugin(1)]) as made:
         yield made
 
 

@@ -58,7 +58,7 @@ class Mesh:
         return ts.state if ts is not None else "unknown"
 
     def why(self, future: Any) -> dict[str, Any]:
-        return self.plugin.answers.why(future.key)
+        return self.plugin.diagnostics.queries.why(future.key)
 
 
 @asynccontextmanager
@@ -70,7 +70,7 @@ async def mesh(
 ) -> AsyncIterator[Mesh]:
     """Start a mesh; a worker is a name or (name, threads)."""
     settings = {**CHECKED, **{name.replace("__", ".").replace("_", "-"): value for name, value in config.items()}}
-    plugin = plugin or MeshPlugin(nodes, foreign_sampling=False, random=Random(1))
+    plugin = plugin or MeshPlugin(nodes, monitor_workers=False, random=Random(1))
     threads = dict((worker, 2) if isinstance(worker, str) else worker for worker in workers)
     async with in_process_cluster(threads, plugins=[plugin], config=settings) as cluster:
         try:

@@ -14,7 +14,7 @@ from distributed import Client, Scheduler
 
 from computemesh.models.node import HarvestState
 from computemesh.scheduler_plugin import MeshPlugin
-from computemesh.scheduler_plugin.compat.patches import UnsupportedDaskError
+from computemesh.scheduler_plugin.compat.signatures import UnsupportedDaskError
 from computemesh.testing import async_wait_for
 from computemesh.testing.dask_cluster import in_process_cluster
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -54,7 +54,7 @@ async def plain_cluster(names=("a", "b")):
 async def test_it_comes_off_without_trace(sampling):
     async with plain_cluster() as (scheduler, client):
         before = traces(scheduler)
-        plugin = MeshPlugin([node("a"), node("b", harvest=HarvestState.IN_USE)], foreign_sampling=sampling)
+        plugin = MeshPlugin([node("a"), node("b", harvest=HarvestState.IN_USE)], monitor_workers=sampling)
         await client.register_plugin(plugin)
         assert traces(scheduler) != before
         assert await client.gather(client.map(plain, range(20))) == [2 * i for i in range(20)]
@@ -72,8 +72,8 @@ async def test_without_nodes_every_decision_is_dasks_own():
         futures = m.client.map(plain, range(50))
         total = m.client.submit(sum, futures)
         assert await total == sum(2 * i for i in range(50))
-        assert not len(m.plugin.placements)
-        assert not m.plugin.roster.awake
+        assert not len(m.plugin.placement.history)
+        assert not m.plugin.registry.awake
 
 
 @pytest.mark.parametrize("saturation", [0.1, 0.5, 1.0, 1.1, 2.5])
@@ -90,7 +90,7 @@ async def test_without_nodes_workers_are_sent_as_many_tasks_as_dask_sends_them(s
 
 async def test_starting_twice_is_starting_once():
     async with plain_cluster() as (scheduler, client):
-        plugin = MeshPlugin([node("a"), node("b")], foreign_sampling=False)
+        plugin = MeshPlugin([node("a"), node("b")], monitor_workers=False)
         await scheduler.register_scheduler_plugin(plugin, idempotent=True)
         first = traces(scheduler)
         await plugin.start(scheduler)
@@ -101,9 +101,9 @@ async def test_starting_twice_is_starting_once():
 async def test_a_second_plugin_takes_over_from_the_first():
     async with plain_cluster() as (scheduler, client):
         before = traces(scheduler)
-        await client.register_plugin(MeshPlugin([node("a")], foreign_sampling=False))
-        await client.register_plugin(MeshPlugin(foreign_sampling=False))
-        assert set(scheduler.plugins[MeshPlugin.name].roster.nodes) == {"a"}
+        await client.register_plugin(MeshPlugin([node("a")], monitor_workers=False))
+        await client.register_plugin(MeshPlugin(monitor_workers=False))
+        assert set(scheduler.plugins[MeshPlugin.name].registry.nodes) == {"a"}
         await client.unregister_scheduler_plugin(MeshPlugin.name)
         assert traces(scheduler) == before
 
@@ -114,7 +114,7 @@ async def test_another_dask_is_refused_by_the_methods_name(name, monkeypatch):
     async with plain_cluster(names=()) as (scheduler, _):
         before = traces(scheduler)
         with pytest.raises(UnsupportedDaskError, match=f"Scheduler.{name} takes \\(self, task, strategy\\)"):
-            await MeshPlugin(foreign_sampling=False).start(scheduler)
+            await MeshPlugin(monitor_workers=False).start(scheduler)
         assert traces(scheduler) == before
 
 
@@ -123,20 +123,20 @@ async def test_it_attaches_to_a_running_computation():
         go = latch("go")
         futures = client.map(held, range(20), name="go")
         await async_wait_for(lambda: scheduler.queued)
-        await client.register_plugin(MeshPlugin([node("a"), node("b")], foreign_sampling=False))
+        await client.register_plugin(MeshPlugin([node("a"), node("b")], monitor_workers=False))
         plugin = scheduler.plugins[MeshPlugin.name]
-        assert plugin.decisions.queued_work() > 0
+        assert plugin.placement.policy.queued_work() > 0
         go.set()
         assert await client.gather(futures) == list(range(20))
-        assert plugin.decisions.queued_work() == 0
+        assert plugin.placement.policy.queued_work() == 0
 
 
 async def test_a_foreign_clusters_workers_are_sampled():
     async with plain_cluster() as (scheduler, client):
-        await client.register_plugin(MeshPlugin(foreign_sampling=True))
+        await client.register_plugin(MeshPlugin(monitor_workers=True))
         plugin = scheduler.plugins[MeshPlugin.name]
-        await async_wait_for(lambda: len(plugin.roster.nodes) == 2)
-        about = plugin.roster.nodes["a"]
+        await async_wait_for(lambda: len(plugin.registry.nodes) == 2)
+        about = plugin.registry.nodes["a"]
         assert about.info.cores == 1
         assert about.info.ram > 0
         assert about.sample is not None

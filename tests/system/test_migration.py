@@ -147,7 +147,7 @@ def test_a_cell_whose_machine_falls_silent_goes_on_from_its_image(lan: MeshHarne
         notebook.wait()
     assert came_to(said) == first
     lost, won = lan.api.post("/v1/task", {"key": placed["key"]})["attempts"]
-    assert (lost["node"], lost["recovery"]) == (first, "went on from an image of its process")
+    assert (lost["node"], lost["recovery"]) == (first, "went on from a process snapshot")
     assert 0 < lost["time_lost"] < lost["seconds"] + 1
     assert won["node"] != first
     wait_for(lambda: not [each for image in images for each in image.glob("*")], "no image of a task that is done")

@@ -280,7 +280,7 @@ class Day:
         now = [self._registry.node(each) for each in self._enrolled.values()]
         change = diff_nodes(self._told, now)
         self._told = {each.name: each for each in now}
-        self.plugin.change_nodes(apply_nodes_delta(self.plugin.roster.nodes, change), change.removed)
+        self.plugin.change_nodes(apply_nodes_delta(self.plugin.registry.nodes, change), change.removed)
 
     async def _settled(self) -> None:
         """Wait until the scheduler has sent out as much as there is room for, and results are taken."""
@@ -323,7 +323,7 @@ class Day:
 async def test_a_day_of_a_thousand_machines_loses_nothing() -> None:
     async with in_process_cluster(config=SETTINGS, inproc=True) as cluster:
         scheduler, client = cluster.scheduler, cluster.client
-        plugin, counts = MeshPlugin(foreign_sampling=False, random=Random(1)), Counts()
+        plugin, counts = MeshPlugin(monitor_workers=False, random=Random(1)), Counts()
         await scheduler.register_scheduler_plugin(plugin, idempotent=True)
         scheduler.add_plugin(counts, name="counts")
         day = Day(scheduler, plugin, counts, Random(7))

@@ -138,5 +138,5 @@ def test_a_running_cell_outlives_an_ordinary_users_machine(cluster: Ordinary) ->
         known = len(said.read_text())
         wait_for(lambda: len(said.read_text()) > known + 100, "its words from elsewhere")
     lost, won = executions(cluster, key)
-    assert (lost["node"], lost["recovery"]) == (first, "went on from an image of its process")
+    assert (lost["node"], lost["recovery"]) == (first, "went on from a process snapshot")
     assert won["node"] != first

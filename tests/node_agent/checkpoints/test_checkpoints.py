@@ -148,7 +148,7 @@ def runner_of(found: Mesh, future: Any) -> str:
 
 
 def books(found: Mesh) -> dict[Any, Any]:
-    return found.plugin.checkpoints.of
+    return found.plugin.recovery.checkpoints.of
 
 
 async def held_at(found: Mesh, future: Any, item: int, name: str = "task") -> tuple[str, str]:
@@ -293,7 +293,7 @@ async def test_a_shadow_goes_on_from_the_checkpoint_too(three: Mesh):
     """A task that is late is not begun anew on a faster node."""
     future = three.client.submit(counts, "task", 6, pure=False)
     await held_at(three, future, 6)
-    assert three.plugin.shadows.add(three.scheduler.tasks[future.key])
+    assert three.plugin.recovery.duplicates.add(three.scheduler.tasks[future.key])
     await async_wait_for(lambda: BEGAN.count(("task", 6)) == 2)
     LATCHES["latch"].set()
     assert await future == sum(range(10))
@@ -325,14 +325,14 @@ async def test_what_cannot_move_goes_on_elsewhere_once_it_has_saved_where_it_is(
             future = found.client.submit(counts_at_first, 4, pure=False)
         await async_wait_for(lambda: BEGAN[4:])
         first = BEGAN[0][0]
-        drain = asyncio.create_task(found.plugin.draining.drain(first))
+        drain = asyncio.create_task(found.plugin.lifecycle.drainer.drain(first))
         # What it saved just before may arrive after the drain's beginning, and that may be its end as well.
-        await async_wait_for(lambda: found.plugin.roster.forced or drain.done())
+        await async_wait_for(lambda: found.plugin.registry.forced or drain.done())
         gates[0].set()
         assert await future != first
         assert (await drain)["running"] == 0
         assert next(item for name, item in BEGAN if name != first) > 0, "it did not begin anew"
-        ended = found.plugin.records.task(future.key)["attempts"][0]
+        ended = found.plugin.diagnostics.records.task(future.key)["attempts"][0]
         assert (ended["node"], ended["outcome"], ended["reason"]) == (first, "lost", f"{first} is being drained")
         gates[1].set()
 

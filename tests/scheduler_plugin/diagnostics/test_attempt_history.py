@@ -19,7 +19,7 @@ from tests.scheduler_plugin.recovery.test_attempts import RUNS, named
 
 
 def ends(m: Mesh, key: Any) -> list[tuple[str, str]]:
-    return [(row["node"], row["outcome"]) for row in m.plugin.records.task(key)["attempts"]]
+    return [(row["node"], row["outcome"]) for row in m.plugin.diagnostics.records.task(key)["attempts"]]
 
 
 async def test_a_task_is_on_record_while_it_waits_runs_is_done_and_long_after():
@@ -27,17 +27,17 @@ async def test_a_task_is_on_record_while_it_waits_runs_is_done_and_long_after():
     async with mesh(("desk", 1), nodes=(node("desk"),)) as m:
         future = m.client.submit(held, 1, key="work-1")
         await async_wait_for(lambda: m.workers["desk"].state.executing_count == 1)
-        [row] = m.plugin.records.task("work-1")["attempts"]
+        [row] = m.plugin.diagnostics.records.task("work-1")["attempts"]
         assert (row["node"], row["outcome"]) in {("desk", "assigned"), ("desk", "running")}
-        await async_wait_for(lambda: m.plugin.records.task("work-1")["attempts"][0]["outcome"] == "running")
+        await async_wait_for(lambda: m.plugin.diagnostics.records.task("work-1")["attempts"][0]["outcome"] == "running")
         with dask.annotate(mesh={"gpu": 1}):
             waiting = m.client.submit(held, 2, key="work-2")
         await async_wait_for(lambda: m.state(waiting) == "no-worker")
-        assert m.plugin.records.task("work-2")["attempts"] == []
+        assert m.plugin.diagnostics.records.task("work-2")["attempts"] == []
         began = time.time()
         gate.set()
         assert await future == 1
-        found = m.plugin.records.task("work-1")
+        found = m.plugin.diagnostics.records.task("work-1")
         [row] = found["attempts"]
         assert (row["outcome"], found["state"], found["time_lost"]) == ("succeeded", "memory", 0)
         assert row["start_time"] < began <= row["start_time"] + row["seconds"] + 0.001 <= time.time() + 0.002, (
@@ -45,21 +45,21 @@ async def test_a_task_is_on_record_while_it_waits_runs_is_done_and_long_after():
         )
         future.release()
         await async_wait_for(lambda: "work-1" not in m.scheduler.tasks)
-        assert m.plugin.records.task("work-1")["attempts"] == [row]
+        assert m.plugin.diagnostics.records.task("work-1")["attempts"] == [row]
 
 
 async def test_a_task_too_short_for_a_record_of_its_own_is_known_by_where_it_was_placed():
     async with mesh("desk", nodes=(node("desk"),)) as m:
         future = m.client.submit(int, 1, key="short-1")
         await future
-        [row] = m.plugin.records.task("short-1")["attempts"]
+        [row] = m.plugin.diagnostics.records.task("short-1")["attempts"]
         assert (row["node"], row["outcome"], row["seconds"], row["reason"]) == (
             "desk",
             "succeeded",
             None,
             "within 20 ms",
         )
-        assert not m.plugin.executions.keys(), "plain short tasks cost nothing"
+        assert not m.plugin.recovery.history.keys(), "plain short tasks cost nothing"
 
 
 MOMENTS: list[float] = []
@@ -84,7 +84,7 @@ async def test_an_error_that_retries_forgive_is_a_failure_with_the_time_that_it_
         submitted = time.time()
         future = m.client.submit(unsteady, "x", key="unsteady-1", retries=2)
         assert await future == "x"
-        found = m.plugin.records.task("unsteady-1")
+        found = m.plugin.diagnostics.records.task("unsteady-1")
         lost, won = found["attempts"]
         assert (lost["outcome"], lost["recovery_node"], lost["recovery"], won["outcome"]) == (
             "lost",
@@ -99,9 +99,9 @@ async def test_an_error_that_retries_forgive_is_a_failure_with_the_time_that_it_
             "what it had run, and no waiting"
         )
         assert found["retries_left"] == 1
-        [loss] = m.plugin.losses.newest(10)
+        [loss] = m.plugin.recovery.failures.newest(10)
         assert (loss["key"], loss["node"], loss["recovery_node"]) == ("unsteady-1", "desk", "desk")
-        m.plugin.losses.look()
+        m.plugin.recovery.failures.look()
         events = {event["kind"]: event for _, event in m.scheduler.get_events("mesh")}
         assert events["tasks-lost"]["seconds"] == loss["seconds"]
         [told_of] = events["tasks-rescheduled"]["attempts"]
@@ -114,12 +114,12 @@ def secretive(*_: Any) -> None:
 
 async def test_what_a_task_raised_is_for_its_user_alone_also_when_its_future_is_gone():
     async with mesh("desk", nodes=(node("desk"),)) as m:
-        m.plugin.people.is_behind(m.client.id, Peer(Role.USER, "ada", 1), m.scheduler)
+        m.plugin.users.is_behind(m.client.id, Peer(Role.USER, "ada", 1), m.scheduler)
         future = m.client.submit(secretive, key="bad-1", retries=1)
         with pytest.raises(FileNotFoundError):
             await future
-        m.plugin.losses.look()
-        again, ended = m.plugin.losses.newest(10)
+        m.plugin.recovery.failures.look()
+        again, ended = m.plugin.recovery.failures.newest(10)
         assert (again["cause"], again["recovery"]) == ("it raised FileNotFoundError", "began again")
         assert (ended["cause"], ended["recovery"], ended["recovery_node"]) == (
             "it raised FileNotFoundError",
@@ -132,7 +132,7 @@ async def test_what_a_task_raised_is_for_its_user_alone_also_when_its_future_is_
                 future.release()
                 await async_wait_for(lambda: "bad-1" not in m.scheduler.tasks)
             for who, reads in (("", True), ("ada", True), ("eve", False)):
-                found = await m.plugin.pages.task("bad-1", who)
+                found = await m.plugin.diagnostics.details.task("bad-1", who)
                 assert [row["outcome"] for row in found["attempts"]] == ["lost", "erred"]
                 assert all(("/home/ada" in row["reason"]) is reads for row in found["attempts"])
                 assert all("FileNotFoundError" in row["reason"] for row in found["attempts"])
@@ -168,7 +168,7 @@ async def test_the_race_of_replicas_is_on_record_and_a_dead_one_has_lost_no_time
         [loser] = {"a", "b", "c"} - {winner, first.name}
         gates[winner].set()
         assert await future == winner
-        found = m.plugin.records.task("race-1")
+        found = m.plugin.diagnostics.records.task("race-1")
         assert set(ends(m, "race-1")) == {(first.name, "lost"), (winner, "succeeded"), (loser, "superseded")}
         lost = next(row for row in found["attempts"] if row["outcome"] == "lost")
         assert (lost["recovery_node"], lost["time_lost"], lost["recovery"], found["time_lost"]) == (
@@ -185,8 +185,8 @@ async def test_what_was_called_off_is_on_record():
     gate = latch("latch")
     async with mesh("desk", nodes=(node("desk"),)) as m:
         future = m.client.submit(held, 1, key="work-1")
-        await async_wait_for(lambda: m.plugin.records.task("work-1")["attempts"][-1:] != [])
-        await async_wait_for(lambda: m.plugin.records.task("work-1")["attempts"][0]["outcome"] == "running")
+        await async_wait_for(lambda: m.plugin.diagnostics.records.task("work-1")["attempts"][-1:] != [])
+        await async_wait_for(lambda: m.plugin.diagnostics.records.task("work-1")["attempts"][0]["outcome"] == "running")
         await future.cancel()
         await async_wait_for(lambda: "work-1" not in m.scheduler.tasks)
         assert ends(m, "work-1") == [("desk", "cancelled")]
@@ -197,17 +197,17 @@ async def test_time_lost_is_what_has_to_be_run_again_less_what_a_checkpoint_kept
     gate = latch("latch")
     async with mesh(("laptop", 1), ("desk", 1), nodes=(node("laptop"), node("desk"))) as m:
         future = m.client.submit(held, 1, key="work-1", workers=["laptop"], allow_other_workers=True)
-        await async_wait_for(lambda: m.plugin.records.task("work-1")["attempts"][-1:] != [])
-        await async_wait_for(lambda: m.plugin.records.task("work-1")["attempts"][0]["outcome"] == "running")
+        await async_wait_for(lambda: m.plugin.diagnostics.records.task("work-1")["attempts"][-1:] != [])
+        await async_wait_for(lambda: m.plugin.diagnostics.records.task("work-1")["attempts"][0]["outcome"] == "running")
         address = m.workers["laptop"].address
         await m.scheduler.remove_worker(address, stimulus_id="test")
-        [loss] = m.plugin.losses.of("work-1")
+        [loss] = m.plugin.recovery.failures.of("work-1")
         assert loss.seconds == loss.runtime > 0
         saved = time.time()
-        assert m.plugin.checkpoints.resumed("work-1", m.workers["desk"].address, saved, 0.001) == 0.001
+        assert m.plugin.recovery.checkpoints.resumed("work-1", m.workers["desk"].address, saved, 0.001) == 0.001
         gate.set()
         await future
-        found = m.plugin.records.task("work-1")
+        found = m.plugin.diagnostics.records.task("work-1")
         assert [(row["outcome"], row["checkpoint"]) for row in found["attempts"]] == [
             ("lost", None),
             ("succeeded", saved),
@@ -220,22 +220,24 @@ async def test_a_unique_beginning_names_a_task_and_others_get_one_clear_answer()
         futures = [m.client.submit(int, number, key=f"int-{number}") for number in range(12)]
         futures.append(m.client.submit(int, 5, key=("part-ab", 0, 1)))
         await m.client.gather(futures)
-        assert await m.plugin.records.named("int-1") == "int-1", "a whole key is one, though others begin with it"
-        assert await m.plugin.records.named("int-7") == "int-7"
-        assert await m.plugin.records.named("part-a") == ("part-ab", 0, 1)
+        assert await m.plugin.diagnostics.records.named("int-1") == "int-1", (
+            "a whole key is one, though others begin with it"
+        )
+        assert await m.plugin.diagnostics.records.named("int-7") == "int-7"
+        assert await m.plugin.diagnostics.records.named("part-a") == ("part-ab", 0, 1)
         with pytest.raises(ComputeMeshError, match="12 tasks have keys that begin with 'int', such as int-0, int-1"):
-            await m.plugin.records.named("int")
+            await m.plugin.diagnostics.records.named("int")
         with pytest.raises(ComputeMeshError, match="No task is known whose key begins with 'sum'"):
-            await m.plugin.records.named("sum")
+            await m.plugin.diagnostics.records.named("sum")
 
 
 async def test_the_record_has_a_bound():
     async with mesh("desk", nodes=(node("desk"),), computemesh__placement__history_size=8) as m:
         with dask.annotate(mesh={"cpu": 1}):
             await m.client.gather(m.client.map(int, range(30)))
-        assert len(m.plugin.executions.keys()) == 8
+        assert len(m.plugin.recovery.history.keys()) == 8
         m.plugin.log_event(USAGE_TOPIC, encode_usage(AttemptUsage(run, 1.0, 1.0, 1) for run in range(100)))
-        assert len(m.plugin.executions.used) == 8
+        assert len(m.plugin.recovery.history.used) == 8
 
 
 @pytest.mark.parametrize("message", [None, 3, {}, {"used": 3}, {"used": [["x"]]}, {"used": [[1, 2, 3, None]]}])

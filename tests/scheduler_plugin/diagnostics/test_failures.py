@@ -53,9 +53,9 @@ async def test_a_lost_task_is_on_record_with_its_next_machine_and_the_cause_that
         futures = [m.client.submit(held, 0, key="work-0", **there)]
         await async_wait_for(lambda: m.workers["laptop"].state.executing_count == 1)
         futures.append(m.client.submit(held, 1, key="work-1", **there))
-        await async_wait_for(lambda: len(m.plugin.roster.place_of("laptop").worker.processing) == 2)
+        await async_wait_for(lambda: len(m.plugin.registry.place_of("laptop").worker.processing) == 2)
         await m.scheduler.remove_worker(m.workers["laptop"].address, stimulus_id="test")
-        (loss,) = m.plugin.losses.newest(10)
+        (loss,) = m.plugin.recovery.failures.newest(10)
         assert (loss["key"], loss["node"], loss["recovery_node"], loss["cause"]) == (
             "work-0",
             "laptop",
@@ -66,9 +66,9 @@ async def test_a_lost_task_is_on_record_with_its_next_machine_and_the_cause_that
         events = [event for _, event in m.scheduler.get_events("mesh") if event["kind"] == "tasks-lost"]
         assert [event["tasks"] for event in events] == [["work-0"]]
         m.plugin.set_nodes((replace(LAPTOP, health=Health.DEAD), node("desk")))
-        await async_wait_for(lambda: m.plugin.losses.newest(1)[0]["cause"] == "its machine is gone")
+        await async_wait_for(lambda: m.plugin.recovery.failures.newest(1)[0]["cause"] == "its machine is gone")
         gate.set()
         assert await m.client.gather(futures) == [0, 1]
         assert "s lost on laptop (its machine is gone)" in m.why(futures[0])["message"]
         assert "lost" not in m.why(futures[1])["message"]
-        assert not m.plugin.losses.open
+        assert not m.plugin.recovery.failures.open

@@ -55,7 +55,7 @@ def test_only_what_our_notebooks_tell_of_a_cell_is_taken_for_one(code):
 
 
 def is_user(m: Mesh, client: Any, name: str) -> None:
-    m.plugin.people.is_behind(client.id, Peer(Role.USER, name, 1), m.scheduler)
+    m.plugin.users.is_behind(client.id, Peer(Role.USER, name, 1), m.scheduler)
 
 
 def sends_from(client: Any, cell: str, title: str) -> None:
@@ -66,7 +66,7 @@ def sends_from(client: Any, cell: str, title: str) -> None:
 async def jobs_of(m: Mesh, user: str = "") -> dict[str, dict[str, Any]]:
     """Return the jobs by title."""
     titles = m.plugin.jobs.titles(user)
-    return {titles.get(job["id"], ""): job for job in (await m.plugin.stages.work())["jobs"]}
+    return {titles.get(job["id"], ""): job for job in (await m.plugin.diagnostics.progress.work())["jobs"]}
 
 
 def fails(number: int) -> None:
@@ -95,13 +95,13 @@ async def test_cells_of_two_people_that_run_the_same_function_are_jobs_of_their_
             "password = 'x'": "ada", "hers": "eve", "next cell": "ada",
         }  # fmt: skip
         assert set(m.plugin.jobs.titles("eve").values()) == {"hers"}
-        assert "password" not in str(await m.plugin.stages.work())
+        assert "password" not in str(await m.plugin.diagnostics.progress.work())
         stages = {stage["name"]: stage for stage in found["password = 'x'"]["stages"]}
         assert [sum(job["tasks"].values()) for job in found.values()].count(9) == 1
         assert (stages["sum"]["dependencies"], sum(stages["held"]["tasks"].values())) == (["held"], 3)
 
         hers_now = found["hers"]
-        page = m.plugin.pages.stage(f"{hers_now['id']} held")
+        page = m.plugin.diagnostics.details.stage(f"{hers_now['id']} held")
         assert {task["key"][:6] for task in page["tasks"]} == {"held-b"}
         gate.set()
         assert await after == 3
@@ -115,11 +115,11 @@ async def test_cells_of_two_people_that_run_the_same_function_are_jobs_of_their_
         await async_wait_for(lambda: not {"fails-1", "fails-2", "held-b0"} & set(m.scheduler.tasks))
         job = (await jobs_of(m))["next cell"]
         assert job["tasks"] == {"waiting": 0, "running": 0, "done": 0, "failed": 2, "cancelled": 0}
-        page = m.plugin.pages.stage(f"{job['id']} fails")
+        page = m.plugin.diagnostics.details.stage(f"{job['id']} fails")
         assert {(task["key"], task["state"]) for task in page["tasks"]} == {(f"fails-{n}", "failed") for n in (1, 2)}
-        assert (await m.plugin.pages.task("fails-1", "ada"))["is_owner"]
+        assert (await m.plugin.diagnostics.details.task("fails-1", "ada"))["is_owner"]
         with pytest.raises(ComputeMeshError, match="Nothing is known of this stage"):
-            m.plugin.pages.stage("77 fails")
+            m.plugin.diagnostics.details.stage("77 fails")
 
 
 async def test_what_was_called_off_is_not_done_and_a_kept_job_is_its_users_when_their_notebook_is_gone():
@@ -133,19 +133,19 @@ async def test_what_was_called_off_is_not_done_and_a_kept_job_is_its_users_when_
             await client.publish_dataset(kept, name=record.dataset)
             await client.cancel(dropped)
             await async_wait_for(lambda: list(m.scheduler.tasks) == ["held-kept"])
-            await async_wait_for(lambda: m.plugin.work.running()["tasks"])
+            await async_wait_for(lambda: m.plugin.diagnostics.running.running()["tasks"])
             del kept
         await async_wait_for(lambda: client.id not in m.scheduler.clients)
-        (job,) = (await m.plugin.stages.work())["jobs"]
+        (job,) = (await m.plugin.diagnostics.progress.work())["jobs"]
         assert job["tasks"] == {"waiting": 0, "running": 1, "done": 0, "failed": 0, "cancelled": 5}
         assert (job["expires"], m.plugin.jobs.titles("ada")) == (5e9, {job["id"]: "fit: held"})
-        (row,) = m.plugin.work.running()["tasks"]
-        page = await m.plugin.pages.task("held-kept", "ada")
+        (row,) = m.plugin.diagnostics.running.running()["tasks"]
+        page = await m.plugin.diagnostics.details.task("held-kept", "ada")
         assert (row["user"], page["is_owner"], page["running"]["node"]) == ("ada", True, "desk")
         with pytest.raises(ComputeMeshError, match="runs in a thread"):
-            m.plugin.work.stop("held-kept", "ada", "kill")
+            m.plugin.diagnostics.running.stop("held-kept", "ada", "kill")
         with pytest.raises(ComputeMeshError, match="is not eve's"):
-            m.plugin.work.stop("held-kept", "eve", "kill")
+            m.plugin.diagnostics.running.stop("held-kept", "eve", "kill")
 
 
 async def test_of_many_stages_those_that_run_are_shown_and_inner_tasks_are_their_users():
@@ -157,14 +157,14 @@ async def test_of_many_stages_those_that_run_are_shown_and_inner_tasks_are_their
         await m.client.gather(done)
         inner = dask.delayed(held)(3, dask_key_name="inner-1")
         future = m.client.compute(dask.delayed(sum)([inner], dask_key_name="outer-1"))
-        await async_wait_for(lambda: m.plugin.work.running()["tasks"])
-        (job,) = (await m.plugin.stages.work())["jobs"]
+        await async_wait_for(lambda: m.plugin.diagnostics.running.running()["tasks"])
+        (job,) = (await m.plugin.diagnostics.progress.work())["jobs"]
         names = [stage["name"] for stage in job["stages"]]
         assert (len(names), job["omitted"]) == (200, 12)
         assert names.index("inner") < names.index("outer")
-        page = await m.plugin.pages.task("inner-1", "ada")
+        page = await m.plugin.diagnostics.details.task("inner-1", "ada")
         assert (page["is_owner"], page["running"]["user"]) == (True, "ada"), "so its buttons are shown"
-        assert (await m.plugin.pages.task("inner-1", "eve"))["is_owner"] is False
+        assert (await m.plugin.diagnostics.details.task("inner-1", "eve"))["is_owner"] is False
         await future.cancel()
 
 
@@ -184,5 +184,5 @@ async def test_a_stage_whose_tasks_come_one_by_one_is_one():
         for number in range(5):
             await m.client.submit(int, number, key=f"int-{number}")
             await async_wait_for(lambda: not m.scheduler.tasks)
-        (job,) = (await m.plugin.stages.work())["jobs"]
+        (job,) = (await m.plugin.diagnostics.progress.work())["jobs"]
         assert [(stage["name"], stage["tasks"]["done"]) for stage in job["stages"]] == [("int", 5)]

@@ -119,10 +119,10 @@ async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_th
     gate = latch("latch")
     async with mesh(nodes=(node("desk"),)) as m:
         desk = await m.join("desk", 4, plugins=[Printing()])
-        m.plugin.people.is_behind(m.client.id, Peer(Role.USER, "ada", 1), m.scheduler)
+        m.plugin.users.is_behind(m.client.id, Peer(Role.USER, "ada", 1), m.scheduler)
 
         async def log(key: Any, who: str = "ada") -> str:
-            return (await m.plugin.pages.task(key, who))["log"]
+            return (await m.plugin.diagnostics.details.task(key, who))["log"]
 
         one, two = (m.client.submit(talk, name, key=("talk", name)) for name in ("one", "two"))
 
@@ -144,12 +144,12 @@ async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_th
         lazy = dask.delayed(print)("short", dask_key_name="print-1")
         await m.client.compute(lazy)
         await async_wait_for(lambda: "print-1" not in m.scheduler.tasks)
-        page = await m.plugin.pages.task("print-1", "ada")
+        page = await m.plugin.diagnostics.details.task("print-1", "ada")
         assert (page["log"], page["is_owner"]) == ("short\n", True), "its result is gone, what it printed is there"
 
         # The same key means another person's task now.
         eve = m.client.submit(print, "eve's", key="print-1")
-        m.plugin.people._behind[m.client.id] = Peer(Role.USER, "eve", 2)
+        m.plugin.users._behind[m.client.id] = Peer(Role.USER, "eve", 2)
         await eve
         assert (await log("print-1", "ada"), await log("print-1", "eve")) == ("short\n", "eve's\n")
         assert await log("print-1", "") == "[desk, 1 of 2]\nshort\n[desk, 2 of 2]\neve's\n"
@@ -160,7 +160,7 @@ async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_th
         assert await log("fails-1", "eve") == "before it failed\n", "and nothing of what Dask says about it"
         with pytest.raises(ValueError, match="no"):
             await m.client.submit(fails, key="fails-2")
-        await async_wait_for(lambda: "before it failed\n" in list(m.plugin.pages.printed._shown.values())[-1:])
+        await async_wait_for(lambda: "before it failed\n" in list(m.plugin.diagnostics.logs._shown.values())[-1:])
 
         await desk.close()
         await async_wait_for(lambda: not m.scheduler.workers)

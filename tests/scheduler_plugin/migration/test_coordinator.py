@@ -218,8 +218,8 @@ class Carriers:
 
     def __init__(self, m: Mesh) -> None:
         self.m, self.told, self.events = m, [], []
-        m.plugin.moving.tell = self.hear
-        m.plugin.reports.append(lambda kind, text, node, data: self.events.append((kind, text, data)))
+        m.plugin.lifecycle.migration.tell = self.hear
+        m.plugin.event_reported.connect(lambda kind, text, node, data: self.events.append((kind, text, data)))
         self.told: list[Message]
         self.events: list[tuple[str, str, dict[str, Any]]]
 
@@ -235,7 +235,7 @@ class Carriers:
     def say(self, node: str, what: str, text: str = "", **data: Any) -> None:
         wanted = self.wanted()
         assert wanted is not None
-        self.m.plugin.moving.hear(
+        self.m.plugin.lifecycle.migration.hear(
             MigrationStatusRelay(transfer_id=wanted.transfer_id, node=node, phase=what, text=text, data=data)
         )
 
@@ -289,10 +289,10 @@ async def begun(
         worker.metrics["mesh"] = lambda _worker: {"executors": ["process", "migratable"]}
         await worker.heartbeat()
         if name == "a":
-            await async_wait_for(lambda: "migratable" in m.plugin.roster.place_of("a").executors)
+            await async_wait_for(lambda: "migratable" in m.plugin.registry.place_of("a").executors)
             with nullcontext() if plain else dask.annotate(mesh=asked or {"migrate": True}):
                 future = m.client.submit(anything, pure=False)
-            await async_wait_for(lambda: m.plugin.moving.of)
+            await async_wait_for(lambda: m.plugin.lifecycle.migration.of)
     return future, carriers
 
 
@@ -314,7 +314,7 @@ async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
         await async_wait_for(carriers.wanted)
         wanted = carriers.wanted()
         assert (wanted.name, wanted.source, wanted.target) == ("m-1", "a", "b")
-        assert m.plugin.shadows.of == {}, "nothing runs twice meanwhile"
+        assert m.plugin.recovery.duplicates.of == {}, "nothing runs twice meanwhile"
         carriers.say("b", "arrived", frozen=0.25)
         await async_wait_for(lambda: carriers.settled(wanted.transfer_id))
         assert carriers.settled(wanted.transfer_id) == {"a": False}
@@ -323,16 +323,16 @@ async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
         assert "a goes back to its owner" in text
         assert (data["from"], data["to"]) == ("a", "b")
         assert 0.25 <= data["seconds"] < time.monotonic() - start + 1
-        rows = m.plugin.records.task(future.key)["attempts"]
+        rows = m.plugin.diagnostics.records.task(future.key)["attempts"]
         assert [(row["node"], row["outcome"], row["reason"]) for row in rows[:1]] == [("a", "migrated", "b")]
         assert rows[1]["node"] == "b"
         assert m.why(future)["chosen"]["node"] == "b"
         assert rows[1]["outcome"] in ("assigned", "running")
         gate.set()
         assert await future == "b"
-        assert m.plugin.moving.of == m.plugin.moving.going == {}
-        assert all(place.shadows == 0 for place in m.plugin.roster.places.values())
-        assert not m.plugin.needs.holding()
+        assert m.plugin.lifecycle.migration.of == m.plugin.lifecycle.migration.going == {}
+        assert all(place.shadows == 0 for place in m.plugin.registry.places.values())
+        assert not m.plugin.placement.constraints.holding()
 
 
 async def test_a_plain_task_on_a_node_that_wants_all_to_leave_does_and_holds_no_slot_afterwards():
@@ -343,7 +343,7 @@ async def test_a_plain_task_on_a_node_that_wants_all_to_leave_does_and_holds_no_
         every.install(m.workers["a"])
         every.movable = True
         future, carriers = await begun(m, plain=True)
-        await async_wait_for(lambda: (row := m.plugin.work.one(future.key)) and row["isolated"])
+        await async_wait_for(lambda: (row := m.plugin.diagnostics.running.one(future.key)) and row["isolated"])
         m.plugin.set_nodes((carrying("b"), carrying("a", harvest=HarvestState.SUSPENDED)))
         await async_wait_for(carriers.wanted)
         carriers.say("b", "arrived", frozen=0.25)
@@ -351,8 +351,8 @@ async def test_a_plain_task_on_a_node_that_wants_all_to_leave_does_and_holds_no_
         left.set()
         gate.set()
         assert await future == "b"
-        assert m.plugin.moving.of == m.plugin.moving.going == {}
-        await async_wait_for(lambda: all(place.shadows == 0 for place in m.plugin.roster.places.values()))
+        assert m.plugin.lifecycle.migration.of == m.plugin.lifecycle.migration.going == {}
+        await async_wait_for(lambda: all(place.shadows == 0 for place in m.plugin.registry.places.values()))
 
 
 @pytest.mark.parametrize(("seconds", "goes"), [(0.1, True), (60.0, False), (-1.0, False)])
@@ -366,7 +366,7 @@ async def test_on_a_busy_mesh_it_takes_the_next_slot_of_short_tasks_and_waits_fo
         await async_wait_for(lambda: len(m.scheduler.workers[m.workers["b"].address].processing) == 3)
         m.scheduler.tasks[others[0].key].prefix.duration_average = seconds
         m.plugin.set_nodes((carrying("b"), carrying("a", harvest=HarvestState.SUSPENDED)))
-        m.plugin.moving.look()
+        m.plugin.lifecycle.migration.look()
         assert bool(carriers.wanted()) is goes
         if goes:
             carriers.say("b", "arrived", frozen=0.25)
@@ -395,7 +395,7 @@ async def test_a_target_that_cannot_go_on_with_it_gives_it_back():
     gate = latch("home")
     async with both() as m:
         future, carriers = await begun(m, refuses=True)
-        asked = asyncio.create_task(m.plugin.moving.migrate(future.key))
+        asked = asyncio.create_task(m.plugin.lifecycle.migration.migrate(future.key))
         await async_wait_for(carriers.wanted)
         carriers.say("b", "arrived")
         with pytest.raises(ComputeMeshError, match="goes on at a: b could not go on with it"):
@@ -420,11 +420,11 @@ async def test_who_cannot_take_it_is_followed_by_the_next_and_who_uses_it_hears_
         assert {first.target, carriers.wanted().target} == {"b", "c"}
         for _ in range(2):
             carriers.say("a", "failed", "it has a socket", fault="task")
-            m.plugin.moving.look()
-            assert m.plugin.moving.going == {}, "nobody else is asked"
-            capsule = m.plugin.moving.of[future.key]
+            m.plugin.lifecycle.migration.look()
+            assert m.plugin.lifecycle.migration.going == {}, "nobody else is asked"
+            capsule = m.plugin.lifecycle.migration.of[future.key]
             capsule.again, capsule.avoid = 0.0, {}
-            m.plugin.moving.look()
+            m.plugin.lifecycle.migration.look()
         await async_wait_for(lambda: heard)
         for gate in gates:
             gate.set()
@@ -436,7 +436,7 @@ async def test_a_lost_machine_at_either_end_costs_nothing_that_the_other_has():
     gate = latch("home")
     async with both() as m:
         future, carriers = await begun(m)
-        asked = asyncio.create_task(m.plugin.moving.migrate(future.key, "b"))
+        asked = asyncio.create_task(m.plugin.lifecycle.migration.migrate(future.key, "b"))
         await async_wait_for(carriers.wanted)
         await m.scheduler.remove_worker(m.workers["b"].address, stimulus_id="test")
         with pytest.raises(ComputeMeshError, match="b has left"):
@@ -451,10 +451,10 @@ async def test_until_its_memory_has_followed_a_task_can_go_on_where_it_was(end: 
     home, there = latch("home"), latch("b")
     async with both() as m:
         future, carriers = await begun(m)
-        asked = asyncio.create_task(m.plugin.moving.migrate(future.key, "b"))
+        asked = asyncio.create_task(m.plugin.lifecycle.migration.migrate(future.key, "b"))
         await async_wait_for(carriers.wanted)
         assert carriers.wanted().post_copy
-        move = m.plugin.moving.going[future.key]
+        move = m.plugin.lifecycle.migration.going[future.key]
         for _ in range(2):  # it may be said again
             carriers.say("b", "arrived", post_copy=True)
         await async_wait_for(lambda: move.runs)
@@ -483,7 +483,7 @@ async def test_what_arrives_too_late_ends_there():
     gate = latch("home")
     async with both() as m:
         future, carriers = await begun(m)
-        asked = asyncio.create_task(m.plugin.moving.migrate(future.key, "b"))
+        asked = asyncio.create_task(m.plugin.lifecycle.migration.migrate(future.key, "b"))
         await async_wait_for(carriers.wanted)
         gate.set()
         assert await future == "a", "it ended on its way"
@@ -499,7 +499,7 @@ async def test_what_was_sent_and_does_not_arrive_goes_on_where_it_was(monkeypatc
     gate = latch("home")
     async with both() as m:
         future, carriers = await begun(m)
-        asked = asyncio.create_task(m.plugin.moving.migrate(future.key, "b"))
+        asked = asyncio.create_task(m.plugin.lifecycle.migration.migrate(future.key, "b"))
         await async_wait_for(carriers.wanted)
         carriers.say("a", "sent")
         with pytest.raises(ComputeMeshError, match="it did not arrive in time"):
@@ -513,7 +513,7 @@ async def test_who_asks_is_told_why_a_task_cannot_move():
     gate = latch("home")
     async with mesh("a", nodes=(carrying("a"), node("b"))) as m:
         future, carriers = await begun(m)
-        moving = m.plugin.moving
+        moving = m.plugin.lifecycle.migration
         for key, to, user, why in [
             ("none", "", "", "none does not run"),
             (future.key, "a", "", "runs on a already"),

@@ -91,13 +91,15 @@ def last(carriers: Carriers, kind: type[Any]) -> Any:
 
 async def taken(m: Mesh, carriers: Carriers, key: Any) -> str:
     """Have an image taken at once, on a with a copy on b; return its name."""
-    images = m.plugin.moving.images
+    images = m.plugin.lifecycle.migration.images
     images.of[key].due = 0.0
     images.look()
     wanted = last(carriers, SnapshotRequest)
     assert (wanted.name, wanted.source, wanted.target) == ("m-1", "a", "b")
     for node, what, said in (("a", "saved", {"frozen": 0.2, "busy": 0.5}), ("b", "replicated", {})):
-        m.plugin.moving.hear(MigrationStatusRelay(transfer_id=wanted.transfer_id, node=node, phase=what, data=said))
+        m.plugin.lifecycle.migration.hear(
+            MigrationStatusRelay(transfer_id=wanted.transfer_id, node=node, phase=what, data=said)
+        )
     return str(wanted.transfer_id)
 
 
@@ -119,23 +121,25 @@ async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
     async with both() as m:
         future, carriers, names, wanted = await lost_with_an_image(m)
         said = MigrationStatusRelay(transfer_id=wanted.transfer_id, node="b", phase="arrived", data={"image": names[1]})
-        m.plugin.moving.hear(said)
-        m.plugin.moving.hear(said)
+        m.plugin.lifecycle.migration.hear(said)
+        m.plugin.lifecycle.migration.hear(said)
         await async_wait_for(lambda: [text for kind, text, _ in carriers.events if kind == "checkpoint-restored"])
         (text,) = (text for kind, text, _ in carriers.events if kind == "checkpoint-restored")
         assert "goes on from an image of its process on b" in text
-        rows = m.plugin.records.task(future.key)["attempts"]
-        assert rows[0]["recovery"] == "went on from an image of its process"
+        rows = m.plugin.diagnostics.records.task(future.key)["attempts"]
+        assert rows[0]["recovery"] == "went on from a process snapshot"
         assert rows[1]["checkpoint"] is not None
         assert carriers.settled(wanted.transfer_id) == {}, "heard twice, it ends nothing"
         gate.set()
         assert await future == "b: m-1"
-        await async_wait_for(lambda: not m.plugin.moving.images.of)
+        await async_wait_for(lambda: not m.plugin.lifecycle.migration.images.of)
         assert {each.node: each.keep for each in carriers.told if isinstance(each, PruneSnapshotsRequest)} == {
             "a": (),
             "b": (),
         }
-        m.plugin.moving.hear(MigrationStatusRelay(transfer_id="", node="c", phase="inventory", data={"name": "m-1"}))
+        m.plugin.lifecycle.migration.hear(
+            MigrationStatusRelay(transfer_id="", node="c", phase="inventory", data={"name": "m-1"})
+        )
         assert last(carriers, PruneSnapshotsRequest) == PruneSnapshotsRequest(node="c", name="m-1", keep=()), (
             "it was away"
         )
@@ -145,14 +149,14 @@ async def test_where_no_image_can_be_used_it_begins_anew_and_says_why():
     gate = latch("home")
     async with both() as m:
         future, carriers, _, wanted = await lost_with_an_image(m)
-        m.plugin.moving.hear(
+        m.plugin.lifecycle.migration.hear(
             MigrationStatusRelay(
                 transfer_id=wanted.transfer_id, node="b", phase="failed", text="an image of it is damaged"
             )
         )
         await async_wait_for(lambda: last(carriers, MigrationRequest).source == "a")
         other = last(carriers, MigrationRequest).transfer_id
-        m.plugin.moving.hear(
+        m.plugin.lifecycle.migration.hear(
             MigrationStatusRelay(transfer_id=other, node="a", phase="failed", text="a is not connected")
         )
         gate.set()
@@ -166,17 +170,17 @@ async def test_what_cannot_be_saved_is_said_once_and_what_raised_does_not_go_on_
     gate = latch("home")
     async with both() as m:
         future, carriers = await begun(m, kind=Asking, checkpoint="auto")
-        images = m.plugin.moving.images
+        images = m.plugin.lifecycle.migration.images
         for _ in range(2):
             images.of[future.key].due = 0.0
             images.look()
             transfer_id = last(carriers, SnapshotRequest).transfer_id
-            m.plugin.moving.hear(
+            m.plugin.lifecycle.migration.hear(
                 MigrationStatusRelay(transfer_id=transfer_id, node="a", phase="failed", text="it uses a GPU")
             )
         assert len([text for kind, text, _ in carriers.events if kind == "snapshot-failed" and "GPU" in text]) == 1
         await taken(m, carriers, future.key)
-        m.plugin.losses.stopped(future.key)
+        m.plugin.recovery.failures.task_retried(future.key)
         assert images.kept == set()
         assert HAS_SNAPSHOT_ANNOTATION not in m.scheduler.tasks[future.key].annotations
         gate.set()
@@ -188,7 +192,7 @@ async def test_what_works_beside_a_task_for_its_image_is_a_part_of_the_cost():
     async with both() as m:
         future, carriers = await begun(m, kind=Asking, checkpoint="auto")
         await taken(m, carriers, future.key)
-        book = m.plugin.moving.images.of[future.key]
+        book = m.plugin.lifecycle.migration.images.of[future.key]
         assert book.due - book.since == pytest.approx(interval(0.0, 0.2 + 0.5, between_losses(None)))
         gate.set()
         await future

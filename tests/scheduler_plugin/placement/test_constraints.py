@@ -88,20 +88,22 @@ async def test_only_a_node_that_has_it_runs_it(road, saturation):
         await m.client.gather(futures)
         tasks = m.scheduler.tasks
         # What Dask fused into another task is left behind as an alias of it, which asks for nothing and may be stolen.
-        placed = [key for key in m.plugin.placements if key not in tasks or not isinstance(tasks[key].run_spec, Alias)]
-        constrained = [key for key in placed if key in m.plugin.needs.of or "on_gpu" in str(key)]
+        placed = [
+            key for key in m.plugin.placement.history if key not in tasks or not isinstance(tasks[key].run_spec, Alias)
+        ]
+        constrained = [key for key in placed if key in m.plugin.placement.constraints.of or "on_gpu" in str(key)]
         assert constrained
-        assert {key: m.plugin.placements.get(key)[0] for key in constrained} == dict.fromkeys(constrained, "lab")
+        assert {key: m.plugin.placement.history.get(key)[0] for key in constrained} == dict.fromkeys(constrained, "lab")
 
 
 async def test_array_blocks_keep_what_their_function_asks_through_fusion():
     async with mesh("desk", "lab", nodes=(PLAIN, GPU)) as m:
         future = m.client.compute(da.ones(400, chunks=20).map_blocks(on_gpu) + 1)
         assert (await future == np.full(400, 3.0)).all()
-        fused = [key for key, need in m.plugin.needs.of.items()] or list(m.plugin.placements)
-        blocks = [key for key in m.plugin.placements if isinstance(key, tuple)]
+        fused = [key for key, need in m.plugin.placement.constraints.of.items()] or list(m.plugin.placement.history)
+        blocks = [key for key in m.plugin.placement.history if isinstance(key, tuple)]
         assert blocks
-        assert {m.plugin.placements.get(key)[0] for key in blocks} == {"lab"}
+        assert {m.plugin.placement.history.get(key)[0] for key in blocks} == {"lab"}
         del fused
 
 
@@ -157,7 +159,7 @@ async def test_one_gpu_is_held_by_one_task_and_halves_by_two(saturation):
         assert "taken" in m.why(halves[-1])["excluded"][0]["reasons"][0]
         go.set()
         assert await m.client.gather(halves) == list(range(5))
-        assert not m.plugin.needs.holding()
+        assert not m.plugin.placement.constraints.holding()
 
 
 async def test_vram_is_counted_on_one_gpu_not_on_their_sum():
@@ -235,20 +237,20 @@ async def test_tasks_that_wait_for_room_start_also_when_a_later_graph_names_them
 async def test_an_impossible_task_says_what_is_missing_and_starts_when_a_node_joins():
     async with mesh("lab", nodes=(node("lab", gpus=(16,)),)) as m:
         events = []
-        m.plugin.reports.append(lambda kind, text, node, data: events.append((kind, text)))
+        m.plugin.event_reported.connect(lambda kind, text, node, data: events.append((kind, text)))
         with dask.annotate(mesh={"gpu": 2, "vram": "24GB"}):
             futures = m.client.map(plain, range(3))
         await async_wait_for(lambda: m.state(futures[0]) == "no-worker")
         words = "needs 2 GPUs with 24 GB; the best node has 1 with 16 GB"
         assert words in m.why(futures[0])["message"]
         assert [kind for kind, text in events if words in text] == ["tasks-unschedulable"]
-        assert m.plugin.answers.tasks()["unschedulable"][0]["tasks"] == 3
+        assert m.plugin.diagnostics.queries.tasks()["unschedulable"][0]["tasks"] == 3
         assert any(words in event[1]["text"] for event in m.scheduler.get_events("mesh"))
         m.plugin.set_nodes([node("lab", gpus=(16,)), node("big", gpus=(24, 24))])
         await m.join("big")
         assert await m.client.gather(futures) == [0, 2, 4]
         assert m.ran(futures) == {"big": 3}
-        assert not m.plugin.answers.tasks()["unschedulable"]
+        assert not m.plugin.diagnostics.queries.tasks()["unschedulable"]
 
 
 async def test_an_impossible_task_starts_when_a_node_changes():
@@ -296,7 +298,7 @@ async def test_a_dying_worker_gives_back_what_its_tasks_held():
         await async_wait_for(lambda: m.state(future) == "processing")
         await m.scheduler.remove_worker(m.workers["lab"].address, stimulus_id="test", expected=True)
         await async_wait_for(lambda: m.state(future) == "no-worker")
-        assert not m.plugin.needs.holding()
+        assert not m.plugin.placement.constraints.holding()
         await m.join("other")
         go.set()
         assert await future == 7
@@ -309,7 +311,7 @@ async def test_forgotten_tasks_leave_no_books():
         await m.client.gather(futures)
         del futures
         await async_wait_for(lambda: not m.scheduler.tasks)
-        assert not m.plugin.needs.of
-        assert not list(m.plugin.needs.kinds())
-        assert not m.plugin.needs.waiting
-        assert m.plugin.decisions.queued_work() == 0
+        assert not m.plugin.placement.constraints.of
+        assert not list(m.plugin.placement.constraints.kinds())
+        assert not m.plugin.placement.constraints.waiting
+        assert m.plugin.placement.policy.queued_work() == 0

@@ -45,7 +45,7 @@ async def test_free_threads_come_before_scores(saturation):
 async def test_queued_tasks_take_the_better_nodes_first():
     async with mesh(("poor", 2), ("good", 2), nodes=(POOR, GOOD)) as m:
         await m.client.gather(m.client.map(plain, range(40)))
-        first = m.plugin.placements.newest(1_000)[-1]
+        first = m.plugin.placement.history.newest(1_000)[-1]
         assert first[1][0] == "good"
 
 
@@ -114,11 +114,11 @@ async def test_constrained_tasks_are_stolen_only_by_who_may_run_them():
         await m.join("late", 1)
         await async_wait_for(lambda: len(lab.processing) < 9)
         assert not m.scheduler.workers[m.workers["desk"].address].processing
-        held_here = sum(len(place.holds) for place in m.plugin.roster.places.values())
+        held_here = sum(len(place.holds) for place in m.plugin.registry.places.values())
         go.set()
         await m.client.gather(futures)
         assert held_here >= 9
-        assert not m.plugin.needs.holding()
+        assert not m.plugin.placement.constraints.holding()
         assert set(m.ran(futures)) == {"lab", "late"}
 
 

@@ -49,7 +49,7 @@ def test_terms_in_words(terms, pool, executor, user, why):
 
 
 async def is_of(m: Mesh, client: Client, name: str) -> None:
-    m.plugin.people.is_behind(client.id, Peer(Role.USER, name, 1), m.scheduler)
+    m.plugin.users.is_behind(client.id, Peer(Role.USER, name, 1), m.scheduler)
 
 
 @pytest.mark.parametrize("saturation", [1.1, "inf"])

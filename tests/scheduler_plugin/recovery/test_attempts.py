@@ -65,8 +65,8 @@ async def test_the_first_replica_counts_and_the_other_leaves_no_trace():
         gates[other].set()
         assert await future == other, "the shadow was first"
         assert m.ran([future]) == {other: 1}
-        assert m.plugin.shadows.of == {}
-        slow = m.plugin.roster.place_of(official)
+        assert m.plugin.recovery.duplicates.of == {}
+        slow = m.plugin.registry.place_of(official)
         assert slow.shadows == 1, "a thread that nobody can stop takes its slot until it ends"
         gates[official].set()
         await async_wait_for(lambda: slow.shadows == 0)
@@ -80,7 +80,7 @@ async def test_a_task_that_has_shadows_is_not_stolen():
         future = await submitted(m, named, replicas=2)
         await async_wait_for(lambda: RUNS["a"] == RUNS["b"] == 1)
         ts, stealing = m.scheduler.tasks[future.key], m.scheduler.extensions["stealing"]
-        (shadow,) = m.plugin.shadows.of[future.key]
+        (shadow,) = m.plugin.recovery.duplicates.of[future.key]
         assert stealing.move_task_request(ts, ts.processing_on, m.scheduler.workers[shadow]) == "in-flight"
         assert future.key not in {getattr(asked, "key", asked) for asked in stealing.in_flight}
         for gate in gates.values():
@@ -146,7 +146,7 @@ async def test_a_cancelled_task_takes_its_shadows_along():
         await async_wait_for(lambda: RUNS.total() == 2)
         await future.cancel()
         await async_wait_for(lambda: not m.scheduler.tasks)
-        assert m.plugin.shadows.of == {}
+        assert m.plugin.recovery.duplicates.of == {}
 
 
 @pytest.mark.parametrize(
@@ -189,8 +189,8 @@ async def test_a_straggler_of_ours_gets_a_shadow_on_an_idle_machine(ours):
             else:
                 (ws,) = (ws for ws in m.scheduler.workers.values() if ws.name == "a")
                 await async_wait_for(lambda: max(ws.executing.values(), default=0) > 1.0)
-                m.plugin.replication.look()
-                assert m.plugin.shadows.of == {}, "unchanged Dask tasks run once"
+                m.plugin.recovery.speculation.look()
+                assert m.plugin.recovery.duplicates.of == {}, "unchanged Dask tasks run once"
             gate.set()
             await late
     finally:
@@ -232,7 +232,7 @@ async def test_a_machine_that_disagrees_is_named_and_its_result_dropped():
     heard: list[tuple[str, str]] = []
     async with mesh("a", "b", "c", nodes=(node("a"), node("b"), node("c"))) as m:
         await quorate(m)
-        m.plugin.reports.append(lambda kind, text, node, data: heard.append((kind, node)))
+        m.plugin.event_reported.connect(lambda kind, text, node, data: heard.append((kind, node)))
         futures = [await submitted(m, told, number, "b", quorum=2) for number in range(6)]
         assert await m.client.gather(futures) == list(range(6))
         assert RUNS["b"] >= 1
@@ -250,7 +250,7 @@ async def test_a_quorum_without_enough_machines_waits_for_one_more():
     async with mesh("a", nodes=(node("a"), node("b"))) as m:
         await quorate(m)
         future = await submitted(m, told, 7, quorum=2)
-        await async_wait_for(lambda: m.plugin.quorum._votes.get(future.key))
+        await async_wait_for(lambda: m.plugin.recovery.quorum._votes.get(future.key))
         other = await submitted(m, told, 8)
         assert await other == 8, "a result that waits holds nobody up"
         assert m.state(future) == "processing"

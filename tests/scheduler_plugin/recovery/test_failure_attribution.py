@@ -29,31 +29,31 @@ async def dies(m, name):
 
 
 async def runs_on(m, future, name):
-    await async_wait_for(lambda: future.key in {ts.key for ts in m.plugin.roster.place_of(name).worker.processing})
+    await async_wait_for(lambda: future.key in {ts.key for ts in m.plugin.registry.place_of(name).worker.processing})
 
 
 async def test_a_task_that_is_given_up_names_its_nodes_and_how_their_workers_ended():
     gate = latch("latch")
     async with mesh("desk", nodes=NODES, **ONCE_MORE) as m:
-        m.plugin.has_driver = True
+        m.plugin.recovery.attribution.has_driver = True
         future = m.client.submit(held, 5, key="killer")
         await runs_on(m, future, "desk")
         await m.join("rack")
         first = await dies(m, "desk")
-        m.plugin.blame.hear("desk", first, "was killed by SIGSEGV")
+        m.plugin.recovery.attribution.hear("desk", first, "was killed by SIGSEGV")
         await runs_on(m, future, "rack")
         await m.join("spare")
         last = await dies(m, "rack")
         await async_wait_for(lambda: m.state(future) == "no-worker")
         assert "waits until it is known" in m.why(future)["message"]
         assert await m.client.submit(int, 7) == 7, "nothing else waits for it"
-        m.plugin.blame.hear("desk", last, "was killed by nobody")
-        m.plugin.blame.hear("rack", last, "ended with exit code 3")
+        m.plugin.recovery.attribution.hear("desk", last, "was killed by nobody")
+        m.plugin.recovery.attribution.hear("rack", last, "ended with exit code 3")
         with pytest.raises(KilledWorker) as caught:
             await future
         (note,) = caught.value.__notes__
         assert "the worker of desk was killed by SIGSEGV, then the worker of rack ended with exit code 3" in note
-        causes = [loss["cause"] for loss in m.plugin.losses.newest(2)]
+        causes = [loss["cause"] for loss in m.plugin.recovery.failures.newest(2)]
         assert causes == ["its worker was killed by SIGSEGV", "its worker ended with exit code 3"]
 
         gate.set()
@@ -64,10 +64,10 @@ async def test_a_task_that_is_given_up_names_its_nodes_and_how_their_workers_end
 async def test_the_word_on_a_workers_end_may_come_first():
     latch("latch")
     async with mesh("desk", nodes=NODES, distributed__scheduler__allowed_failures=0) as m:
-        m.plugin.has_driver = True
+        m.plugin.recovery.attribution.has_driver = True
         future = m.client.submit(held, 5)
         await runs_on(m, future, "desk")
-        m.plugin.blame.hear("desk", m.workers["desk"].address, "was killed by SIGBUS")
+        m.plugin.recovery.attribution.hear("desk", m.workers["desk"].address, "was killed by SIGBUS")
         await dies(m, "desk")
         with pytest.raises(KilledWorker) as caught:
             await future
@@ -77,7 +77,7 @@ async def test_the_word_on_a_workers_end_may_come_first():
 async def test_a_task_whose_last_worker_went_with_its_machine_is_not_given_up():
     gate = latch("latch")
     async with mesh("desk", nodes=NODES, distributed__scheduler__allowed_failures=0) as m:
-        m.plugin.has_driver = True
+        m.plugin.recovery.attribution.has_driver = True
         future = m.client.submit(held, 5)
         await runs_on(m, future, "desk")
         await dies(m, "desk")
@@ -86,7 +86,7 @@ async def test_a_task_whose_last_worker_went_with_its_machine_is_not_given_up():
         gate.set()
         assert await future == 5
         assert m.scheduler.tasks[future.key].suspicious == 0
-        assert not m.plugin.blame.held
+        assert not m.plugin.recovery.attribution.held
 
 
 async def test_without_a_driver_nobody_is_waited_for():

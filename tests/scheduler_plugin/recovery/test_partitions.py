@@ -32,11 +32,11 @@ async def test_a_result_that_is_merely_late_moves_nothing(monkeypatch):
     async with mesh("desk", "laptop", nodes=(node("desk"), node("laptop"))) as m:
         (data,) = await m.client.scatter([21], workers=["desk"])
         moved = []
-        monkeypatch.setattr(m.plugin.draining, "move", lambda place, tasks: moved.extend(tasks))
+        monkeypatch.setattr(m.plugin.lifecycle.drainer, "move", lambda place, tasks: moved.extend(tasks))
         future = m.client.submit(doubled, data, workers=["laptop"])
         assert await future == 42
         m.scheduler.stream_handlers["request-refresh-who-has"](
             keys=[data.key], worker=m.workers["laptop"].address, stimulus_id="find-missing-1"
         )
-        await async_wait_for(lambda: not m.plugin.cut_off.waits)
+        await async_wait_for(lambda: not m.plugin.lifecycle.partitions.waits)
         assert not moved

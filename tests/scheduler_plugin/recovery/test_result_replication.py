@@ -75,22 +75,22 @@ async def test_nothing_is_copied_of_what_is_large_or_quick_and_nothing_remembere
         assert [len(homes(m, future)) for future in futures] == [2, 1, 1]
         futures.clear()
         await async_wait_for(lambda: not m.scheduler.tasks)
-        assert not m.plugin.keeping.wanted
+        assert not m.plugin.recovery.replicator.wanted
 
 
 async def test_what_somebody_asked_for_is_kept_whatever_its_size_also_when_it_is_computed_anew():
     async with mesh("a", "b", "c", nodes=NODES) as m:
         future = m.client.submit(quick, "x", pure=False)
-        assert m.plugin.keeping.keep([future.key], 2) == 1, "the task may still be under way"
+        assert m.plugin.recovery.replicator.keep([future.key], 2) == 1, "the task may still be under way"
         await future
         await async_wait_for(lambda: len(homes(m, future)) == 2)
         for name in homes(m, future):
             await lose(m, name)
         assert await future == "x"
         assert RUNS["x"] == 2
-        assert m.plugin.keeping.wanted == {future.key: 2}
+        assert m.plugin.recovery.replicator.wanted == {future.key: 2}
         with pytest.raises(InvalidRequirementError, match="Invalid value copies=0"):
-            m.plugin.keeping.keep([future.key], 0)
+            m.plugin.recovery.replicator.keep([future.key], 0)
 
 
 async def test_copies_go_to_another_machine_and_to_another_site_first():

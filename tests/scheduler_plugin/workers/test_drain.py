@@ -29,7 +29,7 @@ async def test_a_drain_moves_queued_work_lets_running_work_end_and_leaves_no_res
             dependents = m.client.map(held, kept, name="go")
         await async_wait_for(lambda: m.workers["old"].state.executing)
         await m.join("new", 2)
-        drain = asyncio.create_task(m.plugin.draining.drain("old"))
+        drain = asyncio.create_task(m.plugin.lifecycle.drainer.drain("old"))
         await async_wait_for(lambda: len(old.processing) == 1)
         assert not drain.done()
         assert old.status.name == "paused"
@@ -47,7 +47,7 @@ async def test_a_drain_with_nobody_to_take_the_results_says_so(monkeypatch):
     async with mesh("only", nodes=(node("only"),)) as m:
         futures = m.client.map(plain, range(3))
         await m.client.gather(futures)
-        answer = await m.plugin.draining.drain("only")
+        answer = await m.plugin.lifecycle.drainer.drain("only")
         assert (answer["empty"], answer["running"], answer["left"]) == (False, 0, 3)
 
 
@@ -58,19 +58,19 @@ async def test_a_drain_ends_in_time_and_says_what_is_left():
         await done
         running = m.client.submit(held, 1, key="running")
         await async_wait_for(lambda: m.workers["old"].state.executing_count == 1)
-        drain = asyncio.create_task(m.plugin.draining.drain("old", 0.2))
+        drain = asyncio.create_task(m.plugin.lifecycle.drainer.drain("old", 0.2))
         await asyncio.sleep(0)
-        left = m.plugin.draining.left_at("old")
+        left = m.plugin.lifecycle.drainer.left_at("old")
         assert (left["running"], left["left"], left["bytes"] > 0) == (1, 1, True), "how far it is, while it goes on"
         assert await drain == {**left, "empty": False}
-        assert not m.plugin.draining.going_on
+        assert not m.plugin.lifecycle.drainer.going_on
         gate.set()
         assert await running == 1
 
 
 async def test_a_drain_of_a_node_without_a_worker_is_done_at_once():
     async with mesh("a", nodes=(node("a"), node("b"))) as m:
-        assert (await m.plugin.draining.drain("b"))["empty"]
+        assert (await m.plugin.lifecycle.drainer.drain("b"))["empty"]
 
 
 async def test_why_names_the_chosen_node_its_parts_and_what_was_wrong_with_the_others():
@@ -101,8 +101,8 @@ async def test_why_reads_a_tuple_key_as_a_person_types_it():
 
     async with mesh("a", nodes=(node("a"),)) as m:
         array = m.client.persist(da.ones(4, chunks=2))
-        await async_wait_for(lambda: any(isinstance(key, tuple) for key in m.plugin.placements))
-        key = next(key for key in m.plugin.placements if isinstance(key, tuple))
+        await async_wait_for(lambda: any(isinstance(key, tuple) for key in m.plugin.placement.history))
+        key = next(key for key in m.plugin.placement.history if isinstance(key, tuple))
         assert (await m.client.scheduler.mesh_why(key=str(key)))["chosen"]["node"] == "a"
         del array
 
@@ -110,7 +110,7 @@ async def test_why_reads_a_tuple_key_as_a_person_types_it():
 async def test_remembered_placements_are_bounded():
     async with mesh("a", nodes=(node("a"),), computemesh__placement__history_size=10) as m:
         await m.client.gather(m.client.map(plain, range(50)))
-        assert 5 <= len(m.plugin.placements) <= 10
+        assert 5 <= len(m.plugin.placement.history) <= 10
 
 
 async def test_signals_go_only_to_workers_with_capsules():

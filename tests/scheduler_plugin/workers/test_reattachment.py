@@ -8,7 +8,6 @@ from distributed import Worker, get_worker
 
 from computemesh.node_agent.worker.__main__ import notice_closing
 from computemesh.node_agent.worker.reconnect import KeptRuns
-from computemesh.scheduler_plugin.compat.patches import PatchSet
 from computemesh.scheduler_plugin.workers.reconnect import ReconnectHandler
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
@@ -52,11 +51,11 @@ async def test_a_run_that_went_on_counts_though_its_task_has_begun_elsewhere():
         await falls_asleep(m)
         await async_wait_for(lambda: m.workers["desk"].state.executing)
         await wakes(m)
-        await async_wait_for(lambda: task.key in m.plugin.shadows.of)
+        await async_wait_for(lambda: task.key in m.plugin.recovery.duplicates.of)
         first.set()
         assert await task == 5
         assert m.ran([task]) == {"laptop": 1}
-        (loss,) = m.plugin.losses.newest(5)
+        (loss,) = m.plugin.recovery.failures.newest(5)
         assert (loss["recovery_node"], loss["seconds"]) == ("laptop", 0.0)
         second.set()
         m.workers["laptop"].validate_state()
@@ -90,7 +89,7 @@ async def test_what_had_just_ended_counts_too():
         latch("latch")  # another run would wait
         await wakes(m)
         assert await task == 5
-        m.plugin.taking_up.look()
+        m.plugin.lifecycle.reattachment.look()
         assert await m.client.submit(int, 7) == 7, "the worker has heard what followed from that"
         assert await m.client.submit(int, task) == 5, "and keeps the result"
 
@@ -129,7 +128,7 @@ async def test_another_task_of_the_same_key_is_another_task():
 async def test_a_worker_with_a_run_that_nobody_can_stop_and_must_not_go_on_is_turned_away():
     first = latch("first")
     async with mesh("laptop", "desk", nodes=NODES) as m:
-        ReconnectHandler(m.scheduler, m.plugin.taking_up.wants).install(PatchSet())
+        ReconnectHandler(m.plugin.adapter, m.plugin.lifecycle.reattachment.wants)
         with dask.annotate(mesh={"speculation": False}):
             once = m.client.submit(held, 5, "first", **THERE)
         twice = m.client.submit(held, 6, "first", **THERE)

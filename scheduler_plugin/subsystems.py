@@ -1,0 +1,308 @@
+"""The subsystems of the plugin. Each one builds a group of components and connects them.
+
+A subsystem depends only on those that precede it in this module. Notifications in the opposite direction use a `Hook`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass
+from random import Random
+
+from dask.typing import Key
+
+from computemesh import config
+from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
+from computemesh.scheduler_plugin.compat.shuffle import ShuffleAdapter
+from computemesh.scheduler_plugin.compat.stealing import StealingAdapter
+from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory
+from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
+from computemesh.scheduler_plugin.diagnostics.failures import FailureLog
+from computemesh.scheduler_plugin.diagnostics.job_progress import JobProgressReporter, JobTracker
+from computemesh.scheduler_plugin.diagnostics.observer import TaskObserver
+from computemesh.scheduler_plugin.diagnostics.rpc import SchedulerQueries
+from computemesh.scheduler_plugin.diagnostics.task_logs import TaskLogFetcher
+from computemesh.scheduler_plugin.diagnostics.tasks import RunningTasks, TaskDetails, TaskRecords
+from computemesh.scheduler_plugin.migration.coordinator import MigrationCoordinator
+from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
+from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
+from computemesh.scheduler_plugin.placement.queue import ConstrainedQueue, EventReporter
+from computemesh.scheduler_plugin.placement.slots import SlotTracker
+from computemesh.scheduler_plugin.placement.stealing import StealingPolicy
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
+from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointTracker
+from computemesh.scheduler_plugin.recovery.failure_attribution import FailureAttribution
+from computemesh.scheduler_plugin.recovery.partitions import PartitionHandler
+from computemesh.scheduler_plugin.recovery.quorum import QuorumValidator, ResultComparator
+from computemesh.scheduler_plugin.recovery.result_replication import (
+    ReplicaPlacement,
+    ReplicationConfig,
+    ResultReplicator,
+)
+from computemesh.scheduler_plugin.recovery.speculation import SpeculationConfig, SpeculationPolicy
+from computemesh.scheduler_plugin.server.auth import ClientUsers
+from computemesh.scheduler_plugin.workers.drain import NodeDrainer
+from computemesh.scheduler_plugin.workers.eligibility import EligibilityFilter
+from computemesh.scheduler_plugin.workers.external import HeartbeatReader
+from computemesh.scheduler_plugin.workers.preemption import PreemptionHandler
+from computemesh.scheduler_plugin.workers.reconnect import TaskReattachment
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
+
+
+@dataclass(frozen=True)
+class PluginContext:
+    """The objects that all subsystems share."""
+
+    adapter: SchedulerAdapter
+    registry: WorkerRegistry
+    users: ClientUsers
+    report: EventReporter
+
+
+class PlacementSubsystem:
+    """Chooses a worker for each task, and queues tasks whose requirements cannot be met yet."""
+
+    def __init__(self, context: PluginContext, random: Random) -> None:
+        adapter, registry, scheduler = context.adapter, context.registry, context.adapter.scheduler
+        self._scheduler, self._registry = scheduler, registry
+        self.constraints = ConstraintIndex(registry)
+        max_candidates = config.get("placement.max-candidates")
+        self.policy = PlacementPolicy(adapter, registry, self.constraints, max_candidates, random)
+        self.slots = SlotTracker(adapter, registry, self.policy.reserved)
+        self.queue = ConstrainedQueue(adapter, registry, self.constraints, context.users, context.report)
+        self.history = PlacementHistory(config.get("placement.history-size"))
+        self.observer = TaskObserver(scheduler, registry, registry.speeds, self.policy, self.history)
+        self.fill_slots_soon = adapter.defer(self._fill_slots)
+
+        # Registered first, so that it runs after Dask's own slot accounting is restored.
+        adapter.on_close(self._restore_hidden_slots)
+        adapter.override_placement(self.policy, self.slots.check_idle_saturated, self.queue.bulk_schedule)
+        self.stealing = StealingAdapter(adapter)
+        self.stealing.override(
+            StealingPolicy(
+                scheduler,
+                self.stealing,
+                registry,
+                self.constraints,
+                self.policy,
+                self.queue.start_waiting_soon,
+                self.observer.placement,
+            )
+        )
+        shuffle = scheduler.extensions.get("shuffle")
+        self.shuffle = None if shuffle is None else ShuffleAdapter(adapter, shuffle, self._is_active)
+
+    def on_workers_changed(self, workers: list[WorkerInfo]) -> None:
+        """Retry queued tasks."""
+        if self.slots.look(workers):
+            self.queue.start_unconstrained_soon()
+        self.queue.look_again()
+        self.queue.start_waiting_soon()
+        self.fill_slots_soon()
+
+    def on_worker_removed(self, info: WorkerInfo) -> None:
+        """Forget the worker's free slots."""
+        self.policy.withheld.discard(info.worker)
+        self.policy.reserved.discard(info.worker)
+
+    def tick(self) -> None:
+        """Apply newly learned speeds, and reconsider slow workers that were left idle."""
+        self.observer.apply()
+        if self.policy.withheld:
+            self.fill_slots_soon()
+
+    def _is_active(self) -> bool:
+        return self._registry.awake
+
+    def _fill_slots(self) -> None:
+        if self.policy.withheld:
+            self.policy.reconsider()
+        if self._scheduler.queued:
+            self._scheduler.stimulus_queue_slots_maybe_opened(stimulus_id=f"mesh-queue-{time.time()}")
+        if self.constraints.waiting:
+            self.queue.start_waiting_soon()
+
+    def _restore_hidden_slots(self) -> None:
+        for ws in self.policy.withheld | self.policy.reserved:
+            if self._scheduler.workers.get(ws.address) is ws:
+                self._scheduler.check_idle_saturated(ws)
+
+
+class RecoverySubsystem:
+    """Protects tasks and results from node failures, and records the outcome of attempts."""
+
+    def __init__(self, context: PluginContext, placement: PlacementSubsystem, jobs: JobTracker) -> None:
+        adapter, registry, report = context.adapter, context.registry, context.report
+        scheduler, constraints, policy = adapter.scheduler, placement.constraints, placement.policy
+        self._scheduler, self._constraints = scheduler, constraints
+        self.history = AttemptHistory(
+            scheduler, registry, placement.history, context.users.first_of_task, jobs.stage_of
+        )
+        self.failures = FailureLog(scheduler, placement.history.when, report, self.history)
+        self.attribution = FailureAttribution(adapter, registry, self.failures, placement.queue, report)
+        self.duplicates = DuplicateAttempts(
+            scheduler, registry, constraints, policy, self.history, placement.stealing, placement.fill_slots_soon
+        )
+        self.speculation = SpeculationPolicy(
+            adapter, registry, constraints, self.duplicates, SpeculationConfig.configured()
+        )
+        comparator = ResultComparator(scheduler, config.get_bytes("quorum.max-compare-size"))
+        self.quorum = QuorumValidator(
+            adapter, registry, constraints, self.duplicates, self.speculation, comparator, report
+        )
+        self.checkpoints = CheckpointTracker(
+            adapter, registry, policy.sampled, self._get_resumable_duplicates, report, self.record_resume
+        )
+        self.replicator = ResultReplicator(adapter, registry, constraints, policy, ReplicationConfig.configured())
+
+        replicas = ReplicaPlacement(scheduler, registry, self.duplicates, self.replicator)
+        adapter.override_replica_placement(replicas.find_recipient, replicas.find_dropper)
+        adapter.on_close(self.duplicates.cancel_all)
+        # The thief could be a worker that already runs a duplicate.
+        placement.stealing.vetoes.append(self.duplicates.has_duplicates)
+        placement.observer.runtime_observed.connect(self.speculation.note)
+        self.failures.task_retried.connect(self.checkpoints.stopped)
+
+    def on_worker_removed(self, info: WorkerInfo) -> None:
+        """Replace the checkpoints, replica attempts and result replicas that the worker had."""
+        self.checkpoints.lose(info.address)
+        self.speculation.lost_worker()
+        self.replicator.lost_worker()
+
+    def tick(self) -> None:
+        """Check timeouts, detect stragglers and retry pending copies."""
+        self.attribution.look()
+        self.failures.look()
+        self.duplicates.look()
+        self.speculation.look()
+        self.replicator.copy()
+        self.checkpoints.look()
+
+    def record_resume(self, key: Key, worker: str, saved_at: float, time_lost: float, snapshot: bool = False) -> float:
+        """Record that a task resumed from a checkpoint or a process snapshot. Return the seconds of work lost.
+
+        `saved_at` is a Unix time. `time_lost` is the number of seconds between saving and the failure.
+        """
+        ts = self._scheduler.tasks.get(key)
+        run_id = self.duplicates.of.get(key, {}).get(worker, ts.run_id if ts is not None else None)
+        if run_id is not None:
+            self.history.keep(self.history.resumed, run_id, saved_at)
+            if snapshot:
+                # The restored process reports the start time of its first attempt.
+                self.history.doubled(run_id)
+        return self.failures.resumed(key, time_lost, "a process snapshot" if snapshot else "a checkpoint")
+
+    def _get_resumable_duplicates(self, key: Key) -> Iterable[str]:
+        """Return the workers whose duplicates may use the task's checkpoints. Quorum replicas must be independent."""
+        constraint = self._constraints.of.get(key)
+        if isinstance(constraint, ConstraintClass) and constraint.spec.quorum > 1:
+            return ()
+        return self.duplicates.of.get(key, ())
+
+
+class LifecycleSubsystem:
+    """Pauses, drains and removes workers as their nodes change state, and migrates their running tasks."""
+
+    def __init__(self, context: PluginContext, placement: PlacementSubsystem, recovery: RecoverySubsystem) -> None:
+        adapter, registry, scheduler = context.adapter, context.registry, context.adapter.scheduler
+        duplicates, failures, speculation = recovery.duplicates, recovery.failures, recovery.speculation
+        self._speculation = speculation
+        self.heartbeats = HeartbeatReader(scheduler, registry)
+        self.drainer = NodeDrainer(scheduler, registry, placement.policy, placement.stealing)
+        self.eligibility = EligibilityFilter(adapter, registry, self._on_unschedulable)
+        self.partitions = PartitionHandler(scheduler, registry, self.drainer)
+        self.preemption = PreemptionHandler(
+            scheduler, registry, failures, recovery.attribution, duplicates, speculation.may_run_twice
+        )
+        self.reattachment = TaskReattachment(adapter, duplicates, failures, speculation.may_go_on_twice)
+        self.migration = MigrationCoordinator(
+            adapter,
+            registry,
+            placement.policy,
+            placement.constraints,
+            duplicates,
+            speculation,
+            recovery.checkpoints,
+            context.users,
+            context.report,
+            recovery.record_resume,
+        )
+
+        adapter.override_rebalance(self.eligibility.rebalance)
+        placement.queue.start_waiting_soon.connect(self.drainer.try_again)
+        self.migration.task_moved.connect(placement.observer.placement)
+        self.migration.task_moved.connect(self._on_task_moved)
+        duplicates.attempt_failed.connect(self.migration.on_attempt_failed)
+        failures.task_retried.connect(self.migration.images.end)
+        recovery.checkpoints.checkpoint_replicated.connect(self.migration.on_checkpoint_replicated)
+        speculation.node_unresponsive.connect(self.migration.look)
+        speculation.replenish_soon.connect(self.migration.look)
+        # A task that is migrating or has a snapshot must not be duplicated.
+        speculation.moving, speculation.imaged = self.migration.going, self.migration.images.kept
+
+    def on_workers_changed(self, workers: list[WorkerInfo]) -> None:
+        """Apply the new state of each node to its worker."""
+        self.eligibility.apply(workers)
+        self.preemption.look(workers)
+        self.drainer.look(workers)
+
+    def on_worker_removed(self, info: WorkerInfo) -> None:
+        """Complete a drain that waits for the worker, and forget its samples."""
+        self.drainer.notice()
+        self.heartbeats.forget(info)
+
+    def tick(self) -> None:
+        """Apply new samples, and check the timeouts of workers and migrations."""
+        self.heartbeats.flush()
+        self.preemption.listen()
+        self.reattachment.look()
+        self.migration.look()
+
+    def _on_unschedulable(self, info: WorkerInfo) -> None:
+        # An unresponsive worker would not answer steal requests, so its tasks are duplicated instead.
+        if not self._speculation.fell_silent(info):
+            self.drainer.move_queued(info)
+
+    def _on_task_moved(self, key: Key) -> None:
+        self.drainer.notice()
+
+
+class DiagnosticsSubsystem:
+    """Answers requests about tasks, jobs and placement from clients and from the driver."""
+
+    def __init__(
+        self,
+        context: PluginContext,
+        placement: PlacementSubsystem,
+        recovery: RecoverySubsystem,
+        lifecycle: LifecycleSubsystem,
+        jobs: JobTracker,
+    ) -> None:
+        adapter, registry, users = context.adapter, context.registry, context.users
+        scheduler, placements = adapter.scheduler, placement.history
+        attempts, duplicates, failures = recovery.history, recovery.duplicates, recovery.failures
+        self.queries = SchedulerQueries(adapter, registry, placement.constraints, placements, failures)
+        self.records = TaskRecords(adapter, users, self.queries, placements, attempts, failures, duplicates)
+        self.running = RunningTasks(
+            scheduler, registry, users, lifecycle.migration, recovery.speculation, self.queries.capsule_signal
+        )
+        self.progress = JobProgressReporter(
+            scheduler, jobs, attempts, placements, duplicates, recovery.speculation.times
+        )
+        self.logs = TaskLogFetcher(scheduler, users, duplicates)
+        self.details = TaskDetails(
+            scheduler,
+            registry,
+            users,
+            placements,
+            self.queries,
+            self.records,
+            jobs,
+            attempts,
+            self.running.one,
+            self.logs,
+        )
+
+        failures.attempt_erred.connect(self.logs.save)
+        self.queries.before_signal.connect(lifecycle.migration.stay)
