@@ -1,4 +1,4 @@
-"""``python -m computemesh``: the ``mesh`` command, where scripts are not on the PATH."""
+"""Run the ``mesh`` command as ``python -m computemesh``."""
 
 from computemesh.cli import main
 

@@ -1,4 +1,4 @@
-"""The ``mesh`` command: gathers the commands that the rooms bring, and turns our errors into plain messages."""
+"""The ``mesh`` command. Components add subcommands through the ``computemesh.commands`` entry points."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from computemesh.exceptions import ComputeMeshError
 
 
 class MeshGroup(click.Group):
-    """A group that prints a `ComputeMeshError` as one message, without a traceback."""
+    """A command group that loads its subcommands lazily and prints user errors without a traceback."""
 
     def main(self, args: Sequence[str] | None = None, *rest: Any, **extra: Any) -> Any:
-        """Run as click does, with our errors shown plainly; exit status 1."""
+        """Run the command. On a `ComputeMeshError`, print its message and exit with status 1."""
         try:
             return super().main(args, *rest, **extra)
         except ComputeMeshError as error:
@@ -26,36 +26,32 @@ class MeshGroup(click.Group):
             click.echo(str(error), err=True)
             sys.exit(1)
 
-
-class _Gathered(MeshGroup):
-    """Looks the rooms' commands up when they are first asked for."""
-
-    def _gather(self) -> None:
+    def _load_commands(self) -> None:
         if not self.commands:
             for entry_point in entry_points(group="computemesh.commands"):
                 for name, command in entry_point.load().commands.items():
                     self.add_command(command, name)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return all commands, by name."""
-        self._gather()
+        """Return the sorted names of all subcommands."""
+        self._load_commands()
         return super().list_commands(ctx)
 
     def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
-        """Return the command `name`, whichever room brings it."""
-        self._gather()
+        """Return the subcommand called `name`, if there is one."""
+        self._load_commands()
         return super().get_command(ctx, name)
 
 
-@click.group(cls=_Gathered, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=MeshGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="mesh")
 def mesh() -> None:
-    """ComputeMesh: an organisation's idle machines as one compute pool, used from the notebook.
+    """Turn idle machines into one Dask cluster for your notebooks.
 
     \b
-    On the driver's machine:      mesh up
-    On each machine that lends:   mesh join HOST --token … --ca …
-    Where you work:               mesh login HOST --token … --ca …, then `import computemesh as mesh`
+    Start the driver:  mesh up
+    Share a machine:   mesh join HOST --token TOKEN --ca FINGERPRINT
+    Log in as a user:  mesh login HOST --token TOKEN --ca FINGERPRINT
     """
 
 

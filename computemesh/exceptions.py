@@ -1,23 +1,25 @@
-"""The errors that ComputeMesh shows to people.
+"""Exceptions that ComputeMesh raises to its users.
+
+::
 
     ComputeMeshError
-    ├── InvalidRequirementError          a value in @mesh.task, mesh.submit or dask.annotate(mesh=…) is not usable
-    ├── ConfigurationError        a configuration value or file is not usable
-    ├── DriverError             something between this machine and the driver
-    │   ├── DriverUnreachableError   nobody answers at the address, or not a driver
-    │   ├── AuthenticationError          a certificate is missing, foreign, expired, revoked or of the wrong role
-    │   └── Refused             the driver answered and said no (token, version, clock, rights, …)
-    ├── NotConnectedError                  no mesh is known here: neither logged in nor given
-    ├── AgentNotRunningError                 no agent runs on this machine
-    ├── JobNotFoundError               a job is unknown on this mesh, or its results have been let go
-    ├── SerializationError              a variable, function or file cannot travel to a node
-    ├── Interrupted             a cell was interrupted, cancelled or ran out of its time
-    ├── TaskDiedError                the process of a task ended without a result, or its result cannot be sent
-    ├── QuorumError             the machines that ran a task with quorum came to different results
-    └── MultipleTasksFailedError               several runs of one cell or map failed
+    ├── InvalidRequirementError
+    ├── ConfigurationError
+    ├── DriverError
+    │   ├── DriverUnreachableError
+    │   ├── AuthenticationError
+    │   └── RequestRejectedError
+    ├── NotConnectedError
+    ├── AgentNotRunningError
+    ├── JobNotFoundError
+    ├── SerializationError
+    ├── TaskInterruptedError
+    ├── TaskDiedError
+    ├── QuorumError
+    └── MultipleTasksFailedError
 
-Each message says what happened, which value, and what to do next. A command prints the message alone; a notebook
-shows it without the frames inside ComputeMesh.
+The CLI prints only the message, so it must say what failed and what to do next. This module must not import third-party
+packages, because the installer uses it before they exist.
 """
 
 from __future__ import annotations
@@ -26,34 +28,36 @@ from collections.abc import Sequence
 
 
 class ComputeMeshError(Exception):
-    """The root: anything that is the user's to know and to act on."""
+    """Base class of all errors that a user can act on."""
 
 
 class InvalidRequirementError(ComputeMeshError, ValueError):
-    """A requirement's value cannot be understood or can never be met."""
+    """A task requirement or option is invalid."""
 
 
 class ConfigurationError(ComputeMeshError, ValueError):
-    """A configuration value or file cannot be used."""
+    """A setting, command option or configuration file is invalid."""
 
 
 class DriverError(ComputeMeshError):
-    """Something between this machine and the driver."""
+    """A request to the driver failed."""
 
 
 class DriverUnreachableError(DriverError, ConnectionError):
-    """Nobody answers at the driver's address, or what answers is no driver."""
+    """No driver responds at the address."""
 
 
 class AuthenticationError(DriverError):
-    """A certificate is missing, foreign, expired, revoked or of the wrong role."""
+    """A certificate is missing, untrusted, expired, revoked or has the wrong role."""
 
 
 class RequestRejectedError(DriverError):
-    """The driver answered and said no.
+    """The driver rejected a request.
 
-    Attributes:
-        status: the HTTP status that it said no with.
+    Attributes
+    ----------
+    status : int
+        HTTP status code of the response.
     """
 
     def __init__(self, message: str, status: int = 400) -> None:
@@ -62,38 +66,40 @@ class RequestRejectedError(DriverError):
 
 
 class NotConnectedError(ComputeMeshError):
-    """No mesh is known on this machine."""
+    """No mesh was specified, and this machine has no credentials for one."""
 
 
 class AgentNotRunningError(ComputeMeshError):
-    """No agent runs on this machine, or not with this home."""
+    """No agent is running with this home directory."""
 
 
 class JobNotFoundError(ComputeMeshError, LookupError):
-    """A job is unknown on this mesh, or its results have been let go."""
+    """The job does not exist, or its results were released."""
 
 
 class SerializationError(ComputeMeshError, TypeError):
-    """A variable, function or file cannot travel to a node."""
+    """A variable, function or file cannot be sent to a node."""
 
 
 class TaskInterruptedError(ComputeMeshError):
-    """A cell or task was interrupted, cancelled or ran out of its time."""
+    """A cell or task was interrupted, was cancelled or timed out."""
 
 
 class TaskDiedError(ComputeMeshError, RuntimeError):
-    """The process that ran a task ended without a result, or has none that can be sent."""
+    """A task's process exited without a result, or the result cannot be sent."""
 
 
 class QuorumError(ComputeMeshError):
-    """Too few of the machines that ran a task came to the same result."""
+    """Too few replicas of a task returned the same result."""
 
 
 class MultipleTasksFailedError(ComputeMeshError):
-    """Several runs of one cell or map failed.
+    """Several tasks of one cell or map failed.
 
-    Attributes:
-        errors: what each failed run raised, in the order of the items.
+    Attributes
+    ----------
+    errors : tuple of BaseException
+        Exception of each failed task, in input order.
     """
 
     def __init__(self, message: str, errors: Sequence[BaseException]) -> None:

@@ -1,4 +1,4 @@
-"""Which versions work together: a mesh is upgraded machine by machine, so neighbours must."""
+"""Version compatibility. Nodes are upgraded one at a time, so adjacent minor versions must work together."""
 
 from __future__ import annotations
 
@@ -11,45 +11,45 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class VersionMismatch:
-    """What keeps two partners apart, in words for whoever mends it; nothing does when `text` is empty."""
+    """Result of a version check. `text` describes the problem and its fix, and is empty if there is none."""
 
     text: str = ""
     upgradable: bool = False
-    """They can speak all the same, so the driver may have the agent upgraded; until then it gets no tasks."""
+    """Whether the agent may still connect so that the driver can upgrade it. It gets no tasks until then."""
 
 
 def check_versions(peer: Versions, driver: Versions) -> VersionMismatch:
-    """Return what keeps a partner of versions `theirs` from working with a driver of versions `ours`.
+    """Check whether a node or client can work with the driver.
 
-    To speak, both need the same protocol and Python (major and minor), and a ComputeMesh of the same major version with
-    a minor version that is equal or one apart. To exchange tasks they need the same distributed too.
+    Connecting requires the same protocol, the same Python minor version and a ComputeMesh version within the allowed
+    skew. Running tasks also requires the same version of distributed.
     """
     if peer.python != driver.python:
         return VersionMismatch(
-            f"Python {peer.python} there and {driver.python} at the driver do not exchange pickles: "
-            f"use Python {driver.python} there"
+            f"Python {peer.python} does not match the driver's {driver.python}, so tasks cannot be deserialized. "
+            f"Use Python {driver.python}."
         )
     if not within_version_skew(peer.computemesh, driver.computemesh):
         return VersionMismatch(
-            f"computemesh is {peer.computemesh} there and {driver.computemesh} at the driver, too far apart to work "
-            f"together: install {driver.computemesh} there, by the command that `mesh token create` prints"
+            f"computemesh {peer.computemesh} is incompatible with the driver's {driver.computemesh}. "
+            "Reinstall with the command that `mesh token create` prints."
         )
     if peer.protocol != driver.protocol:
         return VersionMismatch(
-            f"The protocol is version {peer.protocol} there and {driver.protocol} at the driver: "
-            "reinstall with the command that `mesh token create` prints"
+            f"Protocol version {peer.protocol} does not match the driver's {driver.protocol}. "
+            "Reinstall with the command that `mesh token create` prints."
         )
     if peer.distributed != driver.distributed:
         return VersionMismatch(
-            f"distributed is {peer.distributed} there and {driver.distributed} at the driver: "
-            f"install distributed=={driver.distributed} there",
+            f"distributed {peer.distributed} does not match the driver's {driver.distributed}. "
+            f"Install distributed=={driver.distributed}.",
             upgradable=True,
         )
     return VersionMismatch()
 
 
 def within_version_skew(left: str, right: str) -> bool:
-    """Return whether two versions have the same major number, and minor numbers that are at most one apart."""
+    """Return whether the major versions are equal and the minor versions differ by at most one."""
     from packaging.version import InvalidVersion, Version
 
     try:

@@ -14,12 +14,12 @@ from hypothesis import settings
 
 from computemesh.sandbox.scheduler import ISOLATING, available_sandboxes
 
-# Where tests run side by side their processes are deaf to interrupts, which some tests send themselves.
+# Parallel test workers may ignore SIGINT, but some tests send it to their own process.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# How long an example takes says something of the machine, not of the code.
-settings.register_profile("house", deadline=None)
-settings.load_profile("house")
+# Hypothesis deadlines fail at random on a busy machine.
+settings.register_profile("computemesh", deadline=None)
+settings.load_profile("computemesh")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -55,23 +55,23 @@ def temporary_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[No
     """Give the run its own TMPDIR, because the processes that tests kill cannot remove their temporary files."""
     tmp_path_factory.getbasetemp()  # pytest's directories stay outside, so that logs outlive the run.
     # The name is short because the path of a Unix socket is limited to about 100 bytes.
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, pytest.MonkeyPatch.context() as patch:
-        Path(folder).chmod(0o1777)  # Sandboxed processes may have another user ID.
-        patch.setenv("TMPDIR", folder)
-        patch.setattr(tempfile, "tempdir", folder)
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory, pytest.MonkeyPatch.context() as patch:
+        Path(directory).chmod(0o1777)  # Sandboxed processes may have another user ID.
+        patch.setenv("TMPDIR", directory)
+        patch.setattr(tempfile, "tempdir", directory)
         yield
 
 
 @pytest.fixture(autouse=True, scope="module")
-def imports_are_no_garbage() -> None:
-    """Keep what is imported out of garbage collections, of which IPython forces two for each test with a shell."""
+def freeze_gc() -> None:
+    """Exclude imported objects from garbage collection, which IPython forces twice per test with a shell."""
     gc.collect()
     gc.freeze()
 
 
 @pytest.fixture(autouse=True)
-def dask_is_left_as_it_was() -> Iterator[None]:
-    """A client that leaves Dask's default scheduler set spoils whatever computes after it."""
+def check_default_scheduler() -> Iterator[None]:
+    """Fail a test that leaves Dask's default scheduler changed, which would affect later tests."""
     before = dask.config.get("scheduler", None)
     yield
     after = dask.config.get("scheduler", None)

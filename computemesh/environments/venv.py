@@ -1,6 +1,6 @@
-"""Makes virtual environments with pip in them, also where the system's Python comes without.
+"""Create virtual environments with pip, even if the system Python lacks ensurepip.
 
-Standard library only: it runs before anything is installed, from `bootstrap.py` and from a driver's install script.
+This module must not import third-party packages: ``bootstrap.py`` and the install script run it before they exist.
 """
 
 from __future__ import annotations
@@ -11,46 +11,45 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
+from importlib.util import find_spec
 from pathlib import Path
 
 from computemesh.exceptions import ConfigurationError
 
 
 def get_interpreter(environment: Path) -> Path:
-    """Return an environment's interpreter."""
+    """Return the path of a virtual environment's Python executable."""
     return environment / "Scripts" / "python.exe" if os.name == "nt" else environment / "bin" / "python"
 
 
 def has_pip(python: Path) -> bool:
-    """Return whether an interpreter is there and has pip."""
+    """Return whether the interpreter exists and can run pip."""
     return python.exists() and _run_quietly(str(python), "-m", "pip", "--version")
 
 
 def create_environment(directory: Path, log: Callable[[str], None] = lambda text: None) -> Path:
-    """Make a virtual environment with pip, by the first way that works here, and return its interpreter.
+    """Replace `directory` with a new virtual environment and return its interpreter.
 
-    `say` is told of what takes a while.
+    `log` receives a message before each slow step.
 
-    Raises:
-        ConfigurationError: no pip can be found.
+    Raises
+    ------
+    ConfigurationError
+        If the environment cannot be created or pip is unavailable.
     """
     python = get_interpreter(directory)
     shutil.rmtree(directory, ignore_errors=True)
-    try:
-        import ensurepip  # noqa: F401 - Debian takes it out of Python
-
+    if find_spec("ensurepip"):  # Debian packages it separately.
         if _run_quietly(sys.executable, "-m", "venv", str(directory)) and has_pip(python):
             return python
         shutil.rmtree(directory, ignore_errors=True)
-    except ImportError:
-        pass
     if not _run_quietly(sys.executable, "-m", "venv", "--without-pip", str(directory)):
-        raise ConfigurationError(f"{sys.executable} cannot make a virtual environment in {directory}")
+        raise ConfigurationError(f"`{sys.executable} -m venv {directory}` failed. Run it to see the cause.")
     if _install_system_pip(python) or _install_debian_pip(python, log):
         return python
     raise ConfigurationError(
-        "This Python brings no pip (Debian takes it out), and none could be found on this machine.\n"
-        "Install it once, for example with: sudo apt-get install python3-venv"
+        "Cannot install pip: this Python has no ensurepip module, and no other pip was found.\n"
+        "On Debian or Ubuntu, run: sudo apt-get install python3-venv"
     )
 
 
@@ -59,7 +58,7 @@ def _run_quietly(*command: str, directory: str | None = None) -> bool:
 
 
 def _install_system_pip(python: Path) -> bool:
-    """Let a pip that is already on this machine install itself into the environment."""
+    """Install pip into the environment with another pip on this machine."""
     candidates = [[sys.executable, "-m", "pip"], *([path] for path in map(shutil.which, ("pip3", "pip")) if path)]
     return any(
         _run_quietly(*pip, "--python", str(python), "install", "--quiet", "pip") and has_pip(python)
@@ -68,10 +67,10 @@ def _install_system_pip(python: Path) -> bool:
 
 
 def _install_debian_pip(python: Path, log: Callable[[str], None]) -> bool:
-    """Download Debian's pip wheel as an ordinary user: apt with state folders of our own, dpkg-deb to unpack it."""
+    """Install pip from Debian's package. Temporary apt state directories avoid the need for root."""
     if not (shutil.which("apt-get") and shutil.which("dpkg-deb")):
         return False
-    log("This Python brings no pip: fetching Debian's pip package, without installing it")
+    log("This Python has no pip. Downloading Debian's pip package for this environment only.")
     with tempfile.TemporaryDirectory() as directory:
         for part in ("lists/partial", "cache/archives/partial"):
             Path(directory, part).mkdir(parents=True)
@@ -83,6 +82,6 @@ def _install_debian_pip(python: Path, log: Callable[[str], None]) -> bool:
         for package in Path(directory).glob("python3-pip-whl_*.deb"):
             _run_quietly("dpkg-deb", "-x", str(package), f"{directory}/unpacked")
         for wheel in Path(directory).glob("unpacked/usr/share/python-wheels/pip-*.whl"):
-            # A wheel is a zip archive, and Python runs a module from one.
+            # Python can run pip directly from its wheel, which is a zip archive.
             return _run_quietly(str(python), f"{wheel}/pip", "install", "--quiet", "--no-index", str(wheel))
     return False

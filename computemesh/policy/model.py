@@ -1,13 +1,14 @@
-"""What the owner of a machine allows: the policy, its fields, and how the owner's and the administrator's are joined.
+"""The owner policy, which decides when a machine is shared and how much of it.
 
-A policy is written as a flat TOML file; every field has a built-in value. The administrator may set defaults, which
-count where the owner says nothing, and ceilings, which count where they are stricter than what the owner says.
+Every field has a built-in value. The administrator's defaults override those, and the owner's values override the
+defaults. The administrator's ceilings can only make the result stricter.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass
+from operator import and_, attrgetter, or_
 from typing import Any
 
 from computemesh.exceptions import ConfigurationError
@@ -30,74 +31,85 @@ from computemesh.policy.values import (
     parse_windows,
 )
 
+# Sources of a setting
+BUILT_IN, DEFAULT, OWNER, CEILING = "built-in", "default", "owner", "ceiling"
+
+CALENDAR_OPTIONS: dict[str, Callable[[object], object]] = {"holidays": parse_dates, "timezone": parse_timezone}
+"""Parsers of the keys that modify ``calendar`` and have no `Policy` attribute."""
+
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """What an owner allows. Times in seconds, shares and loads in percent, sizes in bytes."""
+    """Effective policy of a machine. `FIELDS` describes each attribute.
+
+    Durations are in seconds, sizes in bytes, rates in bits per second and temperatures in °C. Shares, CPU load and
+    battery charge are in percent.
+    """
 
     idle_after: float = 300.0
-    """Without input, before the machine is lent."""
     owner_cpu_threshold: float = 30.0
-    """CPU of the owner's own programs from which the machine counts as in use."""
     min_battery: float = 60.0
-    """Least charge while it is not on mains power."""
     only_on_charger: bool = False
     max_temperature: float = 90.0
-    """Hottest sensor in °C."""
     reserved_memory: float = 1e9
     reserved_disk: float = 5e9
     reserved_vram: float = 0.0
     cpu: float = 100.0
-    """Share of the CPU that is lent; so `ram` and `gpu`."""
     memory: float = 100.0
     gpu: float = 100.0
     network_rate: float = float("inf")
-    """Bits per second that tasks may send and receive together."""
-    calendar: Calendar = field(default_factory=Calendar)
+    calendar: Calendar = Calendar()  # noqa: RUF009 - immutable
     wake_on_lan: bool = False
-    """The mesh may wake the machine from sleep when tasks wait and the calendar is open."""
     allow_metered: bool = False
-    """Lent on a metered or roaming network too."""
     networks: NameFilter = None
-    """Subnets, and names of networks and of the mesh's sites, where it is lent."""
     users: NameFilter = None
     pools: NameFilter = None
     executors: NameFilter = None
     migratable: bool = False
-    """Whatever runs there runs so that it can move to another machine."""
     suspend_after: float = 0.0
-    """How long somebody must have been back before the tasks are frozen."""
     resume_after: float = 30.0
-    """Without input, before frozen tasks go on in place."""
     evict_after: float = 60.0
-    """How long tasks stay frozen before they are given to other machines."""
 
 
 @dataclass(frozen=True, slots=True)
 class PolicyField:
-    """One field of a policy as people write it."""
+    """Definition of one key of a policy file."""
 
     name: str
     description: str
-    example: Any
-    parse: Callable[[Any], Any]
-    """Returns the value of what was written; raises ValueError with what is wrong."""
-    stricter: Callable[[Any, Any], Any]
+    example: object
+    stricter: Callable[[Any, Any], object]
+    """Combines two values into one that allows no more than either."""
+    parse: Callable[[object], object]
     format: Callable[[Any], str]
 
     @property
     def attribute(self) -> str:
-        """Its name in `Policy`."""
+        """Name of the corresponding `Policy` attribute."""
         return self.name.replace("-", "_")
 
 
-# ---------------------------------------------------------------- joining and showing
+@dataclass(frozen=True, slots=True)
+class PolicySetting:
+    """Effective value of a field, and its source."""
+
+    value: Any
+    source: str
 
 
-def _intersect(one: NameFilter, other: NameFilter) -> NameFilter:
-    if one is None or other is None:
-        return other if one is None else one
-    return one & other
+@dataclass(frozen=True, slots=True)
+class SettingRow:
+    """One row of ``mesh policy show``."""
+
+    value: str
+    source: str
+    description: str
+
+
+def _intersect(left: NameFilter, right: NameFilter) -> NameFilter:
+    if left is None or right is None:
+        return right if left is None else left
+    return left & right
 
 
 def _format_duration(seconds: float) -> str:
@@ -118,214 +130,115 @@ def _format_allowlist(value: NameFilter) -> str:
     return "all" if value is None else ", ".join(sorted(value)) or "none"
 
 
-def _format_bool(value: bool) -> str:
-    return "yes" if value else "no"
+# Parser and formatter of each value type
+_BOOL = parse_bool, lambda value: "yes" if value else "no"
+_CALENDAR = parse_windows, attrgetter("text")
+_DURATION = parse_period, _format_duration
+_EXECUTORS = parse_executors, _format_allowlist
+_NAMES = parse_names, _format_allowlist
+_NETWORKS = parse_networks, _format_allowlist
+_PERCENT = parse_percent, "{:g} %".format
+_RATE = parse_rate, _format_rate
+_SIZE = parse_size, format_size
+_TEMPERATURE = parse_temperature, "{:g} °C".format
 
-
-def _format_percent(value: float) -> str:
-    return f"{value:g} %"
-
-
-FIELDS: tuple[PolicyField, ...] = (
-    PolicyField(
-        "idle-after", "without input, before the machine is lent", "5 min", parse_period, max, _format_duration
-    ),
-    PolicyField(
-        "owner-cpu-threshold",
-        "load of your own programs that counts as use",
-        "30 %",
-        parse_percent,
-        min,
-        _format_percent,
-    ),
-    PolicyField("min-battery", "least charge while not on mains power", "60 %", parse_percent, max, _format_percent),
-    PolicyField(
-        "only-on-charger", "never on battery", False, parse_bool, lambda one, other: one or other, _format_bool
-    ),
-    PolicyField("max-temperature", "hottest sensor", "90 °C", parse_temperature, min, lambda value: f"{value:g} °C"),
-    PolicyField("reserved-memory", "memory that stays free for you", "1 GB", parse_size, max, format_size),
-    PolicyField("reserved-disk", "disk space that stays free for you", "5 GB", parse_size, max, format_size),
-    PolicyField("reserved-vram", "memory of each GPU that stays free for you", "0 B", parse_size, max, format_size),
-    PolicyField("cpu", "share of the CPU to lend", "100 %", parse_percent, min, _format_percent),
-    PolicyField("memory", "share of the memory to lend", "100 %", parse_percent, min, _format_percent),
-    PolicyField("gpu", "share of the GPUs to lend", "100 %", parse_percent, min, _format_percent),
-    PolicyField("network-rate", "what tasks may send and receive", "50 Mbit/s", parse_rate, min, _format_rate),
-    PolicyField(
-        "calendar",
-        "when it may be lent",
-        ["weekdays 18:00-08:00", "weekends"],
-        parse_windows,
-        lambda one, other: one.intersect(other),
-        lambda value: value.text,
-    ),
-    PolicyField(
-        "wake-on-lan",
-        "the mesh may wake the machine from sleep within the calendar",
-        False,
-        parse_bool,
-        lambda one, other: one and other,
-        _format_bool,
-    ),
-    PolicyField(
-        "allow-metered",
-        "lent on a metered or roaming network too",
-        False,
-        parse_bool,
-        lambda one, other: one and other,
-        _format_bool,
-    ),
-    PolicyField(
-        "networks",
-        "subnets, Wi-Fi names and sites of the mesh where it is lent",
-        ["10.1.0.0/16", "Office"],
-        parse_networks,
-        _intersect,
-        _format_allowlist,
-    ),
-    PolicyField("users", "whose tasks may run here", ["ada", "grace"], parse_names, _intersect, _format_allowlist),
-    PolicyField("pools", "for which pools' tasks", ["night"], parse_names, _intersect, _format_allowlist),
-    PolicyField(
-        "executors",
-        "which kinds of tasks: thread, process",
-        ["process"],
-        parse_executors,
-        _intersect,
-        _format_allowlist,
-    ),
-    PolicyField(
-        "migratable",
-        "every task runs so that it can leave at any moment",
-        False,
-        parse_bool,
-        lambda one, other: one or other,
-        _format_bool,
-    ),
-    PolicyField(
-        "suspend-after", "how long you must be back before tasks are frozen", "0 s", parse_period, min, _format_duration
-    ),
-    PolicyField(
-        "resume-after", "without input, before frozen tasks go on", "30 s", parse_period, max, _format_duration
-    ),
-    PolicyField(
-        "evict-after",
-        "how long tasks stay frozen before they move elsewhere",
-        "1 min",
-        parse_period,
-        min,
-        _format_duration,
-    ),
+FIELDS = (
+    PolicyField("idle-after", "time without input before the machine is shared", "5 min", max, *_DURATION),
+    PolicyField("owner-cpu-threshold", "CPU load of your programs that counts as use", "30 %", min, *_PERCENT),
+    PolicyField("min-battery", "minimum charge on battery power", "60 %", max, *_PERCENT),
+    PolicyField("only-on-charger", "do not share on battery power", False, or_, *_BOOL),
+    PolicyField("max-temperature", "limit for the hottest sensor", "90 °C", min, *_TEMPERATURE),
+    PolicyField("reserved-memory", "memory kept free for you", "1 GB", max, *_SIZE),
+    PolicyField("reserved-disk", "disk space kept free for you", "5 GB", max, *_SIZE),
+    PolicyField("reserved-vram", "memory kept free for you on each GPU", "0 B", max, *_SIZE),
+    PolicyField("cpu", "share of the CPU that tasks may use", "100 %", min, *_PERCENT),
+    PolicyField("memory", "share of the memory that tasks may use", "100 %", min, *_PERCENT),
+    PolicyField("gpu", "share of the GPUs that tasks may use", "100 %", min, *_PERCENT),
+    PolicyField("network-rate", "bandwidth limit for all tasks together", "50 Mbit/s", min, *_RATE),
+    PolicyField("calendar", "times when sharing is allowed", ["weekdays 18:00-08:00"], Calendar.intersect, *_CALENDAR),
+    PolicyField("wake-on-lan", "let the mesh wake the machine during calendar times", False, and_, *_BOOL),
+    PolicyField("allow-metered", "also share on metered or roaming networks", False, and_, *_BOOL),
+    PolicyField("networks", "subnets, Wi-Fi names and sites to share on", ["10.1.0.0/16"], _intersect, *_NETWORKS),
+    PolicyField("users", "users whose tasks may run here", ["ada", "grace"], _intersect, *_NAMES),
+    PolicyField("pools", "pools whose tasks may run here", ["night"], _intersect, *_NAMES),
+    PolicyField("executors", "allowed executors: thread, process", ["process"], _intersect, *_EXECUTORS),
+    PolicyField("migratable", "run every task in a process that can migrate", False, or_, *_BOOL),
+    PolicyField("suspend-after", "duration of your input before tasks are suspended", "0 s", min, *_DURATION),
+    PolicyField("resume-after", "time without input before suspended tasks resume", "30 s", max, *_DURATION),
+    PolicyField("evict-after", "time before suspended tasks are evicted", "1 min", min, *_DURATION),
 )
-"""In the order in which they are shown."""
+"""All fields, in display order."""
 
-CALENDAR_OPTIONS: dict[str, Callable[[Any], Any]] = {"holidays": parse_dates, "timezone": parse_timezone}
-"""What the calendar's windows are read with."""
-
-FIELDS_BY_NAME = {each.name: each for each in FIELDS}
+FIELDS_BY_NAME = {field.name: field for field in FIELDS}
 
 
-def parse_field(name: str, value: Any) -> Any:
-    """Return the value that was written for a field.
-
-    Raises:
-        ConfigurationError: there is no such field, or the value makes no sense; says what is allowed.
-    """
-    reader = CALENDAR_OPTIONS.get(name) or (FIELDS_BY_NAME[name].parse if name in FIELDS_BY_NAME else None)
-    if reader is None:
-        known = ", ".join([*FIELDS_BY_NAME, *CALENDAR_OPTIONS])
-        raise ConfigurationError(f"there is no field {name!r}; there are {known}")
+def parse_field(name: str, value: object) -> object:
+    """Parse one TOML value. Raise `ConfigurationError` if the field is unknown or the value is invalid."""
+    parse = FIELDS_BY_NAME[name].parse if name in FIELDS_BY_NAME else CALENDAR_OPTIONS.get(name)
+    if parse is None:
+        names = ", ".join([*FIELDS_BY_NAME, *CALENDAR_OPTIONS])
+        raise ConfigurationError(f"Unknown policy field {name!r}. Choose from {names}.")
     try:
-        return reader(value)
+        return parse(value)
     except ConfigurationError as error:
         raise ConfigurationError(f"{name}: {error}") from None
     except (ValueError, TypeError) as error:
-        raise ConfigurationError(f"{name} = {value!r} cannot be used: {error}") from None
+        raise ConfigurationError(f"Invalid value {value!r} for {name}. {error}") from None
 
 
-def parse_fields(written: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values, by attribute of `Policy`, of the fields that were written.
-
-    Raises:
-        ConfigurationError: a field or a value is wrong.
-    """
-    found = {name: parse_field(name, value) for name, value in written.items()}
-    holidays, zone = found.pop("holidays", []), found.pop("timezone", "")
-    if "calendar" in found:
-        found["calendar"] = parse_calendar(found["calendar"], holidays, zone)
-    elif holidays or zone:
-        raise ConfigurationError("holidays and zone have a meaning only beside a calendar: add one")
-    return {FIELDS_BY_NAME[name].attribute: value for name, value in found.items()}
-
-
-@dataclass(frozen=True, slots=True)
-class PolicySetting:
-    """The value of one field that counts, and whose it is: built-in, default, owner or ceiling."""
-
-    value: Any
-    source: str
-
-
-BUILT_IN, DEFAULT, OWNER, CEILING = "built-in", "default", "owner", "ceiling"
+def parse_fields(table: Mapping[str, object]) -> dict[str, Any]:
+    """Parse a TOML table into values by `Policy` attribute, or raise `ConfigurationError`."""
+    values: dict[str, Any] = {name: parse_field(name, value) for name, value in table.items()}
+    holidays, timezone = values.pop("holidays", []), values.pop("timezone", "")
+    if "calendar" in values:
+        values["calendar"] = parse_calendar(values["calendar"], holidays, timezone)
+    elif holidays or timezone:
+        raise ConfigurationError("The fields holidays and timezone require a calendar. Add one, or remove them.")
+    return {FIELDS_BY_NAME[name].attribute: value for name, value in values.items()}
 
 
 def resolve_settings(
-    owner: Mapping[str, Any], default: Mapping[str, Any], ceiling: Mapping[str, Any]
+    owner: Mapping[str, object], default: Mapping[str, object], ceiling: Mapping[str, object]
 ) -> dict[str, PolicySetting]:
-    """Return what counts for each field, by attribute; the arguments are what `read_values` returns.
-
-    The owner's word counts over the default; a ceiling counts where it is stricter than either.
-    """
+    """Combine three results of `parse_fields` into the effective settings, by `Policy` attribute."""
     built_in = Policy()
-    found: dict[str, PolicySetting] = {}
-    for each in FIELDS:
-        name = each.attribute
-        for source, values in ((OWNER, owner), (DEFAULT, default)):
-            if name in values:
-                setting = PolicySetting(values[name], source)
-                break
+    settings = {}
+    for field in FIELDS:
+        name = field.attribute
+        if name in owner:
+            setting = PolicySetting(owner[name], OWNER)
+        elif name in default:
+            setting = PolicySetting(default[name], DEFAULT)
         else:
             setting = PolicySetting(getattr(built_in, name), BUILT_IN)
-        if name in ceiling:
-            joined = each.stricter(setting.value, ceiling[name])
-            if joined != setting.value:
-                setting = PolicySetting(joined, CEILING)
-        found[name] = setting
-    return found
-
-
-@dataclass(frozen=True, slots=True)
-class SettingRow:
-    """One field as its owner is shown it."""
-
-    value: str
-    source: str
-    description: str
+        if name in ceiling and (limited := field.stricter(setting.value, ceiling[name])) != setting.value:
+            setting = PolicySetting(limited, CEILING)
+        settings[name] = setting
+    return settings
 
 
 def format_settings(settings: Mapping[str, PolicySetting]) -> dict[str, SettingRow]:
-    """Return what `settled` came to in words, by the fields' names; a calendar's holidays and zone beside it."""
-    lines: dict[str, SettingRow] = {}
-    for each in FIELDS:
-        found = settings[each.attribute]
-        lines[each.name] = SettingRow(each.format(found.value), found.source, each.description)
-        if each.name == "calendar":
-            dates = ", ".join(str(date) for date in sorted(found.value.holidays)) or "none"
-            lines["holidays"] = SettingRow(dates, found.source, "dates that are no weekdays")
-            lines["timezone"] = SettingRow(
-                found.value.zone or "the machine's own", found.source, "of the calendar's times"
-            )
-    return lines
+    """Format the result of `resolve_settings` as one row per key of the policy file."""
+    rows = {}
+    for field in FIELDS:
+        value, source = settings[field.attribute].value, settings[field.attribute].source
+        rows[field.name] = SettingRow(field.format(value), source, field.description)
+        if field.name == "calendar":
+            dates = ", ".join(str(date) for date in sorted(value.holidays)) or "none"
+            rows["holidays"] = SettingRow(dates, source, "dates that the calendar treats as weekends")
+            rows["timezone"] = SettingRow(value.zone or "local", source, "time zone of the calendar")
+    return rows
 
 
 def build_policy(settings: Mapping[str, PolicySetting]) -> Policy:
-    """Return the policy that `settled` came to."""
-    return Policy(**{each.name: settings[each.name].value for each in fields(Policy)})
+    """Build a policy from the result of `resolve_settings`."""
+    return Policy(**{name: setting.value for name, setting in settings.items()})
 
 
-def intersect_policies(one: Policy, other: Policy) -> Policy:
-    """Return the policy that allows what both allow."""
-    return Policy(
-        **{
-            each.attribute: each.stricter(getattr(one, each.attribute), getattr(other, each.attribute))
-            for each in FIELDS
-        }
-    )
+def intersect_policies(left: Policy, right: Policy) -> Policy:
+    """Return the policy with the stricter value of each field."""
+    values: dict[str, Any] = {
+        field.attribute: field.stricter(getattr(left, field.attribute), getattr(right, field.attribute))
+        for field in FIELDS
+    }
+    return Policy(**values)

@@ -1,4 +1,8 @@
-"""The owner's ``policy.toml`` and the administrator's: TOML whose errors name the line, changed in place."""
+"""Read, validate and edit ``policy.toml`` files.
+
+An owner's file is a flat table. An administrator's file has the sections ``[default]`` and ``[ceiling]``. An invalid
+file raises `ConfigurationError` with the file name and line number.
+"""
 
 from __future__ import annotations
 
@@ -10,38 +14,31 @@ from typing import Any
 
 from computemesh.exceptions import ConfigurationError
 from computemesh.policy.model import CALENDAR_OPTIONS, FIELDS, parse_field, parse_fields
+from computemesh.policy.values import BOOLEANS
 
-HEADER = "# What this machine lends, and when. `mesh policy show` explains each field; changes count at once.\n"
+HEADER = "# Sharing policy of this machine. Changes apply immediately. `mesh policy show` explains each field.\n"
 
 
 def parse_policy(text: str, name: str = "policy.toml") -> dict[str, Any]:
-    """Return the values, by attribute of `Policy`, of a flat policy file.
-
-    Raises:
-        ConfigurationError: a line is wrong; names it.
-    """
+    """Parse an owner's policy into values by `Policy` attribute. `name` is the file name for errors."""
     return _parse_table(_parse_toml(text, name), text, name)
 
 
 def parse_admin_policy(text: str, name: str = "policy.toml") -> dict[str, dict[str, Any]]:
-    """Return what an administrator's file says under ``[default]`` and ``[ceiling]``, as written.
-
-    Raises:
-        ConfigurationError: a line is wrong, or there is another section.
-    """
+    """Validate an administrator's policy and return the raw TOML values of both sections."""
     table = _parse_toml(text, name)
     for section, values in table.items():
         if section not in ("default", "ceiling") or not isinstance(values, dict):
             raise ConfigurationError(
-                f"{name}, line {_find_line(text, section)}: {section!r} is not known here; an administrator's policy has "
-                "the sections [default] and [ceiling]"
+                f"{name}, line {_find_line(text, section)}: Unexpected key {section!r}. "
+                "An administrator's policy has only the sections [default] and [ceiling]."
             )
         _parse_table(values, text, name, section)
     return {section: dict(table.get(section, {})) for section in ("default", "ceiling")}
 
 
 def is_admin_policy(text: str) -> bool:
-    """Return whether a policy file has an administrator's sections, by their headers alone: it may be wrong."""
+    """Return whether `text`, which may be invalid TOML, has an administrator's section header."""
     return re.search(r"^\s*\[\s*(default|ceiling)\s*\]", text, re.MULTILINE) is not None
 
 
@@ -52,7 +49,7 @@ def _parse_toml(text: str, name: str) -> dict[str, Any]:
         match = re.search(r"line (\d+)", str(error))
         line = int(match[1]) if match else text.count("\n") + 1
         reason = re.sub(r"\s*\(at .*\)", "", str(error))
-        raise ConfigurationError(f"{name}, line {line}: this is no TOML: {reason}") from None
+        raise ConfigurationError(f"{name}, line {line}: Invalid TOML: {reason}.") from None
 
 
 def _parse_table(table: Mapping[str, Any], text: str, name: str, section: str = "") -> dict[str, Any]:
@@ -64,13 +61,13 @@ def _parse_table(table: Mapping[str, Any], text: str, name: str, section: str = 
     try:
         return parse_fields(table)
     except ConfigurationError as error:
-        # Each field is right by itself: what is wrong is one that has a meaning only beside another.
+        # Every field is valid by itself, so the cause is a calendar option without a calendar.
         option = next((key for key in table if key in CALENDAR_OPTIONS), "")
         raise ConfigurationError(f"{name}, line {_find_line(text, option, section)}: {error}") from None
 
 
 def _find_line(text: str, key: str, section: str = "") -> int:
-    """Return the line in which `key` is set, counted from 1."""
+    """Return the 1-based number of the line that sets `key`, or 1 if there is none."""
     in_section = not section
     for number, line in enumerate(text.splitlines(), 1):
         header = re.match(r"\s*\[+\s*([\w-]+)", line)
@@ -83,11 +80,10 @@ def _find_line(text: str, key: str, section: str = "") -> int:
     return 1
 
 
-def update_field(text: str, key: str, value: Any) -> str:
-    """Return a policy file in which `key` has another value; None removes it. Comments and order stay.
+def update_field(text: str, key: str, value: object) -> str:
+    """Return `text` with `key` set to `value`, or removed if `value` is None.
 
-    Raises:
-        ConfigurationError: the field, the value, or the file as it would be is wrong.
+    Comments and order are preserved. The result is validated.
     """
     import tomlkit
 
@@ -103,38 +99,32 @@ def update_field(text: str, key: str, value: Any) -> str:
     return updated
 
 
-def parse_cli_value(key: str, arguments: tuple[str, ...]) -> Any:
-    """Return the value that the words of ``mesh policy set KEY WORD…`` mean, as it stands in the file."""
+def parse_cli_value(key: str, arguments: tuple[str, ...]) -> str | bool | list[str]:
+    """Convert the arguments of ``mesh policy set KEY VALUE...`` to a TOML value."""
     example = next((field.example for field in FIELDS if field.name == key), ["list"] if key == "holidays" else "")
     if isinstance(example, list):
         return [part.strip() for argument in arguments for part in _split_argument(argument, key)]
     text = " ".join(arguments)
-    if isinstance(example, bool) and text.lower() in ("true", "yes", "on", "false", "no", "off"):
-        return text.lower() in ("true", "yes", "on")
-    return text
+    return BOOLEANS.get(text.lower(), text) if isinstance(example, bool) else text
 
 
 def _split_argument(argument: str, key: str) -> list[str]:
-    # A calendar's line may name several days: ``sat,sun 10:00-12:00``.
+    # A calendar window can contain commas, as in ``sat,sun 10:00-12:00``.
     return [argument] if key == "calendar" else argument.split(",")
 
 
 def read_policy_file(file: Path) -> str:
-    """Return the text of a policy file; empty when there is none.
-
-    Raises:
-        ConfigurationError: it cannot be read.
-    """
+    """Return the text of a policy file, or an empty string if the file does not exist."""
     try:
         return file.read_text("utf-8")
     except FileNotFoundError:
         return ""
     except (OSError, UnicodeDecodeError) as error:
-        raise ConfigurationError(f"{file} cannot be read: {error}") from None
+        raise ConfigurationError(f"Cannot read {file}: {error}. Check its permissions and encoding.") from None
 
 
 def write_policy_file(file: Path, text: str) -> None:
-    """Write a policy file, whole or not at all."""
+    """Write a policy file atomically."""
     file.parent.mkdir(parents=True, exist_ok=True)
     temporary = file.with_name(f".{file.name}.part")
     temporary.write_text(text, "utf-8")

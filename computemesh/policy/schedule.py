@@ -1,15 +1,18 @@
-"""When a machine is lent, or a pool has members: windows of the week and single dates, in the words people use.
+"""Calendars of weekly time windows and dates, used by owner policies and pool rules.
+
+Examples of windows::
 
     weekdays 18:00-08:00        every working day, until the next morning
     sat,sun                     all day
     mon-thu 20:00-23:00
     daily 22:00-06:00
-    holidays                    the dates that the owner lists as such, all day
-    2026-12-24..2027-01-01      these dates
-    always, never
+    holidays                    the calendar's holidays, all day
+    2026-12-24..2027-01-01      an inclusive date range
+    always
+    never
 
-A holiday is no weekday and counts as a weekend. Times are the wall clock's of the calendar's zone. Where a clock change
-makes a time come twice or not at all, a window begins at the later reading and ends at the earlier: owner first.
+A holiday counts as a weekend, not as a weekday. Times are wall-clock times in the calendar's time zone. If daylight
+saving time repeats or skips a time, the shorter window applies, which favors the owner.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from __future__ import annotations
 import datetime as dt
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import lru_cache
 from zoneinfo import ZoneInfo
 
@@ -27,9 +30,8 @@ DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 WEEKDAYS, WEEKENDS, DAILY, HOLIDAYS = "weekdays", "weekends", "daily", "holidays"
 ALWAYS, NEVER = "always", "never"
 LOOKAHEAD_DAYS = 400
-"""Days in which the next change is looked for."""
 MINUTES_PER_DAY = 24 * 60
-SYNTAX_HINT = "write it as 'weekdays 18:00-08:00', 'sat,sun', 'daily 22:00-06:00', '2026-12-24..2027-01-01' or 'always'"
+SYNTAX_HINT = "Examples: 'weekdays 18:00-08:00', 'sat,sun', 'daily 22:00-06:00', '2026-12-24..2027-01-01', 'always'."
 
 _TIME_RANGE = re.compile(r"(\d{1,2}):(\d{2})-(\d{1,2}):(\d{2})")
 _DATE_RANGE = re.compile(r"(\d{4}-\d{2}-\d{2})(?:\.\.(\d{4}-\d{2}-\d{2}))?")
@@ -37,25 +39,24 @@ _DATE_RANGE = re.compile(r"(\d{4}-\d{2}-\d{2})(?:\.\.(\d{4}-\d{2}-\d{2}))?")
 
 @dataclass(frozen=True, slots=True)
 class CalendarWindow:
-    """One line of a calendar: on which days, from and until which minute of the day."""
+    """A time range on a set of days."""
 
     text: str
-    """As it was written."""
+    """Source text, for display."""
     days: frozenset[int] = frozenset()
-    """0 is Monday; these days of each week."""
+    """Days of the week. Monday is 0."""
     holidays: bool = False
-    """Holidays too, whatever day of the week they are."""
+    """Whether the window also applies on every holiday."""
     skip_holidays: bool = False
-    """Not on holidays."""
     first: dt.date | None = None
     last: dt.date | None = None
-    """Instead of days of the week: these dates."""
+    """Inclusive date range. If set, it replaces `days`."""
     start: int = 0
     end: int = MINUTES_PER_DAY
-    """Not after `start`: until that time of the next day."""
+    """Minutes since midnight. If `end` is not after `start`, the window ends on the next day."""
 
     def starts_on(self, day: dt.date, holiday: bool) -> bool:
-        """Return whether the window begins on `day`."""
+        """Return whether the window opens on `day`."""
         if self.first is not None and self.last is not None:
             return self.first <= day <= self.last
         if holiday and self.skip_holidays:
@@ -65,28 +66,27 @@ class CalendarWindow:
 
 @dataclass(frozen=True, slots=True)
 class Calendar:
-    """Windows of which any may be open. Without one it is open always."""
+    """A union of time windows. A calendar without windows is always open, unless `closed` is set."""
 
     windows: tuple[CalendarWindow, ...] = ()
     holidays: frozenset[dt.date] = frozenset()
     zone: str = ""
-    """Name such as ``Europe/Berlin``; empty: the machine's own."""
+    """IANA time zone such as ``Europe/Berlin``, or empty for local time."""
     closed: bool = False
-    """Never open."""
-    constraints: tuple[Calendar, ...] = field(default=())
-    """Others that must be open too."""
+    constraints: tuple[Calendar, ...] = ()
+    """Other calendars that must also be open."""
 
     @property
     def is_always_open(self) -> bool:
-        """Whether it is open at any time."""
+        """Whether the calendar has no restrictions."""
         return not self.windows and not self.closed and all(other.is_always_open for other in self.constraints)
 
     def is_open(self, now: dt.datetime) -> bool:
-        """Return whether it is open at `now`, which must know its zone."""
+        """Return whether the calendar is open at `now`, which must be timezone-aware."""
         return self._in_window(now) and all(other.is_open(now) for other in self.constraints)
 
     def next_change(self, now: dt.datetime) -> dt.datetime | None:
-        """Return when that is next otherwise; None when not within `AHEAD` days."""
+        """Return when the calendar next opens or closes, or None if not within `LOOKAHEAD_DAYS`."""
         state, moment = self.is_open(now), now
         horizon = now + dt.timedelta(days=LOOKAHEAD_DAYS)
         while True:
@@ -102,7 +102,7 @@ class Calendar:
                 return moment
 
     def intersect(self, other: Calendar) -> Calendar:
-        """Return a calendar that is open when both are."""
+        """Return a calendar that is open only while this one and `other` are both open."""
         if other.is_always_open or other == self:
             return self
         if self.is_always_open:
@@ -111,11 +111,9 @@ class Calendar:
 
     @property
     def text(self) -> str:
-        """The calendar as it was written."""
-        own = NEVER if self.closed else ", ".join(window.text for window in self.windows) or ALWAYS
-        return " and ".join([own, *(other.text for other in self.constraints)])
-
-    # ------------------------------------------------------------ its own windows
+        """Source text, for display."""
+        windows = NEVER if self.closed else ", ".join(window.text for window in self.windows) or ALWAYS
+        return " and ".join([windows, *(other.text for other in self.constraints)])
 
     def _in_window(self, now: dt.datetime) -> bool:
         if self.closed or not self.windows:
@@ -123,7 +121,7 @@ class Calendar:
         return any(start <= now < end for start, end in self._intervals(now, 1))
 
     def _next_window_change(self, now: dt.datetime) -> dt.datetime | None:
-        """Return the next beginning or end of a window that is really one."""
+        """Return the next window boundary that no other window covers, ignoring `constraints`."""
         if self.closed or not self.windows:
             return None
         state, moment = self._in_window(now), now
@@ -136,7 +134,7 @@ class Calendar:
 
     def _intervals(self, now: dt.datetime, days_ahead: int) -> Iterator[tuple[dt.datetime, dt.datetime]]:
         zone = _get_timezone(self.zone)
-        # The machine's own zone changes when it travels, a named one never.
+        # Local times cannot be cached, because a laptop can change its time zone.
         to_utc = _to_utc_cached if zone is not None else _to_utc
         today = now.astimezone(zone).date()
         for offset in range(-1, days_ahead + 1):
@@ -144,12 +142,12 @@ class Calendar:
             for window in self.windows:
                 if window.starts_on(day, day in self.holidays):
                     last = day if window.end > window.start else day + dt.timedelta(days=1)
-                    # A time that comes twice, or not at all at a clock change, is read against the lending.
+                    # If a time is ambiguous, start late and end early.
                     yield max(to_utc(day, window.start, zone)), min(to_utc(last, window.end, zone))
 
 
 def _to_utc(day: dt.date, minute: int, zone: dt.tzinfo | None) -> list[dt.datetime]:
-    """Return both readings of a wall clock's time; they differ only around a clock change."""
+    """Return both UTC interpretations of a wall-clock time. They differ only at a daylight saving transition."""
     days, minute = divmod(minute, MINUTES_PER_DAY)
     naive = dt.datetime.combine(day + dt.timedelta(days=days), dt.time(minute // 60, minute % 60))
     folds = [naive.replace(fold=fold) for fold in (0, 1)]
@@ -165,11 +163,7 @@ def _get_timezone(name: str) -> dt.tzinfo | None:
 
 
 def parse_calendar(texts: str | Sequence[str], holidays: Iterable[dt.date | str] = (), zone: str = "") -> Calendar:
-    """Read a calendar of one or several windows.
-
-    Raises:
-        ConfigurationError: a window, date or zone cannot be read; names it.
-    """
+    """Parse one or more windows. Raise `ConfigurationError` for an invalid window, date or time zone."""
     lines = [texts] if isinstance(texts, str) else list(texts)
     validate_timezone(zone)
     dates = frozenset(_parse_date(day) if isinstance(day, str) else day for day in holidays)
@@ -181,31 +175,27 @@ def parse_calendar(texts: str | Sequence[str], holidays: Iterable[dt.date | str]
 
 
 def validate_timezone(name: str) -> None:
-    """Check a time zone's name; empty is allowed.
-
-    Raises:
-        ConfigurationError: there is no such zone.
-    """
+    """Raise `ConfigurationError` unless `name` is empty or a known time zone."""
     try:
         _get_timezone(name)
     except (KeyError, ValueError, OSError):
-        raise ConfigurationError(f"{name!r} is no time zone: give one such as Europe/Berlin") from None
+        raise ConfigurationError(f"Unknown time zone {name!r}. Use an IANA name such as Europe/Berlin.") from None
 
 
 def _parse_window(text: str) -> CalendarWindow | None:
-    """Read one window; None for one that is never open."""
+    """Parse one window. Return None for ``never``."""
     words = text.strip().lower().split()
     if words == [NEVER]:
         return None
     if not words or len(words) > 2:
-        raise ConfigurationError(f"{text!r} is no calendar: {SYNTAX_HINT}")
+        raise ConfigurationError(f"Invalid calendar {text!r}. {SYNTAX_HINT}")
     start, end = _parse_time_range(words[1], text) if len(words) == 2 else (0, MINUTES_PER_DAY)
     dates = _DATE_RANGE.fullmatch(words[0])
     if dates:
         first = _parse_date(dates[1])
         last = _parse_date(dates[2]) if dates[2] else first
         if last < first:
-            raise ConfigurationError(f"{text!r} ends before it begins")
+            raise ConfigurationError(f"The date range {text!r} ends before it begins. Put the earlier date first.")
         return CalendarWindow(text.strip(), first=first, last=last, start=start, end=end)
     if words[0] == HOLIDAYS:
         return CalendarWindow(text.strip(), holidays=True, start=start, end=end)
@@ -230,7 +220,7 @@ def _parse_days(part: str, text: str) -> set[int]:
     try:
         begin, end = (DAYS.index(day[:3]) for day in (first, last or first))
     except ValueError:
-        raise ConfigurationError(f"{text!r} is no calendar: {part!r} is no day; {SYNTAX_HINT}") from None
+        raise ConfigurationError(f"Invalid calendar {text!r}: unknown day {part!r}. {SYNTAX_HINT}") from None
     return {day % 7 for day in range(begin, end + 1 if end >= begin else end + 8)}
 
 
@@ -242,11 +232,11 @@ def _parse_time_range(word: str, text: str) -> tuple[int, int]:
         start, end = (60 * hour + minute for hour, minute in zip(hours, minutes, strict=True))
         if start < MINUTES_PER_DAY and end <= MINUTES_PER_DAY and max(minutes) < 60 and start != end:
             return start, end or MINUTES_PER_DAY
-    raise ConfigurationError(f"{text!r} is no calendar: {word!r} is no time of day; {SYNTAX_HINT}")
+    raise ConfigurationError(f"Invalid calendar {text!r}: {word!r} is not a time range. {SYNTAX_HINT}")
 
 
 def _parse_date(text: str) -> dt.date:
     try:
         return dt.date.fromisoformat(text)
     except ValueError:
-        raise ConfigurationError(f"{text!r} is no date: give one such as 2026-12-24") from None
+        raise ConfigurationError(f"Invalid date {text!r}. Use the format YYYY-MM-DD.") from None

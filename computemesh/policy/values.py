@@ -1,10 +1,12 @@
-"""Reads the values of a policy's fields as owners write them. Each reader raises ValueError with what is wanted."""
+"""Parsers for the values of policy fields.
+
+For an invalid value, a parser raises ValueError or TypeError with a sentence that describes the valid ones.
+"""
 
 from __future__ import annotations
 
 import ipaddress
 import re
-from typing import Any
 
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.requirements import parse_requirement
@@ -12,155 +14,138 @@ from computemesh.policy.schedule import parse_calendar, validate_timezone
 from computemesh.utils.time import parse_duration
 
 UNLIMITED = "any"
-"""Written for a rate without a limit."""
+BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+
 NameFilter = frozenset[str] | None
-"""Names that are allowed; None: all."""
+"""Allowed names. None allows all."""
 
 
-def parse_period(value: Any) -> float:
-    """Return the seconds of a duration as people write it, such as ``5 min``.
-
-    Raises:
-        ValueError: it is none; says what is wanted.
-    """
+def parse_period(value: object) -> float:
+    """Parse a duration of at most one year, such as ``5 min``, into seconds."""
     try:
-        found = parse_duration(value)
+        seconds = parse_duration(value)
     except ValueError:
-        raise ValueError("give a duration such as '5 min' or '30 s'") from None
-    if not 0 <= found < 366 * 86400:
-        raise ValueError("give a duration from 0 s to a year")
-    return found
+        raise ValueError("Use a duration such as '5 min' or '30 s'.") from None
+    if not 0 <= seconds < 366 * 86400:
+        raise ValueError("Use a duration from 0 s to a year.")
+    return seconds
 
 
-def parse_percent(value: Any) -> float:
-    """Return the percents of ``60 %`` or 60."""
-    text = value.strip().removesuffix("%") if isinstance(value, str) else value
+def parse_percent(value: object) -> float:
+    """Parse ``"60 %"`` or ``60`` into percent."""
     try:
-        found = _plain_number(text)
-    except (TypeError, ValueError):
-        raise ValueError("give a share such as '60 %'") from None
-    if not 0 <= found <= 100:
-        raise ValueError("give a share from 0 % to 100 %")
-    return found
+        percent = float(str(value).strip().removesuffix("%"))
+    except ValueError:
+        raise ValueError("Use a percentage such as '60 %'.") from None
+    if not 0 <= percent <= 100:
+        raise ValueError("Use a percentage from 0 % to 100 %.")
+    return percent
 
 
-def parse_temperature(value: Any) -> float:
-    """Return the °C of ``85 °C`` or 85."""
-    text = re.sub(r"\s*°?C$", "", value.strip()) if isinstance(value, str) else value
+def parse_temperature(value: object) -> float:
+    """Parse ``"85 °C"`` or ``85`` into degrees Celsius."""
     try:
-        found = _plain_number(text)
-    except (TypeError, ValueError):
-        raise ValueError("give a temperature such as '85 °C'") from None
-    if not 30 <= found <= 120:
-        raise ValueError("give a temperature from 30 to 120 °C")
-    return found
+        degrees = float(re.sub(r"\s*°?C$", "", str(value).strip()))
+    except ValueError:
+        raise ValueError("Use a temperature such as '85 °C'.") from None
+    if not 30 <= degrees <= 120:
+        raise ValueError("Use a temperature from 30 to 120 °C.")
+    return degrees
 
 
-def parse_size(value: Any) -> float:
-    """Return the bytes of ``2 GB``."""
+def parse_size(value: object) -> float:
+    """Parse a size such as ``2 GB`` into bytes."""
     from dask.utils import parse_bytes
 
     try:
-        found = float(parse_bytes(value) if isinstance(value, str) else _plain_number(value))
-    except (TypeError, ValueError):
-        raise ValueError("give a size such as '2 GB'") from None
-    if found < 0:
-        raise ValueError("give a size of 0 or more")
-    return found
+        size = float(parse_bytes(str(value)))
+    except (ValueError, OverflowError):
+        raise ValueError("Use a size such as '2 GB'.") from None
+    if size < 0:
+        raise ValueError("Use a size of 0 or more.")
+    return size
 
 
-def parse_rate(value: Any) -> float:
-    """Return the bits per second of ``50 Mbit/s``; infinity for ``any``."""
+def parse_rate(value: object) -> float:
+    """Parse a rate such as ``50 Mbit/s`` into bits per second. ``any`` is infinite."""
     if isinstance(value, str) and value.strip().lower() == UNLIMITED:
         return float("inf")
     try:
         return parse_requirement({"network": value}).network
     except InvalidRequirementError:
-        raise ValueError("give a rate such as '50 Mbit/s', or 'any'") from None
+        raise ValueError("Use a rate such as '50 Mbit/s', or 'any'.") from None
 
 
-def _plain_number(value: Any) -> float:
-    if isinstance(value, bool):
-        raise TypeError("a truth value is no number")
-    return float(value)
+def parse_bool(value: object) -> bool:
+    """Parse a boolean or one of the strings in `BOOLEANS`."""
+    try:
+        return BOOLEANS[str(value).strip().lower()]
+    except KeyError:
+        raise ValueError("Use true or false.") from None
 
 
-def parse_bool(value: Any) -> bool:
-    """Return what true, yes or on, or their opposites, say."""
-    if isinstance(value, bool):
-        return value
-    words = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-    if isinstance(value, str) and value.strip().lower() in words:
-        return words[value.strip().lower()]
-    raise ValueError("give true or false")
-
-
-def parse_names(value: Any) -> NameFilter:
-    """Return the names of a list, or of one text with commas; None for ``all``."""
+def parse_names(value: object) -> NameFilter:
+    """Parse a list or a comma-separated string of names. Return None for ``all``."""
     parts = value.split(",") if isinstance(value, str) else value
     if not isinstance(parts, list | tuple) or not all(isinstance(part, str) for part in parts):
-        raise ValueError("give a list of names")
-    found = frozenset(part.strip() for part in parts if part.strip())
-    if not found:
-        raise ValueError("an empty list could mean all or nobody: give names, or 'all'")
-    return None if found == frozenset({"all"}) else found
+        raise ValueError("Use a list of names.")
+    names = frozenset(part.strip() for part in parts if part.strip())
+    if not names:
+        raise ValueError("An empty list is ambiguous. List names, or use 'all'.")
+    return None if names == {"all"} else names
 
 
-def parse_networks(value: Any) -> NameFilter:
-    """Return the subnets and names of networks and sites of a list; None for ``all``."""
-    found = parse_names(value)
-    for name in found or ():
-        if is_subnet(name):
-            try:
-                ipaddress.ip_network(name, strict=False)
-            except ValueError:
-                raise ValueError(
-                    f"{name!r} is no subnet: give one such as '10.1.0.0/16', or the name of a network or site"
-                ) from None
-    return found
+def parse_networks(value: object) -> NameFilter:
+    """Parse a list of subnets, network names and sites."""
+    names = parse_names(value)
+    for name in filter(is_subnet, names or ()):
+        try:
+            ipaddress.ip_network(name, strict=False)
+        except ValueError:
+            raise ValueError(f"{name!r} is not a subnet. Use CIDR notation, such as '10.1.0.0/16'.") from None
+    return names
 
 
 def is_subnet(name: str) -> bool:
-    """Return whether a network is named by its addresses; a site's name may have a slash too."""
+    """Return whether `name` looks like CIDR notation rather than a site name, which can also contain a slash."""
     address, _, length = name.partition("/")
     return length.isdigit() and ("." in address or ":" in address)
 
 
-def parse_executors(value: Any) -> NameFilter:
-    """Return the kinds of tasks of a list; None for ``all``."""
-    found = parse_names(value)
-    unknown = sorted((found or frozenset()) - {"thread", "process"})
-    if unknown:
-        raise ValueError(f"{unknown[0]!r} is no executor: there are 'thread' and 'process'")
-    return found
+def parse_executors(value: object) -> NameFilter:
+    """Parse a list of executor names."""
+    names = parse_names(value)
+    if names and (unknown := names - {"thread", "process"}):
+        raise ValueError(f"Unknown executor {min(unknown)!r}. Use 'thread' or 'process'.")
+    return names
 
 
-def _lines(value: Any) -> list[str]:
-    lines = [value] if isinstance(value, str) else value
-    if not isinstance(lines, list | tuple) or not all(isinstance(line, str) for line in lines):
-        raise ValueError("give a list of texts")
-    return list(lines)
+def _parse_strings(value: object) -> list[str]:
+    strings = [value] if isinstance(value, str) else value
+    if not isinstance(strings, list | tuple) or not all(isinstance(string, str) for string in strings):
+        raise ValueError("Use a list of strings.")
+    return list(strings)
 
 
-def parse_windows(value: Any) -> list[str]:
-    """Return the windows of a calendar, which make sense."""
-    lines = _lines(value)
-    if not lines:
-        raise ValueError("an empty list could mean always or never: give windows, 'always' or 'never'")
-    parse_calendar(lines)
-    return lines
+def parse_windows(value: object) -> list[str]:
+    """Validate calendar windows and return them as strings."""
+    windows = _parse_strings(value)
+    if not windows:
+        raise ValueError("An empty list is ambiguous. List time windows, or use 'always' or 'never'.")
+    parse_calendar(windows)
+    return windows
 
 
-def parse_dates(value: Any) -> list[str]:
-    """Return the dates of a list, which are some."""
-    lines = _lines([str(each) for each in value] if isinstance(value, list | tuple) else value)
-    parse_calendar([], lines)
-    return lines
+def parse_dates(value: object) -> list[str]:
+    """Validate dates and return them as ISO strings."""
+    dates = _parse_strings([str(date) for date in value] if isinstance(value, list | tuple) else value)
+    parse_calendar([], dates)
+    return dates
 
 
-def parse_timezone(value: Any) -> str:
-    """Return the name of a time zone that there is."""
+def parse_timezone(value: object) -> str:
+    """Validate and return the name of a time zone."""
     if not isinstance(value, str):
-        raise TypeError("give the name of a time zone")
+        raise TypeError("Use a time zone name such as 'Europe/Berlin'.")
     validate_timezone(value)
     return value

@@ -1,19 +1,22 @@
-"""Options that the commands of several rooms have."""
+"""Command-line options shared by several components."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
 import click
 
-DEFAULT_HOME_HELP = "[default: $COMPUTEMESH_HOME, else the platform's config folder]"
+CommandT = TypeVar("CommandT", bound=Callable[..., object])
+
+DEFAULT_HOME_HELP = "[default: $COMPUTEMESH_HOME, or the user's configuration directory]"
 
 
-def home_option(about: str) -> Any:
-    """Return the decorator that gives a command ``--home``, a folder; `about` is its help."""
-    return click.option("--home", type=click.Path(file_okay=False, path_type=Path), help=about)
+def home_option(help_text: str) -> Callable[[CommandT], CommandT]:
+    """Return a decorator that adds the ``--home`` option to a command."""
+    return click.option("--home", type=click.Path(file_okay=False, path_type=Path), help=help_text)
 
 
-with_home = home_option(f"Folder of certificates and logs.  {DEFAULT_HOME_HELP}")
-with_json = click.option("--json", "as_json", is_flag=True, help="Print JSON for other programs.")
+with_home = home_option(f"Directory for certificates and logs.  {DEFAULT_HOME_HELP}")
+with_json = click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")

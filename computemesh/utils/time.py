@@ -1,9 +1,4 @@
-"""The time of day as it was when this process began, and as many seconds more as have passed since.
-
-Dask and tornado go by the time of day where they mean seconds that pass. When a machine's clock is set, a task has run
-for an hour; and when it is set back, a worker says nothing more for an hour, and its tasks never end. What a worker's
-clock differs from the scheduler's by, Dask finds out by itself.
-"""
+"""Duration parsing, and a clock that is unaffected by changes to the system time."""
 
 from __future__ import annotations
 
@@ -11,47 +6,52 @@ import re
 import sys
 import time
 
-_BEGAN = time.time() - time.monotonic()
+_MONOTONIC_OFFSET = time.time() - time.monotonic()
+
+_UNITS = (
+    (1e-9, "ns|nanoseconds?"),
+    (1e-6, "us|microseconds?"),
+    (1e-3, "ms|milliseconds?"),
+    (1, "|s|seconds?"),
+    (60, "m|mins?|minutes?"),
+    (3600, "h|hours?"),
+    (86400, "d|days?"),
+    (7 * 86400, "w|weeks?"),
+)
+
+
+def parse_duration(value: object) -> float:
+    """Convert a duration such as ``30``, ``"10 min"`` or ``"2h"`` to seconds, or raise ValueError.
+
+    The units are Dask's, plus ``min``. This does not call Dask, whose import fails if a configuration file is
+    malformed, because ``mesh pause 2h`` must always work.
+    """
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        return float(value)
+    if isinstance(value, str) and (match := re.fullmatch(r"([\d.][\d.e_+-]*)?\s*([a-z]*)", value.strip().lower())):
+        for seconds, names in _UNITS:
+            if match[0] and re.fullmatch(names, match[2]):
+                return float(match[1] or 1) * seconds
+    raise ValueError(f"Invalid duration {value!r}. Use a value such as '30 s' or '5 min'.")
 
 
 def steady_time() -> float:
-    """Return seconds since the epoch, whatever happens to the machine's clock."""
-    return _BEGAN + time.monotonic()
+    """Return the Unix time at which this module was imported plus the monotonic time since then."""
+    return _MONOTONIC_OFFSET + time.monotonic()
 
 
 def install_steady_clock() -> None:
-    """Have Dask and tornado go by `steady_time` in this process; call it before they begin to work."""
+    """Make Dask and Tornado use `steady_time` in this process. Call this before starting them.
+
+    Both measure intervals with the system time. Setting it forward would inflate task durations, and setting it back
+    would stall the worker's heartbeats. Dask already corrects for an offset between worker and scheduler clocks.
+    """
     import distributed.metrics
     from tornado.ioloop import IOLoop
 
-    setattr(IOLoop, "time", lambda loop: steady_time())  # noqa: B010 - mypy knows no other way
-    usual = distributed.metrics.time
+    setattr(IOLoop, "time", lambda loop: steady_time())  # noqa: B010 - mypy forbids assigning to a method
+    original = distributed.metrics.time
     for name, module in list(sys.modules.items()):
-        # Each has taken it under this name.
-        if name.startswith("distributed.") and getattr(module, "time", None) is usual:
-            module.time = steady_time  # type: ignore[attr-defined]
-
-
-# Reads durations as people write them, in configuration, policies and tasks alike.
-
-
-_MINUTES = re.compile(r"(?<![a-z])mins?(?![a-z])")
-
-
-def parse_duration(text: str | float) -> float:
-    """Return the seconds of ``30``, ``"30 s"``, ``"10 min"``, ``"2h"``, ``"1 day"`` or whatever else Dask reads.
-
-    Raises:
-        ValueError: it is no duration.
-    """
-    from dask.utils import parse_timedelta
-
-    if isinstance(text, bool) or not isinstance(text, str | int | float):
-        raise ValueError(f"{text!r} is no duration")  # noqa: TRY004 - whoever asks catches one error
-    if not isinstance(text, str):
-        return float(text)
-    try:
-        # Dask knows minutes as m, or in full.
-        return float(parse_timedelta(_MINUTES.sub("m", text)))
-    except (TypeError, ValueError, KeyError):
-        raise ValueError(f"{text!r} is no duration") from None
+        # These modules hold their own reference, from `from distributed.metrics import time`.
+        if name.startswith("distributed.") and getattr(module, "time", None) is original:
+            vars(module)["time"] = steady_time

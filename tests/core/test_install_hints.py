@@ -36,12 +36,12 @@ def test_no_install_by_name():
     # An explicit Git directory also works in a clone that another user owns.
     names = subprocess.check_output(["git", "--git-dir=.git", "ls-files", "-z"], cwd=ROOT, encoding="utf-8").split("\0")
     assert "README.md" in names
-    found = []
+    violations = []
     for name in names:
         file = ROOT / name
         if file.is_file() and file != Path(__file__):
             text = file.read_text("utf-8", errors="replace")
             # Extras that refer to other extras resolve to the local project.
             patterns = [BY_NAME] if name == "pyproject.toml" else [BY_NAME, WITH_EXTRA]
-            found += [f"{name}: {match}" for pattern in patterns for match in pattern.findall(text)]
-    assert not found
+            violations += [f"{name}: {match}" for pattern in patterns for match in pattern.findall(text)]
+    assert not violations

@@ -16,18 +16,18 @@ from computemesh.node_agent.worker.supervisor import WorkerPlan
 from computemesh.sandbox import scratch
 
 
-def python(code, **environment):
+def run_python(code, **environment):
     command = [sys.executable, "-c", code]
     return subprocess.run(command, env=os.environ | environment, capture_output=True, encoding="utf-8", timeout=90)
 
 
 def test_size_without_st_blocks(monkeypatch):
     entry = SimpleNamespace(stat=lambda follow_symlinks: SimpleNamespace(st_size=123, st_mode=0o100644))
-    monkeypatch.setattr(scratch, "_entries", lambda folder: [entry])
+    monkeypatch.setattr(scratch, "_entries", lambda directory: [entry])
     assert scratch.directory_size("work") == 123
 
 
-def test_unreadable_folder_without_o_path(monkeypatch):
+def test_unreadable_directory_without_o_path(monkeypatch):
     monkeypatch.setattr(scratch, "os", SimpleNamespace(open=os.open, scandir=Mock(side_effect=PermissionError)))
     assert scratch.directory_size("work") == 0
 
@@ -35,13 +35,13 @@ def test_unreadable_folder_without_o_path(monkeypatch):
 def test_worker_uses_utf8():
     plan = WorkerPlan("node", "", Mock(threads=1), 1, Mock(), dedicated=True)
     legacy = {"PYTHONIOENCODING": "cp1252", "PYTHONUTF8": "0", "LC_ALL": "C"}
-    done = python(r"import os; print('\u2713', open(os.devnull).encoding.lower())", **legacy | plan.environment)
-    assert done.stdout == "✓ utf-8\n", done.stderr
+    result = run_python(r"import os; print('\u2713', open(os.devnull).encoding.lower())", **legacy | plan.environment)
+    assert result.stdout == "✓ utf-8\n", result.stderr
 
 
 def test_cli_with_legacy_encoding():
     code = r"from computemesh import cli; cli.mesh = lambda **_: print('\u2713'); cli.main()"
-    assert python(code, PYTHONIOENCODING="cp1252").stdout == "\\u2713\n"
+    assert run_python(code, PYTHONIOENCODING="cp1252").stdout == "\\u2713\n"
 
 
 def test_undecodable_service_output():
@@ -58,21 +58,21 @@ sys.platform = "win32"
 sys.modules.update(fcntl=None, pwd=None, resource=None)
 mesh([{command!r}])
 """
-    done = python(code, COMPUTEMESH_HOME=str(tmp_path))
-    assert "Traceback" not in done.stderr
-    assert message in done.stdout + done.stderr
-    assert done.returncode == 1
+    result = run_python(code, COMPUTEMESH_HOME=str(tmp_path))
+    assert "Traceback" not in result.stderr
+    assert message in result.stdout + result.stderr
+    assert result.returncode == 1
 
 
 @pytest.mark.parametrize(("platform", "status"), [("win32", 0), ("linux", 1)])
 def test_worker_behind_launcher(platform, status):
     code = f"from computemesh.node_agent.platforms.processes import *; sys.platform = {platform!r}; die_with_parent(-1)"
-    done = python(code)
-    assert (done.returncode, done.stderr) == (status, "")
+    result = run_python(code)
+    assert (result.returncode, result.stderr) == (status, "")
 
 
 def test_children_without_waitid():
-    done = python("""
+    result = run_python("""
 import os, subprocess
 from computemesh.runtime.process_state import SavedProcessState
 vars(os).pop("waitid", None)
@@ -81,7 +81,7 @@ with subprocess.Popen("cat", stdin=subprocess.PIPE):
     assert not state.is_clean()
 assert state.is_clean()
 """)
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
 
 
 def test_windows_stdlib_is_not_local(monkeypatch):

@@ -1,4 +1,4 @@
-"""A lock is held by one process, and given back however its holder ends."""
+"""Inter-process file locks."""
 
 import subprocess
 import sys
@@ -8,15 +8,15 @@ import pytest
 
 from computemesh.utils.concurrency import LockHeldError, file_lock
 
-HOLD = (
-    "import sys, pathlib, time\nfrom computemesh.utils.concurrency import held\n"
-    "with held(pathlib.Path(sys.argv[1])):\n    print('held', flush=True)\n    time.sleep(600)"
+HOLDER_SCRIPT = (
+    "import sys, pathlib, time\nfrom computemesh.utils.concurrency import file_lock\n"
+    "with file_lock(pathlib.Path(sys.argv[1])):\n    print('held', flush=True)\n    time.sleep(600)"
 )
 
 
 @pytest.fixture
 def holder(tmp_path):
-    process = subprocess.Popen([sys.executable, "-c", HOLD, tmp_path / "lock"], stdout=subprocess.PIPE, text=True)
+    process = subprocess.Popen([sys.executable, "-c", HOLDER_SCRIPT, tmp_path / "lock"], stdout=subprocess.PIPE, text=True)
     assert process.stdout.readline() == "held\n"
     yield process
     process.kill()
@@ -24,13 +24,13 @@ def holder(tmp_path):
     process.stdout.close()
 
 
-def test_another_process_is_named(holder, tmp_path):
-    with pytest.raises(LockHeldError) as refused, file_lock(tmp_path / "lock"):
+def test_error_names_holder(holder, tmp_path):
+    with pytest.raises(LockHeldError) as error, file_lock(tmp_path / "lock"):
         pytest.fail("held twice")
-    assert refused.value.holder == str(holder.pid)
+    assert error.value.holder == str(holder.pid)
 
 
-def test_a_killed_holder_gives_it_back_and_who_waits_gets_it(holder, tmp_path):
+def test_released_when_holder_dies(holder, tmp_path):
     def acquire():
         with file_lock(tmp_path / "lock", wait=True):
             return "acquired"
@@ -43,7 +43,7 @@ def test_a_killed_holder_gives_it_back_and_who_waits_gets_it(holder, tmp_path):
     assert waiter.result() == "acquired"
 
 
-def test_it_can_be_taken_again_after_release(tmp_path):
+def test_reacquire(tmp_path):
     for _ in range(2):
         with file_lock(tmp_path / "lock"):
             pass

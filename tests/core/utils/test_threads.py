@@ -1,4 +1,4 @@
-"""What a screen orders may take long, and keeps no process from ending."""
+"""Blocking calls in daemon threads."""
 
 import asyncio
 import threading
@@ -9,22 +9,22 @@ from computemesh.exceptions import RequestRejectedError
 from computemesh.utils.concurrency import run_in_daemon_thread
 
 
-def test_an_order_that_takes_long_does_not_keep_the_process_from_ending():
-    ended = threading.Event()
+def test_pending_call_does_not_block_exit():
+    release = threading.Event()
 
     async def main() -> None:
-        waiting = asyncio.create_task(run_in_daemon_thread(ended.wait))
+        task = asyncio.create_task(run_in_daemon_thread(release.wait))
         await asyncio.sleep(0)
-        assert not waiting.done()
+        assert not task.done()
 
-    asyncio.run(main())  # waits for asyncio's own threads
-    ended.set()
+    asyncio.run(main())  # This would hang with asyncio.to_thread.
+    release.set()
 
 
-async def test_answers_and_refusals_come_through():
-    def refuse() -> None:
+async def test_returns_result_or_raises():
+    def reject() -> None:
         raise RequestRejectedError("no", 403)
 
     assert await run_in_daemon_thread(lambda: 7) == 7
     with pytest.raises(RequestRejectedError, match="no"):
-        await run_in_daemon_thread(refuse)
+        await run_in_daemon_thread(reject)
