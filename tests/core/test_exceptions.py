@@ -12,7 +12,7 @@ import pytest
 from computemesh import exceptions
 
 PAGE = Path(__file__).parents[2] / "docs" / "errors.md"
-CLASSES = [cls for _, cls in inspect.getmembers(errors, inspect.isclass) if cls.__module__ == exceptions.__name__]
+CLASSES = [cls for _, cls in inspect.getmembers(exceptions, inspect.isclass) if cls.__module__ == exceptions.__name__]
 
 
 def parse_tree(text: str) -> dict[str, str]:

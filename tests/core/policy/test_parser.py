@@ -59,7 +59,10 @@ def test_examples_match_defaults():
     ("text", "message"),
     [
         ('idle-after = "10 min"\nbatery = 50\n', r"line 2: Unknown policy field 'batery'. Choose from idle-after, "),
-        ('\n\nmin-battery = "110 %"\n', r"line 3: Invalid value '110 %' for min-battery. Use a percentage from 0 % to 100 %"),
+        (
+            '\n\nmin-battery = "110 %"\n',
+            r"line 3: Invalid value '110 %' for min-battery. Use a percentage from 0 % to 100 %",
+        ),
         ('idle-after = "soon"\n', r"line 1: Invalid value 'soon' for idle-after. Use a duration"),
         ("idle-after = -5\n", "from 0 s to a year"),
         ('max-temperature = "400 C"', "from 30 to 120"),
