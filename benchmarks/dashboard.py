@@ -114,7 +114,7 @@ def longest_task(events: list[dict[str, Any]]) -> float:
 
 def select_view(page: Page, view: str) -> None:
     """Show the nodes as ``Table`` or ``Map``."""
-    page.locator(".jp-Mesh-choice").get_by_role("button", name=view, exact=True).click()
+    page.locator(".jp-Mesh-toggle").get_by_role("button", name=view, exact=True).click()
 
 
 def first_paint(page: Page, lab: JupyterLab) -> float:
@@ -204,7 +204,7 @@ def measure_other_views(nodes: int, profiler: PageProfiler) -> list[Result]:
     for tab in ("Jobs", "Tasks", "Failures", "Savings"):
         panel.get_by_role("tab", name=tab).click()
         measure(tab.lower())
-    for tab, selector in (("Tasks", ".jp-Mesh-lines .jp-Mesh-name"), ("Nodes", ".jp-Mesh-spot")):
+    for tab, selector in (("Tasks", ".jp-Mesh-processTable .jp-Mesh-name"), ("Nodes", ".jp-Mesh-cellOverlay")):
         panel.get_by_role("tab", name=tab).click()
         panel.locator(selector).first.click()
         measure(f"{tab.lower()} detail page")

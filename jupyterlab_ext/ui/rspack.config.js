@@ -1,2 +1,2 @@
-// Numbered modules would depend on the folder that this is built in; named ones make the build the same everywhere.
+// Numeric module IDs depend on the build directory. Named IDs keep the build reproducible.
 module.exports = { optimization: { moduleIds: 'named', chunkIds: 'named' } };

@@ -1,31 +1,31 @@
-// Bundles the page that the driver serves, React and all: its files need nothing but one another.
+// Bundles the standalone dashboard, including React.
 import { fileURLToPath } from 'node:url';
 
 import { rspack } from '@rspack/core';
 
-const place = path => fileURLToPath(new URL(path, import.meta.url));
+const resolve = path => fileURLToPath(new URL(path, import.meta.url));
 
 const BROWSERS = ['chrome >= 111', 'firefox >= 113', 'safari >= 16.4'];
 
 const compiler = rspack({
-  context: place('..'),
+  context: resolve('..'),
   mode: 'production',
   devtool: false,
-  entry: { mesh: ['./page/theme.css', './style/index.css', './lib/page.js'] },
+  entry: { mesh: ['./page/theme.css', './style/index.css', './lib/standalone/index.js'] },
   output: {
-    path: place('../../page'),
+    path: resolve('../../page'),
     filename: '[name].[contenthash:16].js',
     cssFilename: '[name].[contenthash:16].css',
     publicPath: ''
   },
   module: { rules: [{ test: /\.css$/, type: 'css' }] },
-  // Numbered by what they are, not by where: the build is the same everywhere.
+  // Keep the build reproducible in any directory.
   optimization: {
     moduleIds: 'deterministic',
     chunkIds: 'named',
     minimizer: [
       new rspack.SwcJsMinimizerRspackPlugin(),
-      // Older browsers have no container queries either; for them `:is` would become rules of another weight.
+      // Older targets would expand `:is` and change its specificity. They lack container queries anyway.
       new rspack.LightningCssMinimizerRspackPlugin({ minimizerOptions: { targets: BROWSERS } })
     ]
   },

@@ -1,15 +1,15 @@
-/** The mesh in JupyterLab: a panel in the left sidebar, Dask's plots in the main area, and a word in the status bar. */
+/** The JupyterLab plugin: a sidebar panel, main-area widgets and a status bar item. */
 
 import { ILayoutRestorer, JupyterFrontEnd, JupyterFrontEndPlugin } from '@jupyterlab/application';
 import { ICommandPalette, WidgetTracker } from '@jupyterlab/apputils';
 import { ISettingRegistry } from '@jupyterlab/settingregistry';
 import { IStatusBar } from '@jupyterlab/statusbar';
 
-import { GlanceItem } from './glance';
-import { LabHome } from './lab_home';
-import { meshIcon, MeshPanel } from './panel';
-import { PlotPane } from './plot_pane';
-import { FIRST, plotTitle } from './dask_plots';
+import { LabBackend } from './lab/backend';
+import { meshIcon, MeshPanel } from './lab/panel';
+import { PlotWidget } from './lab/plot_widget';
+import { MeshStatusItem } from './lab/status_item';
+import { COMMON_PLOTS, formatPlotTitle } from './views/dask_plots';
 
 namespace CommandIDs {
   export const show = 'computemesh:show';
@@ -17,11 +17,11 @@ namespace CommandIDs {
   export const plot = 'computemesh:plot';
 }
 
-const ID = 'computemesh-lab:mesh';
+const PLUGIN_ID = 'computemesh-lab:mesh';
 
 const plugin: JupyterFrontEndPlugin<void> = {
-  id: ID,
-  description: 'The nodes and the work of the mesh, live.',
+  id: PLUGIN_ID,
+  description: 'A live dashboard of ComputeMesh nodes and jobs.',
   autoStart: true,
   optional: [ILayoutRestorer, ICommandPalette, ISettingRegistry, IStatusBar],
   activate: (
@@ -33,17 +33,17 @@ const plugin: JupyterFrontEndPlugin<void> = {
   ) => {
     const { commands, shell } = app;
     const openPlot = (name: string) => void commands.execute(CommandIDs.plot, { name });
-    const home = new LabHome(app.serviceManager.serverSettings, openPlot);
-    const panel = new MeshPanel(home, () => void commands.execute(CommandIDs.showAll));
-    const whole = new WidgetTracker<MeshPanel>({ namespace: 'computemesh-all' });
-    const panes = new WidgetTracker<PlotPane>({ namespace: 'computemesh-plots' });
-    const glance = new GlanceItem(home, () => void commands.execute(CommandIDs.show));
-    let beside = true;
+    const backend = new LabBackend(app.serviceManager.serverSettings, openPlot);
+    const panel = new MeshPanel(backend, () => void commands.execute(CommandIDs.showAll));
+    const mainTracker = new WidgetTracker<MeshPanel>({ namespace: 'computemesh-all' });
+    const plotTracker = new WidgetTracker<PlotWidget>({ namespace: 'computemesh-plots' });
+    const statusItem = new MeshStatusItem(backend, () => void commands.execute(CommandIDs.show));
+    let splitPlots = true;
 
     shell.add(panel, 'left', { rank: 350, type: 'Mesh' });
     commands.addCommand(CommandIDs.show, {
-      label: 'Show the mesh',
-      caption: 'Show the nodes and the work of the mesh in the sidebar',
+      label: 'Show Mesh Panel',
+      caption: 'Show nodes and jobs in the sidebar',
       icon: meshIcon,
       describedBy: { args: { type: 'object', properties: { stage: { type: 'string' } } } },
       execute: ({ stage }) => {
@@ -54,72 +54,72 @@ const plugin: JupyterFrontEndPlugin<void> = {
       }
     });
     commands.addCommand(CommandIDs.showAll, {
-      label: 'Show all of the mesh in the main area',
+      label: 'Open Mesh Dashboard',
       icon: meshIcon,
       describedBy: { args: { type: 'object', properties: {} } },
       execute: () => {
-        const pane = whole.currentWidget ?? new MeshPanel(home);
-        if (!pane.isAttached) {
-          void whole.add(pane);
-          shell.add(pane, 'main');
+        const widget = mainTracker.currentWidget ?? new MeshPanel(backend);
+        if (!widget.isAttached) {
+          void mainTracker.add(widget);
+          shell.add(widget, 'main');
         }
-        shell.activateById(pane.id);
+        shell.activateById(widget.id);
       }
     });
     commands.addCommand(CommandIDs.plot, {
-      label: ({ name }) => (typeof name === 'string' ? `Dask: ${plotTitle(name)}` : "Show one of Dask's plots"),
+      label: ({ name }) => (typeof name === 'string' ? `Dask: ${formatPlotTitle(name)}` : 'Open Dask Plot'),
       icon: meshIcon,
       describedBy: { args: { type: 'object', properties: { name: { type: 'string' } }, required: ['name'] } },
       execute: ({ name }) => {
-        const which = String(name ?? FIRST[0]);
-        let pane = panes.find(({ plot }) => plot === which);
-        if (!pane) {
-          pane = new PlotPane(home, which);
-          void panes.add(pane);
-          shell.add(pane, 'main', beside ? { mode: 'split-right' } : {});
+        const plotName = String(name ?? COMMON_PLOTS[0]);
+        let widget = plotTracker.find(({ plot }) => plot === plotName);
+        if (!widget) {
+          widget = new PlotWidget(backend, plotName);
+          void plotTracker.add(widget);
+          shell.add(widget, 'main', splitPlots ? { mode: 'split-right' } : {});
         }
-        shell.activateById(pane.id);
+        shell.activateById(widget.id);
       }
     });
 
     void restorer?.add(panel, panel.id);
-    void restorer?.restore(whole, { command: CommandIDs.showAll, name: () => 'mesh' });
-    void restorer?.restore(panes, {
+    void restorer?.restore(mainTracker, { command: CommandIDs.showAll, name: () => 'mesh' });
+    void restorer?.restore(plotTracker, {
       command: CommandIDs.plot,
       args: ({ plot }) => ({ name: plot }),
       name: ({ plot }) => plot
     });
     [CommandIDs.show, CommandIDs.showAll].forEach(command => palette?.addItem({ command, category: 'Mesh' }));
-    FIRST.forEach(name => palette?.addItem({ command: CommandIDs.plot, category: 'Mesh', args: { name } }));
+    COMMON_PLOTS.forEach(name => palette?.addItem({ command: CommandIDs.plot, category: 'Mesh', args: { name } }));
 
     statusBar?.registerStatusItem(CommandIDs.show, {
-      item: glance,
+      item: statusItem,
       align: 'left',
       rank: 100,
-      isActive: () => glance.words !== '',
-      activeStateChanged: glance.changed
+      isActive: () => statusItem.text !== '',
+      activeStateChanged: statusItem.changed
     });
     const { kernels } = app.serviceManager;
     kernels.runningChanged.connect(() => {
       const states = [...kernels.running()].map(kernel => kernel.execution_state);
       if (statusBar) {
-        glance.follow(states.includes('busy'));
+        statusItem.startPolling(states.includes('busy'));
       }
     });
 
     registry
-      ?.load(ID)
+      ?.load(PLUGIN_ID)
       .then(settings => {
-        const read = () => {
-          glance.wanted = settings.get('statusBar').composite as boolean;
-          beside = settings.get('plotsBeside').composite as boolean;
+        const applySettings = () => {
+          statusItem.enabled = settings.get('statusBar').composite as boolean;
+          splitPlots = settings.get('splitPlots').composite as boolean;
         };
-        settings.changed.connect(read);
-        read();
+        settings.changed.connect(applySettings);
+        applySettings();
       })
-      .catch((error: Error) => console.warn(`The mesh's settings cannot be read, and are as they come: ${error.message}`));
+      .catch((error: Error) => console.warn(`Cannot load the ComputeMesh settings, using defaults: ${error.message}`));
 
-    // A progress line is written anew twice a second: a click may find that its button has gone meanwhile.
+    // Progress output is replaced twice a second, so its button may be gone before a click completes.
     document.addEventListener('pointerdown', event => {
       const link = event.target instanceof Element ? event.target.closest<HTMLElement>('.jp-Mesh-jump') : null;
       if (link) {

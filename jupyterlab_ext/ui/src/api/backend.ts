@@ -1,0 +1,43 @@
+/** The server interface of the views. JupyterLab and the standalone page each implement it. */
+
+import type { Notice } from './feed';
+
+export type Action =
+  'cordon' | 'uncordon' | 'drain' | 'label' | 'wake' | 'stop' | 'kill' | 'pause' | 'throttle' | 'resume' | 'migrate';
+
+/** See details.ts for the response types. */
+export type DetailKind = 'task' | 'stage' | 'titles' | 'node';
+
+/** Targets the task `key` if given, otherwise `node`. Only a node's owner may pause or resume it. */
+export interface ActionRequest {
+  readonly action: Action;
+  readonly node?: string;
+  readonly key?: string;
+  readonly site?: string;
+  readonly pools?: readonly string[];
+}
+
+/** The user's name in the mesh and their permitted actions. */
+export interface User {
+  readonly name: string;
+  readonly actions: readonly Action[];
+}
+
+export const ANONYMOUS: User = { name: '', actions: [] };
+
+/** Failed requests reject with an Error whose message can be shown to the user. */
+export interface Backend {
+  openFeed(): WebSocket;
+  /** Find out why the feed's socket closed or failed to open. */
+  diagnoseDisconnect(): Promise<Notice>;
+  /** Sign in with a token, if the backend supports that. */
+  readonly signIn?: (token: string) => Promise<void>;
+  getUser(): Promise<User>;
+  /** Return the names of the Dask plots, such as "task-stream". */
+  listPlots(): Promise<readonly string[]>;
+  getPlotUrl(name: string): string;
+  /** Open a plot in its own tab, if the backend supports that. */
+  readonly openPlot?: (name: string) => void;
+  runAction(request: ActionRequest): Promise<void>;
+  getDetails(kind: DetailKind, name: string): Promise<unknown>;
+}

@@ -1,0 +1,67 @@
+/** Response types of `/v1/details/<kind>`. See driver/api/dashboard.py. */
+
+import type { RunningTask } from './topics';
+
+/** One attempt to run a task. Times are in seconds and memory is in bytes. Unmeasured values are null. */
+export interface Attempt {
+  readonly node: string;
+  readonly start_time: number;
+  readonly seconds: number | null;
+  readonly cpu: number | null;
+  readonly peak_memory: number | null;
+  readonly outcome: string;
+  readonly reason: string;
+  readonly time_lost: number;
+  readonly recovery_node: string;
+  readonly recovery: string;
+}
+
+export interface TaskDetails {
+  readonly key: string;
+  readonly name: string;
+  readonly state: string;
+  readonly message: string;
+  readonly attempts: readonly Attempt[];
+  readonly eligible: readonly { readonly node: string; readonly weighted_score: number }[];
+  readonly excluded: readonly { readonly node: string; readonly reasons: readonly string[] }[];
+  /** Whether the user may read the task's output and control it. */
+  readonly is_owner: boolean;
+  /** Null if the task is not running. */
+  readonly running: RunningTask | null;
+  readonly log: string;
+  readonly traceback: string;
+}
+
+export interface StageDetails {
+  readonly tasks: readonly {
+    readonly key: string;
+    readonly state: 'running' | 'failed' | 'assigned' | 'waiting' | 'done';
+    readonly node: string;
+    readonly seconds: number | null;
+  }[];
+  readonly omitted: number;
+}
+
+export interface MachineDetails {
+  readonly addresses: readonly string[];
+  readonly owner: string;
+  readonly is_owner: boolean;
+  readonly cpu: string;
+  readonly system: string;
+  readonly architecture: string;
+  /** The agent's container runtime. Empty outside a container. */
+  readonly container: string;
+  readonly priority: string;
+  readonly sandbox: string;
+  readonly versions: Readonly<Record<string, string>>;
+  readonly packages: Readonly<Record<string, string>>;
+  readonly labels: { readonly site: string; readonly pools: readonly string[] };
+}
+
+export interface DetailsByKind {
+  readonly task: TaskDetails;
+  readonly stage: StageDetails;
+  /** Titles of the user's jobs, by job ID. */
+  readonly titles: Readonly<Record<string, string>>;
+  readonly node: MachineDetails;
+}

@@ -1,0 +1,167 @@
+/** Payloads of the feed topics. See driver/dashboard/. Times are in seconds and memory is in bytes. */
+
+import type { MeshState } from './feed';
+
+export interface TaskCounts {
+  readonly waiting: number;
+  readonly running: number;
+  readonly done: number;
+  readonly failed: number;
+  readonly cancelled: number;
+}
+
+/** The tasks of a job that belong to one Dask task group. */
+export interface Stage {
+  /** Unique within the job. */
+  readonly id: string;
+  readonly name: string;
+  readonly tasks: TaskCounts;
+  readonly median: number;
+  readonly p95: number;
+  /** Total size of the results. */
+  readonly result_bytes: number;
+  /** The highest measured memory usage of a task. */
+  readonly memory: number;
+  /** Mean cores used per task, or null if not measured. */
+  readonly cpu: number | null;
+  readonly nodes: number;
+  /** Lost attempts that had to be repeated. */
+  readonly retries: number;
+  /** Replicas and speculative attempts. */
+  readonly duplicates: number;
+  /** Stage IDs. */
+  readonly dependencies: readonly string[];
+}
+
+/** The tasks submitted by one notebook cell, or by one client in quick succession. */
+export interface Job {
+  readonly id: string;
+  readonly user: string;
+  readonly start_time: number;
+  /** When a detached job's results expire. Null for other jobs. */
+  readonly expires: number | null;
+  readonly tasks: TaskCounts;
+  /** In topological order. */
+  readonly stages: readonly Stage[];
+  readonly omitted: number;
+}
+
+export interface RunningTask {
+  readonly key: string;
+  readonly name: string;
+  readonly node: string;
+  readonly user: string;
+  readonly seconds: number;
+  readonly isolated: boolean;
+  readonly migratable: boolean;
+  readonly progress: number | null;
+  /** Percent of one core. This and `memory` are null for a task in a worker thread. */
+  readonly cpu: number | null;
+  readonly memory: number | null;
+  /** The fraction of time for which the task may run. 0 means paused. */
+  readonly duty_cycle: number;
+}
+
+/** A mesh process that does not belong to a running task. */
+export interface NodeProcess {
+  readonly pid: number;
+  readonly command: string;
+  readonly role: 'worker' | 'fork-server' | 'task' | 'warm' | '';
+  readonly cpu: number;
+  readonly memory: number;
+  readonly seconds: number;
+}
+
+export interface Failure {
+  readonly key: string;
+  /** The stage name. */
+  readonly prefix: string;
+  readonly node: string;
+  readonly time: number;
+  readonly cause: string;
+  /** Time lost. */
+  readonly seconds: number;
+  readonly recovery_node: string;
+  readonly recovery_delay: number;
+  readonly recovery: string;
+}
+
+export interface SavingsRow {
+  readonly hours: number;
+  readonly core_hours_available: number;
+  readonly core_hours_used: number;
+  readonly utilization: number;
+  readonly saved: number;
+}
+
+export interface SavingsReport {
+  readonly currency: string;
+  readonly rows: readonly (SavingsRow & { readonly day?: string; readonly pool?: string; readonly site?: string })[];
+  readonly total: SavingsRow;
+}
+
+/** Null marks a missing sample. */
+export type Series = readonly (number | null)[];
+
+export interface History {
+  readonly time: readonly number[];
+  readonly load: Series;
+  readonly mesh_load: Series;
+  readonly gpu: Series;
+  readonly ram_free: Series;
+  readonly network: Series;
+}
+
+export interface NodeStatus {
+  readonly name: string;
+  readonly host: string;
+  readonly system: string;
+  readonly cores: number;
+  readonly ram: number;
+  readonly gpus: readonly string[];
+  readonly site: string;
+  readonly pools: readonly string[];
+  readonly message: string;
+  readonly unschedulable_reasons: readonly string[];
+  readonly score: Readonly<Record<string, number>>;
+  readonly ram_free: number | null;
+  readonly battery: number | null;
+  readonly charging: boolean | null;
+  readonly temperature: number | null;
+  readonly history: History;
+  /** Decaying counts of availability periods that ended cleanly or abruptly. */
+  readonly reliability: { readonly clean_exits: number; readonly failures: number };
+  readonly tasks: readonly RunningTask[];
+  readonly processes: readonly NodeProcess[];
+  readonly failures: readonly Failure[];
+  readonly events: readonly { readonly time: number; readonly text: string }[];
+}
+
+export interface TopicData {
+  readonly jobs: { readonly jobs: readonly Job[]; readonly omitted: number };
+  readonly running: { readonly tasks: readonly RunningTask[]; readonly omitted: number };
+  readonly failures: { readonly failures: readonly Failure[] };
+  readonly savings: {
+    readonly days: number;
+    readonly by_day: SavingsReport;
+    readonly by_pool: SavingsReport;
+    readonly by_site: SavingsReport;
+    /** Daily savings per pool and site, aligned with the rows of `by_day`. */
+    readonly over_time: Readonly<Record<'pool' | 'site', Readonly<Record<string, readonly number[]>>>>;
+  };
+  readonly 'savings-total': { readonly days: number; readonly currency: string; readonly saved: number };
+  readonly node: NodeStatus;
+}
+
+/** Return a topic's data or error. Both are null until its first message arrives. */
+export function getTopic<Name extends keyof TopicData>(
+  mesh: MeshState,
+  name: Name,
+  argument = ''
+): { data: TopicData[Name] | null; error: string | null } {
+  const topic = mesh.topics.get(argument ? `${name}:${argument}` : name);
+  if (!topic) {
+    return { data: null, error: null };
+  }
+  return topic.error ? { data: null, error: topic.error } : { data: topic.data as TopicData[Name], error: null };
+}

@@ -1,0 +1,12 @@
+import * as React from 'react';
+
+import type { PageProps, Route } from '../components/navigation';
+import { NodePage } from '../views/nodes/details';
+import { TaskPage } from '../views/tasks/details';
+
+/** The node or task page for a route. */
+export function DetailsPage(props: PageProps & { route: Route }): React.ReactElement {
+  const { route } = props;
+  const Page = route.kind === 'node' ? NodePage : TaskPage;
+  return <Page key={`${route.kind} ${route.name}`} {...props} name={route.name} />;
+}

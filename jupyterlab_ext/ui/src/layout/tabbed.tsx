@@ -1,0 +1,108 @@
+/** The narrow layout. It shows one view at a time and subscribes only to that view's topics. */
+
+import * as React from 'react';
+
+import type { Action, Backend } from '../api/backend';
+import type { MeshState } from '../api/feed';
+import { ErrorBoundary } from '../components/error_boundary';
+import { getRouteTopics, useNavigation } from '../components/navigation';
+import { PlotPage, PlotsView } from '../views/dask_plots';
+import { FailuresView } from '../views/failures';
+import { JobsView } from '../views/jobs/list';
+import { FocusRequest, useStageFocus } from '../views/jobs/use_stage_focus';
+import { NodesView } from '../views/nodes/list';
+import { SavingsView } from '../views/savings';
+import { TasksView } from '../views/tasks/list';
+import { DetailsPage } from './details_page';
+
+const TABS = {
+  nodes: 'Nodes',
+  jobs: 'Jobs',
+  tasks: 'Tasks',
+  failures: 'Failures',
+  savings: 'Savings',
+  plots: 'Plots'
+} as const;
+type Tab = keyof typeof TABS;
+
+const TOPICS: Record<Tab, readonly string[]> = {
+  nodes: [],
+  jobs: ['jobs'],
+  tasks: ['running'],
+  failures: ['failures'],
+  savings: ['savings'],
+  plots: []
+};
+
+export interface LayoutProps {
+  readonly mesh: MeshState;
+  readonly setTopics: (topics: readonly string[]) => void;
+  readonly allowedActions: readonly Action[];
+  readonly backend: Backend;
+  readonly focusRequest: FocusRequest | null;
+}
+
+export function TabbedLayout(props: LayoutProps): React.ReactElement {
+  const { mesh, setTopics, backend } = props;
+  const [tab, setTab] = React.useState<Tab>('nodes');
+  const [plot, setPlot] = React.useState<string | null>(null);
+  const navigation = useNavigation();
+  const { route, openNode, openTask } = navigation;
+  const container = useStageFocus(props.focusRequest, () => {
+    navigation.close();
+    setTab('jobs');
+  });
+  React.useEffect(() => setTopics(route === null ? TOPICS[tab] : getRouteTopics(route)), [setTopics, tab, route]);
+  if (route !== null) {
+    return <DetailsPage {...props} navigation={navigation} route={route} />;
+  }
+  if (tab === 'plots' && plot !== null) {
+    return <PlotPage backend={backend} name={plot} onClose={() => setPlot(null)} />;
+  }
+  return (
+    <>
+      <Tabs tab={tab} onChange={setTab} />
+      <div ref={container} role="tabpanel" id="jp-Mesh-view" aria-label={TABS[tab]} className="jp-Mesh-view">
+        <ErrorBoundary key={tab}>
+          {tab === 'nodes' ? <NodesView nodes={mesh.nodes} onOpen={openNode} /> : null}
+          {tab === 'jobs' ? <JobsView mesh={mesh} backend={backend} onOpenTask={openTask} /> : null}
+          {tab === 'tasks' ? <TasksView mesh={mesh} onOpenTask={openTask} /> : null}
+          {tab === 'failures' ? <FailuresView mesh={mesh} onOpenTask={openTask} /> : null}
+          {tab === 'savings' ? <SavingsView mesh={mesh} /> : null}
+          {tab === 'plots' ? <PlotsView backend={backend} onOpen={backend.openPlot ?? setPlot} /> : null}
+        </ErrorBoundary>
+      </div>
+    </>
+  );
+}
+
+/** The ARIA tabs pattern: one tab stop, with arrow keys to switch tabs. */
+function Tabs(props: { tab: Tab; onChange: (tab: Tab) => void }): React.ReactElement {
+  const names = Object.keys(TABS) as Tab[];
+  const onKeyDown = (event: React.KeyboardEvent<HTMLDivElement>) => {
+    const step = { ArrowRight: 1, ArrowLeft: -1 }[event.key];
+    if (step) {
+      const next = names[(names.indexOf(props.tab) + step + names.length) % names.length] ?? 'nodes';
+      props.onChange(next);
+      event.currentTarget.querySelector<HTMLElement>(`[data-tab=${next}]`)?.focus();
+    }
+  };
+  return (
+    <div role="tablist" aria-label="Dashboard views" className="jp-Mesh-tabs" onKeyDown={onKeyDown}>
+      {names.map(name => (
+        <button
+          key={name}
+          type="button"
+          role="tab"
+          data-tab={name}
+          aria-selected={props.tab === name}
+          aria-controls="jp-Mesh-view"
+          tabIndex={props.tab === name ? 0 : -1}
+          onClick={() => props.onChange(name)}
+        >
+          {TABS[name]}
+        </button>
+      ))}
+    </div>
+  );
+}

@@ -1,0 +1,86 @@
+/** The backend of the standalone dashboard. It authenticates with a session cookie. */
+
+import type { ActionRequest, Backend, DetailKind, User } from '../api/backend';
+import { notice, Notice } from '../api/feed';
+
+/** Exchange the one-time secret in the URL fragment, if any, for a session cookie. */
+export async function signInFromUrl(): Promise<void> {
+  const secret = window.location.hash.slice(1);
+  if (secret) {
+    window.history.replaceState(null, '', window.location.pathname);
+    // If the secret is invalid, the feed reports that the user is not signed in.
+    await fetchJson('session', { secret }).catch(() => undefined);
+  }
+}
+
+export class StandaloneBackend implements Backend {
+  openFeed(): WebSocket {
+    const url = new URL('feed', window.location.href);
+    url.protocol = url.protocol === 'https:' ? 'wss:' : 'ws:';
+    return new WebSocket(url);
+  }
+
+  async diagnoseDisconnect(): Promise<Notice> {
+    return this.getUser().then(
+      () => notice('server', 'The connection was lost. Reconnecting…'),
+      (error: Error) =>
+        notice(error instanceof NotSignedInError ? (error.acceptsTokens ? 'token' : 'login') : 'server', error.message)
+    );
+  }
+
+  async signIn(token: string): Promise<void> {
+    await fetchJson('session', { token });
+    window.location.reload();
+  }
+
+  async getUser(): Promise<User> {
+    return (await fetchJson('session')) as User;
+  }
+
+  async listPlots(): Promise<readonly string[]> {
+    return ((await fetchJson('plots/')) as { plots: readonly string[] }).plots;
+  }
+
+  getPlotUrl(name: string): string {
+    return `plots/individual-${name}`;
+  }
+
+  async runAction(request: ActionRequest): Promise<void> {
+    const { action, node = '', key, ...options } = request;
+    // Abandon a drain after ten minutes, as the Jupyter server extension does.
+    const body = action === 'drain' ? { timeout: 600 } : options;
+    await (key
+      ? fetchJson(`v1/${action}`, { key, node })
+      : fetchJson(`v1/nodes/${encodeURIComponent(node)}/${action}`, body));
+  }
+
+  async getDetails(kind: DetailKind, name: string): Promise<unknown> {
+    return fetchJson(`v1/details/${kind}`, { name });
+  }
+}
+
+class NotSignedInError extends Error {
+  constructor(
+    message: string,
+    readonly acceptsTokens: boolean
+  ) {
+    super(message);
+  }
+}
+
+/** Send a GET request, or a POST request if there is a body. Throws an Error with a message for the user. */
+async function fetchJson(path: string, body?: object): Promise<unknown> {
+  const init = body ? { method: 'POST', body: JSON.stringify(body) } : {};
+  const response = await fetch(path, { cache: 'no-store', ...init }).catch(() => {
+    throw new Error('The server is not responding. Check that the driver or `mesh ui` is running.');
+  });
+  const data = (await response.json().catch(() => ({
+    error: `The response is not JSON (status ${response.status}).`
+  }))) as { error?: string; accepts_tokens?: boolean };
+  if (data.error !== undefined) {
+    throw response.status === 401
+      ? new NotSignedInError(data.error, data.accepts_tokens ?? false)
+      : new Error(data.error);
+  }
+  return data;
+}
