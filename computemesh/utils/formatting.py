@@ -1,4 +1,4 @@
-"""What an execution of a task looks like to a person: the same in a terminal and in a notebook."""
+"""Text formatting of task attempts, shared by the CLI and the notebook client."""
 
 from __future__ import annotations
 
@@ -8,61 +8,54 @@ from typing import Any
 
 from computemesh.placement.filters import format_size
 
-COLUMNS = ("node", "began", "ran", "CPU", "peak memory", "lost", "how it ended")
+COLUMNS = ("node", "started", "duration", "CPU", "peak memory", "time lost", "outcome")
 
-_ENDS = {
-    "succeeded": "its result counts",
-    "matched": "came to the same result",
-    "mismatch": "came to another result than the others",
-    "superseded": "another was first",
-    "cancelled": "called off: nobody wanted the result any more",
-    "running": "runs",
-    "assigned": "is there, and had not begun at its node's last word",
+_OUTCOME_LABELS = {
+"matched": "result matched",
+"mismatch": "result differed from the other replicas",
+"superseded": "superseded by a faster attempt",
+"assigned": "assigned, not yet reported as running",
 }
 
 
-def moment_in_words(seconds: float) -> str:
-    """Return the local date and time of `seconds` since the epoch."""
+def format_timestamp(seconds: float) -> str:
+    """Format a Unix timestamp as a local date and time."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
 
 
-def went_on_in_words(loss: Mapping[str, Any]) -> str:
-    """Return how, where and after how long the task of an execution that was lost went on."""
-    if not loss["recovery_node"]:
-        return str(loss["recovery"]) or "not begun again"
-    return f"{loss['recovery']} at {loss['recovery_node']}" + (
-        f" after {loss['recovery_delay']:.1f} s" if loss["recovery_delay"] else ""
-    )
+def format_recovery(attempt: Mapping[str, Any]) -> str:
+    """Describe how, where and when a task continued after a lost attempt."""
+    if not attempt["recovery_node"]:
+        return str(attempt["recovery"]) or "not restarted"
+    delay = f" after {attempt['recovery_delay']:.1f} s" if attempt["recovery_delay"] else ""
+    return f"{attempt['recovery']} on {attempt['recovery_node']}{delay}"
 
 
-def end_in_words(execution: Mapping[str, Any]) -> str:
-    """Return what became of an execution, as `mesh task` tells it."""
-    end, why = str(execution["outcome"]), str(execution["reason"])
-    if end == "lost":
-        text = f"lost: {why}; {went_on_in_words(execution)}"
-    elif end == "erred":
-        text = f"raised {why}"
-    elif end == "migrated":
-        text = f"went on at {why}"
+def format_outcome(attempt: Mapping[str, Any]) -> str:
+    """Describe how an attempt ended."""
+    outcome, reason = str(attempt["outcome"]), str(attempt["reason"])
+    if outcome == "lost":
+        text = f"lost: {reason}; {format_recovery(attempt)}"
+    elif outcome == "erred":
+        text = f"raised {reason}"
+    elif outcome == "migrated":
+        text = f"migrated to {reason}"
     else:
-        text = _ENDS.get(end, end) + (f" ({why})" if why else "")
-    saved = execution["checkpoint"]
-    return f"from its checkpoint of {_clock(saved)}: {text}" if saved else text
+        text = _OUTCOME_LABELS.get(outcome, outcome) + (f" ({reason})" if reason else "")
+    if checkpoint := attempt["checkpoint"]:
+        return f"resumed from the {time.strftime('%H:%M:%S', time.localtime(checkpoint))} checkpoint: {text}"
+    return text
 
 
-def cells_of(execution: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return an execution as the texts of a table with `COLUMNS`; a dash is what nobody has measured."""
-    seconds, cpu, peak = execution["seconds"], execution["cpu"], execution["peak_memory"]
+def format_attempt(attempt: Mapping[str, Any]) -> tuple[str, ...]:
+    """Format an attempt as a table row with `COLUMNS`. A dash marks a missing measurement."""
+    seconds, cpu, peak = attempt["seconds"], attempt["cpu"], attempt["peak_memory"]
     return (
-        str(execution["node"]),
-        moment_in_words(execution["start_time"]),
+        str(attempt["node"]),
+        format_timestamp(attempt["start_time"]),
         "-" if seconds is None else f"{seconds:.1f} s",
         "-" if cpu is None else f"{cpu:.1f} s",
         format_size(peak) if peak else "-",
-        f"{execution['time_lost']:.1f} s" if execution["outcome"] == "lost" else "-",
-        end_in_words(execution),
+        f"{attempt['time_lost']:.1f} s" if attempt["outcome"] == "lost" else "-",
+        format_outcome(attempt),
     )
-
-
-def _clock(moment: float) -> str:
-    return time.strftime("%H:%M:%S", time.localtime(moment))

@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from computemesh.placement.filters import format_size
-from computemesh.utils.formatting import COLUMNS, cells_of, moment_in_words, went_on_in_words
+from computemesh.utils.formatting import COLUMNS, format_attempt, format_timestamp, format_recovery
 
 _HEALTH_STYLE = {"alive": "green", "suspected": "yellow", "dead": "red"}
 _PARTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")
@@ -147,7 +147,7 @@ def _terms_in_words(terms: Mapping[str, Any]) -> str:
 
 def event_line(event: Mapping[str, Any]) -> str:
     """Return one event as one line."""
-    line = f"{moment_in_words(event['time'])}  {event['kind']:<23}  {event['text']}"
+    line = f"{format_timestamp(event['time'])}  {event['kind']:<23}  {event['text']}"
     # Nodes and the scheduler supply the text. Control characters could forge lines or control the terminal.
     return "".join(character if character.isprintable() else repr(character)[1:-1] for character in line)
 
@@ -176,8 +176,8 @@ def show_failures(found: Sequence[Mapping[str, Any]]) -> None:
         return
     table = _table("WHEN", "TASK", "NODE", "CAUSE", "LOST", "THEN")
     for loss in found:
-        row = (loss["key"], loss["node"], loss["cause"], f"{loss['seconds']:.1f} s", went_on_in_words(loss))
-        table.add_row(moment_in_words(loss["time"]), *map(Text, row))
+        row = (loss["key"], loss["node"], loss["cause"], f"{loss['seconds']:.1f} s", format_recovery(loss))
+        table.add_row(format_timestamp(loss["time"]), *map(Text, row))
     console.print(table)
     seconds = sum(loss["seconds"] for loss in found)
     console.print(f"{len(found)} executions, {seconds:.1f} s of work lost.", highlight=False)
@@ -191,7 +191,7 @@ def show_task(found: Mapping[str, Any]) -> None:
         return
     table = _table(*(title.upper() for title in COLUMNS))
     for execution in found["attempts"]:
-        table.add_row(*map(Text, cells_of(execution)))
+        table.add_row(*map(Text, format_attempt(execution)))
     console.print(table)
     if found["time_lost"]:
         console.print(f"{found['time_lost']:.1f} s lost in all.", highlight=False)

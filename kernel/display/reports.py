@@ -11,7 +11,7 @@ from typing import Any, SupportsIndex, overload
 from computemesh.kernel.remote.context import shown_name
 from computemesh.placement.filters import format_size
 from computemesh.security.credentials import Identity
-from computemesh.utils.formatting import COLUMNS, cells_of
+from computemesh.utils.formatting import COLUMNS, format_attempt
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,7 +238,7 @@ class Executions(tuple[Execution, ...]):
         return made
 
     def _rows(self) -> list[tuple[str, ...]]:
-        return [cells_of({name: getattr(each, name) for name in _FIELDS}) for each in self]
+        return [format_attempt({name: getattr(each, name) for name in _FIELDS}) for each in self]
 
     def _total(self) -> str:
         return f"{self.time_lost:.1f} s lost in all" if self.time_lost else ""

@@ -52,7 +52,7 @@ def pause(duration: tuple[str, ...], home: Path | None) -> None:
         try:
             seconds = parse_period(words)
         except ValueError as error:
-            raise click.BadParameter(f"{words!r} cannot be used: {error}", param_hint="DURATION") from None
+            raise click.BadParameter(f"Invalid duration {words!r}. {error}", param_hint="DURATION") from None
         if seconds <= 0:
             raise click.BadParameter("give a duration above 0, such as 2h", param_hint="DURATION")
     click.echo(_ask(home, "pause", seconds=seconds)["message"])

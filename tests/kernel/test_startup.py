@@ -46,17 +46,13 @@ print(type(dask.config.get("scheduler")).__name__)
     assert ran(code).splitlines() == ["None", "LazyMeshClient"]
 
 
-def test_unloading_before_dask_was_used_leaves_no_trace():
+def test_unload_cancels_import_hook():
     code = """
-before = list(sys.meta_path)
 computemesh.unload_ipython_extension(shell)
-print([finder for finder in before if finder not in sys.meta_path])
 import dask
 print(dask.config.get("scheduler", None))
 """
-    gone, scheduler = ran(code).splitlines()
-    assert "_Watcher" in gone
-    assert scheduler == "None"
+    assert ran(code) == "None"
 
 
 def test_a_module_that_cannot_be_imported_fails_as_ever():

@@ -116,10 +116,10 @@ def test_another_version_or_clock_is_named(up: MeshHarness, tmp_path, monkeypatc
     made = up.token("user", name="old")
     ours = client_module.local_versions()
     monkeypatch.setattr(client_module, "local_versions", lambda: type(ours)("0.9.9", ours.distributed, ours.python))
-    with pytest.raises(RequestRejectedError, match=rf"0\.9\.9 there and {ours.computemesh} at the driver"):
+    with pytest.raises(RequestRejectedError, match=rf"0\.9\.9 is incompatible with the driver's {ours.computemesh}"):
         enroll(up.address, made["ca"], made["token"], tmp_path / "a")
     monkeypatch.setattr(client_module, "local_versions", lambda: type(ours)(ours.computemesh, ours.distributed, "3.8"))
-    with pytest.raises(RequestRejectedError, match=rf"Python 3\.8 there and {ours.python} at the driver"):
+    with pytest.raises(RequestRejectedError, match=rf"Python 3\.8 does not match the driver's {ours.python}"):
         enroll(up.address, made["ca"], made["token"], tmp_path / "a")
     monkeypatch.undo()
     real = client_module.time.time

@@ -1,4 +1,4 @@
-"""An execution reads the same in a terminal and in a notebook."""
+"""Formatting of task attempts."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from computemesh.kernel.display.reports import executions_of
-from computemesh.utils.formatting import COLUMNS, cells_of, end_in_words
+from computemesh.utils.formatting import COLUMNS, format_attempt, format_outcome
 
 LOST: dict[str, Any] = {
     "node": "laptop", "start_time": 0.0, "seconds": 12.0, "cpu": 11.5, "peak_memory": 2 * 10**9, "outcome": "lost",
-    "reason": "its worker died", "time_lost": 3.0, "recovery_node": "desk", "recovery_delay": 0.1, "recovery": "went on from a checkpoint",
+    "reason": "its worker died", "time_lost": 3.0, "recovery_node": "desk", "recovery_delay": 0.1, "recovery": "resumed from a checkpoint",
     "checkpoint": None,
-}  # fmt: skip
-WON = {
+}
+SUCCEEDED = {
     **LOST,
     "node": "desk",
     "cpu": None,
@@ -28,31 +28,31 @@ WON = {
 
 
 @pytest.mark.parametrize(
-    ("about", "words"),
+    ("changes", "expected"),
     [
-        ({}, "lost: its worker died; went on from a checkpoint at desk after 0.1 s"),
-        ({"recovery_node": "", "recovery": ""}, "lost: its worker died; not begun again"),
+        ({}, "lost: its worker died; resumed from a checkpoint on desk after 0.1 s"),
+        ({"recovery_node": "", "recovery": ""}, "lost: its worker died; not restarted"),
         ({"recovery_node": "", "recovery": "the task failed"}, "lost: its worker died; the task failed"),
         ({"outcome": "erred", "reason": "ValueError('x')"}, "raised ValueError('x')"),
-        ({"outcome": "superseded", "reason": ""}, "another was first"),
+        ({"outcome": "superseded", "reason": ""}, "superseded by a faster attempt"),
         ({"outcome": "something new", "reason": ""}, "something new"),
     ],
 )
-def test_how_an_execution_ended_in_words(about, words):
-    assert end_in_words({**LOST, **about}) == words
+def test_format_outcome(changes, expected):
+    assert format_outcome({**LOST, **changes}) == expected
 
 
-def test_what_nobody_measured_is_a_dash():
-    row = dict(zip(COLUMNS, cells_of(WON), strict=True))
-    assert (row["CPU"], row["peak memory"], row["lost"], row["ran"]) == ("-", "-", "-", "12.0 s")
+def test_missing_measurement_is_dash():
+    row = dict(zip(COLUMNS, format_attempt(SUCCEEDED), strict=True))
+    assert (row["CPU"], row["peak memory"], row["time lost"], row["duration"]) == ("-", "-", "-", "12.0 s")
 
 
-def test_the_notebook_shows_a_table_with_the_time_lost():
-    answer = {"key": "fit-1", "message": "fit-1 ran on <desk>", "time_lost": 3.0, "attempts": [LOST, WON], "newer": 1}
-    found = executions_of(answer)
-    assert [each.node for each in found] == ["laptop", "desk"]
-    assert repr(found).splitlines()[0] == "fit-1 ran on <desk>"
-    assert repr(found).endswith("3.0 s lost in all")
-    assert "&lt;desk&gt;" in found._repr_html_()
-    assert found._repr_html_().count("<tr>") == 3
-    assert repr(executions_of({**answer, "time_lost": 0.0, "attempts": []})) == "fit-1 ran on <desk>"
+def test_notebook_table_shows_time_lost():
+    response = {"key": "fit-1", "message": "fit-1 ran on <desk>", "time_lost": 3.0, "attempts": [LOST, SUCCEEDED], "newer": 1}
+    report = executions_of(response)
+    assert [attempt.node for attempt in report] == ["laptop", "desk"]
+    assert repr(report).splitlines()[0] == "fit-1 ran on <desk>"
+    assert repr(report).endswith("3.0 s lost in all")
+    assert "&lt;desk&gt;" in report._repr_html_()
+    assert report._repr_html_().count("<tr>") == 3
+    assert repr(executions_of({**response, "time_lost": 0.0, "attempts": []})) == "fit-1 ran on <desk>"

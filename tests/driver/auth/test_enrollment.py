@@ -88,12 +88,12 @@ def books_with(*tokens):
     [
         (application(token="zzz.secret"), 403, "not known"),
         (application(token=""), 403, "not known"),
-        (application(versions=Versions("0.1.0", "2026.8.0", "3.12")), 426, "Python 3.12 there and 3.11 at the driver"),
-        (application(versions=Versions("0.3.0", "2026.8.0", "3.11")), 426, "computemesh is 0.3.0 there and 0.1.0"),
+        (application(versions=Versions("0.1.0", "2026.8.0", "3.12")), 426, "Python 3.12 does not match the driver's 3.11"),
+        (application(versions=Versions("0.3.0", "2026.8.0", "3.11")), 426, "computemesh 0.3.0 is incompatible with the driver's 0.1.0"),
         (
             application(versions=Versions("0.1.0", "2025.1.0", "3.11")),
             426,
-            "distributed is 2025.1.0 there and 2026.8.0",
+            "distributed 2025.1.0 does not match the driver's 2026.8.0",
         ),
         (application(time=NOW + 7200), 409, "7200 s ahead of the driver's"),
         (application(time=NOW - 7200), 409, "7200 s behind the driver's"),

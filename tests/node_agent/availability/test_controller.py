@@ -81,7 +81,7 @@ def test_what_a_changed_policy_allows_is_lent_at_once(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        (["2x"], "'2x' cannot be used: give a duration such as '5 min'"),
+        (["2x"], "Invalid duration '2x'. Use a duration such as '5 min'"),
         (["0", "s"], "above 0"),
         (["a", "while"], "'a while'"),
     ],
@@ -100,7 +100,7 @@ def test_an_administrator_checks_a_file_before_it_counts(tmp_path: Path) -> None
     )
     file.write_text('[ceiling]\nmin-battery = "170 %"\n')
     refused = CliRunner().invoke(policy, ["check", str(file)])
-    assert f"{file}, line 2: battery = '170 %' cannot be used" in str(refused.exception)
+    assert f"{file}, line 2: Invalid value '170 %' for min-battery" in str(refused.exception)
 
 
 @pytest.mark.parametrize("words", [["leave"], ["policy", "set", "idle-after", "1 min"], ["policy", "show"]])

@@ -307,7 +307,7 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     wrong = await async_wait_for(
         lambda: [report for report in mesh.driver.of(NodeEvent) if report.kind == "policy-rejected"], "a report"
     )
-    assert "line 7: there is no field 'batery'" in wrong[0].text
+    assert "line 7: Unknown policy field 'batery'" in wrong[0].text
     assert "the last good one counts" in await said(agent.home, "status")
     code, text = await asyncio.to_thread(mesh_command, agent.home, "policy", "check")
     assert (code, "line 7" in text) == (1, True)
