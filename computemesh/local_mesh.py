@@ -15,6 +15,7 @@ from distributed import Client, Status
 from distributed.utils import NoOpAwaitable
 
 import computemesh
+from computemesh import config
 from computemesh.exceptions import ConfigurationError, DriverError
 from computemesh.net.api_client import DriverClient
 from computemesh.sandbox.scheduler import ISOLATING
@@ -80,6 +81,7 @@ class LocalMesh:
         memory_limit: str | int = "2GB",
         shared_directories: Iterable[str | os.PathLike[str]] = (),
     ) -> None:
+        config.validate()
         _check_count("n_nodes", n_nodes, minimum=0)
         _check_count("threads_per_node", threads_per_node, minimum=1)
         memory, writable = _parse_memory(memory_limit), _resolve_directories(shared_directories)

@@ -11,10 +11,10 @@ from computemesh.placement.filters import format_size
 COLUMNS = ("node", "started", "duration", "CPU", "peak memory", "time lost", "outcome")
 
 _OUTCOME_LABELS = {
-"matched": "result matched",
-"mismatch": "result differed from the other replicas",
-"superseded": "superseded by a faster attempt",
-"assigned": "assigned, not yet reported as running",
+    "matched": "result matched",
+    "mismatch": "result differed from the other replicas",
+    "superseded": "superseded by a faster attempt",
+    "assigned": "assigned, not yet reported as running",
 }
 
 

@@ -189,6 +189,11 @@ def up(
             "The driver does not run on Windows. Run `mesh up` on Linux, then `mesh join` or `mesh login` here."
         )
     from computemesh import config
+    from computemesh.driver.nodes.pools import parse_pool_rules
+    from computemesh.driver.nodes.sites import parse_site_rules
+
+    config.validate(pools=parse_pool_rules, sites=parse_site_rules)
+
     from computemesh.driver.app import ListenConfig, load_listen_config, run, use_tailscale
     from computemesh.driver.dashboard.handlers import page_asked
     from computemesh.security.credentials import home_directory

@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from computemesh.placement.filters import format_size
-from computemesh.utils.formatting import COLUMNS, format_attempt, format_timestamp, format_recovery
+from computemesh.utils.formatting import COLUMNS, format_attempt, format_recovery, format_timestamp
 
 _HEALTH_STYLE = {"alive": "green", "suspected": "yellow", "dead": "red"}
 _PARTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")

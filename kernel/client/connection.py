@@ -410,6 +410,7 @@ def connect(
     global _current, _failed
     if address is None and client is None and home is None and (own := own_of_thread_task()) is not None:
         return own
+    config.validate()
     wait = config.get_seconds("notebook.connect-timeout") if timeout is None else float(timeout)
     with _lock:
         if client is not None:

@@ -344,6 +344,10 @@ def join(
     The first time needs the join command's --token and --ca; after that `mesh join` alone is enough: what you said of
     --cpu, --threads, --memory, --site, --pool and --dedicated is kept until you say otherwise.
     """
+    from computemesh import config
+
+    config.validate()
+
     from computemesh.node_agent.cli.join import Asked, join_in_background, run_agent
 
     asked = Asked(

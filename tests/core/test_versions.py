@@ -77,7 +77,9 @@ def map_structs(value: Any, change: Callable[[dict[str, Any]], dict[str, Any]]) 
     if isinstance(value, list):
         return [map_structs(item, change) for item in value]
     if isinstance(value, dict):
-        return change({key: item if key in MAPPING_FIELDS else map_structs(item, change) for key, item in value.items()})
+        return change(
+            {key: item if key in MAPPING_FIELDS else map_structs(item, change) for key, item in value.items()}
+        )
     return value
 
 
@@ -118,7 +120,9 @@ REQUIRED_FIELDS |= {"reason", "scheduler", "heartbeat_interval", "rules"}
 
 @pytest.mark.parametrize("line", LINES, ids=[json.loads(line)["op"] for line in LINES])
 def test_missing_fields_have_defaults(line):
-    older = map_structs(json.loads(line), lambda fields: {key: item for key, item in fields.items() if key in REQUIRED_FIELDS})
+    older = map_structs(
+        json.loads(line), lambda fields: {key: item for key, item in fields.items() if key in REQUIRED_FIELDS}
+    )
     assert decode_known(json.dumps(older), get_message_type(line)) is not None
 
 

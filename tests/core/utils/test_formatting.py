@@ -10,8 +10,17 @@ from computemesh.kernel.display.reports import executions_of
 from computemesh.utils.formatting import COLUMNS, format_attempt, format_outcome
 
 LOST: dict[str, Any] = {
-    "node": "laptop", "start_time": 0.0, "seconds": 12.0, "cpu": 11.5, "peak_memory": 2 * 10**9, "outcome": "lost",
-    "reason": "its worker died", "time_lost": 3.0, "recovery_node": "desk", "recovery_delay": 0.1, "recovery": "resumed from a checkpoint",
+    "node": "laptop",
+    "start_time": 0.0,
+    "seconds": 12.0,
+    "cpu": 11.5,
+    "peak_memory": 2 * 10**9,
+    "outcome": "lost",
+    "reason": "its worker died",
+    "time_lost": 3.0,
+    "recovery_node": "desk",
+    "recovery_delay": 0.1,
+    "recovery": "resumed from a checkpoint",
     "checkpoint": None,
 }
 SUCCEEDED = {
@@ -48,7 +57,13 @@ def test_missing_measurement_is_dash():
 
 
 def test_notebook_table_shows_time_lost():
-    response = {"key": "fit-1", "message": "fit-1 ran on <desk>", "time_lost": 3.0, "attempts": [LOST, SUCCEEDED], "newer": 1}
+    response = {
+        "key": "fit-1",
+        "message": "fit-1 ran on <desk>",
+        "time_lost": 3.0,
+        "attempts": [LOST, SUCCEEDED],
+        "newer": 1,
+    }
     report = executions_of(response)
     assert [attempt.node for attempt in report] == ["laptop", "desk"]
     assert repr(report).splitlines()[0] == "fit-1 ran on <desk>"

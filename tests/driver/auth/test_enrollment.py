@@ -88,8 +88,16 @@ def books_with(*tokens):
     [
         (application(token="zzz.secret"), 403, "not known"),
         (application(token=""), 403, "not known"),
-        (application(versions=Versions("0.1.0", "2026.8.0", "3.12")), 426, "Python 3.12 does not match the driver's 3.11"),
-        (application(versions=Versions("0.3.0", "2026.8.0", "3.11")), 426, "computemesh 0.3.0 is incompatible with the driver's 0.1.0"),
+        (
+            application(versions=Versions("0.1.0", "2026.8.0", "3.12")),
+            426,
+            "Python 3.12 does not match the driver's 3.11",
+        ),
+        (
+            application(versions=Versions("0.3.0", "2026.8.0", "3.11")),
+            426,
+            "computemesh 0.3.0 is incompatible with the driver's 0.1.0",
+        ),
         (
             application(versions=Versions("0.1.0", "2025.1.0", "3.11")),
             426,
