@@ -48,7 +48,7 @@ def test_a_node_is_in_the_pools_whose_rules_it_meets(facts, now, pools):
     ("rule", "says"),
     [
         ("vram >= 8 gigabytes", "pools.p: 'vram >= 8 gigabytes' is not a valid expression"),
-        ("memory > 4", r"unknown variable 'memory' \(choose from name, site"),
+        ("memory > 4", "unknown variable 'memory' (choose from name, site"),
         ("ram > 'much'", "cannot compare"),
         ("calendar('sometimes')", "Invalid calendar 'sometimes'"),
         ("open('/etc/passwd')", "is not allowed"),

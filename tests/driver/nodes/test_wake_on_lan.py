@@ -96,7 +96,7 @@ def test_nodes_that_are_awake_on_the_same_network_can_send_the_packet():
     said = []
     waking = WakeOnLan(
         lambda: [asleep("desk"), Node(NodeInfo("asleep", ram=1), health=Health.DEAD), *awake],
-        lambda name, order: said.append((name, order.card)) or True,
+        lambda name, order: said.append((name, order.interface)) or True,
         lambda what: None,
         lambda *record: said.append(record[0]),
     )

@@ -59,7 +59,7 @@ def test_conditions(text, workers):
         ("ram ** 99999999 > 1", "not allowed"),
         ("f'{name}' == 'x'", "not allowed"),
         ("name is 'x'", "not allowed"),
-        ("b'x' == name", "no meaning"),
+        ("b'x' == name", "not allowed"),
         ("", "not a valid expression"),
     ],
 )

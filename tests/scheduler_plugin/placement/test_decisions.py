@@ -180,7 +180,7 @@ def test_a_lone_node_waits_for_nobody():
 @pytest.mark.parametrize(
     ("written", "word"),
     [
-        ({"executor": "process"}, "executor='process'"),
+        ({"executor": "fiber"}, "executor='fiber'"),
         ({"timeout": 0}, "timeout=0"),
         ({"timeout": "soon"}, "timeout='soon'"),
         ({"retries": -1}, "retries=-1"),

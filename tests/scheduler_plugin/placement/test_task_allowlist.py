@@ -39,7 +39,7 @@ def increment(x):
         (CAPSULES, "", "process", "", ""),
         (CAPSULES, "", "", "", "only accepts tasks with executor process"),
         (TaskAllowlist(executors=("thread",)), "", "", "", ""),
-        (TaskAllowlist(users=()), "", "", "ada", "of nobody"),
+        (TaskAllowlist(users=()), "", "", "ada", "from user (none)"),
         (TaskAllowlist(users=("ada",), pools=("night",)), "day", "", "ada", "pool night"),
     ],
 )

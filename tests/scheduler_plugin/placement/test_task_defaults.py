@@ -68,6 +68,6 @@ async def test_plain_dask_runs_in_capsules_and_what_is_dasks_own_does_not():
 
 async def test_nonsense_is_named_with_its_option():
     nonsense = dask.config.set({"computemesh.placement.task-defaults": {"gpus": 1}})
-    with nonsense, pytest.raises(ConfigurationError, match=r"placement\.every-task: Unknown task option 'gpus'"):
+    with nonsense, pytest.raises(ConfigurationError, match=r"placement\.task-defaults: Unknown task option 'gpus'"):
         async with mesh("a"):
             pass
