@@ -30,7 +30,7 @@ SETTINGS = {
 
 
 class ChaosMesh(MeshHarness):
-    """A driver and `count` nodes in `folder`, on the network `wiring` if one is given."""
+    """A driver and `count` nodes. With a `network`, each runs on its own virtual host."""
 
     node_options = ("--dedicated", "--threads", "2", "--memory", f"{NODE_MEMORY / 1e9:g}GB")
 

@@ -1,4 +1,7 @@
-"""What must be true after a run: the scheduler's tables, what the mesh has logged, and that nothing is left running."""
+"""Checks after a chaos run: no leaked scheduler state, no state errors in the logs, and no leaked processes.
+
+Functions with a `dask_scheduler` parameter are called through `Client.run_on_scheduler`.
+"""
 
 from __future__ import annotations
 
@@ -6,28 +9,30 @@ import re
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from pathlib import Path
-from typing import Any
+
+from distributed import Client, Scheduler
+from distributed.scheduler import TaskState
 
 from computemesh.testing import ProcessGroup, WaitTimeoutError, wait_for
 
 CLEANUP_TIMEOUT = 30.0
-"""Seconds after the last result within which the scheduler has forgotten all."""
+"""Seconds after the last result within which the scheduler must forget all tasks."""
 EXIT_TIMEOUT = 15.0
-"""Seconds after the end of all agents within which nothing of theirs runs."""
+"""Seconds after shutdown within which all processes must exit."""
 INVALID_STATE_PATTERN = re.compile(
     r"AssertionError|InvalidTransition|InvalidTaskState|RecommendationsConflict|TransitionCounterMaxExceeded"
 )
-"""What Dask and the plugin write when a table of theirs is not as it must be."""
+"""Exceptions that Dask and the plugin log when their state is inconsistent."""
 PLUGIN_TASK_INDEXES = (
     "shadows.of", "needs.of", "needs.waiting", "checkpoints.of", "moving.of", "moving.going", "moving.images.of",
     "losses.open", "keeping.wanted", "blame.held",
 )  # fmt: skip
-"""What the plugin notes of tasks, and forgets with them."""
+"""Attributes of the scheduler plugin that must be empty when there are no tasks."""
 MAX_REPORTED = 5
 
 
-def find_leaked_state(dask_scheduler: Any = None) -> list[str]:
-    """Return what a scheduler without work still has, and what of its tables is wrong; runs in the scheduler."""
+def find_leaked_state(dask_scheduler: Scheduler) -> list[str]:
+    """Describe the leftover or inconsistent state of an idle scheduler."""
     problems = [_describe_task(ts) for ts in dask_scheduler.tasks.values()]
     plugin = dask_scheduler.plugins["computemesh"]
     for index in PLUGIN_TASK_INDEXES:
@@ -35,17 +40,17 @@ def find_leaked_state(dask_scheduler: Any = None) -> list[str]:
     try:
         dask_scheduler.validate_state()
     except (AssertionError, ValueError) as error:
-        problems.append(f"its tables are invalid: {error!r}")
+        problems.append(f"state validation failed: {error!r}")
     return problems
 
 
-def migratable_tasks(dask_scheduler: Any = None) -> list[str]:
-    """Return the tasks that run where they can move from; runs in the scheduler."""
+def migratable_tasks(dask_scheduler: Scheduler) -> list[str]:
+    """Return the keys of the tasks that run in migratable processes."""
     return [str(key) for key in dask_scheduler.plugins["computemesh"].lifecycle.migration.of]
 
 
-def dump_scheduler(dask_scheduler: Any = None) -> str:
-    """Return all tasks and workers that a scheduler knows, for whoever looks for a fault; runs in the scheduler."""
+def dump_scheduler(dask_scheduler: Scheduler) -> str:
+    """Describe all workers and tasks, for debugging."""
     tasks = [_describe_task(ts) for ts in dask_scheduler.tasks.values()]
     workers = [
         f"worker {ws.name} at {address}: {ws.status.name}, {len(ws.processing)} tasks, last seen {ws.last_seen:.1f}"
@@ -54,15 +59,15 @@ def dump_scheduler(dask_scheduler: Any = None) -> str:
     return "\n".join([*workers, *tasks])
 
 
-def _describe_task(ts: Any) -> str:
+def _describe_task(ts: TaskState) -> str:
     worker = f" on {ts.processing_on.name}" if ts.processing_on is not None else ""
     dependencies = f", waits for {[dependency.key for dependency in ts.waiting_on]}" if ts.waiting_on else ""
     holders = f", held by {[ws.name for ws in ts.who_has]}" if ts.who_has else ""
     return f"task {ts.key} is {ts.state}{worker}{dependencies}{holders}"
 
 
-def check_scheduler_empty(client: Any) -> str:
-    """Wait until the scheduler has forgotten all work; return in words what it has not."""
+def check_scheduler_empty(client: Client) -> str:
+    """Wait for the scheduler to forget all tasks. Return a description of leaked state, or an empty string."""
     problems: list[str] = []
 
     def is_empty() -> bool:
@@ -73,12 +78,12 @@ def check_scheduler_empty(client: Any) -> str:
         wait_for(is_empty, "an empty scheduler", CLEANUP_TIMEOUT)
     except WaitTimeoutError:
         more = f", and {len(problems) - MAX_REPORTED} more" if len(problems) > MAX_REPORTED else ""
-        return f"{CLEANUP_TIMEOUT:g} s after the last result it still has: {'; '.join(problems[:MAX_REPORTED])}{more}"
+        return f"leaked state {CLEANUP_TIMEOUT:g} s after the last result: {'; '.join(problems[:MAX_REPORTED])}{more}"
     return ""
 
 
 def find_state_errors(files: Iterable[Path]) -> Iterator[str]:
-    """Yield each line of these logs that tells of an invalid state."""
+    """Yield the log lines that report inconsistent state."""
     for file in files:
         for number, line in enumerate(file.read_text("utf-8", "replace").splitlines(), 1):
             if INVALID_STATE_PATTERN.search(line):
@@ -86,10 +91,10 @@ def find_state_errors(files: Iterable[Path]) -> Iterator[str]:
 
 
 def find_leaked_processes(group: ProcessGroup, machines: Iterable[str]) -> list[str]:
-    """Wait until nothing runs on these machines; return what still does."""
+    """Wait for all processes on `machines` to exit, and describe those that remain."""
     names = list(machines)
     try:
-        wait_for(lambda: not any(group.tree(machine) for machine in names), "the end of all processes", EXIT_TIMEOUT)
+        wait_for(lambda: not any(group.tree(machine) for machine in names), "all processes to exit", EXIT_TIMEOUT)
     except WaitTimeoutError:
         return [
             f"process {process.pid} of {machine} outlived its agent: {' '.join(process.cmdline()[:5])}"

@@ -1,4 +1,4 @@
-"""What `mesh chaos` prints: each event as it happens, then what became of work and faults."""
+"""Console output of ``mesh chaos``."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from computemesh.chaos.runner import ChaosEvent, ChaosReport
 
 
 class ChaosPrinter:
-    """Prints for people, or with `as_json` one document a line for other programs."""
+    """Prints events and the final report as text or as JSON Lines."""
 
     def __init__(self, as_json: bool) -> None:
         self._json = as_json
-        # Lines go into files and other programs whole.
+        # Soft wrapping keeps lines intact when the output is redirected.
         self._console = Console(highlight=False, soft_wrap=True)
 
     def print_message(self, text: str) -> None:
-        """Print a sentence; programs are min_healthy it."""
+        """Print a message, except in JSON mode."""
         if not self._json:
             self._console.print(Text(text))
 
@@ -34,26 +34,24 @@ class ChaosPrinter:
         self._console.print(Text(f"{event.time:7.1f} s  {event.source:<11}{event.node:<5}{event.text}", style))
 
     def print_report(self, report: ChaosReport, command: str, directory: str) -> None:
-        """Print how it ended, the command that does it `again`, and the `folder` of the logs if it is kept."""
+        """Print the results, the `command` that reproduces the run, and the log `directory` if a check failed."""
         if self._json:
-            print(json.dumps({**asdict(report), "again": command, "logs": directory}), flush=True)
+            print(json.dumps({**asdict(report), "command": command, "logs": directory}), flush=True)
             return
         table = Table(box=None, pad_edge=False, header_style="bold")
-        for column in ("WORKLOAD", "RIGHT", "WRONG", "STUCK", "TASKS", "RUN AGAIN"):
+        for column in ("WORKLOAD", "PASSED", "FAILED", "STUCK", "TASKS", "RETRIES"):
             table.add_column(column, justify="left" if column == "WORKLOAD" else "right")
         for name, stats in report.workloads.items():
             style = "red" if stats.failed or stats.stuck else ""
-            counts = (stats.passed, stats.failed, stats.stuck, stats.tasks, stats.repeated)
+            counts = (stats.passed, stats.failed, stats.stuck, stats.tasks, stats.retries)
             table.add_row(name, *map(str, counts), style=style)
         self._console.print()
         self._console.print(table)
         survived = f"{report.survived} of {report.injected} faults survived"
-        self.print_message(
-            f"\n{survived}, {report.migrations} running tasks moved, {report.lost_seconds:.1f} s of work lost."
-        )
+        self.print_message(f"\n{survived}, {report.migrations} migrations, {report.lost_seconds:.1f} s of work lost.")
         if report.violations:
-            self._console.print(Text(f"\n{len(report.violations)} promises broken:", "bold red"))
+            self._console.print(Text(f"\n{len(report.violations)} invariant violations:", "bold red"))
             for line in report.violations:
                 self.print_message(f"  {line}")
             self.print_message(f"\nLogs: {directory}")
-        self.print_message(f"Again: {command}")
+        self.print_message(f"To reproduce: {command}")

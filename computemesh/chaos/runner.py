@@ -1,4 +1,4 @@
-"""One run: work on all nodes without a break, faults by the schedule, and a report of what became of both."""
+"""Run workloads continuously while injecting scheduled faults, and collect the results."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Any
+
+from distributed import Client
 
 from computemesh.chaos import invariants
 from computemesh.chaos.cluster import ChaosMesh
@@ -18,59 +19,58 @@ from computemesh.chaos.schedule import Injection
 from computemesh.chaos.workloads import Workload, WorkloadRound, count_starts
 from computemesh.exceptions import ComputeMeshError
 from computemesh.testing import DRIVER, ProcessExitedError
+from computemesh.utils.errors import log_and_suppress
 
 ROUND_TIMEOUT = 150.0
-"""Seconds after which a round that takes ten without faults counts as stuck."""
+"""Seconds after which a workload round counts as stuck. A round takes about 10 s without faults."""
 RECOVERY_TIMEOUT = 60.0
-"""Seconds after a fault's end within which its node lends again."""
+"""Seconds after the end of a fault within which the node must accept tasks again."""
 MIGRATION_INTERVAL, MIGRATION_TIMEOUT = 2.0, 60.0
-"""Seconds from the end of a move until somebody asks for the next one, and until nobody waits for its end."""
+"""Seconds between batches of migration requests, and the timeout of each request."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChaosEvent:
-    """Something that happened, `time` seconds after the start."""
+    """An event that occurred `time` seconds after the start of the run."""
 
     time: float
     source: str
-    """A fault, a workload, or ``mesh``."""
+    """Name of a fault, a workload or a check, or ``mesh``."""
     node: str
     text: str
     violation: bool = False
-    """It breaks a promise."""
+    """Whether the event violates an invariant."""
 
 
 @dataclass(slots=True)
 class WorkloadStats:
-    """What became of one workload's rounds."""
+    """Outcomes of the rounds of one workload."""
 
     passed: int = 0
     failed: int = 0
     stuck: int = 0
     tasks: int = 0
-    """That noted their start, each once."""
-    repeated: int = 0
-    """Starts beyond the first of each."""
+    """Number of distinct tasks that recorded a start."""
+    retries: int = 0
+    """Number of task starts beyond the first attempt."""
 
 
 @dataclass(slots=True)
 class ChaosReport:
-    """What became of a run."""
+    """Results of a chaos run."""
 
     workloads: dict[str, WorkloadStats]
     injected: int = 0
     survived: int = 0
-    """Faults after which the node lent again in time."""
+    """Number of faults from which the node recovered in time."""
     migrations: int = 0
-    """Times that a running task has left a node for another."""
     lost_seconds: float = 0.0
-    """Seconds of work that machines took along, as `mesh failures` has them."""
+    """Total run time of failed attempts, as reported by ``mesh failures``."""
     violations: list[str] = field(default_factory=list)
-    """Promises that were not kept."""
 
 
 class ChaosRunner:
-    """A run on `mesh`; `tell` hears of each event, from several threads, one at a time."""
+    """Executes one chaos run. `on_event` is called from several threads, but never concurrently."""
 
     def __init__(
         self,
@@ -86,7 +86,6 @@ class ChaosRunner:
         self._stop = threading.Event()
         self._changed = threading.Condition()
         self._faulty_nodes: set[int] = set()
-        """Nodes that are not whole."""
 
     def _emit(self, source: str, node: str, text: str, violation: bool = False) -> None:
         with self._changed:
@@ -96,21 +95,23 @@ class ChaosRunner:
             self._on_event(event)
 
     def run(self, seconds: float, min_healthy: int) -> ChaosReport:
-        """Run for so long, at least; `min_healthy` nodes are whole at any time.
+        """Start the mesh and run for at least `seconds`, keeping `min_healthy` nodes free of faults.
 
-        Raises:
-            ComputeMeshError: the mesh did not come up, so there was nothing to disturb.
+        Raises
+        ------
+        ComputeMeshError
+            If the mesh does not start.
         """
         mesh = self._mesh
         mesh.start_driver()
         mesh.start_nodes(*mesh.nodes)
-        self._emit("mesh", "", f"{len(mesh.nodes)} nodes lend")
+        self._emit("mesh", "", f"{len(mesh.nodes)} nodes available")
         with mesh.dask_client() as client:
             self._start = time.monotonic()
             threads = [
                 self._start_thread(workload.name, self._run_workload, client, workload) for workload in self._workloads
             ]
-            threads.append(self._start_thread("moves", self._migrate_tasks, client))
+            threads.append(self._start_thread("migrations", self._migrate_tasks, client))
             self._inject_all(client, min_healthy)
             self._stop.wait(max(0.0, self._start + seconds - time.monotonic()))
             self._stop.set()
@@ -124,7 +125,7 @@ class ChaosRunner:
         return self.report
 
     def shut_down_and_check(self) -> None:
-        """End the mesh in good order, and see what it has left."""
+        """Shut the mesh down gracefully, then check for leaked processes and logged state errors."""
         self._mesh.shut_down()
         for line in invariants.find_leaked_processes(self._mesh, [DRIVER, *self._mesh.nodes]):
             self._emit("processes", "", line, violation=True)
@@ -132,28 +133,26 @@ class ChaosRunner:
         for line in invariants.find_state_errors(sorted(self._mesh.directory.rglob("*.log*"))):
             self._emit("state", "", line, violation=True)
 
-    def _start_thread(self, source: str, function: Callable[..., None], *args: Any) -> threading.Thread:
-        """Do something beside all the rest; whatever ends it but its own end is seen."""
+    def _start_thread(self, source: str, function: Callable[..., None], *args: object) -> threading.Thread:
+        """Call `function` in a new thread, and report any exception as a violation."""
 
         def target() -> None:
             try:
                 function(*args)
             except Exception as error:
-                self._emit(source, "", f"ended with {error!r}", violation=True)
+                self._emit(source, "", f"failed with {error!r}", violation=True)
 
         thread = threading.Thread(target=target, daemon=True)
         thread.start()
         return thread
 
-    # ------------------------------------------------------------ faults
-
-    def _inject_all(self, client: Any, min_healthy: int) -> None:
+    def _inject_all(self, client: Client, min_healthy: int) -> None:
         threads = []
         for injection in self._injections:
             time.sleep(max(0.0, self._start + injection.start - time.monotonic()))
             with self._changed:
-                # A busy machine takes longer than the schedule thinks until a node is whole again.
-                self._changed.wait_for(lambda injection=injection: self._can_inject(injection, min_healthy))  # type: ignore[misc]
+                # On a busy machine, nodes recover more slowly than the schedule assumes.
+                self._changed.wait_for(partial(self._can_inject, injection, min_healthy))
                 self._faulty_nodes.add(injection.node)
                 self.report.injected += 1
             threads.append(self._start_thread(injection.fault, self._inject, client, injection))
@@ -165,7 +164,7 @@ class ChaosRunner:
             injection.node not in self._faulty_nodes and len(self._mesh.nodes) - len(self._faulty_nodes) > min_healthy
         )
 
-    def _inject(self, client: Any, injection: Injection) -> None:
+    def _inject(self, client: Client, injection: Injection) -> None:
         node, survived = self._mesh.nodes[injection.node], False
         try:
             with inject(self._mesh, injection, client) as description:
@@ -173,7 +172,7 @@ class ChaosRunner:
                 time.sleep(injection.duration)
             end = time.monotonic()
             self._mesh.wait_for_nodes(node, timeout=RECOVERY_TIMEOUT)
-            self._emit(injection.fault, node, f"over; it lends again after {time.monotonic() - end:.1f} s")
+            self._emit(injection.fault, node, f"reverted; node recovered after {time.monotonic() - end:.1f} s")
             survived = True
         except (ComputeMeshError, ProcessExitedError, OSError, subprocess.SubprocessError) as error:
             self._emit(injection.fault, node, _format_error(error), violation=True)
@@ -183,61 +182,59 @@ class ChaosRunner:
                 self._faulty_nodes.discard(injection.node)
                 self._changed.notify_all()
 
-    # ------------------------------------------------------------ work
-
-    def _migrate_tasks(self, client: Any) -> None:
-        """Have whatever can travel do so, one after the other: faults strike at any moment of a move."""
+    def _migrate_tasks(self, client: Client) -> None:
+        """Migrate tasks continuously, so that faults hit every phase of a migration."""
         while not self._stop.wait(MIGRATION_INTERVAL):
             for key in client.run_on_scheduler(invariants.migratable_tasks):
-                # One that is gone, or finds no other node just now, stays where it is.
-                with suppress(ComputeMeshError):
+                # The task may have finished, or no other node may be available.
+                with log_and_suppress(ComputeMeshError):
                     self._mesh.api.post("/v1/migrate", {"key": key}, timeout=MIGRATION_TIMEOUT)
 
-    def _run_workload(self, client: Any, workload: Workload) -> None:
+    def _run_workload(self, client: Client, workload: Workload) -> None:
         stats, number = self.report.workloads[workload.name], 0
         while not self._stop.is_set() and not stats.stuck:
             number += 1
-            journal = self._mesh.shared / f"{workload.name}-{number}"
-            journal.touch()
-            journal.chmod(0o666)
+            start_log = self._mesh.shared / f"{workload.name}-{number}"
+            start_log.touch()
+            start_log.chmod(0o666)
             start = time.monotonic()
-            problem = self._run_round(client, workload, journal, stats)
-            text = f"round {number}: {problem or 'right'}, {time.monotonic() - start:.1f} s"
+            problem = self._run_round(client, workload, start_log, stats)
+            text = f"round {number}: {problem or 'passed'}, {time.monotonic() - start:.1f} s"
             self._emit(workload.name, "", text, violation=bool(problem))
             if not problem:
-                journal.unlink()
+                start_log.unlink()
 
-    def _run_round(self, client: Any, workload: Workload, journal: Path, stats: WorkloadStats) -> str:
-        """Return what was wrong, if anything."""
+    def _run_round(self, client: Client, workload: Workload, start_log: Path, stats: WorkloadStats) -> str:
+        """Run the workload once. Return a description of the failure, or an empty string."""
         current = None
         try:
-            current = workload.submit(client, str(journal))
+            current = workload.submit(client, str(start_log))
             result = current.future.result(timeout=ROUND_TIMEOUT)
         except Exception as error:
             if current is None or current.future.done():
                 stats.failed += 1
-                return f"ended with {error!r}"
+                return f"failed with {error!r}"
             stats.stuck += 1
-            file = self._mesh.directory / f"stuck-{journal.name}.txt"
+            file = self._mesh.directory / f"stuck-{start_log.name}.txt"
             file.write_text(client.run_on_scheduler(invariants.dump_scheduler), "utf-8")
-            return f"stuck; what the scheduler knows is in {file}"
+            return f"stuck; scheduler state written to {file}"
         finally:
-            # An error keeps the frames that it came through, and with them the future.
+            # An exception's traceback would keep the future alive.
             if current is not None:
                 current.future.release()
-        return _check_round(current, result, count_starts(journal), stats)
+        return _check_round(current, result, count_starts(start_log), stats)
 
 
-def _check_round(current: WorkloadRound, result: Any, start_counts: dict[str, int], stats: WorkloadStats) -> str:
-    """Add a round to its tally; return what was wrong, if anything."""
+def _check_round(current: WorkloadRound, result: object, start_counts: dict[str, int], stats: WorkloadStats) -> str:
+    """Verify the result and update `stats`. Return a description of the failure, or an empty string."""
     stats.tasks += len(start_counts)
-    stats.repeated += sum(start_counts.values()) - len(start_counts)
+    stats.retries += sum(start_counts.values()) - len(start_counts)
     if result != current.expected:
         stats.failed += 1
-        return f"the answer is {str(result)[:300]}, not {str(current.expected)[:300]}"
+        return f"expected {str(current.expected)[:300]}, got {str(result)[:300]}"
     if len(start_counts) != current.tasks:
         stats.failed += 1
-        return f"{len(start_counts)} tasks noted their start, not {current.tasks}"
+        return f"expected {current.tasks} tasks to start, got {len(start_counts)}"
     stats.passed += 1
     return ""
 

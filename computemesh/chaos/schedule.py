@@ -1,7 +1,7 @@
-"""Which fault strikes which node, and when: a pure function of the seed.
+"""Deterministic fault schedules.
 
-A longer run of the same seed begins with all that a shorter one does, so a failure late in the night replays with the
-minutes that it took to get there.
+For the same seed, a shorter schedule is a prefix of a longer one. To reproduce a failure, it is enough to run until the
+time when it occurred.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from random import Random
 
 
 class Fault(StrEnum):
-    """What can happen to a node, or to the driver at a moment when that node could be struck."""
+    """A type of fault. ``driver`` is scheduled on a node like the others, but affects only the driver."""
 
     KILL = "kill"
     SLEEP = "sleep"
-    DISCONNECT = "cable"
+    DISCONNECT = "disconnect"
     PARTITION = "partition"
     DELAY = "delay"
     LOSS = "loss"
@@ -32,20 +32,19 @@ class Fault(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class FaultSpec:
-    """How a fault may turn out."""
+    """The variants of a fault and the range of its duration, in seconds."""
 
     variants: tuple[str, ...]
-    """One of them is chosen; `faults` knows what each means."""
+    """Interpreted by `computemesh.chaos.faults`."""
     min_duration: float
-    """Seconds that it lasts, at least and at most."""
     max_duration: float
 
 
 FAULT_SPECS = {
     Fault.KILL: FaultSpec(("worker", "agent", "machine"), 0.5, 4),
-    # Beats are missed from 2 s on; a node is suspected after 6 s, dead after 10.
+    # Covers a missed heartbeat (2 s), a suspected node (6 s) and a dead node (10 s).
     Fault.SLEEP: FaultSpec(("all",), 2, 15),
-    Fault.DISCONNECT: FaultSpec(("pulled",), 2, 15),
+    Fault.DISCONNECT: FaultSpec(("down",), 2, 15),
     Fault.PARTITION: FaultSpec(("scheduler", "driver", "peer"), 4, 15),
     Fault.DELAY: FaultSpec(("20 ms", "100 ms", "300 ms"), 5, 15),
     Fault.LOSS: FaultSpec(("2 %", "10 %", "25 %"), 5, 15),
@@ -57,16 +56,16 @@ FAULT_SPECS = {
     Fault.DRIVER: FaultSpec(("kill",), 0.5, 8),
 }
 INITIAL_DELAY = 2.0
-"""Seconds until the first strike: there is work by then."""
+"""Seconds before the first fault, so that the workloads are running."""
 INTERVAL_RANGE = 1.0, 4.0
-"""Seconds between one strike and the next, at least and at most."""
+"""Minimum and maximum seconds between two injections."""
 RECOVERY_TIME = 8.0
-"""Seconds after a fault's end in which its node is not struck again, and not counted as whole."""
+"""Seconds after the end of a fault during which the node still counts as unhealthy."""
 
 
 @dataclass(frozen=True, slots=True)
 class Injection:
-    """One fault: when it begins and how long it lasts in seconds, and which node it strikes, from 0."""
+    """One scheduled fault. `start` and `duration` are in seconds, and `node` is a zero-based index."""
 
     start: float
     fault: Fault
@@ -78,27 +77,24 @@ class Injection:
 def build_schedule(
     seed: int, nodes: int, seconds: float, faults: Iterable[Fault] = tuple(Fault), min_healthy: int = 1
 ) -> tuple[Injection, ...]:
-    """Return the strikes of a run, in their order; all are over when `seconds` are.
+    """Return the injections of a run in chronological order.
 
-    Args:
-        seed: the same one gives the same strikes.
-        nodes: how many there are.
-        seconds: how long the run takes.
-        faults: which may happen. Each happens once before any happens twice.
-        min_healthy: so many nodes are whole at any time.
-
-    Raises:
-        ValueError: no node could ever be struck, or there is no fault to strike with.
+    Parameters
+    ----------
+    seed, nodes : int
+        The random seed and the number of nodes.
+    seconds : float
+        Duration of the run. All faults end within it.
+    faults : iterable of Fault
+        Each occurs once before any is repeated.
+    min_healthy : int
+        Minimum number of nodes without a fault at any time.
     """
     selected = sorted(set(faults))
     if not selected or not 0 <= min_healthy < nodes:
-        raise ValueError(f"{len(selected)} faults for {nodes} nodes of which {min_healthy} are min_healthy")
-    return tuple(
-        takewhile(
-            lambda injection: injection.start + injection.duration <= seconds,
-            _generate_injections(seed, nodes, selected, min_healthy),
-        )
-    )
+        raise ValueError(f"A schedule needs at least one fault and 0 <= min_healthy < {nodes}, got {min_healthy=}.")
+    injections = _generate_injections(seed, nodes, selected, min_healthy)
+    return tuple(takewhile(lambda injection: injection.start + injection.duration <= seconds, injections))
 
 
 def _generate_injections(seed: int, nodes: int, faults: list[Fault], min_healthy: int) -> Iterator[Injection]:
@@ -109,7 +105,7 @@ def _generate_injections(seed: int, nodes: int, faults: list[Fault], min_healthy
         remaining = remaining or random.sample(faults, len(faults))
         fault = remaining.pop()
         spec = FAULT_SPECS[fault]
-        # When the last but `min_healthy` is whole again, one more may be struck.
+        # Wait until more than `min_healthy` nodes are healthy.
         now = max(now, sorted(healthy_at)[min_healthy])
         node = random.choice([number for number, time in enumerate(healthy_at) if time <= now])
         duration = round(random.uniform(spec.min_duration, spec.max_duration), 1)

@@ -1,4 +1,4 @@
-"""One whole trial: its folder, its machines, the run, what it has left, and the line that does it again."""
+"""Set up a chaos run, execute it, print the report and clean up."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from computemesh.testing import ProcessExitedError, network
 
 @dataclass(frozen=True, slots=True)
 class ChaosConfig:
-    """What was asked for."""
+    """Options of a chaos run."""
 
     nodes: int
     minutes: float
@@ -33,11 +33,11 @@ class ChaosConfig:
     workloads: tuple[Workload, ...]
     min_healthy: int
     use_namespaces: bool
-    """Each node is a machine of its own."""
+    """Whether each node gets its own network namespace and tmpfs."""
 
     @property
     def command(self) -> str:
-        """The line that does the same again."""
+        """The command that reproduces this run."""
         parts = [f"mesh chaos --nodes {self.nodes} --minutes {self.minutes:g} --seed {self.seed}"]
         if set(self.faults) != set(Fault):
             parts.append(f"--only {','.join(self.faults)}")
@@ -49,14 +49,16 @@ class ChaosConfig:
 
 
 def run_chaos(config: ChaosConfig, as_json: bool) -> bool:
-    """Do what `plan` says, and say so; return whether every promise was kept.
+    """Run a chaos test, print its report, and return whether all invariants held.
 
-    Raises:
-        ComputeMeshError: the mesh did not come up; the folder with its logs is kept and named.
+    Raises
+    ------
+    ComputeMeshError
+        If the mesh does not start. The message names the directory with its logs.
     """
     if psutil.virtual_memory().available < config.nodes * NODE_MEMORY:
         raise ConfigurationError(
-            f"{config.nodes} nodes need {config.nodes * NODE_MEMORY / 1e9:g} GB of free memory: give less"
+            f"{config.nodes} nodes need {config.nodes * NODE_MEMORY / 1e9:g} GB of free memory. Reduce --nodes."
         )
     seconds = 60 * config.minutes
     injections = build_schedule(config.seed, config.nodes, seconds, config.faults, config.min_healthy)
@@ -67,7 +69,7 @@ def run_chaos(config: ChaosConfig, as_json: bool) -> bool:
     if config.use_namespaces:
         network.unshare_mounts()
     directory = Path(tempfile.mkdtemp(prefix="mesh-chaos-"))
-    directory.chmod(0o755)  # the nodes' tasks, which are other users, have a folder in it
+    directory.chmod(0o755)  # Tasks run under other user IDs and must reach their subdirectories.
     keep_logs = True
     try:
         with _interrupt_on_sigterm(), network.virtual_network() if config.use_namespaces else nullcontext() as lan:
@@ -93,7 +95,7 @@ def run_chaos(config: ChaosConfig, as_json: bool) -> bool:
 
 @contextmanager
 def _interrupt_on_sigterm() -> Iterator[None]:
-    """Have SIGTERM do what Ctrl-C does: take all of it away."""
+    """Treat SIGTERM like Ctrl-C, so that cleanup code runs."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         raise KeyboardInterrupt

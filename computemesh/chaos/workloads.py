@@ -1,6 +1,6 @@
-"""Work with known answers. Each answer names every task that counted, so that none counts twice or not at all.
+"""Workloads with known results. Every task contributes to the result, so a lost or duplicated task is detected.
 
-The functions here run on the nodes, whose ComputeMesh is the same; each notes its start in a journal.
+Tasks also record each start in a shared file, `start_log`, from which the runner counts retries.
 """
 
 from __future__ import annotations
@@ -14,137 +14,124 @@ from functools import reduce
 from importlib.util import find_spec
 from operator import add
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import pandas as pd
+    from distributed import Client, Future
+
+PARTS, PART_SECONDS = 24, 0.15
+ROWS, PARTITIONS = 4_000, 6
+LEAVES = 32
+LOOPS, ITEMS, ITEM_SECONDS = 2, 150, 0.08
+MIGRATING_TASKS, STEPS = 2, 120
 
 
 @dataclass(frozen=True, slots=True)
 class WorkloadRound:
-    """One round of a workload under way."""
+    """One submitted round of a workload, with its expected result."""
 
-    future: Any
-    """A Dask future of the answer."""
-    expected: Any
+    future: Future[Any]
+    expected: object
     tasks: int
-    """How many of them note their start."""
+    """Number of tasks that record their start."""
 
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """One kind of work. `begin` starts a round; it is given a client, and a journal of the round's own."""
+    """A named workload. `submit` takes a client and the path of an empty start log, and starts one round."""
 
     name: str
-    description: str
-    submit: Callable[[Any, str], WorkloadRound]
+    submit: Callable[[Client, str], WorkloadRound]
     required_modules: tuple[str, ...] = ()
-    """Modules."""
 
     @property
     def missing_modules(self) -> str:
-        """What of it is not installed; empty when all is."""
+        """The required modules that are not installed, or an empty string."""
         return " and ".join(name for name in self.required_modules if find_spec(name) is None)
 
 
-def record_start(journal: str, task: int) -> None:
-    """Write down that a task begins; several machines' users write there."""
+def record_start(start_log: str, task: int) -> None:
+    """Record a task start with one atomic append, because all nodes share the file."""
     line = f"{task} {os.environ.get('COMPUTEMESH_NODE', '?')}\n"
-    with open(journal, "ab", buffering=0) as file:  # noqa: PTH123 - quicker, and it counts here
+    with open(start_log, "ab", buffering=0) as file:  # noqa: PTH123 - faster than Path.open
         file.write(line.encode())
 
 
-def count_starts(journal: Path) -> Counter[str]:
-    """Return how often each task has begun."""
-    return Counter(line.split()[0] for line in journal.read_text("ascii", errors="replace").splitlines() if line)
+def count_starts(start_log: Path) -> Counter[str]:
+    """Return the number of starts per task."""
+    return Counter(line.split()[0] for line in start_log.read_text("ascii", errors="replace").splitlines() if line)
 
 
-# ---------------------------------------------------------------- map and reduce
-
-PARTS, PART_SECONDS = 24, 0.15
-
-
-def count_part(journal: str, number: int) -> Counter[int]:
-    """Say that this part was counted."""
-    record_start(journal, number)
+def count_part(start_log: str, number: int) -> Counter[int]:
+    """Return a counter that contains `number` once."""
+    record_start(start_log, number)
     time.sleep(PART_SECONDS)
     return Counter([number])
 
 
 def merge_counts(parts: Iterable[Counter[int]]) -> Counter[int]:
-    """Add up."""
+    """Sum the counters."""
     return reduce(add, parts, Counter())
 
 
-def map_reduce(client: Any, journal: str) -> WorkloadRound:
-    """Count parts on all nodes, add up by sixes, then all."""
-    parts = client.map(count_part, [journal] * PARTS, range(PARTS), pure=False)
+def map_reduce(client: Client, start_log: str) -> WorkloadRound:
+    """Map over the parts, then reduce in two levels."""
+    parts = client.map(count_part, [start_log] * PARTS, range(PARTS), pure=False)
     groups = [client.submit(merge_counts, parts[first : first + 6], pure=False) for first in range(0, PARTS, 6)]
     return WorkloadRound(client.submit(merge_counts, groups, pure=False), Counter(range(PARTS)), PARTS)
 
 
-# ---------------------------------------------------------------- a join of dataframes
-
-ROWS, PARTITIONS = 4_000, 6
-
-
-def make_partition(number: int, journal: str, first_task: int, factor: int) -> Any:
-    """Return one piece of a table."""
+def make_partition(number: int, start_log: str, first_task: int, factor: int) -> pd.DataFrame:
+    """Return one DataFrame partition."""
     import pandas as pd
 
-    record_start(journal, first_task + number)
+    record_start(start_log, first_task + number)
     keys = range(number, ROWS, PARTITIONS)
     return pd.DataFrame({"key": list(keys), f"x{factor}": [factor * key for key in keys]})
 
 
-def join(client: Any, journal: str) -> WorkloadRound:
-    """Join two tables whose rows lie in other pieces, and add up."""
+def join(client: Client, start_log: str) -> WorkloadRound:
+    """Join two DataFrames with a shuffle, and sum the products of their columns."""
     import dask.dataframe as dd
 
-    left = dd.from_map(make_partition, range(PARTITIONS), journal=journal, first_task=0, factor=2)
-    right = dd.from_map(make_partition, range(PARTITIONS), journal=journal, first_task=PARTITIONS, factor=3)
-    # An index that is cut otherwise, so that every row has to travel.
+    left = dd.from_map(make_partition, range(PARTITIONS), start_log=start_log, first_task=0, factor=2)
+    right = dd.from_map(make_partition, range(PARTITIONS), start_log=start_log, first_task=PARTITIONS, factor=3)
+    # Reversed keys put matching rows in different partitions.
     joined = left.merge(right.assign(key=ROWS - 1 - right["key"]), on="key", broadcast=False)
     product = (joined["x2"] * joined["x3"]).sum()
     expected = sum(2 * key * 3 * (ROWS - 1 - key) for key in range(ROWS))
     return WorkloadRound(client.compute(product), expected, 2 * PARTITIONS)
 
 
-# ---------------------------------------------------------------- a tree of delayed calls
-
-LEAVES = 32
-
-
-def leaf(journal: str, number: int) -> tuple[int, ...]:
-    """Say that this leaf was there."""
-    record_start(journal, number)
+def leaf(start_log: str, number: int) -> tuple[int, ...]:
+    """Return `number` in a tuple."""
+    record_start(start_log, number)
     time.sleep(0.05)
     return (number,)
 
 
 def branch(left: tuple[int, ...], right: tuple[int, ...]) -> tuple[int, ...]:
-    """Join two branches."""
+    """Concatenate the results of two subtrees."""
     time.sleep(0.02)
     return left + right
 
 
-def tree(client: Any, journal: str) -> WorkloadRound:
-    """Join leaves by twos up to the root."""
+def tree(client: Client, start_log: str) -> WorkloadRound:
+    """Reduce a binary tree of delayed calls."""
     import dask
 
-    level = [dask.delayed(leaf, pure=False)(journal, number) for number in range(LEAVES)]
+    level = [dask.delayed(leaf, pure=False)(start_log, number) for number in range(LEAVES)]
     while len(level) > 1:
         level = [dask.delayed(branch, pure=False)(*level[first : first + 2]) for first in range(0, len(level), 2)]
     return WorkloadRound(client.compute(level[0]), tuple(range(LEAVES)), LEAVES)
 
 
-# ---------------------------------------------------------------- long loops with checkpoints
-
-LOOPS, ITEMS, ITEM_SECONDS = 2, 150, 0.08
-
-
-def checkpointed_loop(journal: str, number: int) -> list[int]:
-    """Go over the items, wherever the run before this one has left off."""
+def checkpointed_loop(start_log: str, number: int) -> list[int]:
+    """Collect all items, resuming from the latest checkpoint."""
     import computemesh as mesh
 
-    record_start(journal, number)
+    record_start(start_log, number)
     done: list[int] = []
     for item in mesh.resume(range(ITEMS), every="0.5 s"):
         time.sleep(ITEM_SECONDS)
@@ -152,23 +139,18 @@ def checkpointed_loop(journal: str, number: int) -> list[int]:
     return done
 
 
-def loops(client: Any, journal: str) -> WorkloadRound:
-    """Run loops that take many times longer than the pause between two faults."""
+def loops(client: Client, start_log: str) -> WorkloadRound:
+    """Run checkpointed loops that are long enough to span several faults."""
     import dask
 
     with dask.annotate(mesh={"checkpoint": True}):
-        futures = [client.submit(checkpointed_loop, journal, number, pure=False) for number in range(LOOPS)]
+        futures = [client.submit(checkpointed_loop, start_log, number, pure=False) for number in range(LOOPS)]
     return WorkloadRound(client.submit(list, futures, pure=False), [list(range(ITEMS))] * LOOPS, LOOPS)
 
 
-# ---------------------------------------------------------------- long tasks that know nothing of all this
-
-MIGRATING_TASKS, STEPS = 2, 120
-
-
-def slow_sum(journal: str, number: int) -> tuple[int, int]:
-    """Add up for a while, wherever this process is."""
-    record_start(journal, number)
+def slow_sum(start_log: str, number: int) -> tuple[int, int]:
+    """Sum a range slowly, without using the checkpoint API."""
+    record_start(start_log, number)
     total = 0
     for step in range(STEPS):
         time.sleep(ITEM_SECONDS)
@@ -176,12 +158,12 @@ def slow_sum(journal: str, number: int) -> tuple[int, int]:
     return number, total
 
 
-def migration(client: Any, journal: str) -> WorkloadRound:
-    """Run tasks that move while they run, and go on from images of them when their machine is gone."""
+def migration(client: Client, start_log: str) -> WorkloadRound:
+    """Run tasks that can be live-migrated, and restored from snapshots after a node failure."""
     import dask
 
     with dask.annotate(executor="process", mesh={"migrate": True, "checkpoint": "4 s"}):
-        futures = [client.submit(slow_sum, journal, number, pure=False) for number in range(MIGRATING_TASKS)]
+        futures = [client.submit(slow_sum, start_log, number, pure=False) for number in range(MIGRATING_TASKS)]
     expected = [(number, sum(range(STEPS))) for number in range(MIGRATING_TASKS)]
     return WorkloadRound(client.submit(list, futures, pure=False), expected, MIGRATING_TASKS)
 
@@ -189,10 +171,10 @@ def migration(client: Any, journal: str) -> WorkloadRound:
 WORKLOADS = {
     workload.name: workload
     for workload in (
-        Workload("map-reduce", "parts counted on all nodes, then added up", map_reduce),
-        Workload("join", "two dask dataframes joined by a shuffle", join, ("dask.dataframe", "pandas", "pyarrow")),
-        Workload("tree", "a tree of dask.delayed calls", tree),
-        Workload("loops", "long loops over mesh.resume, with checkpoints", loops),
-        Workload("journeys", "long tasks that move from node to node while they run", migration),
+        Workload("map-reduce", map_reduce),
+        Workload("join", join, ("dask.dataframe", "pandas", "pyarrow")),
+        Workload("tree", tree),
+        Workload("loops", loops),
+        Workload("migration", migration),
     )
 }

@@ -1,17 +1,17 @@
-"""Dask's own plots on their way to a browser: pages and their files by GET, what changes in them by WebSocket.
+"""HTTP and WebSocket proxy for the Bokeh plots of the Dask dashboard.
 
-The scheduler draws them, the driver passes them on to people of the mesh, and a Jupyter server or `mesh ui` to one
-person's browser. Nothing else goes that way.
+The driver proxies the scheduler's plots for authenticated users. The Jupyter server and ``mesh ui`` in turn proxy the
+driver for a browser. No other route of the scheduler is exposed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import socket
 import ssl
 from dataclasses import dataclass
-from typing import Any
 
 from tornado import httpclient, netutil, web, websocket
 from tornado.simple_httpclient import SimpleAsyncHTTPClient
@@ -20,41 +20,42 @@ from computemesh.exceptions import ComputeMeshError, DriverUnreachableError, Req
 from computemesh.net.api_client import driver_url
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
+from computemesh.utils.errors import log_and_suppress
 
 PLOT_PAGE_ROUTE = r"plots/((?:individual-[a-z-]+|static/(?:[\w-]+[./])*\w+)?)"
-"""Paths of plots and their files; the empty one tells the plots' names."""
+"""Plot pages and their static files. The empty path lists the available plots."""
 PLOT_SOCKET_ROUTE = r"plots/(individual-[a-z-]+/ws)"
 FORWARDED_HEADERS = ("content-type", "cache-control", "content-security-policy")
-"""Those of the driver's that a browser gets."""
 MAX_MESSAGE_SIZE = 64 * 2**20
 
 
 class _UnixResolver(netutil.Resolver):
-    """Finds one Unix socket behind every name."""
+    """Resolves every host name to one Unix socket."""
 
     def initialize(self, path: str) -> None:
-        """Keep its path; called by tornado."""
         self._path = path
 
-    async def resolve(self, host: str, port: int, family: socket.AddressFamily = socket.AF_UNSPEC) -> Any:
-        """Return it."""
+    async def resolve(
+        self, host: str, port: int, family: socket.AddressFamily = socket.AF_UNSPEC
+    ) -> list[tuple[int, str]]:
         return [(socket.AF_UNIX, self._path)]
 
 
 @dataclass(frozen=True, slots=True)
 class PlotServer:
-    """Whoever is asked for plots: at `url`, by `tls` or through a Unix socket."""
+    """An upstream server of plots, reached over TLS or through a Unix socket."""
 
     url: str
     tls: ssl.SSLContext | None = None
     socket: str = ""
 
     async def fetch(self, path: str) -> httpclient.HTTPResponse:
-        """Return the answer to a GET.
+        """Send a GET request and return the response.
 
-        Raises:
-            DriverUnreachableError: nobody answers.
-            Refused: the answer is no, in its own words.
+        Raises
+        ------
+        DriverError
+            If the server is unreachable or the status is not 200.
         """
         client = SimpleAsyncHTTPClient(force_instance=True, resolver=self._resolver())
         try:
@@ -68,11 +69,7 @@ class PlotServer:
         return response
 
     async def connect(self, path: str, subprotocols: list[str]) -> websocket.WebSocketClientConnection:
-        """Open a WebSocket.
-
-        Raises:
-            DriverUnreachableError: it does not open.
-        """
+        """Open a WebSocket, or raise `DriverUnreachableError`."""
         request = self._request(self.url.replace("http", "ws", 1), path)
         try:
             return await websocket.websocket_connect(
@@ -82,35 +79,29 @@ class PlotServer:
             raise self._unreachable(error) from None
 
     def _request(self, url: str, path: str) -> httpclient.HTTPRequest:
-        # The first look has the scheduler load what draws.
+        # The first request is slow because the scheduler imports Bokeh on demand.
         return httpclient.HTTPRequest(f"{url}/{path}", ssl_options=self.tls, connect_timeout=10, request_timeout=90)
 
     def _resolver(self) -> netutil.Resolver | None:
         return _UnixResolver(self.socket) if self.socket else None
 
     def _unreachable(self, error: Exception) -> DriverUnreachableError:
-        return DriverUnreachableError(f"Dask's plots cannot be reached ({error}): is the driver up?")
+        return DriverUnreachableError(f"Cannot reach the Dask dashboard ({error}). Check that the driver is running.")
 
 
 def _error_message(response: httpclient.HTTPResponse) -> str:
-    import json
-
-    with contextlib.suppress(ValueError, KeyError, TypeError):
+    with log_and_suppress(ValueError, KeyError, TypeError):
         return str(json.loads(response.body)["error"])
-    return f"Dask's plots answer with status {response.code}"
+    return f"The Dask dashboard returned HTTP status {response.code}."
 
 
 def driver_plot_server(identity: Identity) -> PlotServer:
-    """Return where the driver passes plots on, to be asked as `identity`."""
+    """Return the driver's plot endpoint, authenticated as `identity`."""
     return PlotServer(f"{driver_url(identity.driver)}/v1/plots", identity.client_context((Role.DRIVER,)))
 
 
 async def proxy_request(handler: web.RequestHandler, server: PlotServer, path: str) -> None:
-    """Answer a request with what `server` answers.
-
-    Raises:
-        DriverError: there is no good answer.
-    """
+    """Fetch `path` from `server` and write the response to `handler`. Raises `DriverError` on failure."""
     response = await server.fetch(path)
     for name in FORWARDED_HEADERS:
         if name in response.headers:
@@ -119,23 +110,23 @@ async def proxy_request(handler: web.RequestHandler, server: PlotServer, path: s
 
 
 class PlotSocket(websocket.WebSocketHandler):
-    """A page in a browser at one end, its plot at the other. Who may open it is for the subclass to say."""
+    """Proxies the WebSocket of one plot. Subclasses must authorize the request."""
 
     _subprotocols: list[str]
     _upstream: websocket.WebSocketClientConnection | None = None
     _forward_task: asyncio.Task[None] | None = None
 
     async def plots(self) -> PlotServer:
-        """Return who is asked for the plot."""
+        """Return the upstream server."""
         raise NotImplementedError
 
     def select_subprotocol(self, subprotocols: list[str]) -> str | None:
-        """Take the first and keep all: Bokeh's pages send a token as the second; called by tornado."""
+        """Select the first subprotocol, but forward all of them: Bokeh sends its session token as the second."""
         self._subprotocols = subprotocols
         return subprotocols[0] if subprotocols else None
 
     async def open(self, *args: str, **kwargs: str) -> None:
-        """Open the other end; called by tornado, which hears the browser only afterwards."""
+        """Connect to the upstream server. Tornado delivers no messages until this returns."""
         super().open(*args, **kwargs)
         try:
             self._upstream = await (await self.plots()).connect(args[0], getattr(self, "_subprotocols", []))
@@ -151,13 +142,13 @@ class PlotSocket(websocket.WebSocketHandler):
         self.close()
 
     def on_message(self, message: str | bytes) -> None:
-        """Pass on what the page says; called by tornado."""
+        """Forward a message from the browser."""
         if self._upstream is not None:
             with contextlib.suppress(websocket.WebSocketClosedError):
                 self._upstream.write_message(message, binary=isinstance(message, bytes))
 
     def on_close(self) -> None:
-        """Close the other end; called by tornado."""
+        """Close the upstream connection."""
         super().on_close()
         if self._upstream is not None:
             self._upstream.close()

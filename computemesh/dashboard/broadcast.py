@@ -1,7 +1,7 @@
-"""Readers of one stream of snapshots and deltas, of which none can make the sender wait or grow a queue.
+"""Broadcast the dashboard feed without letting slow subscribers block the sender or grow a queue.
 
-Beside the stream there are topics, each one message that replaces the one before. A reader gets those that it looks at,
-and nobody makes a topic at which nobody looks.
+Every subscriber receives a snapshot followed by deltas. It can also subscribe to topics, in which each message
+supersedes the previous one. Producers compute only the topics that have subscribers.
 """
 
 from __future__ import annotations
@@ -18,17 +18,16 @@ from computemesh.exceptions import ComputeMeshError
 from computemesh.protocol.codec import decode
 from computemesh.protocol.dashboard import Subscribe
 
-logger = logging.getLogger("computemesh.screen_socket")
-
+logger = logging.getLogger(__name__)
 
 MAX_TOPICS = 20
-"""At which one reader may look at a time."""
+"""Maximum number of topics per subscriber."""
 
 
 class Subscriber:
-    """One reader: what it is sent while it still takes in the last message is dropped, and a snapshot makes up for it.
+    """One recipient of the feed. Deltas that arrive during a write are dropped and replaced by a snapshot.
 
-    `send` returns once the reader has taken a message; `snapshot` returns the message that says all there is.
+    `send` completes when a message has been written. `snapshot` returns the encoded current state.
     """
 
     def __init__(self, send: Callable[[bytes], Awaitable[None]], snapshot: Callable[[], bytes]) -> None:
@@ -36,18 +35,18 @@ class Subscriber:
         self._write_task: asyncio.Task[None] | None = None
         self._needs_snapshot = False
         self._pending: dict[str, bytes] = {}
-        """The newest of each that waits for the reader."""
+        """The latest unsent message of each topic."""
         self.topics: frozenset[str] = frozenset()
 
     def send_topic(self, topic: str, message: bytes) -> None:
-        """Send a topic's newest message, now or when the reader has taken in the last one."""
+        """Send a topic message, after the current write if there is one."""
         if self._write_task is not None:
             self._pending[topic] = message
             return
         self._write_task = asyncio.create_task(self._write(message))
 
     def send(self, message: bytes) -> None:
-        """Send `message`, or remember that this reader needs a snapshot."""
+        """Send `message`, or schedule a snapshot instead if a write is in progress."""
         if self._write_task is not None:
             self._needs_snapshot = True
             return
@@ -66,13 +65,13 @@ class Subscriber:
             self._write_task = None
 
     def close(self) -> None:
-        """Stop what is being sent."""
+        """Cancel the current write."""
         if self._write_task is not None:
             self._write_task.cancel()
 
 
 class Broadcaster:
-    """All readers of one stream. `snapshot` returns the message that says all there is."""
+    """Distributes one feed to its subscribers. `snapshot` returns the encoded current state."""
 
     def __init__(self, snapshot: Callable[[], bytes]) -> None:
         self._snapshot = snapshot
@@ -83,32 +82,30 @@ class Broadcaster:
         return len(self._subscribers)
 
     def subscribe(self, send: Callable[[bytes], Awaitable[None]]) -> Subscriber:
-        """Add a reader and send it a snapshot. `send` must not raise when the reader has gone."""
+        """Add a subscriber and send it a snapshot. `send` must not raise if its connection is closed."""
         subscriber = Subscriber(send, self._snapshot)
         self._subscribers.add(subscriber)
         subscriber.send(self._snapshot())
         return subscriber
 
     def unsubscribe(self, subscriber: Subscriber) -> None:
-        """Take a reader out; one that is not there is ignored."""
+        """Remove a subscriber, if present."""
         self._subscribers.discard(subscriber)
         subscriber.close()
         self._drop_unused_topics()
 
     def broadcast(self, message: bytes) -> None:
-        """Send `message` to everybody who keeps up."""
+        """Send `message` to all subscribers."""
         for subscriber in tuple(self._subscribers):
             subscriber.send(message)
 
-    # ------------------------------------------------------------ topics
-
     @property
     def topics(self) -> frozenset[str]:
-        """What anybody looks at."""
+        """The topics that have at least one subscriber."""
         return frozenset().union(*(subscriber.topics for subscriber in self._subscribers))
 
     def set_topics(self, subscriber: Subscriber, topics: Iterable[str]) -> None:
-        """Have `reader` look at these topics and no others; what is known of new ones is sent at once."""
+        """Replace a subscriber's topics, and send the cached message of each added topic."""
         selected = frozenset(list(topics)[:MAX_TOPICS])
         new, subscriber.topics = selected - subscriber.topics, selected
         self._drop_unused_topics()
@@ -116,7 +113,7 @@ class Broadcaster:
             subscriber.send_topic(topic, self._latest[topic])
 
     def publish(self, topic: str, message: bytes) -> None:
-        """Send a topic's message to those who look at it, unless it is the last one again."""
+        """Send `message` to the topic's subscribers, unless it equals the previous message."""
         if self._latest.get(topic) == message:
             return
         self._latest[topic] = message
@@ -125,41 +122,38 @@ class Broadcaster:
                 subscriber.send_topic(topic, message)
 
     def _drop_unused_topics(self) -> None:
-        """Drop what nobody looks at: it grows old."""
+        """Drop cached messages that would go stale, because topics without subscribers are not updated."""
         for topic in self._latest.keys() - self.topics:
             del self._latest[topic]
 
 
-# A screen, or a server of screens, at the other end of a WebSocket: it is told of the mesh, and says what it shows.
-
-
 class FeedSource(Protocol):
-    """Who tells of the mesh: the driver's feed, or an `Upstream` that follows it."""
+    """A source of dashboard updates: the driver's feed, or a `FeedClient` connected to it."""
 
     def subscribe(self, send: Callable[[bytes], Awaitable[None]]) -> Subscriber:
-        """Begin to tell."""
+        """Add a subscriber that receives messages through `send`."""
 
     def set_topics(self, subscriber: Subscriber, topics: Iterable[str]) -> None:
-        """Tell of these topics too."""
+        """Replace a subscriber's topics."""
 
     def unsubscribe(self, subscriber: Subscriber) -> None:
-        """Tell nothing more."""
+        """Remove a subscriber."""
 
 
 class DashboardSocket(websocket.WebSocketHandler):
-    """Passes on what its source tells. Who may open it is for the subclass to say."""
+    """Serves a `FeedSource` to a browser or a `FeedClient`. Subclasses must authorize the request."""
 
     def initialize(self, upstream: FeedSource) -> None:
-        """Keep the source, which all share; called by tornado."""
+        """Store the source that all connections share."""
         self._upstream = upstream
         self._subscriber: Subscriber | None = None
 
     def get_compression_options(self) -> dict[str, Any]:
-        """Compress; called by tornado."""
+        """Enable compression with the default options."""
         return {}
 
     def open(self, *args: str, **kwargs: str) -> None:
-        """Begin to tell; called by tornado."""
+        """Subscribe to the feed."""
         super().open(*args, **kwargs)
         self._subscriber = self._upstream.subscribe(self._send_update)
 
@@ -168,7 +162,7 @@ class DashboardSocket(websocket.WebSocketHandler):
             await self.write_message(message)
 
     def on_message(self, message: str | bytes) -> None:
-        """Hear what a screen shows; called by tornado."""
+        """Handle a `Subscribe` request."""
         try:
             request = decode(message, Subscribe)
         except ComputeMeshError as error:
@@ -178,11 +172,11 @@ class DashboardSocket(websocket.WebSocketHandler):
             self._upstream.set_topics(self._subscriber, request.topics)
 
     def on_invalid_message(self, error: ComputeMeshError) -> None:
-        """The other end has said something that it should not."""
-        logger.warning("a screen said what is not understood: %s", error)
+        """Handle a message that could not be decoded."""
+        logger.warning("Invalid message from a dashboard client: %s", error)
 
     def on_close(self) -> None:
-        """Stop telling; called by tornado."""
+        """Unsubscribe from the feed."""
         super().on_close()
         if self._subscriber is not None:
             self._upstream.unsubscribe(self._subscriber)

@@ -1,7 +1,6 @@
-"""The one connection from a server of screens to the driver, shared by all screens and open only while there is one.
+"""Relay the driver's dashboard feed to browsers, in the Jupyter server or in ``mesh ui``.
 
-Such a server is Jupyter's, or `mesh ui`. Certificates and the driver's address stay on this side: a browser gets rows
-to show, or a sentence that says why not.
+Credentials stay on the server. A browser receives either the feed or a notice that explains why it is unavailable.
 """
 
 from __future__ import annotations
@@ -10,8 +9,7 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import Awaitable, Callable, Iterable
-from typing import Any
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 
 from tornado import httpclient, iostream, websocket
 
@@ -40,18 +38,21 @@ from computemesh.protocol.dashboard import (
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
 
-logger = logging.getLogger("computemesh.upstream")
+logger = logging.getLogger(__name__)
 FEED_PATH = "/v1/feed"
 INITIAL_RETRY_DELAY, MAX_RETRY_DELAY = 0.5, 5.0
-"""Seconds between two attempts; doubled from the first to the longest while none succeeds."""
+"""Bounds of the exponential reconnect backoff, in seconds."""
 PING_INTERVAL = 5.0
-"""A driver that vanished without a word is noticed after two of these."""
+"""Seconds. An unresponsive driver is detected within two intervals."""
 CONNECT_TIMEOUT = 5.0
 MAX_MESSAGE_SIZE = 64 * 2**20
 
 
 class FeedClient:
-    """Follows the driver's feed while anybody reads. `find` returns the identity to use, looked up at each attempt."""
+    """One shared connection to the driver's feed, open only while there are subscribers.
+
+    `get_identity` is called for each connection attempt, so a new login takes effect without a restart.
+    """
 
     def __init__(self, get_identity: Callable[[], Identity], retry_delay: float = INITIAL_RETRY_DELAY) -> None:
         self._get_identity, self._retry_delay = get_identity, retry_delay
@@ -62,7 +63,7 @@ class FeedClient:
         self._connection: websocket.WebSocketClientConnection | None = None
 
     def set_topics(self, subscriber: Subscriber, topics: Iterable[str]) -> None:
-        """Have a screen look at these topics beside the nodes."""
+        """Replace a subscriber's topics, and update the subscription at the driver."""
         self._broadcaster.set_topics(subscriber, topics)
         self._send_topics()
 
@@ -72,14 +73,14 @@ class FeedClient:
                 self._connection.write_message(encode(Subscribe(topics=tuple(sorted(self._broadcaster.topics)))))
 
     def subscribe(self, send: Callable[[bytes], Awaitable[None]]) -> Subscriber:
-        """Begin to tell a screen: all that is known at once, or why nothing is, then what changes."""
+        """Add a subscriber, and send it the current state or notice. The first subscriber opens the connection."""
         if self._task is None:
             self._notice = FeedNotice(kind="connecting", text="Connecting to the mesh…")
             self._task = asyncio.create_task(self._run())
         return self._broadcaster.subscribe(send)
 
     def unsubscribe(self, subscriber: Subscriber) -> None:
-        """Tell a screen nothing more; the connection closes after the last one."""
+        """Remove a subscriber, and close the connection if it was the last one."""
         self._broadcaster.unsubscribe(subscriber)
         if self._broadcaster:
             self._send_topics()
@@ -103,8 +104,6 @@ class FeedClient:
     def _broadcast(self, message: Message) -> None:
         self._broadcaster.broadcast(encode(message))
 
-    # ------------------------------------------------------------ the driver
-
     async def _run(self) -> None:
         delay = self._retry_delay
         while True:
@@ -115,10 +114,10 @@ class FeedClient:
             except ComputeMeshError as error:
                 self._report_error(error)
             except OSError as error:
-                # A certificate that is missing, or that is just being renewed.
-                self._report_error(AuthenticationError(f"This machine's certificate cannot be used: {error}"))
+                # The certificate is missing or is being renewed.
+                self._report_error(AuthenticationError(f"Cannot load this machine's certificate: {error}"))
             self._connection = None
-            # Many servers whose driver was restarted shall not come back in one moment.
+            # Jitter spreads out the reconnects after a driver restart.
             await asyncio.sleep(delay * random.uniform(0.75, 1.25))
             delay = min(MAX_RETRY_DELAY, delay * 2)
 
@@ -133,8 +132,8 @@ class FeedClient:
             return
         if isinstance(message, FeedSnapshot) and message.version != FEED_VERSION:
             raise RequestRejectedError(
-                f"The driver's feed is of version {message.version}, this machine's {FEED_VERSION}: install the same "
-                "computemesh on both, and restart the Jupyter server or `mesh ui`"
+                f"The driver uses feed version {message.version}, but this machine uses {FEED_VERSION}. Install the "
+                "same ComputeMesh version on both, then restart the Jupyter server or `mesh ui`."
             )
         self._state = apply_feed_message(self._state, message)
         self._notice = None
@@ -154,12 +153,10 @@ def _notice_kind(error: ComputeMeshError) -> str:
     return "refused" if isinstance(error, AuthenticationError | RequestRejectedError) else "unreachable"
 
 
-async def _read_feed(identity: Identity, on_connect: Callable[[websocket.WebSocketClientConnection], None]) -> Any:
-    """Yield the driver's messages until the connection ends, and then raise why; `connected` is given it first.
-
-    Raises:
-        ComputeMeshError: there is no connection any more, in words.
-    """
+async def _read_feed(
+    identity: Identity, on_connect: Callable[[websocket.WebSocketClientConnection], None]
+) -> AsyncIterator[FeedMessage]:
+    """Yield the driver's messages. When the connection ends, raise a `ComputeMeshError` with the reason."""
     request = httpclient.HTTPRequest(
         f"{driver_url(identity.driver)}{FEED_PATH}".replace("https", "wss", 1),
         ssl_options=identity.client_context((Role.DRIVER,)),
@@ -181,13 +178,13 @@ async def _read_feed(identity: Identity, on_connect: Callable[[websocket.WebSock
             yield decode(text, FeedMessage)
         if connection.close_reason:
             raise AuthenticationError(connection.close_reason)
-        raise DriverUnreachableError(f"The driver at {identity.driver} ended the connection: is it being restarted?")
+        raise DriverUnreachableError(f"The driver at {identity.driver} closed the connection. It may be restarting.")
     finally:
         connection.close()
 
 
 async def _diagnose_failure(identity: Identity, error: Exception) -> ComputeMeshError:
-    """Ask once more by plain HTTPS, whose answers are words."""
+    """Repeat a failed WebSocket request over plain HTTPS, which gives a more useful error message."""
     client = DriverClient(identity, timeout=CONNECT_TIMEOUT)
     try:
         await asyncio.to_thread(client.get, FEED_PATH)
@@ -196,4 +193,4 @@ async def _diagnose_failure(identity: Identity, error: Exception) -> ComputeMesh
             return rejection
     except ComputeMeshError as reason:
         return reason
-    return DriverUnreachableError(f"The driver at {identity.driver} answers, but its feed does not: {error}")
+    return DriverUnreachableError(f"The driver at {identity.driver} is running, but its feed is unavailable: {error}")

@@ -1,7 +1,7 @@
-"""Speaks to the driver over HTTPS: enrolment, renewal, and the questions that commands and notebooks ask.
+"""Synchronous client of the driver's REST API, with enrollment, certificate renewal and driver rediscovery.
 
-Synchronous on purpose, on the standard library alone: it serves the command line, where start-up counts, the
-notebook, and the agent's rare calls from a thread.
+Each request opens its own connection and is sent at most once. A client is therefore safe to use from several threads
+and after a fork, and always presents the current certificate.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from urllib.parse import quote
 
 from computemesh import __version__
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
-from computemesh.net import discovery as whereabouts
 from computemesh.security.certificates import (
     MeshSSLContext,
     Role,
@@ -41,29 +40,29 @@ REQUEST_TIMEOUT = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Versions:
-    """What decides whether two partners of a mesh work together: `computemesh.versions`."""
+    """The versions that determine whether two processes are compatible. See `computemesh.versions`."""
 
     computemesh: str
     distributed: str
     python: str
-    """Major and minor."""
+    """Major and minor version, such as ``3.12``."""
     protocol: int = 1
-    """Of the messages; who names none speaks the first."""
+    """Version of the control protocol."""
 
 
 @dataclass(frozen=True, slots=True)
 class DriverStatus:
-    """What the driver says of itself."""
+    """The response of ``GET /v1/status``."""
 
     mesh: str
-    """The CA's fingerprint: the mesh's own name."""
+    """The CA fingerprint, which identifies the mesh."""
     scheduler: str
-    """Address of the Dask scheduler; empty while its child is being started."""
+    """Address of the Dask scheduler. Empty while the scheduler is starting."""
     versions: Versions
     scheduler_started: float = 0.0
-    """Wall clock of the scheduler child's last start, for display."""
+    """Unix time of the scheduler's latest start, for display."""
     scheduler_starts: int = 0
-    """How often the child was started; a change means that open futures are lost."""
+    """Number of scheduler starts. If it changes, existing futures are lost."""
     scheduler_sandbox: str = "off"
     """``bubblewrap``, ``landlock``, ``seccomp`` or ``off``. Only the first two hide the driver's files."""
     scheduler_certificates: tuple[str, ...] = ()
@@ -79,11 +78,7 @@ def local_versions() -> Versions:
 
 
 def parse_address(address: str) -> tuple[str, int]:
-    """Read ``host``, ``host:port`` or ``[v6]:port``; the default port is the driver's.
-
-    Raises:
-        DriverError: the port is none.
-    """
+    """Parse ``host``, ``host:port`` or ``[IPv6]:port``. Raises `DriverError` if the address is invalid."""
     text = address.removeprefix("https://").rstrip("/")
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
@@ -93,54 +88,46 @@ def parse_address(address: str) -> tuple[str, int]:
     else:
         host, port = text, ""
     if not host or (port and not (port.isdigit() and 0 < int(port) < 65536)):
-        raise DriverError(f"{address!r} is no address of a driver: give HOST or HOST:PORT, such as 10.0.0.5:8790")
+        raise DriverError(f"Invalid driver address {address!r}. Use HOST or HOST:PORT, such as 10.0.0.5:8790.")
     return host, int(port or DEFAULT_PORT)
 
 
 def driver_url(driver: str) -> str:
-    """Return the URL of the driver at an address as `parse_address` reads it."""
-    host, port = parse_address(driver)
-    return f"https://{f'[{host}]' if ':' in host else host}:{port}"
-
-
-# ---------------------------------------------------------------- one exchange
+    """Return the base URL for a driver address."""
+    return f"https://{format_address(*parse_address(driver))}"
 
 
 def translate_connection_error(error: OSError, host: str, port: int) -> DriverError:
-    """Return what a failed connection to `host`:`port` means, and what to do about it."""
+    """Convert a socket or TLS error to a `DriverError` that tells the user what to check."""
     address = f"{host}:{port}"
     if isinstance(error, ssl.SSLCertVerificationError):
         reason = error.verify_message if getattr(error, "verify_message", "") else str(error)
         if "not yet valid" in reason:
             return AuthenticationError(
-                f"The driver's certificate at {address} is not valid yet: this machine's clock says "
-                f"{time.strftime('%Y-%m-%d %H:%M:%S')}; set it and try again"
+                f"The driver's certificate at {address} is not valid yet. Check this machine's clock, which reads "
+                f"{time.strftime('%Y-%m-%d %H:%M:%S')}."
             )
         if "expired" in reason:
             return AuthenticationError(
-                f"A certificate in the exchange with {address} has expired ({reason}): check this machine's clock, "
-                f"{time.strftime('%Y-%m-%d %H:%M:%S')}, else join or log in again"
+                f"A certificate for the connection to {address} has expired ({reason}). If this machine's clock "
+                f"({time.strftime('%Y-%m-%d %H:%M:%S')}) is correct, join or log in again."
             )
-        return AuthenticationError(f"What answers at {address} is not the driver of this mesh: {reason}")
+        return AuthenticationError(f"The server at {address} is not the driver of this mesh: {reason}")
     if isinstance(error, ssl.SSLError):
         if "ALERT" in str(error.reason or error).upper():
             return AuthenticationError(
-                f"The driver at {address} turned this machine's certificate away ({error.reason}): it is expired, "
-                "revoked or of another mesh; join or log in again with a new token"
+                f"The driver at {address} rejected this machine's certificate ({error.reason}). It is expired, "
+                "revoked or from another mesh. Join or log in again with a new token."
             )
-        return DriverUnreachableError(
-            f"What answers at {address} speaks no TLS ({error.reason}): is it the driver's port?"
-        )
+        return DriverUnreachableError(f"The TLS connection to {address} failed ({error.reason}). Check the port.")
     if isinstance(error, ConnectionRefusedError):
-        return DriverUnreachableError(f"Nobody listens at {address}: is the driver up (`mesh up`) and the port right?")
+        return DriverUnreachableError(
+            f"Connection refused by {address}. Check the port, and that `mesh up` is running."
+        )
     if isinstance(error, socket.gaierror):
-        return DriverUnreachableError(
-            f"The name {host!r} cannot be resolved ({error.strerror}): give an address or fix DNS"
-        )
+        return DriverUnreachableError(f"Cannot resolve {host!r} ({error.strerror}). Check DNS or use an IP address.")
     if isinstance(error, TimeoutError):
-        return DriverUnreachableError(
-            f"No answer from {address} within {REQUEST_TIMEOUT:g} s: is it up, and does a firewall block it?"
-        )
+        return DriverUnreachableError(f"The request to {address} timed out. Check the driver and any firewall.")
     return DriverUnreachableError(f"The driver at {address} cannot be reached: {error}")
 
 
@@ -154,17 +141,17 @@ def _open_connection(host: str, port: int, context: ssl.SSLContext, timeout: flo
     return connection
 
 
-def _request(connection: http.client.HTTPSConnection, method: str, path: str, body: Any = None) -> Any:
-    """Ask once on a connection that was just made, and close it."""
+def _request(connection: http.client.HTTPSConnection, method: str, path: str, body: object = None) -> Any:
+    """Send one request, close the connection, and return the decoded JSON response."""
     host, port = connection.host, connection.port
     try:
         data = None if body is None else json.dumps(body).encode()
         connection.request(method, _quote_path(path), data, {"content-type": "application/json"})
         response = connection.getresponse()
         text = response.read()
-    except (OSError, http.client.HTTPException) as error:
-        if isinstance(error, http.client.HTTPException):
-            raise DriverUnreachableError(f"What answers at {host}:{port} is no driver: {error!r}") from None
+    except http.client.HTTPException as error:
+        raise DriverUnreachableError(f"The server at {host}:{port} is not a driver: {error!r}") from None
+    except OSError as error:
         raise translate_connection_error(error, host, port) from None
     finally:
         connection.close()
@@ -172,7 +159,7 @@ def _request(connection: http.client.HTTPSConnection, method: str, path: str, bo
 
 
 def _quote_path(path: str) -> str:
-    """Return a path and query as they may travel: people type names with blanks and letters of their own."""
+    """Percent-encode a path and query, which can contain names typed by the user."""
     return quote(path, safe="/?&=:,%~+")
 
 
@@ -180,33 +167,30 @@ def _parse_response(status: int, text: bytes, address: str) -> Any:
     try:
         payload = json.loads(text) if text else None
     except ValueError:
-        raise DriverUnreachableError(f"What answers at {address} is no driver: its answer is not JSON") from None
+        raise DriverUnreachableError(f"The server at {address} is not a driver: its response is not JSON.") from None
     if status >= 400:
         detail = payload.get("error") if isinstance(payload, dict) else None
-        kind = AuthenticationError if status == 401 else None
-        message = detail or f"The driver at {address} answered with status {status}"
-        raise kind(message) if kind else RequestRejectedError(message, status)
+        message = detail or f"The driver at {address} returned HTTP status {status}."
+        raise AuthenticationError(message) if status == 401 else RequestRejectedError(message, status)
     return payload
 
 
-# ---------------------------------------------------------------- enrolment
-
-
 def fetch_pinned_ca(host: str, port: int, pin: str) -> bytes:
-    """Fetch the CA certificate that the driver shows and return it in PEM if it is the one that `pin` names.
+    """Return the driver's CA certificate as PEM, after checking it against the fingerprint `pin`.
 
-    Nothing secret is sent before this check has passed.
+    This connection is not authenticated, so it carries no secrets.
 
-    Raises:
-        AuthenticationError: the driver shows another CA.
-        DriverUnreachableError: nobody answers.
+    Raises
+    ------
+    AuthenticationError
+        If `pin` is malformed or does not match.
+    DriverUnreachableError
+        If the connection fails.
     """
     from cryptography import x509
 
     if not pin.startswith("sha256:") or len(pin) != len("sha256:") + 64:
-        raise AuthenticationError(
-            f"--ca {pin!r} is not usable: give sha256: and 64 hex digits, as the join command shows"
-        )
+        raise AuthenticationError(f"Invalid --ca {pin!r}. Copy 'sha256:' and all 64 hex digits from the join command.")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -223,13 +207,13 @@ def fetch_pinned_ca(host: str, port: int, pin: str) -> bytes:
         if hmac.compare_digest(fingerprint(certificate), pin.lower()):
             return certificate_pem(certificate)
     raise AuthenticationError(
-        f"The driver at {host}:{port} is not the one in the join command: its CA differs from --ca {pin[:19]}…; "
-        "ask your administrator for a fresh join command"
+        f"The CA of the driver at {host}:{port} does not match --ca {pin[:19]}…. "
+        "Ask your administrator for a new join command."
     )
 
 
 def _peer_chain(tls_socket: ssl.SSLSocket) -> list[bytes]:
-    """Return the certificates that the other end sent, in DER."""
+    """Return the peer's unverified certificate chain as DER."""
     if hasattr(tls_socket, "get_unverified_chain"):
         return [bytes(entry) for entry in tls_socket.get_unverified_chain()]
     # Python 3.11 and 3.12 have the method on the inner object only.
@@ -238,13 +222,15 @@ def _peer_chain(tls_socket: ssl.SSLSocket) -> list[bytes]:
 
 
 def enroll(address: str, pin: str, token: str, directory: Path, name: str = "", roles: Iterable[Role] = ()) -> Identity:
-    """Trade a one-time token for a certificate and store the identity in `folder`.
+    """Exchange an enrollment token for a certificate, and store the identity in `directory`.
 
-    The token decides the role; `name` is a node's wish, a user's name comes with the token. With `roles`, a token for
-    another role is refused before it is used up.
+    The token determines the role and, for a user, the name. `name` is the name that a node requests. If `roles` is
+    given, a token for any other role is rejected without being consumed.
 
-    Raises:
-        DriverError: unreachable, not the pinned mesh, or refused with the driver's reason.
+    Raises
+    ------
+    DriverError
+        If the driver is unreachable, does not match the CA fingerprint `pin`, or rejects the token.
     """
     host, port = parse_address(address)
     ca_pem = fetch_pinned_ca(host, port, pin)
@@ -265,12 +251,9 @@ def enroll(address: str, pin: str, token: str, directory: Path, name: str = "", 
 
 
 def renew(identity: Identity) -> Identity:
-    """Trade the certificate, while it still counts, for a new one of a new key, in place.
+    """Replace a still valid certificate and its key on disk. Raises `DriverError` on failure.
 
-    Several processes may share one identity: one at a time renews it, and the others find it renewed.
-
-    Raises:
-        DriverError: unreachable or refused.
+    If several processes share the identity, a file lock ensures that only one of them renews it.
     """
     old_certificate = identity.certificate.read_bytes()
     with file_lock(identity.directory / "renewal.lock", wait=True):
@@ -285,60 +268,64 @@ def renew(identity: Identity) -> Identity:
     return identity
 
 
-# ---------------------------------------------------------------- questions
-
-
 class DriverClient:
-    """Asks the driver as one identity. Every method raises `DriverError` when there is no good answer.
+    """Client of the driver's REST API. All methods raise `DriverError` on failure.
 
-    A driver that cannot be reached where it was is looked for once (`search`), and `identity` then says where it is.
+    Parameters
+    ----------
+    identity : Identity
+        The client's credentials and the driver's address.
+    timeout : float, default 10
+        Socket timeout in seconds.
+    rediscover : bool, default True
+        Whether to call `rediscover_driver` if connecting fails. The `identity` attribute then has the new address.
     """
 
     def __init__(self, identity: Identity, timeout: float = REQUEST_TIMEOUT, rediscover: bool = True) -> None:
-        self.identity = whereabouts.newest(identity) if rediscover else identity
+        self.identity = _with_latest_address(identity) if rediscover else identity
         self._timeout, self._rediscover = timeout, rediscover
 
     def _connect(self, timeout: float | None) -> http.client.HTTPSConnection:
         try:
             return self._connect_directly(timeout)
         except (DriverUnreachableError, AuthenticationError):
-            result = whereabouts.rediscover_driver(self.identity) if self._rediscover else None
-            if result is None:
+            identity = rediscover_driver(self.identity) if self._rediscover else None
+            if identity is None:
                 raise
-            self.identity = result
+            self.identity = identity
             return self._connect_directly(timeout)
 
     def _connect_directly(self, timeout: float | None) -> http.client.HTTPSConnection:
-        # The context is made afresh each time, so that a renewed certificate is used; it costs less than a millisecond.
+        # A new context picks up a renewed certificate, and takes less than a millisecond to create.
         context = self.identity.client_context((Role.DRIVER,))
         return _open_connection(
             *parse_address(self.identity.driver), context, self._timeout if timeout is None else timeout
         )
 
     def get(self, path: str) -> Any:
-        """Return the JSON answer to a GET."""
+        """Send a GET request and return the decoded response."""
         return _request(self._connect(None), "GET", path)
 
     def post(self, path: str, body: Mapping[str, Any] | None = None, timeout: float | None = None) -> Any:
-        """Return the JSON answer to a POST of a JSON body."""
+        """Send `body` as JSON in a POST request and return the decoded response."""
         return _request(self._connect(timeout), "POST", path, body or {})
 
     def delete(self, path: str) -> Any:
-        """Return the JSON answer to a DELETE."""
+        """Send a DELETE request and return the decoded response."""
         return _request(self._connect(None), "DELETE", path)
 
     def status(self) -> DriverStatus:
-        """Return where the scheduler is and which versions the mesh runs."""
+        """Return the driver's status, including the scheduler address and the versions."""
         from computemesh.protocol.codec import from_builtins
 
         return from_builtins(self.get("/v1/status"), DriverStatus)
 
     def nodes(self) -> tuple[dict[str, Any], ...]:
-        """Return all nodes as plain data: the fields of `Node` plus ``score`` and ``gates`` (words)."""
+        """Return all nodes, in the format of ``mesh nodes --json``."""
         return tuple(self.get("/v1/nodes"))
 
     def explain_placement(self, key: str) -> dict[str, Any]:
-        """Return the scheduler's explanation of where the task `key` runs, or why nowhere."""
+        """Return the scheduler's explanation of where task `key` runs, or why it is unschedulable."""
         result: dict[str, Any] = self.post("/v1/why", {"key": key})
         return result
 
@@ -347,7 +334,7 @@ class DriverClient:
         return str(self.post("/v1/browser")["address"])
 
     def stream(self, path: str) -> Iterator[dict[str, Any]]:
-        """Yield JSON documents, one a line, for as long as the driver sends them."""
+        """Yield the objects of a JSON Lines response. The end of the stream raises `DriverUnreachableError`."""
         connection = self._connect(None)
         if connection.sock is not None:
             connection.sock.settimeout(None)
@@ -360,7 +347,7 @@ class DriverClient:
             while line := response.readline():
                 if line.strip():
                     yield json.loads(line)
-            raise DriverUnreachableError(f"The driver at {host}:{port} has stopped, or ended this connection")
+            raise DriverUnreachableError(f"The driver at {host}:{port} stopped or closed the connection.")
         except OSError as error:
             raise translate_connection_error(error, host, port) from None
         finally:
@@ -368,6 +355,6 @@ class DriverClient:
 
 
 def with_driver_address(identity: Identity, address: str) -> Identity:
-    """Return `identity` pointing at another address of the same driver."""
+    """Return a copy of `identity` with a different driver address."""
     host, port = parse_address(address)
     return replace(identity, driver=f"{host}:{port}")

@@ -1,6 +1,7 @@
-"""Finds the driver of a mesh without its address: by multicast DNS on the local network, or among Tailscale's peers.
+"""Find candidate driver addresses through multicast DNS (RFC 6762 and 6763) or Tailscale.
 
-Both give candidates only. The pin of the CA decides who is the driver; `enrol` compares it before it sends the token.
+Candidates are untrusted, because any host can announce itself. Callers must verify the driver against the mesh's CA
+before they send a token.
 """
 
 from __future__ import annotations
@@ -20,20 +21,22 @@ from computemesh.net.discovery import SERVICE_TYPE, Announcement, matching_addre
 
 T = TypeVar("T")
 MDNS_TIMEOUT = 5.0
-"""How long announcements are listened for; one that is there is heard within a tenth of a second."""
+"""Seconds to wait for an announcement. A running driver usually responds within 0.1 s."""
 MDNS_GRACE_PERIOD = 0.3
-"""How long further ones are waited for after the first that fits."""
+"""Seconds to wait for more announcements after the first match."""
 DRIVER_TAG, DRIVER_HOSTNAMES = "tag:mesh-driver", ("mesh-driver", "computemesh-driver")
-"""How Tailscale's administrator marks the driver: by this tag, else by one of these host names."""
+"""The Tailscale tag and the host name prefixes that mark a peer as the driver."""
 PROBE_TIMEOUT, MAX_CONCURRENT_PROBES = 2.0, 64
-"""How long a peer may take to accept a connection, and how many are tried at once."""
+"""Connect timeout in seconds, and concurrency, for probing unmarked Tailscale peers."""
 
 
 def mdns_drivers(pin: str, timeout: float = MDNS_TIMEOUT, interfaces: Sequence[str] | None = None) -> list[str]:
-    """Return the addresses of drivers of the mesh of `pin` that announce themselves here.
+    """Return the addresses announced on the local network for the CA fingerprint `pin`.
 
-    Raises:
-        DriverUnreachableError: this machine has no network to listen on.
+    Raises
+    ------
+    DriverUnreachableError
+        If no network interface is usable.
     """
     from zeroconf import InterfaceChoice, ServiceBrowser, ServiceListener, Zeroconf
 
@@ -61,7 +64,7 @@ def mdns_drivers(pin: str, timeout: float = MDNS_TIMEOUT, interfaces: Sequence[s
     try:
         zeroconf = Zeroconf(interfaces=list(interfaces) if interfaces else InterfaceChoice.Default)
     except OSError as error:
-        raise DriverUnreachableError(f"This machine cannot listen for announcements: {error}") from None
+        raise DriverUnreachableError(f"Cannot listen for mDNS announcements: {error}") from None
     try:
         ServiceBrowser(zeroconf, SERVICE_TYPE, Listener())
         if matched.wait(timeout):
@@ -72,29 +75,22 @@ def mdns_drivers(pin: str, timeout: float = MDNS_TIMEOUT, interfaces: Sequence[s
 
 
 def tailscale_status() -> dict[str, Any]:
-    """Return what ``tailscale status --json`` says.
-
-    Raises:
-        ConfigurationError: Tailscale is not here, or not connected.
-    """
+    """Return the output of ``tailscale status --json``, or raise `ConfigurationError` if Tailscale is not running."""
     try:
         command = [shutil.which("tailscale") or "tailscale", "status", "--json"]
         process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False, timeout=10)
         status: dict[str, Any] = json.loads(process.stdout)
     except FileNotFoundError:
-        raise ConfigurationError("Tailscale is not installed here: install it, then `tailscale up`") from None
+        raise ConfigurationError("Tailscale is not installed. Install it and run `tailscale up`.") from None
     except (OSError, ValueError, subprocess.SubprocessError) as error:
-        raise ConfigurationError(f"`tailscale status --json` says nothing usable ({error})") from None
+        raise ConfigurationError(f"Cannot read the output of `tailscale status --json`: {error}") from None
     if status.get("BackendState") != "Running":
-        raise ConfigurationError(f"Tailscale is {status.get('BackendState', 'not running')}: `tailscale up`")
+        raise ConfigurationError(f"Tailscale is in state {status.get('BackendState', 'unknown')}. Run `tailscale up`.")
     return status
 
 
 def tailscale_drivers(status: Mapping[str, Any], port: int = DEFAULT_PORT) -> Iterator[str]:
-    """Yield where the driver may be among Tailscale's peers: by its tag, by its host name, then by its open port.
-
-    The last are looked for only when the first were of no use.
-    """
+    """Yield the addresses of marked Tailscale peers, then lazily probe the other peers for an open `port`."""
     marked = marked_peers(status, port)
     yield from marked
     yield from _filter_listening(
@@ -115,11 +111,7 @@ def marked_peers(status: Mapping[str, Any], port: int = DEFAULT_PORT) -> list[st
 
 
 def _online_peers(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """Return the peers that can be asked.
-
-    The fields are ipnstate.Status and PeerStatus of Tailscale; ``Peer``, ``Tags`` and ``TailscaleIPs`` may be absent or
-    null.
-    """
+    """Return the reachable peers. In Tailscale's status, ``Peer``, ``Tags`` and ``TailscaleIPs`` may be null."""
     peers = (status.get("Peer") or {}).values()
     return [peer for peer in peers if peer.get("Online") and not peer.get("Expired") and not peer.get("ShareeNode")]
 
@@ -129,7 +121,7 @@ def _first_address(peer: Mapping[str, Any], port: int) -> list[str]:
 
 
 def _filter_listening(addresses: Iterable[str], timeout: float = PROBE_TIMEOUT) -> list[str]:
-    """Return those addresses at which somebody takes a connection; nothing is sent, and all are tried at once."""
+    """Return the addresses that accept a TCP connection. No data is sent."""
 
     def is_listening(address: str) -> bool:
         try:
@@ -140,34 +132,26 @@ def _filter_listening(addresses: Iterable[str], timeout: float = PROBE_TIMEOUT) 
 
     candidates = list(addresses)
     with ThreadPoolExecutor(MAX_CONCURRENT_PROBES, thread_name_prefix="probe") as pool:
-        return [
-            address
-            for address, listening in zip(candidates, pool.map(is_listening, candidates), strict=True)
-            if listening
-        ]
+        return list(compress(candidates, pool.map(is_listening, candidates)))
 
 
 def local_tailscale_address(status: Mapping[str, Any]) -> str:
-    """Return this machine's own address in Tailscale's network.
-
-    Raises:
-        ConfigurationError: it has none.
-    """
+    """Return this machine's Tailscale IP address, or raise `ConfigurationError` if it has none."""
     addresses = (status.get("Self") or {}).get("TailscaleIPs") or ()
     if not addresses:
-        raise ConfigurationError("This machine has no address in Tailscale's network yet")
+        raise ConfigurationError("Tailscale has assigned no address to this machine yet. Check `tailscale status`.")
     return str(addresses[0])
 
 
 def local_tailscale_name(status: Mapping[str, Any]) -> str:
-    """Return the name under which Tailscale's peers find this machine (MagicDNS); empty where they use none."""
+    """Return this machine's MagicDNS name, or an empty string if MagicDNS is disabled."""
     if not (status.get("CurrentTailnet") or {}).get("MagicDNSEnabled"):
         return ""
     return str((status.get("Self") or {}).get("DNSName") or "").rstrip(".")
 
 
 def tailscale_tags(status: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
-    """Return the tags of this machine and its peers by address, of those that have any."""
+    """Return the tags of all tagged machines, including this one, by IP address."""
     peers = [status.get("Self") or {}, *(status.get("Peer") or {}).values()]
     return {
         str(address): tuple(peer["Tags"])
@@ -177,16 +161,11 @@ def tailscale_tags(status: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
     }
 
 
-def format_address(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
 def try_candidates(addresses: Iterable[str], request: Callable[[str], T], source: str) -> T:
-    """Return what the first candidate answers that can be asked and is of this mesh; others are passed over.
+    """Return the first successful ``request(address)``, skipping unreachable drivers and those of other meshes.
 
-    Raises:
-        DriverUnreachableError, AuthenticationError: none was; what was wrong with the last.
-        Refused: the driver said no.
+    If all candidates are skipped, the last error is raised. `source` describes the discovery method for the error that
+    is raised if there are no candidates.
     """
     last_error: Exception | None = None
     for address in addresses:
@@ -196,4 +175,4 @@ def try_candidates(addresses: Iterable[str], request: Callable[[str], T], source
             last_error = error
     if last_error is not None:
         raise last_error
-    raise DriverUnreachableError(f"No driver of this mesh {source}: give its address, as `mesh join HOST[:PORT] …`")
+    raise DriverUnreachableError(f"No driver of this mesh {source}. Specify its address: `mesh join HOST[:PORT] …`.")

@@ -1,7 +1,7 @@
-"""Where a running task keeps its checkpoints: one small seam between the code that runs and the node around it.
+"""The interface through which a running task saves and loads checkpoints.
 
-A capsule installs its keeper before the task runs; a task in a worker's thread finds the worker's own. Whoever saves
-or continues calls `current` and knows neither. What goes through is opaque: only the task itself unpickles it.
+The process executor installs a backend before each task. With the thread executor, a worker extension provides it.
+Checkpoint data is opaque to the backend: only the task unpickles it.
 """
 
 from __future__ import annotations
@@ -15,52 +15,50 @@ from typing import Any, Protocol
 Buffer = bytes | bytearray | memoryview
 
 EXTENSION = "mesh-checkpoints"
-"""Under which name a Dask worker has what keeps checkpoints, and what it says of them in its heartbeat."""
-
-
+"""Name of the worker extension that stores checkpoints, and of its entry in the worker's heartbeat."""
 FINAL_SEQUENCE_NUMBER = -1
-"""The number of the order to keep nothing of a task any more; others count from 1."""
+"""Sequence number of the scheduler's request to delete all checkpoints of a task. Other requests count from 1."""
 
 
 class CheckpointBackend(Protocol):
-    """What the node does for the checkpoints of one execution of a task."""
+    """Checkpoint storage and progress reporting for one attempt of a task."""
 
     spent: float | None
-    """Seconds that the node needed to store the last one; None while it is still at it, and where it keeps none."""
+    """Seconds that the last save took. None while a save is in progress, or if checkpoints are not stored."""
     track: Any
-    """The task's own, for what it has to remember while it runs."""
+    """The task's loop tracker. The backend only holds the reference."""
 
     def find(self) -> list[Buffer] | None:
-        """Return the parts of the task's newest checkpoint that can be had whole; called again, of the one before.
+        """Return the buffers of the newest complete checkpoint.
 
-        None: there is none any more, and the task begins at its start.
+        Each further call returns the next older checkpoint. None means that the task must start from the beginning.
         """
 
     def keep(self, parts: Sequence[Buffer]) -> None:
-        """Store a checkpoint; the parts may change once this has returned."""
+        """Store a checkpoint. The caller may modify the buffers after this returns."""
 
     def progress(self, done: float, total: float) -> None:
-        """Tell how far the task is; `total` is 0 where nobody knows."""
+        """Report the task's progress. `total` is 0 if unknown."""
 
     def note(self, text: str) -> None:
-        """Tell why the task has to do without checkpoints: beside its progress somebody may read it."""
+        """Report why the task cannot be checkpointed. The text is displayed with its progress."""
 
 
 _process_backend: CheckpointBackend | None = None
 _backend_pid = 0
-"""Which process it is the keeper of: one that the task has forked would speak in between."""
+"""The process that installed the backend. A forked child must not write to the same channel."""
 
 
 def install(backend: CheckpointBackend | None) -> None:
-    """Make `keeper` the one of this process; a capsule does so before each task."""
-    global _process_backend, _backend_pid  # one process runs one task; that is what a capsule is
+    """Set the backend for the next task in this process."""
+    global _process_backend, _backend_pid  # A task process runs one task at a time.
     _process_backend, _backend_pid = backend, os.getpid()
 
 
 def current() -> CheckpointBackend | None:
-    """Return the keeper of the task that calls; None where nothing is kept: outside tasks, or on a foreign worker."""
+    """Return the calling task's backend, or None outside a task or on an external Dask worker."""
     if _process_backend is not None:
-        # Threads and processes that a task has started have an order of their own: they keep nothing.
+        # Threads and children of the task run in no reproducible order, so they cannot use checkpoints.
         is_main = threading.current_thread() is threading.main_thread() and os.getpid() == _backend_pid
         return _process_backend if is_main else None
     if "distributed.worker" not in sys.modules:
@@ -68,8 +66,7 @@ def current() -> CheckpointBackend | None:
     from distributed import get_worker
 
     try:
-        worker: Any = get_worker()
-        extension = worker.extensions.get(EXTENSION)
+        extension = get_worker().extensions.get(EXTENSION)
         backend: CheckpointBackend | None = extension.of_thread() if extension is not None else None
     except ValueError:
         return None
@@ -77,6 +74,6 @@ def current() -> CheckpointBackend | None:
 
 
 def format_progress(done: float, total: float, note: str = "") -> str:
-    """Return progress in words, such as ``65 of 100 (65 %)``; `total` is 0 where nobody knows."""
+    """Format progress as text, such as ``65 of 100 (65 %)``. `total` is 0 if unknown."""
     text = f"{done:g} done" if total <= 0 else f"{done:g} of {total:g} ({min(100, 100 * done / total):.0f} %)"
     return f"{text}; {note}" if note else text

@@ -1,13 +1,24 @@
-"""Where a running task sends what it prints: one small seam between the code that runs and the process around it.
+"""Send the output of a running task to the client, and announce task logs to the scheduler.
 
-A capsule installs its emitter before the task runs; a task in a plain Dask thread uses the worker's event log.
-Whoever wants to talk to the notebook calls `emit` and knows neither.
+Cells stream their output to the notebook with `emit`. The process executor installs an emitter for this. With the
+thread executor, messages go through the worker's event log.
+
+The output of submitted functions stays on the worker as a task log. The worker sends one event when an attempt first
+prints, and the scheduler fetches the text only when a user views it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeGuard
+
+if TYPE_CHECKING:
+    from dask.typing import Key
+
+TASK_LOG_TOPIC = "mesh-task-logs"
+"""Dask event topic on which workers announce task logs. A scheduler without the plugin only records the events."""
+MAX_LOG_CHARACTERS = 20_000
+"""Length of the log tail that is retained per attempt."""
 
 Emitter = Callable[[str, Mapping[str, Any]], None]
 """Called with a topic and a message of plain JSON-like data (str, numbers, bytes, lists, dicts)."""
@@ -16,22 +27,18 @@ _process_emitter: Emitter | None = None
 
 
 def output_topic(client: str) -> str:
-    """Return the topic of the event stream on which the notebook with this Dask client hears of its tasks."""
+    """Return the Dask event topic for the task output of the client with this ID."""
     return f"mesh-output-{client}"
 
 
 def install(emitter: Emitter | None) -> None:
-    """Make `emitter` the one of this process; a capsule does so once, at its start."""
-    global _process_emitter  # one process runs one task; that is what a capsule is
+    """Set the emitter of this task process."""
+    global _process_emitter  # A task process runs one task at a time.
     _process_emitter = emitter
 
 
 def current_emitter() -> Emitter:
-    """Return the emitter of the task that calls; unlike `emit` it may then be used from any thread.
-
-    Raises:
-        RuntimeError: called outside a task.
-    """
+    """Return the calling task's emitter, which any thread may then use. Raises `RuntimeError` outside a task."""
     if _process_emitter is not None:
         return _process_emitter
     try:
@@ -44,39 +51,24 @@ def current_emitter() -> Emitter:
 
 
 def emit(topic: str, message: Mapping[str, Any]) -> None:
-    """Send `message` to whoever listens to `topic` at the notebook.
-
-    Raises:
-        RuntimeError: called outside a task.
-    """
+    """Send `message` to the subscribers of `topic`. Raises `RuntimeError` outside a task."""
     current_emitter()(topic, message)
 
 
-# What functions print as tasks: the end of it stays on their worker, which the scheduler asks when somebody looks.  A
-# worker says once of each execution that it has begun to print. A task that prints nothing is never spoken of, and
-# text travels only while its page is open. What a cell prints goes to its notebook (`output`) and is none of this.
-
-
-TASK_LOG_TOPIC = "mesh-printed"
-"""Topic of Dask's events under which workers say it: a scheduler without the plugin merely logs them."""
-MAX_LOG_CHARACTERS = 20_000
-"""Of what one execution has printed, the last, that are kept and shown."""
-
-
 def make_log_event(key: Hashable, run: int) -> dict[str, Any]:
-    """Return a worker's message of `TOPIC`: `run`, Dask's number of an execution of `key`, has begun to print."""
+    """Return the event that announces the first output of an attempt. `run` is Dask's run ID."""
     return {"key": key, "run": run}
 
 
-def parse_log_event(message: Any) -> tuple[Any, int] | None:
-    """Read such a message; None: it is none. Any client of the scheduler can log events."""
+def parse_log_event(message: object) -> tuple[Key, int] | None:
+    """Return the key and run ID of a log event, or None if it is malformed. Any client can send events."""
     if not isinstance(message, Mapping):
         return None
     key, run = message.get("key"), message.get("run")
     return (key, run) if _is_hashable(key) and isinstance(run, int) else None
 
 
-def _is_hashable(key: Any) -> bool:
+def _is_hashable(key: object) -> TypeGuard[Key]:
     try:
         hash(key)
     except TypeError:  # a tuple that holds a list

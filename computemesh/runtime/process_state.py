@@ -1,4 +1,4 @@
-"""What a task finds around it in its process, for processes that run several tasks one after another."""
+"""Save and restore process-wide state, so that one process can run several tasks in sequence."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ SIGNALS = tuple(
     for name in ("SIGTERM", "SIGALRM", "SIGUSR1", "SIGUSR2", "SIGHUP", "SIGCHLD", "SIGPIPE")
     if hasattr(signal, name)
 )
-"""Whose handlers a task may set; an interrupt's is ours."""
+"""Signals whose handlers are restored after a task. The executor handles SIGINT itself."""
+INTERNAL_THREAD_PREFIX = "computemesh-"
+"""Name prefix of ComputeMesh's own threads, which may briefly outlive a task."""
 
 
 @dataclass(frozen=True, slots=True)
 class SavedProcessState:
-    """Working folder, environment, file mask, signal handlers and threads of this process when it was made."""
+    """The state of this process at the time of construction."""
 
     cwd: str = field(default_factory=lambda: str(Path.cwd()))
     environment: dict[str, str] = field(default_factory=lambda: dict(os.environ))
@@ -30,7 +32,7 @@ class SavedProcessState:
     handlers: dict[int, Any] = field(default_factory=lambda: {number: signal.getsignal(number) for number in SIGNALS})
 
     def restore(self) -> None:
-        """Undo what a task did to the folder, the environment, the file mask and the handlers of signals."""
+        """Restore the working directory, umask, signal handlers and environment variables."""
         with contextlib.suppress(OSError):
             os.chdir(self.cwd)
         os.umask(self.umask)
@@ -44,7 +46,7 @@ class SavedProcessState:
             os.environ.update(self.environment)
 
     def is_clean(self) -> bool:
-        """Return whether no thread and no child process has been left behind."""
+        """Return whether the task leaked no threads or child processes."""
         if _count_user_threads() > self.threads:
             return False
         if not hasattr(os, "waitid"):  # macOS before Python 3.13
@@ -59,20 +61,16 @@ class SavedProcessState:
 
 
 def _raw_environment() -> dict[Any, Any]:
-    """Return the environment as Python keeps it: to compare it in words takes as long as a short task."""
+    """Return the undecoded environment. Decoding it for a comparison takes as long as a short task."""
     data: dict[Any, Any] = vars(os.environ)["_data"]
     return data
 
 
 def _get_umask() -> int:
-    """Return the mask of new files' rights, which can only be read by changing it."""
+    """Return the umask, which can only be read by setting it."""
     mask = os.umask(0o077)
     os.umask(mask)
     return mask
-
-
-INTERNAL_THREAD_PREFIX = "computemesh-"
-"""How our own threads are called that may outlive a task by a moment."""
 
 
 def _count_user_threads() -> int:

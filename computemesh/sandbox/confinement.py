@@ -1,4 +1,4 @@
-"""What a worker, and each capsule once more, gives up for good before it runs anybody's task."""
+"""Irreversible restrictions that a sandboxed process applies to itself before it runs user code."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ from computemesh.sandbox import landlock, seccomp
 _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 4, 38
 _CAPABILITY_VERSION = 0x20080522
 GPU_GROUPS = ("video", "render")
-"""Groups of the devices that GPUs are used through."""
+"""Groups that grant access to GPU devices."""
 
 
 @dataclass(frozen=True, slots=True)
 class Confinement:
-    """What is left to a worker and its capsules. Sizes in bytes, paths as seen from inside."""
+    """Permissions of a worker and its task processes. Sizes are in bytes. Paths are as seen in the sandbox."""
 
     user: int | None = None
-    """User and group to become; None: stay who we are."""
+    """User and group ID to switch to. None keeps the current IDs."""
     seccomp: bool = True
     landlock: bool = False
-    """Whether the worker's files are held back by Landlock; a capsule's are wherever the kernel has it."""
+    """Whether Landlock restricts the worker's file access. Task processes use Landlock whenever it is available."""
     readable: tuple[str, ...] = ()
     writable: tuple[str, ...] = ()
     devices: tuple[str, ...] = ()
-    """Devices and /proc: may be read and written, nothing made or removed."""
+    """Devices and /proc. Existing files can be read and written, but not created or removed."""
     worker_only: tuple[str, ...] = ()
-    """Writable for the worker, readable for its capsules."""
+    """Writable for the worker, read-only for task processes."""
     tasks: str = ""
-    """Folder in which each capsule has a folder of its own."""
+    """Parent of the scratch directories of task processes."""
     migratable_tasks: str = ""
-    """Folder of those that travel, for the worker alone; empty: they are in `tasks`."""
+    """Worker-only parent of the directories of migratable task processes. If empty, they are in `tasks`."""
     open_files: int = 4096
     processes: int = 2048
     max_file_size: int = 1 << 40
@@ -49,10 +49,12 @@ class Confinement:
 
 
 def confine(confinement: Confinement) -> None:
-    """Give up, in this process, all that `given` does not leave. It must have one thread.
+    """Apply `confinement` to this process, which must be single-threaded.
 
-    Raises:
-        OSError: the system refuses a part of it; then no task may run here.
+    Raises
+    ------
+    OSError
+        If a restriction cannot be applied. The process must not run tasks then.
     """
     if confinement.user is not None:
         _switch_user(confinement.user)
@@ -74,15 +76,17 @@ def confine(confinement: Confinement) -> None:
         seccomp.deny()
         if confinement.strict:
             seccomp.deny_host_access(confinement.namespaces)
-    # Nobody else may look into this process: it holds the node's key.
+    # Block ptrace and /proc access to this process's memory, which holds the node's private key.
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
 
 
 def confine_task_process(confinement: Confinement) -> str:
-    """Give up in a capsule what is its worker's alone; return its own folder, which is made here.
+    """Drop worker-only access in a task process. Create its scratch directory and return the path.
 
-    Raises:
-        OSError: the system refuses a part of it; then no task may run here.
+    Raises
+    ------
+    OSError
+        If a restriction cannot be applied. The process must not run tasks then.
     """
     directory = Path(confinement.tasks, str(os.getpid()))
     directory.mkdir(mode=0o700, exist_ok=True)
@@ -91,7 +95,7 @@ def confine_task_process(confinement: Confinement) -> str:
         readable, writable = (*confinement.readable, *confinement.worker_only), (*confinement.writable, str(directory))
         landlock.restrict(readable, writable, confinement.devices, abi, listable=confinement.listable)
     os.environ["TMPDIR"] = str(directory)
-    tempfile.tempdir = None  # what the process it was forked from had found
+    tempfile.tempdir = None  # Discard the value cached before the fork.
     return str(directory)
 
 
@@ -108,7 +112,7 @@ def _switch_user(user: int) -> None:
 
 
 def set_rlimits(confinement: Confinement) -> None:
-    """Hold this process, and what it starts, to the limits in `given`."""
+    """Set the resource limits of this process. Its children inherit them."""
     import resource
 
     for rlimit, maximum in (
@@ -123,25 +127,21 @@ def set_rlimits(confinement: Confinement) -> None:
 
 
 def _count_user_threads() -> int:
-    """Return how many threads this user has already: the limit counts all of a user's, not ours alone."""
+    """Count the existing threads of this user, because RLIMIT_NPROC applies to all of them."""
     count, uid = 0, os.getuid()
     for process in Path("/proc").iterdir():
         if process.name.isdigit():
             with contextlib.suppress(OSError):
                 if process.stat().st_uid == uid:
-                    count += len(os.listdir(process / "task"))  # noqa: PTH208 - of a thousand processes
+                    count += len(os.listdir(process / "task"))  # noqa: PTH208 - faster than iterdir
     return count
 
 
 def drop_privileges() -> None:
-    """Give up all capabilities, and every way to new rights.
-
-    Raises:
-        OSError: the kernel refuses.
-    """
+    """Set ``no_new_privs`` and drop all capabilities. Raises `OSError` on failure."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0):
-        raise OSError(ctypes.get_errno(), "the kernel refused no_new_privs")
+        raise OSError(ctypes.get_errno(), "Cannot set no_new_privs")
     header = struct.pack("=Ii", _CAPABILITY_VERSION, 0)
     if libc.capset(header, bytes(24)):
-        raise OSError(ctypes.get_errno(), "the kernel refused to take the capabilities away")
+        raise OSError(ctypes.get_errno(), "Cannot drop capabilities")

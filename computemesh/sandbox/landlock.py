@@ -1,7 +1,4 @@
-"""Linux's Landlock: a process gives up files, signals and abstract sockets for itself and all that it starts.
-
-Needs no rights and no program. See landlock(7); numbers of calls are the same on every architecture.
-"""
+"""Bindings for landlock(7), with which an unprivileged process restricts its access to files, signals and sockets."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from contextlib import suppress
 
 LINUX = sys.platform == "linux"
 
-_CREATE, _ADD, _RESTRICT = 444, 445, 446
+_CREATE, _ADD, _RESTRICT = 444, 445, 446  # These system call numbers are the same on all architectures.
 _VERSION_FLAG = 1
 _PATH_BENEATH = 1
 
@@ -23,7 +20,7 @@ _REMOVE_AND_MAKE = 0x1FF0
 _REFER, _TRUNCATE, _RESOLVE_UNIX = 1 << 13, 1 << 14, 1 << 16
 SCOPE_ABSTRACT_SOCKETS, SCOPE_SIGNALS = 1 << 0, 1 << 1
 SCOPES_SINCE = 6
-"""The interface's version that can hold signals and abstract sockets back."""
+"""The first ABI version that restricts signals and abstract sockets."""
 SOCKET_FILES_SINCE = 9
 """The first version that restricts connections to Unix socket files."""
 
@@ -32,14 +29,14 @@ _FILE_RIGHTS = EXECUTE | WRITE_FILE | READ_FILE | _TRUNCATE | _RESOLVE_UNIX
 
 
 def version() -> int:
-    """Return the version of the kernel's Landlock; 0 where there is none."""
+    """Return the kernel's Landlock ABI version, or 0 if Landlock is unavailable."""
     if not LINUX:
         return 0
     return max(0, int(ctypes.CDLL(None, use_errno=True).syscall(_CREATE, None, 0, _VERSION_FLAG)))
 
 
 def all_rights(abi: int) -> int:
-    """Return every right over files that this version can hold back; devices' own controls stay free."""
+    """Return the mask of all file access rights of this ABI version, except device ioctls."""
     rights = READ | WRITE_FILE | _REMOVE_AND_MAKE
     if abi >= 2:
         rights |= _REFER
@@ -58,14 +55,20 @@ def restrict(
     scoped: bool = True,
     listable: Iterable[str] = (),
 ) -> None:
-    """Give this thread, and what it starts, no other files than these; `readable` None leaves files alone.
+    """Restrict this thread and its future children to the given paths. Missing paths are ignored.
 
-    `writable` may be read too; of `usable` files may be read and written, but none made or removed (devices, /proc).
-    Paths that are not there are left out. With `scoped` no process outside can be signalled from here on, nor reached
-    by an abstract socket, where the kernel can. Directories below `listable` can be listed only.
-
-    Raises:
-        OSError: the kernel refuses.
+    Parameters
+    ----------
+    readable, writable
+        Read-only and read-write paths. If `readable` is None, file access is not restricted.
+    devices
+        Paths in which files can be read and written, but not created or removed.
+    abi
+        The result of `version`.
+    scoped
+        Whether to block signals and abstract socket connections to outside processes, if the kernel supports it.
+    listable
+        Directories that can only be listed.
     """
     handled = all_rights(abi) if readable is not None else 0
     scopes = SCOPE_ABSTRACT_SOCKETS | SCOPE_SIGNALS if scoped and abi >= SCOPES_SINCE else 0
@@ -93,7 +96,7 @@ def restrict(
 def _allow(rules: int, path: str, rights: int) -> None:
     fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
     try:
-        if not os.path.isdir(path):  # noqa: PTH112 - once for each path of each capsule
+        if not os.path.isdir(path):  # noqa: PTH112 - runs for every path at every task start
             rights &= _FILE_RIGHTS
         rule = struct.pack("=Qi", rights, fd)
         _checked(ctypes.CDLL(None, use_errno=True).syscall(_ADD, rules, _PATH_BENEATH, rule, 0))

@@ -1,8 +1,10 @@
-"""The house that guests live in: what of this machine a worker and its tasks can see, in the best way that works here.
+"""Define the files, devices and environment variables that a sandboxed worker and its tasks can access.
 
-*bubblewrap*: file systems, processes and IPC of its own; what is not bound into it does not exist. *landlock*: the
-same files, refused by the kernel instead of absent. *seccomp*: limits and no dangerous system calls, but every file
-that the user can read. All have no_new_privs and limits; an agent that is root has its worker become another user.
+- ``bubblewrap`` uses mount, PID and IPC namespaces. Only explicitly mounted paths exist.
+- ``landlock`` allows the same paths. Other paths exist, but access to them is denied.
+- ``seccomp`` only blocks dangerous system calls. All of the user's files stay accessible.
+
+Every layer sets ``no_new_privs`` and resource limits. If the agent is root, the worker switches to another user.
 """
 
 from __future__ import annotations
@@ -20,7 +22,6 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from importlib.metadata import distributions
 from pathlib import Path
-from typing import Any
 from urllib.parse import unquote, urlparse
 
 from computemesh.sandbox import scratch
@@ -31,52 +32,15 @@ from computemesh.sandbox.scratch import SUBDIRECTORIES
 ETC = tuple(
     f"/etc/{name}"
     for name in (
-        "alternatives",
-        "bash.bashrc",
-        "ca-certificates",
-        "crypto-policies",
-        "debian_version",
-        "environment.d",
-        "fonts",
-        "gai.conf",
-        "group",
-        "host.conf",
-        "hostname",
-        "hosts",
-        "inputrc",
-        "ImageMagick-6",
-        "java",
-        "ld.so.cache",
-        "ld.so.conf",
-        "ld.so.conf.d",
-        "locale.alias",
-        "locale.conf",
-        "localtime",
-        "magic",
-        "mime.types",
-        "nsswitch.conf",
-        "OpenCL",
-        "openmpi",
-        "os-release",
-        "passwd",
-        "pki/ca-trust",
-        "pki/tls/certs",
-        "profile",
-        "protocols",
-        "python3",
-        "python3.11",
-        "R",
-        "resolv.conf",
-        "services",
-        "ssl/certs",
-        "ssl/openssl.cnf",
-        "terminfo",
-        "timezone",
-        "vulkan",
-        "xdg",
+        "alternatives", "bash.bashrc", "ca-certificates", "crypto-policies", "debian_version", "environment.d", "fonts",
+        "gai.conf", "group", "host.conf", "hostname", "hosts", "inputrc", "ImageMagick-6", "java", "ld.so.cache",
+        "ld.so.conf", "ld.so.conf.d", "locale.alias", "locale.conf", "localtime", "magic", "mime.types",
+        "nsswitch.conf", "OpenCL", "openmpi", "os-release", "passwd", "pki/ca-trust", "pki/tls/certs", "profile",
+        "protocols", "python3", "python3.11", "R", "resolv.conf", "services", "ssl/certs", "ssl/openssl.cnf",
+        "terminfo", "timezone", "vulkan", "xdg",
     )
-)
-"""Of /etc what programs need; keys and passwords lie beside it, and an agent that is root can read them."""
+)  # fmt: skip
+"""The entries of /etc that programs need. The others can contain keys and passwords."""
 SYSTEM = (
     "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/opt", "/sys", "/nix/store", *ETC,
     "/var/cache/fontconfig", "/run/systemd/resolve", "/run/opengl-driver",
@@ -90,15 +54,15 @@ INHERITED_VARIABLES = {
     "PYTHONPATH", "PYTHONHASHSEED", "PYTHONDONTWRITEBYTECODE", "PYTHONWARNINGS", "PYTHONNOUSERSITE",
 }  # fmt: skip
 INHERITED_PREFIXES = ("LC_", "DASK_", "CUDA", "NVIDIA_", "ROCR_", "HIP_", "OMP_", "OPENBLAS_", "MKL_", "NUMEXPR_")
-"""Of the owner's environment tasks see these; the rest may hold keys, tokens and the way to a desktop."""
+"""Tasks inherit only these variables. Others can contain secrets or give access to the owner's desktop session."""
 MAX_WORK_PATH_LENGTH = 50
-"""Characters of a folder in which notebooks can have their sockets, whose paths are short."""
+"""Notebook kernels create Unix sockets below the work directory, and socket paths have a length limit."""
 DYNAMIC_UIDS = range(61184, 65519)
-"""Numbers that no package and no person gets (systemd's for dynamic users)."""
+"""The range that systemd reserves for dynamic users. No regular account gets these IDs."""
 
 
 class Layer(StrEnum):
-    """How guests are held, the strongest first."""
+    """Isolation mechanisms, strongest first."""
 
     BUBBLEWRAP = "bubblewrap"
     LANDLOCK = "landlock"
@@ -108,7 +72,7 @@ class Layer(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class SandboxLimits:
-    """Caps on all guests together; `disk` and `memory` in bytes."""
+    """Resource limits of a sandbox. `disk` and `memory` are in bytes, for all tasks together."""
 
     disk: int
     memory: int
@@ -118,24 +82,24 @@ class SandboxLimits:
 
 @dataclass(frozen=True, slots=True)
 class Sandbox:
-    """One way to hold guests. `reason` says why not a better one; empty for the best."""
+    """A sandbox configuration. `reason` explains why no stronger layer is used, if there is one."""
 
     layer: Layer
     work: Path
-    """Folder of worker and tasks on this machine."""
+    """Host directory for the files of the worker and its tasks."""
     limits: SandboxLimits
     user: int | None = None
-    """Whom the worker becomes; None: it stays the agent's user."""
+    """User ID of the worker. None keeps the agent's user."""
     root: bool = False
-    """The agent is root."""
+    """Whether the agent runs as root."""
     readable: tuple[str, ...] = ()
-    """Beside the system's: Python's own folders, and what the configuration adds."""
+    """Readable paths in addition to `system`: the Python environment and configured directories."""
     writable: tuple[str, ...] = ()
     bwrap: str = ""
     seccomp: bool = True
-    """There is a library to filter system calls with."""
+    """Whether libseccomp is available."""
     migratable_tasks: str = ""
-    """Folder of capsules that travel, where root's service has them and not `work`."""
+    """Directory of migratable task processes, if the privileged helper keeps them outside `work`."""
     reason: str = field(default="", compare=False)
     system: tuple[str, ...] = SYSTEM
     """Readable paths of the operating system."""
@@ -150,14 +114,14 @@ class Sandbox:
 
     @property
     def tasks(self) -> str:
-        """Where capsules have their folders, as seen from inside."""
+        """Parent of the tasks' scratch directories, as seen in the sandbox."""
         return "/scratch" if self.layer is Layer.BUBBLEWRAP else str(self.work / "tasks")
 
     @property
     def confinement(self) -> Confinement:
-        """What worker and capsules give up themselves."""
+        """The restrictions that the worker and its task processes apply to themselves."""
         namespaces = self.layer is Layer.BUBBLEWRAP
-        shared = ("/tmp",) if namespaces else (str(self.work / "tmp"),)  # noqa: S108 - the guests' own
+        shared = ("/tmp",) if namespaces else (str(self.work / "tmp"),)  # noqa: S108 - private to the sandbox
         return Confinement(
             user=self.user,
             seccomp=self.seccomp,
@@ -176,17 +140,17 @@ class Sandbox:
 
     @property
     def local_directory(self) -> str:
-        """The Dask worker's folder."""
+        """The Dask worker's local directory."""
         return str(self.work / "worker")
 
     def command(self, arguments: Iterable[str]) -> list[str]:
-        """Return the command that runs `words` inside."""
+        """Return the command that runs `arguments` in the sandbox."""
         if self.layer is not Layer.BUBBLEWRAP:
             return list(arguments)
         return [*_bubblewrap(self), "--", *arguments]
 
     def environment(self, parent: Mapping[str, str]) -> dict[str, str]:
-        """Return what of the agent's environment guests get."""
+        """Return the sandbox's environment variables, given those of the parent process."""
         if self.layer is Layer.OFF:
             return dict(parent)
         inherited = {
@@ -205,19 +169,15 @@ class Sandbox:
         }
 
     def prepare(self) -> None:
-        """Make the guests' folders anew, empty, and theirs.
-
-        Raises:
-            OSError: they cannot be made here.
-        """
+        """Create empty work directories for the sandbox user. Raises `OSError` on failure."""
         if self.layer is Layer.OFF:
             return
         self.clean_up()
         self.work.mkdir(mode=0o700, parents=True, exist_ok=True)
         metadata = self.work.lstat()
         if not stat.S_ISDIR(metadata.st_mode) or metadata.st_uid != os.geteuid():
-            raise OSError(f"{self.work} belongs to somebody else: remove it")
-        # Ours, so that guests cannot put anything else in the place of their folders; theirs to pass through.
+            raise OSError(f"{self.work} is not a directory owned by this user. Remove it.")
+        # Tasks may traverse this directory, but must not replace its subdirectories.
         self.work.chmod(0o700 if self.user is None else 0o711)
         for name in SUBDIRECTORIES:
             directory = self.work / name
@@ -225,14 +185,14 @@ class Sandbox:
             if self.user is not None:
                 os.chown(directory, self.user, self.user)
         if self.user is not None:
-            # Guests make folders there, and only root moves those that it has made itself.
+            # The sticky bit lets tasks create directories, but not rename those that root created.
             os.chown(self.work / "tasks", os.geteuid(), self.user)
             (self.work / "tasks").chmod(0o1770)
-        # It is /tmp inside, and as elsewhere everybody's there; nobody outside gets this far.
+        # This is the sandbox's /tmp, so it gets the usual mode.
         (self.work / "tmp").chmod(0o1777)
 
     def clean_up(self) -> None:
-        """Remove what guests have left on the disk."""
+        """Remove the files that the worker and its tasks left behind."""
         scratch.remove(self.work)
 
 
@@ -245,7 +205,7 @@ def _bubblewrap(sandbox: Sandbox) -> list[str]:
         # its process group, so bubblewrap's init process is needed as the target for SIGKILL.
         command += ["--as-pid-1"]
     if sandbox.root:
-        # It needs to become another user, and keeps no other right of root's.
+        # Keep only the capabilities needed to switch users.
         command += ["--cap-drop", "ALL", "--cap-add", "CAP_SETUID", "--cap-add", "CAP_SETGID"]
     else:
         command += ["--unshare-user"]
@@ -278,7 +238,7 @@ def _bubblewrap(sandbox: Sandbox) -> list[str]:
 
 
 def _create_parents(location: str, created: set[str]) -> list[str]:
-    """Return what makes the folders above `place` such that the guests' user may pass through them."""
+    """Return bubblewrap arguments that create the parents of `location`, traversable by the sandbox user."""
     arguments: list[str] = []
     for parent in reversed(Path(location).parents[:-1]):
         if str(parent) not in created:
@@ -293,16 +253,11 @@ def gpu_devices() -> tuple[str, ...]:
 
 
 def _serialize_config() -> str:
-    """Return what the owner configured of Dask's worker and of us; the files themselves cannot be read inside."""
+    """Serialize the Dask and ComputeMesh settings, because their files are not readable in the sandbox."""
     import dask.config
 
-    sections: dict[str, Any] = {
-        name: dask.config.config[name] for name in ("distributed", "computemesh") if name in dask.config.config
-    }
+    sections = {name: dask.config.config[name] for name in ("distributed", "computemesh") if name in dask.config.config}
     return str(dask.config.serialize(sections))
-
-
-# ---------------------------------------------------------------- what Python needs
 
 
 def python_paths() -> list[str]:
@@ -331,7 +286,7 @@ def _symlink_targets(link: Path) -> list[Path]:
 
 
 def editable_directories() -> list[str]:
-    """Return the source folders of packages that are installed from where they are written (PEP 610)."""
+    """Return the source directories of editable installs (PEP 610)."""
     directories = []
     for distribution in distributions():
         text = distribution.read_text("direct_url.json")
@@ -342,11 +297,8 @@ def editable_directories() -> list[str]:
     return directories
 
 
-# ---------------------------------------------------------------- who and where
-
-
 def sandbox_uid(home: Path) -> int:
-    """Return whom the worker of a root's agent becomes: the user ``computemesh``, else a number nobody has."""
+    """Return the ID of the user ``computemesh`` if it exists, otherwise an unused ID derived from `home`."""
     import pwd
 
     try:
@@ -358,9 +310,9 @@ def sandbox_uid(home: Path) -> int:
 
 
 def work_directory(home: Path, user: int | None, layer: Layer) -> Path:
-    """Return where guests work: in the agent's home, or beside it where they could not reach that."""
+    """Return ``home/work``, or a directory in /var/tmp if that path would be inaccessible or too long."""
     default = home / "work"
     if layer is Layer.OFF or layer is Layer.BUBBLEWRAP or (user is None and len(str(default)) <= MAX_WORK_PATH_LENGTH):
         return default
     token = base64.b32encode(zlib.crc32(str(home).encode()).to_bytes(4, "big")).decode().strip("=").lower()
-    return Path("/var/tmp", f"computemesh-{os.geteuid()}-{token}")  # noqa: S108 - checked to be ours
+    return Path("/var/tmp", f"computemesh-{os.geteuid()}-{token}")  # noqa: S108 - `prepare` checks the owner

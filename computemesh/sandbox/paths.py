@@ -36,7 +36,7 @@ def exclude(paths: Iterable[str | Path], private: Sequence[Path]) -> tuple[list[
 
     Returns
     -------
-    kept : list of Path
+    exposed : list of Path
         Paths that can be exposed with all their contents.
     split : list of Path
         Directories that were replaced by their entries.

@@ -78,7 +78,7 @@ class SchedulerSandbox(Sandbox):
         )
 
     def environment(self, parent: Mapping[str, str]) -> dict[str, str]:
-        """Return the variables of `surrounding` that the scheduler may see."""
+        """Return the variables of `parent` that the scheduler may see."""
         import dask.config
 
         variables = super().environment(parent)
@@ -142,7 +142,7 @@ class SchedulerSandbox(Sandbox):
 
 
 def choose_sandbox(setting: str, home: Path, secrets: Iterable[Path] = ()) -> SchedulerSandbox:
-    """Return the strongest sandbox that passes a trial on this machine.
+    """Return the strongest sandbox that passes a probe on this machine.
 
     Parameters
     ----------
@@ -156,7 +156,7 @@ def choose_sandbox(setting: str, home: Path, secrets: Iterable[Path] = ()) -> Sc
     Returns
     -------
     SchedulerSandbox
-        With ``auto``, its layer is ``off`` if no trial passes.
+        With ``auto``, its layer is ``off`` if no probe passes.
 
     Raises
     ------
@@ -250,7 +250,7 @@ def _probe(sandbox: SchedulerSandbox) -> str:
                     _, errors = process.communicate(sandbox.launcher_input, PROBE_TIMEOUT)
                 except subprocess.TimeoutExpired:
                     os.killpg(process.pid, signal.SIGKILL)
-                    return f"the trial took more than {PROBE_TIMEOUT:g} s"
+                    return f"the probe took more than {PROBE_TIMEOUT:g} s"
     except OSError as error:
         return str(error)
     if process.returncode == 0:

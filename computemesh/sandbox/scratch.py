@@ -1,4 +1,4 @@
-"""What guests have on the disk: counted, held to its cap, and removed with them."""
+"""Measure and remove the scratch files of a sandbox."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 SUBDIRECTORIES = ("tasks", "tmp", "home", "worker")
-"""Of a worker's place on this machine: each capsule's own, /tmp, a home, and the Dask worker's."""
+"""Contents of the work directory: per-task directories, /tmp, the home directory and Dask's local directory."""
 
 
 def usage(work: Path) -> dict[str, int]:
-    """Return the bytes on disk below each folder of `work`, each capsule's apart (``tasks/123``)."""
+    """Return the disk usage in bytes per subdirectory of `work`, with one entry per task process (``tasks/123``)."""
     sizes: dict[str, int] = {}
     for name in SUBDIRECTORIES:
         if name == "tasks":
@@ -27,7 +27,7 @@ def usage(work: Path) -> dict[str, int]:
 
 
 def directory_size(directory: str) -> int:
-    """Return the bytes below `folder`, which may change or go meanwhile."""
+    """Return the disk usage of `directory` in bytes. Files that disappear during the scan are ignored."""
     total, pending = 0, [directory]
     while pending:
         for entry in _entries(pending.pop()):
@@ -45,7 +45,7 @@ def _entries(directory: str) -> list[os.DirEntry[str]]:
             with os.scandir(directory) as entries:
                 return list(entries)
         except PermissionError:
-            # Nothing is hidden from its cap by being made unreadable.
+            # A task must not evade the disk limit by making a directory unreadable.
             if not _make_readable(directory):
                 return []
         except OSError:
@@ -54,7 +54,7 @@ def _entries(directory: str) -> list[os.DirEntry[str]]:
 
 
 def _make_readable(directory: str) -> bool:
-    """Make a folder of guests readable again; never through a link."""
+    """Reset a directory's mode without following symbolic links. Return whether that succeeded."""
     if not hasattr(os, "O_PATH"):
         return False  # O_PATH and /proc exist only on Linux
     try:
@@ -71,14 +71,14 @@ def _make_readable(directory: str) -> bool:
 
 
 def largest_over_limit(used: Mapping[str, int], limit: int) -> str | None:
-    """Return the folder that is to be emptied when all together are more than `limit` bytes."""
+    """Return the largest directory if the total usage exceeds `limit` bytes, otherwise None."""
     if sum(used.values()) <= limit:
         return None
     return max(used, key=lambda name: used[name])
 
 
 def find_host_pid(namespace_pid: int, pids: Iterable[int]) -> int | None:
-    """Return which of `processes` is `number` to those that live with it (its innermost ``NSpid``)."""
+    """Return the member of `pids` whose ID in its innermost PID namespace is `namespace_pid`."""
     for pid in pids:
         with contextlib.suppress(OSError, ValueError, IndexError):
             for line in Path(f"/proc/{pid}/status").read_bytes().splitlines():
@@ -88,9 +88,9 @@ def find_host_pid(namespace_pid: int, pids: Iterable[int]) -> int | None:
 
 
 def remove(work: Path) -> None:
-    """Remove what guests have left; they must have ended."""
+    """Remove all scratch files. The sandboxed processes must have exited."""
     for name in SUBDIRECTORIES:
         directory = work / name
         if directory.exists():
-            directory_size(str(directory))  # opens up what was made unreadable
+            directory_size(str(directory))  # The scan restores access to unreadable directories.
             shutil.rmtree(directory, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Takes system calls away from a process and all that it starts, with libseccomp. They then fail with EPERM."""
+"""System call filters, built with libseccomp. Blocked calls fail with EPERM. Child processes inherit the filters."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ DENIED = (
     "userfaultfd", "io_uring_setup", "io_uring_enter", "io_uring_register", "syslog", "iopl", "ioperm", "modify_ldt",
     "reboot", "settimeofday", "clock_settime", "clock_adjtime", "adjtimex", "stime", "sethostname", "setdomainname",
     "vhangup", "lookup_dcookie", "nfsservctl",
-    # keys of the session
+    # kernel keyrings
     "add_key", "request_key", "keyctl",
 )  # fmt: skip
-"""What no task needs, and what has most often led out of a sandbox."""
+"""System calls that tasks do not need and that are common in sandbox escapes."""
 
 NEW_NAMESPACES = (0x00020000, 0x02000000, 0x04000000, 0x08000000, 0x10000000, 0x20000000, 0x40000000, 0x00000080)
-"""The flags of clone(2) that make a namespace."""
+"""The CLONE_NEW* flags of clone(2)."""
 DENIED_SOCKET_FAMILIES = tuple(
     getattr(socket, name, number)
     for name, number in (
@@ -37,13 +37,12 @@ DENIED_SOCKET_FAMILIES = tuple(
         ("AF_TIPC", 30), ("AF_RDS", 21), ("AF_CAN", 29),
     )
 )  # fmt: skip
-"""Families of sockets that no task needs."""
 _TERMINAL_INJECTION_IOCTLS = (0x5412, 0x541C)
-"""TIOCSTI and TIOCLINUX type into a terminal as its user would."""
+"""TIOCSTI and TIOCLINUX, which inject input into a terminal."""
 
 _MODE_ARGUMENT = {"chmod": 1, "fchmod": 1, "fchmodat": 2, "fchmodat2": 2, "creat": 1, "mknod": 1, "mknodat": 2}
 _CREATE_MODE_ARGUMENT = {"open": 2, "openat": 3}
-"""Which argument is a file's mode; of the second kind it is one if the argument before it says that one is made."""
+"""Index of the mode argument. For the open calls, the mode applies only if the preceding flags create a file."""
 
 _UNCHECKED_BY_LANDLOCK = (
     "chmod", "fchmod", "fchmodat", "chown", "fchown", "lchown", "fchownat", "chown32", "fchown32", "lchown32",
@@ -63,12 +62,12 @@ _SCMP_CMP_NE, _SCMP_CMP_MASKED_EQ = 1, 7
 
 
 class _Compare(ctypes.Structure):
-    _fields_ = (("argument", ctypes.c_uint), ("how", ctypes.c_int), ("a", ctypes.c_uint64), ("b", ctypes.c_uint64))
+    _fields_ = (("argument", ctypes.c_uint), ("op", ctypes.c_int), ("a", ctypes.c_uint64), ("b", ctypes.c_uint64))
 
 
 @cache
 def library() -> ctypes.CDLL | None:
-    """Return libseccomp; None where it is not installed."""
+    """Load libseccomp, or return None if it is not installed."""
     try:
         lib = ctypes.CDLL("libseccomp.so.2")
     except OSError:
@@ -86,14 +85,16 @@ def library() -> ctypes.CDLL | None:
 
 
 def deny() -> None:
-    """Take the calls away from this thread and what it starts; `no_new_privs` must be set.
+    """Install the default filter in this thread. ``no_new_privs`` must already be set.
 
-    Raises:
-        OSError: libseccomp is not installed, or the kernel refuses.
+    Raises
+    ------
+    OSError
+        If libseccomp is not installed, or the kernel rejects the filter.
     """
     with _rules() as (seccomp, rules):
         if failed := seccomp.seccomp_load(rules):
-            raise OSError(-failed, "the kernel refused the filter of system calls")
+            raise OSError(-failed, "The kernel rejected the seccomp filter")
 
 
 def deny_host_access(namespaces: bool) -> None:
@@ -137,19 +138,15 @@ def deny_host_access(namespaces: bool) -> None:
                 for mode in (os.O_RDONLY, 3):
                     block(name, _Compare(flags, _SCMP_CMP_MASKED_EQ, os.O_TRUNC | 3, os.O_TRUNC | mode))
         if failed := seccomp.seccomp_load(rules):
-            raise OSError(-failed, "the kernel refused the filter of system calls")
+            raise OSError(-failed, "The kernel rejected the seccomp filter")
 
 
 @cache
 def program() -> bytes:
-    """Return what `deny` gives the kernel: its program for each call, by which a process that has it is known.
-
-    Raises:
-        OSError: libseccomp is not installed.
-    """
+    """Return the BPF program of `deny`, to verify that a process has this filter. Raises `OSError` on failure."""
     with _rules() as (seccomp, rules), open(os.memfd_create("filter"), "r+b") as file:  # noqa: PTH123 - it has no path
         if failed := seccomp.seccomp_export_bpf(rules, file.fileno()):
-            raise OSError(-failed, "libseccomp cannot write its filter")
+            raise OSError(-failed, "Cannot export the seccomp filter")
         file.seek(0)
         return file.read()
 
@@ -172,13 +169,13 @@ def _rules() -> Iterator[tuple[ctypes.CDLL, int]]:
         for name in DENIED:
             _add_rule(seccomp, rules, name, errno.EPERM)
         for flag in NEW_NAMESPACES:
-            if flag != 0x80:  # of clone it is part of the signal's number; CLONE_NEWTIME is unshare's alone
+            if flag != 0x80:  # CLONE_NEWTIME. In clone(2), this bit belongs to the exit signal.
                 _add_rule(seccomp, rules, "clone", errno.EPERM, _Compare(0, _SCMP_CMP_MASKED_EQ, flag, flag))
         for family in DENIED_SOCKET_FAMILIES:
             _add_rule(seccomp, rules, "socket", errno.EPERM, _Compare(0, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, family))
         for request in _TERMINAL_INJECTION_IOCTLS:
             _add_rule(seccomp, rules, "ioctl", errno.EPERM, _Compare(1, _SCMP_CMP_MASKED_EQ, 0xFFFFFFFF, request))
-        # A file that runs as its owner would take whoever starts it outside into what the guests' user may do there.
+        # A setuid file would give the sandbox user's permissions to any account that runs it outside the sandbox.
         for name, index in _MODE_ARGUMENT.items():
             _add_rule(seccomp, rules, name, errno.EPERM, _has_bit(index, stat.S_ISUID))
         for name, index in _CREATE_MODE_ARGUMENT.items():
@@ -186,7 +183,7 @@ def _rules() -> Iterator[tuple[ctypes.CDLL, int]]:
                 _add_rule(
                     seccomp, rules, name, errno.EPERM, _has_bit(index - 1, create_flag), _has_bit(index, stat.S_ISUID)
                 )
-        # Their flags lie in memory, where no filter sees them; the C library then uses the calls before them.
+        # A filter cannot inspect flags that are passed in a struct. ENOSYS makes libc fall back to clone and openat.
         for name in ("clone3", "openat2"):
             _add_rule(seccomp, rules, name, errno.ENOSYS)
         yield seccomp, rules

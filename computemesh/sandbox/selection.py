@@ -15,12 +15,12 @@ from computemesh.sandbox.layers import Layer
 
 AUTO = "auto"
 PROBE_TIMEOUT = 60.0
-"""Of a trial; a busy machine needs seconds."""
+"""Seconds allowed for testing whether a layer works. This can be slow on a busy machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class SandboxSupport:
-    """What this machine has for it."""
+    """The sandbox features of a machine. `bwrap` is the program's path, and `landlock` is the ABI version."""
 
     linux: bool
     root: bool
@@ -30,17 +30,17 @@ class SandboxSupport:
 
 
 def detect_support() -> SandboxSupport:
-    """Look at this machine."""
+    """Detect the sandbox features of this machine."""
     root = LINUX and os.geteuid() == 0
     bwrap = shutil.which("bwrap") or "" if LINUX else ""
     return SandboxSupport(LINUX, root, bwrap, landlock.version(), LINUX and seccomp.library() is not None)
 
 
 def candidates(setting: str, support: SandboxSupport) -> tuple[list[tuple[Layer, bool]], list[str]]:
-    """Return what to try, the strongest first, each with whether to become another user; and why not more."""
+    """Return the ``(layer, switch_user)`` pairs to try in order, and the reasons why other layers are unavailable."""
     reasons: list[str] = []
     if not support.linux:
-        return [], ["only Linux has a sandbox for tasks yet"]
+        return [], ["only Linux supports the task sandbox"]
     layers = []
     if not support.bwrap:
         reasons.append("bubblewrap is not installed")
@@ -58,7 +58,7 @@ def candidates(setting: str, support: SandboxSupport) -> tuple[list[tuple[Layer,
         layers = [layer for layer in layers if layer == setting]
     if not support.root:
         return [(layer, False) for layer in layers], reasons
-    # Inside bubblewrap nothing of root's is needed; another user is always possible there.
+    # With bubblewrap, switching users is always possible, so it needs no fallback that stays root.
     return [(layer, True) for layer in layers] + [
         (layer, False) for layer in layers if layer is not Layer.BUBBLEWRAP
     ], reasons
@@ -98,11 +98,7 @@ def boot_id() -> str:
 
 
 def configured_directories(access: str) -> tuple[str, ...]:
-    """Return the folders that the configuration lets tasks ``read`` or ``write`` as well.
-
-    Raises:
-        ConfigurationError: a value is no list of absolute paths.
-    """
+    """Return the additional directories that are configured for ``read`` or ``write`` access by tasks."""
     paths: object = config.get(f"agent.task-limits.{access}")
     if isinstance(paths, str):
         paths = [paths]

@@ -1,8 +1,7 @@
-"""The mesh's certificates: one CA per mesh, short-lived leaves whose role stands in the SAN, and TLS contexts.
+"""X.509 certificates and TLS contexts. Each mesh has one CA, which issues short-lived certificates.
 
-A leaf carries the URI ``mesh://<role>/<name>``. The CA decides role and name; what a signing request says of itself
-is ignored. TLS checks that a peer's certificate is ours; the role is then checked in the handshake of every context
-made here, and again by the role guard.
+A certificate has the subject alternative name ``mesh://<role>/<name>``. The CA sets the role and name, and ignores the
+subject of the signing request. `MeshSSLContext` checks the peer's role during the handshake.
 """
 
 from __future__ import annotations
@@ -18,17 +17,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from computemesh.exceptions import AuthenticationError
+from computemesh.utils.errors import log_and_suppress
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
     from cryptography.x509 import Certificate, CertificateSigningRequest, GeneralName, Name
+    from distributed.comm import Comm
 
 CLOCK_SKEW_MARGIN = datetime.timedelta(minutes=5)
-"""How far a certificate's start lies in the past, so that small clock differences do no harm."""
+"""Certificates are backdated by this amount to tolerate clock skew."""
 
 
 class Role(StrEnum):
-    """Who a certificate speaks for."""
+    """The role of a certificate's holder."""
 
     NODE = "node"
     USER = "user"
@@ -39,7 +40,7 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """Whom the other end's certificate names."""
+    """The identity in a peer's certificate."""
 
     role: Role
     name: str
@@ -60,7 +61,7 @@ def certificate_digest(pem: bytes) -> str:
 
 
 def parse_peer(certificate: Mapping[str, Any] | None, der: bytes | None = None) -> Peer | None:
-    """Return whom a certificate as `ssl.SSLSocket.getpeercert` gives it names; None for no mesh certificate.
+    """Parse the result of `ssl.SSLSocket.getpeercert`. Return None if it is not a mesh certificate.
 
     `der` is the same certificate in binary form. Without it, the peer has no digest and is on no allowlist.
     """
@@ -75,23 +76,20 @@ def parse_peer(certificate: Mapping[str, Any] | None, der: bytes | None = None) 
     return None
 
 
-def get_comm_peer(comm: Any) -> Peer | None:
-    """Return whom the certificate names at the other end of one of Dask's comms; None where there is none of ours."""
+def get_comm_peer(comm: Comm) -> Peer | None:
+    """Return the peer of a Dask connection, or None if it has no mesh certificate."""
     return parse_peer((getattr(comm, "extra_info", None) or {}).get("peercert"))
 
 
-# ---------------------------------------------------------------- making
-
-
 def generate_key() -> EllipticCurvePrivateKey:
-    """Return a fresh P-256 key."""
+    """Generate a P-256 private key."""
     from cryptography.hazmat.primitives.asymmetric import ec
 
     return ec.generate_private_key(ec.SECP256R1())
 
 
 def key_pem(key: EllipticCurvePrivateKey) -> bytes:
-    """Return `key` as unencrypted PKCS#8; the file's mode protects it."""
+    """Serialize `key` as unencrypted PKCS#8. The caller must store it in a private file."""
     from cryptography.hazmat.primitives import serialization
 
     return key.private_bytes(
@@ -116,7 +114,7 @@ def create_csr(key: EllipticCurvePrivateKey, name: str) -> bytes:
 
 
 def fingerprint(certificate: Certificate) -> str:
-    """Return ``sha256:…`` of the public key: what a join command pins."""
+    """Return the public key's fingerprint, ``sha256:…``, as used by the ``--ca`` option."""
     from cryptography.hazmat.primitives import serialization
 
     spki = certificate.public_key().public_bytes(
@@ -133,7 +131,7 @@ def _common_name(name: str) -> Name:
 
 
 def create_ca(now: datetime.datetime) -> tuple[EllipticCurvePrivateKey, Certificate]:
-    """Return key and self-signed certificate of a new mesh, valid for ten years."""
+    """Create the key and the self-signed certificate of a CA, valid for ten years."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
 
@@ -168,10 +166,12 @@ def sign(
     now: datetime.datetime,
     lifetime: datetime.timedelta,
 ) -> Certificate:
-    """Return a certificate for the key in `request`, saying `role` and `name` whatever the request says.
+    """Issue a certificate with `role` and `name` for the public key in the signing request.
 
-    Raises:
-        AuthenticationError: the request is not one, or not signed by its own key.
+    Raises
+    ------
+    AuthenticationError
+        If the request is malformed or its signature is invalid.
     """
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
@@ -180,11 +180,9 @@ def sign(
     try:
         csr: CertificateSigningRequest = x509.load_pem_x509_csr(request)
     except ValueError:
-        raise AuthenticationError(
-            "The signing request is not one: ask again with `mesh join` or `mesh login`"
-        ) from None
+        raise AuthenticationError("The signing request is malformed. Run `mesh join` or `mesh login` again.") from None
     if not csr.is_signature_valid:
-        raise AuthenticationError("The signing request is not signed by its own key")
+        raise AuthenticationError("The signing request has an invalid signature.")
     key, ca_certificate = authority
     alt_names: list[GeneralName] = [x509.UniformResourceIdentifier(f"mesh://{role}/{name}")]
     for address in addresses:
@@ -213,7 +211,7 @@ def sign(
 
 
 def validity_period(pem: bytes) -> tuple[datetime.datetime, datetime.datetime]:
-    """Return from when until when a certificate is valid."""
+    """Return the start and end of a certificate's validity."""
     from cryptography import x509
 
     certificate = x509.load_pem_x509_certificate(pem)
@@ -221,7 +219,7 @@ def validity_period(pem: bytes) -> tuple[datetime.datetime, datetime.datetime]:
 
 
 def dns_names(pem: bytes) -> list[str]:
-    """Return the DNS names of a certificate, the first of a chain."""
+    """Return the DNS names of the first certificate in `pem`."""
     from cryptography import x509
 
     extensions = x509.load_pem_x509_certificate(pem).extensions
@@ -231,22 +229,17 @@ def dns_names(pem: bytes) -> list[str]:
         return []
 
 
-# ---------------------------------------------------------------- using
-
-
 def _check_role(connection: ssl.SSLSocket | ssl.SSLObject) -> None:
     context = connection.context
     expected = context.expected_roles if isinstance(context, MeshSSLContext) else frozenset()
     peer = parse_peer(connection.getpeercert())
     if expected and (peer is None or peer.role not in expected):
-        actual = f"a {peer.role} named {peer.name}" if peer else "nobody of this mesh"
-        raise ssl.SSLCertVerificationError(
-            f"expected a certificate of role {'/'.join(sorted(expected))}, got one of {actual}"
-        )
+        actual = f"a {peer.role} named {peer.name}" if peer else "a peer without a role"
+        raise ssl.SSLCertVerificationError(f"expected the role {'/'.join(sorted(expected))}, got {actual}")
 
 
 class _RoleCheckedSocket(ssl.SSLSocket):
-    """Checks in the handshake that the other end has a role that the context expects."""
+    """Checks the peer's role during the handshake."""
 
     def do_handshake(self, block: bool = False) -> None:
         super().do_handshake(block)
@@ -254,7 +247,7 @@ class _RoleCheckedSocket(ssl.SSLSocket):
 
 
 class _RoleCheckedObject(ssl.SSLObject):
-    """The same for asyncio, which speaks TLS over buffers."""
+    """Checks the peer's role during the handshake of an asyncio connection."""
 
     def do_handshake(self) -> None:
         super().do_handshake()
@@ -262,10 +255,10 @@ class _RoleCheckedObject(ssl.SSLObject):
 
 
 class MeshSSLContext(ssl.SSLContext):
-    """A TLS context of one identity that picks up a renewed certificate by itself.
+    """A TLS context that checks the peer's role and reloads its own certificate after a renewal.
 
-    Before each handshake it looks whether the certificate's file has changed, so that agents, workers, the scheduler
-    and notebooks that live for weeks need no restart; what is connected stays connected.
+    The file is checked before each handshake, so long-running processes need no restart. Open connections are not
+    affected.
     """
 
     sslsocket_class = _RoleCheckedSocket
@@ -284,7 +277,7 @@ class MeshSSLContext(ssl.SSLContext):
         expected: Iterable[Role] = (),
         verify: ssl.VerifyMode = ssl.CERT_REQUIRED,
     ) -> MeshSSLContext:
-        """Return a context that trusts `authority` alone; peers are checked by role, not by host name."""
+        """Create a context that trusts only the CA `authority`, and verifies peers by role instead of host name."""
         context = cls(purpose)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
@@ -311,7 +304,7 @@ class MeshSSLContext(ssl.SSLContext):
 
     @classmethod
     def for_browsers(cls, certificate: Path, key: Path) -> MeshSSLContext:
-        """Return a context to listen with for browsers, which are asked for no certificate."""
+        """Create a server context that does not request a client certificate."""
         context = cls(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.load_cert_chain(certificate, key)
@@ -320,12 +313,12 @@ class MeshSSLContext(ssl.SSLContext):
         return context
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
-        """Wrap as `ssl.SSLContext` does, with the newest certificate."""
+        """Reload the certificate if it changed, then wrap the socket."""
         self._reload_certificate()
         return super().wrap_socket(*args, **kwargs)
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
-        """Wrap as `ssl.SSLContext` does, with the newest certificate."""
+        """Reload the certificate if it changed, then wrap the buffers."""
         self._reload_certificate()
         return super().wrap_bio(*args, **kwargs)
 
@@ -333,12 +326,9 @@ class MeshSSLContext(ssl.SSLContext):
         if self._files is None:
             return
         certificate, key = self._files
-        try:
+        # Loading can fail during a renewal. The old certificate is still valid then, and the next handshake retries.
+        with log_and_suppress(OSError):
             mtime = certificate.stat().st_mtime_ns
             if mtime != self._loaded_mtime:
                 self.load_cert_chain(certificate, key)
                 self._loaded_mtime = mtime
-        except OSError:
-            # The files are being replaced (an SSL error is an OSError too): the certificate that is loaded still
-            # counts for half of its life, and the next handshake looks again.
-            return

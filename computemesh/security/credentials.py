@@ -1,13 +1,15 @@
-"""Who this machine is in a mesh: a folder with a certificate, its key, the mesh's CA and where the driver is.
+"""Store and load identities. An identity is a directory with a certificate, its key, the CA and the driver's address.
 
-    <home>/admin/    made by `mesh up` on the driver's machine, or by `mesh login` with an admin token
-    <home>/user/     made by `mesh login`
-    <home>/node/     made by `mesh join`
-    <home>/driver/   the driver's own: CA, certificate, journal
-    <home>/scheduler/  the Dask scheduler's, issued and renewed by the driver
-    <home>/logs/     what each of them wrote
+The ComputeMesh home directory contains::
 
-Files are 0600 and replaced atomically, so that a reader never sees half a certificate.
+    admin/      created by `mesh up`, or by `mesh login` with an admin token
+    user/       created by `mesh login`
+    node/       created by `mesh join`
+    driver/     the driver's CA, certificate and journal
+    scheduler/  the scheduler's identity, issued and renewed by the driver
+    logs/       log files
+
+Identity files have mode 0600 and are replaced atomically.
 """
 
 from __future__ import annotations
@@ -25,36 +27,36 @@ from computemesh.security.certificates import MeshSSLContext, Role, validity_per
 
 HOME_VARIABLE = "COMPUTEMESH_HOME"
 NAME_PATTERN = re.compile(r"[a-z0-9](?:[a-z0-9.-]{0,61}[a-z0-9])?")
-"""What nodes and people may be called: it goes into certificates, addresses and file names."""
-NAME_RULE = "use lower-case letters, digits, dots and hyphens, at most 63"
+"""Valid node and user names. They appear in certificates, URLs and file names."""
+NAME_RULE = "use lower-case letters, digits, dots and hyphens, at most 63 characters"
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """One stored identity. `driver` is ``host:port`` of the driver's HTTPS."""
+    """Credentials stored in `directory`. `driver` is the ``host:port`` of the driver's REST API."""
 
     directory: Path
     role: Role
     name: str
     driver: str
     delegated: bool = False
-    """It was lent to a task for an hour and cannot be renewed by whoever uses it."""
+    """Whether this is a task's one-hour certificate, which cannot be renewed."""
     previous_addresses: tuple[str, ...] = ()
-    """Where the driver was before it moved; it may be there again, as seen from another network."""
+    """Former addresses of the driver. They may work again after this machine changes networks."""
 
     @property
     def authority(self) -> Path:
-        """The mesh's CA certificate."""
+        """Path of the CA certificate."""
         return self.directory / "ca.crt"
 
     @property
     def certificate(self) -> Path:
-        """The certificate that names role and name."""
+        """Path of this identity's certificate."""
         return self.directory / "own.crt"
 
     @property
     def key(self) -> Path:
-        """The certificate's key, 0600."""
+        """Path of the private key."""
         return self.directory / "own.key"
 
     def client_context(self, expected: Iterable[Role]) -> MeshSSLContext:
@@ -62,20 +64,20 @@ class Identity:
         return MeshSSLContext.from_files(ssl.PROTOCOL_TLS_CLIENT, self.authority, self.certificate, self.key, expected)
 
     def server_context(self, expected: Iterable[Role] = (), optional: bool = False) -> MeshSSLContext:
-        """Return a TLS context to listen with; `optional` admits peers without a certificate."""
+        """Return a TLS context for a server. With `optional`, clients may connect without a certificate."""
         verify = ssl.CERT_OPTIONAL if optional else ssl.CERT_REQUIRED
         return MeshSSLContext.from_files(
             ssl.PROTOCOL_TLS_SERVER, self.authority, self.certificate, self.key, expected, verify
         )
 
     def renewal_due(self, now: float) -> bool:
-        """Return whether half of the certificate's life is over at `now` (seconds since the epoch)."""
+        """Return whether half of the certificate's lifetime has passed at the Unix time `now`."""
         start, end = (moment.timestamp() for moment in validity_period(self.certificate.read_bytes()))
         return now > start + (end - start) / 2
 
 
 def home_directory(path: str | os.PathLike[str] | None = None) -> Path:
-    """Return where ComputeMesh keeps its files: `given`, ``$COMPUTEMESH_HOME``, or the platform's config folder."""
+    """Return the ComputeMesh home: `path`, ``$COMPUTEMESH_HOME``, or the platform's configuration directory."""
     home = path or os.environ.get(HOME_VARIABLE)
     if home:
         return Path(home).expanduser().absolute()
@@ -101,7 +103,7 @@ def write_private(path: Path, content: bytes) -> None:
 
 
 def save_identity(identity: Identity, authority: bytes, certificate: bytes, key: bytes) -> None:
-    """Store an identity; all of it is PEM. The last file written makes it count."""
+    """Store an identity's PEM files. The metadata is written last and marks the identity as complete."""
     write_private(identity.authority, authority)
     write_private(identity.key, key)
     write_private(identity.certificate, certificate)
@@ -109,21 +111,24 @@ def save_identity(identity: Identity, authority: bytes, certificate: bytes, key:
 
 
 def save_identity_metadata(identity: Identity) -> None:
-    """Store what is said of an identity beside its certificates."""
+    """Write ``identity.json``."""
     metadata: dict[str, object] = {"role": identity.role, "name": identity.name, "driver": identity.driver}
     if identity.delegated:
         metadata["delegated"] = "yes"
     if identity.previous_addresses:
-        metadata["earlier"] = identity.previous_addresses
+        metadata["previous_addresses"] = identity.previous_addresses
     write_private(identity.directory / "identity.json", json.dumps(metadata).encode())
 
 
 def load_identity(directory: Path) -> Identity:
-    """Read a stored identity.
+    """Load the identity in `directory`.
 
-    Raises:
-        NotConnectedError: there is none in `folder`.
-        AuthenticationError: its files cannot be used.
+    Raises
+    ------
+    NotConnectedError
+        If the directory contains no identity.
+    AuthenticationError
+        If the metadata is unreadable or invalid.
     """
     file = directory / "identity.json"
     try:
@@ -134,26 +139,22 @@ def load_identity(directory: Path) -> Identity:
             str(metadata["name"]),
             str(metadata["driver"]),
             bool(metadata.get("delegated")),
-            tuple(str(address) for address in metadata.get("earlier", ())),
+            tuple(str(address) for address in metadata.get("previous_addresses", ())),
         )
     except FileNotFoundError:
-        raise NotConnectedError(f"No mesh is known in {directory}") from None
+        raise NotConnectedError(f"No mesh credentials found in {directory}.") from None
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise AuthenticationError(
-            f"{file} cannot be used ({error}): remove {directory} and join or log in again"
+            f"Cannot read {file} ({error}). Remove {directory}, then join or log in again."
         ) from None
 
 
 def find_identity(home: Path) -> Identity:
-    """Return the identity that a person uses here: what `mesh login` made, else the driver's administrator.
-
-    Raises:
-        NotConnectedError: neither exists.
-    """
+    """Return the user identity in `home`, or else the admin identity. Raises `NotConnectedError` if neither exists."""
     for name in ("user", "admin"):
         if (home / name / "identity.json").exists():
             return load_identity(home / name)
     raise NotConnectedError(
-        f"No mesh is known in {home}: log in with `mesh login HOST --token … --ca …`. Your administrator prints this "
-        "command with `mesh token create --role user`. To start a new mesh, run `mesh up`"
+        f"No mesh credentials found in {home}. Log in with `mesh login HOST --token … --ca …`. Your administrator "
+        "gets this command from `mesh token create --role user`. To start a new mesh, run `mesh up`."
     )

@@ -1,8 +1,7 @@
-"""The role guard: what each role may say on a Dask connection.
+"""Role-based authorization of Dask RPCs.
 
-Dask has no roles: whoever holds a certificate of the mesh's CA could run code in the scheduler. The guard reads the
-role from the peer's certificate and lets each role say only what it needs. It is installed on one scheduler or worker
-object. `computemesh.security.peer_verification` has verified the certificate by then.
+Dask has no roles, so any holder of a mesh certificate could otherwise run code on the scheduler. The role comes from
+the peer's certificate, which `computemesh.security.peer_verification` verifies before the first message is read.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ NODE_TO_SCHEDULER = frozenset(
         "unregister", "versions", "who_has", "worker-status-change", "worker_status_change",
     }
 )  # fmt: skip
-"""Operations that a node's certificate may open at the scheduler."""
+"""Scheduler RPCs that a node may call."""
 
 NODE_STREAM = frozenset(
     {
@@ -32,10 +31,10 @@ NODE_STREAM = frozenset(
         "worker-status-change",
     }
 )  # fmt: skip
-"""What a node's worker may say on its stream once it is registered: nothing of a client's."""
+"""Stream messages that a registered worker may send."""
 
 WORKER_ONLY_STREAM = NODE_STREAM - {"close-stream", "keep-alive", "log-event"}
-"""What only a worker may stream: a person's client could forge results with it."""
+"""Stream messages that clients may not send, because they could forge results with them."""
 
 DENIED_TO_USERS = frozenset(
     {
@@ -47,17 +46,17 @@ DENIED_TO_USERS = frozenset(
         "dump_cluster_state_to_url", "start_task_metadata", "stop_task_metadata", "amm_handler", "reschedule",
     }
 )  # fmt: skip
-"""Scheduler operations that a user's certificate may not open; an administrator's may open all but a node's own."""
+"""Scheduler RPCs that a user may not call. Administrators may call all except worker registration and heartbeats."""
 
 PEER_TO_WORKER = frozenset({"get_data", "identity", "ping", "shuffle_receive", "versions"})
-"""Operations that nodes and users may open at a worker; the scheduler's own connections may open all."""
+"""Worker RPCs that any peer may call. The scheduler may call all RPCs."""
 
 NODE_TO_WORKER = PEER_TO_WORKER | {"mesh_checkpoint_piece"}
-"""Operations that only a node may: no user reads another's checkpoints."""
+"""Worker RPCs that a node may call. Users must not read each other's checkpoints."""
 
 
 def may_open(side: str, role: Role, op: object) -> bool:
-    """Return whether a peer of `role` may say `op` to a ``scheduler`` or ``worker``."""
+    """Return whether `role` may call the RPC `op` on `side`, which is ``scheduler`` or ``worker``."""
     # "close" ends the peer's own connection and nothing else.
     if op == "close":
         return True
@@ -71,7 +70,7 @@ def may_open(side: str, role: Role, op: object) -> bool:
 
 
 def may_stream(side: str, role: Role, op: object) -> bool:
-    """Return whether a peer of `role` may say `op` in the stream of messages that follows its registration."""
+    """Return whether `role` may send `op` on the batched stream that follows its registration."""
     if side == "worker":
         return True
     return op in NODE_STREAM if role is Role.NODE else op not in WORKER_ONLY_STREAM
@@ -79,18 +78,18 @@ def may_stream(side: str, role: Role, op: object) -> bool:
 
 @dataclass
 class RpcAuthorizer:
-    """The guard of one Dask server.
+    """Authorizes the incoming messages of one Dask scheduler or worker.
 
-    `report` is called with (kind, peer name, text) for what was turned away.
+    `report` is called with the event kind, the peer's name and the reason for each rejection.
     """
 
     side: str
     report: Callable[[str, str, str], None]
     on_client: Callable[[str, Peer], None] = lambda client, peer: None
-    """Called with each Dask client that registers, and whom its certificate names."""
+    """Called with the ID and the identity of each Dask client that registers."""
 
     def install(self, server: Any) -> None:
-        """Put the guard before `server.handle_comm`; call it before the server starts to listen."""
+        """Wrap ``server.handle_comm``. Call this before the server starts listening."""
         from distributed.utils import NoOpAwaitable
 
         original = server.handle_comm
@@ -119,9 +118,9 @@ class RpcAuthorizer:
                 self._check_stream(comm, peer, message)
                 return message
             if not may_open(self.side, peer.role, op) or not _uses_own_name(op, message, peer):
-                self.report("operation-rejected", peer.name, f"a {peer.role} certificate may not {op!r}")
+                self.report("operation-rejected", peer.name, f"a {peer.role} certificate may not call {op!r}")
                 comm.abort()
-                raise CommClosedError(f"a {peer.role} certificate may not {op!r} here")
+                raise CommClosedError(f"a {peer.role} certificate may not call {op!r}")
             opened = True
             if op == "register-client":
                 self.on_client(str(message.get("client")), peer)
@@ -141,5 +140,5 @@ class RpcAuthorizer:
 
 
 def _uses_own_name(op: object, message: Any, peer: Peer) -> bool:
-    """A node registers a worker under its own name only."""
+    """Return False if a node tries to register a worker under another node's name."""
     return op != "register-worker" or message.get("name") == peer.name

@@ -1,8 +1,9 @@
-"""Dask's TLS from a mesh identity."""
+"""Build Dask's TLS configuration from a mesh identity."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import ssl
 from typing import Any
 
@@ -15,15 +16,16 @@ from computemesh.security.certificates import MeshSSLContext, Role
 from computemesh.security.credentials import Identity
 from computemesh.security.peer_verification import PeerVerifier
 
+logger = logging.getLogger(__name__)
 STATUS_TIMEOUT = 2.0
 """Seconds that a client's new connection waits for the driver before it uses the previous allowlist."""
 
 
 class MeshSecurity(Security):
-    """A `distributed.Security` whose contexts check roles and pick up renewed certificates by themselves.
+    """A `distributed.Security` whose TLS contexts check roles and reload renewed certificates.
 
-    A client's connections accept the driver's scheduler only; the scheduler and workers check the other end's role
-    in the role guard, since they talk to both.
+    A client connects only to a peer with the scheduler role. The scheduler and the workers accept several roles,
+    and `RpcAuthorizer` restricts the operations of each.
 
     Parameters
     ----------
@@ -63,7 +65,7 @@ class MeshSecurity(Security):
         return context
 
     def get_connection_args(self, role: str) -> dict[str, Any]:
-        """Return what Dask needs to connect as `role` (``client``, ``worker`` or ``scheduler``)."""
+        """Return Dask's connection arguments for `role`: ``client``, ``worker`` or ``scheduler``."""
         return {
             "ssl_context": self._context(role, server=False),
             "require_encryption": True,
@@ -72,7 +74,7 @@ class MeshSecurity(Security):
         }
 
     def get_listen_args(self, role: str) -> dict[str, Any]:
-        """Return what Dask needs to listen as `role`."""
+        """Return Dask's listener arguments for `role`."""
         return {
             "ssl_context": self._context(role, server=True),
             "require_encryption": True,
@@ -87,7 +89,7 @@ def client_security(identity: Identity, status: DriverStatus) -> MeshSecurity:
     ----------
     identity : Identity
         The user's identity.
-    status : Status
+    status : DriverStatus
         A recent status of the driver. The last known status applies while the driver is unreachable.
 
     Returns
@@ -100,6 +102,7 @@ def client_security(identity: Identity, status: DriverStatus) -> MeshSecurity:
         try:
             return _scheduler_allowlist(await asyncio.to_thread(driver.status))
         except (ComputeMeshError, OSError, RuntimeError):  # RuntimeError: no thread starts during interpreter shutdown
+            logger.debug("Cannot refresh the scheduler's certificates", exc_info=True)
             return None
 
     verifier = PeerVerifier(Allowlist(), fetch=fetch)

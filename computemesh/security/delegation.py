@@ -1,9 +1,8 @@
-"""How a task that itself uses the mesh gets the right to: a certificate of the user it runs for, for an hour.
+"""One-hour user certificates for tasks that submit further tasks.
 
-A task's own machine has a node's certificate, which may not submit work. So the task makes a key, and its request goes
-the way that its output goes: capsule, worker, scheduler, driver. The scheduler lets it pass only while that node runs
-that task, and says for whom; the driver signs. The key never leaves the task's process and its folder, and the
-certificate cannot be renewed by itself: the task asks again, while it still runs.
+A node certificate cannot submit work. The task therefore generates a key and sends a signing request through the worker
+and the scheduler to the driver. The scheduler checks that the task is running on that node and adds the name of its
+user. The key stays with the task. The certificate is not renewable, so a long task requests a new one.
 """
 
 from __future__ import annotations
@@ -18,29 +17,24 @@ from computemesh.security.certificates import Role, create_csr, generate_key, ke
 from computemesh.security.credentials import Identity, save_identity
 
 IDENTITY_DIRECTORY = "user"
-"""The identity's place in the task's home, where `mesh login` puts a person's."""
+"""Subdirectory of the task's home. ``mesh login`` uses the same name."""
 
 
 @dataclass(frozen=True, slots=True)
 class DelegatedCredentials:
-    """What came back for a request."""
+    """The response to a signing request. `authority` and `certificate` are PEM."""
 
     home: str
-    """Path of a folder that is removed when the task has ended."""
+    """A directory that is removed when the task ends."""
     driver: str
-    """``host:port`` as this node knows it."""
+    """The driver's ``host:port``, as seen from this node."""
     user: str
     authority: str
     certificate: str
-    """PEM, both."""
 
 
 Signer = Callable[[bytes], DelegatedCredentials]
-"""Called with a signing request in PEM.
-
-Raises:
-    Refused: with the reason.
-"""
+"""Sends a PEM signing request to the driver. Raises `RequestRejectedError` if it is denied."""
 
 _signer: Signer | None = None
 _identity: Identity | None = None
@@ -48,23 +42,18 @@ _identity_pid = 0
 
 
 def install(signer: Signer | None) -> None:
-    """Make `asker` the one of this process; a capsule does so once, at its start."""
-    global _signer, _identity  # one process runs one task; that is what a capsule is
+    """Set the signer of this task process."""
+    global _signer, _identity  # A task process runs one task at a time.
     _signer, _identity = signer, None
 
 
 def in_task() -> bool:
-    """Return whether this process runs a task that can ask for the right to use the mesh."""
+    """Return whether this is a task process that can request delegated credentials."""
     return _signer is not None
 
 
 def delegated_identity() -> Identity:
-    """Return the identity of the user that this task runs for; asked for once, then the same.
-
-    Raises:
-        NotConnectedError: this is no task's process.
-        Refused: the scheduler or the driver says no.
-    """
+    """Return the identity of the task's user. It is requested on first use in each process."""
     global _identity, _identity_pid
     if _identity is None or _identity_pid != os.getpid():
         _identity, _identity_pid = request_delegated_identity(None), os.getpid()
@@ -72,14 +61,17 @@ def delegated_identity() -> Identity:
 
 
 def request_delegated_identity(previous: Identity | None) -> Identity:
-    """Ask for a new certificate, of a new key, and put it in the place of the one before.
+    """Request a certificate for a new key, and overwrite the previous credentials.
 
-    Raises:
-        NotConnectedError: this is no task's process.
-        Refused: the scheduler or the driver says no.
+    Raises
+    ------
+    NotConnectedError
+        If this is not a task process.
+    RequestRejectedError
+        If the scheduler or the driver denies the request.
     """
     if _signer is None:
-        raise NotConnectedError("Only a task that runs in a capsule can ask for the right to use the mesh")
+        raise NotConnectedError('Only a task with executor="process" can request credentials for the mesh.')
     key = generate_key()
     response = _signer(create_csr(key, previous.name if previous else "task"))
     identity = Identity(

@@ -82,7 +82,7 @@ class PeerVerifier:
         self._allowlist.apply(update)
         for comm, peer in list(self._connections.items()):
             if not self._allowlist.may_stay(peer) and not comm.closed():
-                self.refuse(comm, "certificate-rejected", peer.name, "its certificate was revoked; connection cut")
+                self.refuse(comm, "certificate-rejected", peer.name, "its certificate was revoked; connection closed")
 
     async def verify(self, comm: Comm, peer: Peer | None) -> Peer:
         """Return `peer` if it may use the new connection `comm`.
@@ -149,7 +149,7 @@ class _VerifiedComm(tcp.TLS):
             with refuse_pickles():
                 return await super().read()  # type: ignore[no-untyped-call]
         except PickleRefusedError:
-            error = self._verifier.refuse(self, "pickle-rejected", peer.name, "sent a pickle; connection cut")
+            error = self._verifier.refuse(self, "pickle-rejected", peer.name, "sent a pickle; connection closed")
             # Dask expects CommClosedError in a handshake, but does not forward that type from a handler to its caller.
             raise (error if self._peer is None else ConnectionAbortedError(str(error))) from None
 

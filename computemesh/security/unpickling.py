@@ -7,7 +7,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
 class PickleRefusedError(Exception):
@@ -15,20 +17,19 @@ class PickleRefusedError(Exception):
 
 
 _refusing: ContextVar[bool] = ContextVar("computemesh_refusing_pickles", default=False)
-unpickle_error_handler: ContextVar[Callable[[Exception], Any] | None] = ContextVar(
-    "computemesh_instead_of_unreadable", default=None
+unpickle_error_handler: ContextVar[Callable[[Exception], object] | None] = ContextVar(
+    "computemesh_unpickle_error_handler", default=None
 )
-"""Returns what stands for a pickle that cannot be read here, given why; None: the connection that it came by ends."""
+"""Returns a placeholder for a value that fails to unpickle. Without a handler, the error closes the connection."""
 PARTIAL_IMPORT_MESSAGE = "partially initialized module"
-"""So Python calls it in the errors that follow."""
 RETRY_DELAYS = (0.01, 0.05, 0.25, 1.0)
-"""Seconds between attempts; a module that imports itself in a circle stays an error after them."""
+"""Seconds between attempts. A real circular import still fails after the last one."""
 
 
-def retry_partial_import(read: Callable[[], Any], sleep: Callable[[float], None] = time.sleep) -> Any:
-    """Return what `read` returns, and ask it again while another thread is importing what it needs.
+def retry_partial_import(read: Callable[[], T], sleep: Callable[[float], None] = time.sleep) -> T:
+    """Call `read`, and retry if it fails on a module that another thread is still importing.
 
-    Of two threads that import parts of one package, and wait for each other, Python shows one of them half a module.
+    Python resolves an import deadlock between two threads by giving one of them a partially initialized module.
     """
     for delay in RETRY_DELAYS:
         try:
@@ -48,12 +49,12 @@ def install_unpickler() -> None:
         return
     original = core.pickle
 
-    def loads(data: Any, *, buffers: Any = ()) -> Any:
+    def loads(data: bytes, *, buffers: Any = ()) -> object:
         if _refusing.get():
             raise PickleRefusedError("this message may not contain a pickle")
         try:
             return retry_partial_import(lambda: original.loads(data, buffers=buffers))
-        except Exception as error:  # whatever the user's objects raise on being read
+        except Exception as error:  # Unpickling runs user code, which can raise anything.
             handler = unpickle_error_handler.get()
             if handler is None:
                 raise

@@ -27,7 +27,7 @@ class JupyterLab(ProcessGroup):
     ----------
     home : Path
         The ComputeMesh home directory of the server's user. It does not need to exist.
-    folder : Path, optional
+    directory : Path, optional
         See `ProcessGroup`.
     """
 

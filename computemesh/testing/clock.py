@@ -1,10 +1,8 @@
-"""A wall clock of a node's own, which can be set while the node runs.
+"""An adjustable wall clock for subprocesses.
 
-Linux has one wall clock for all of a machine, so the real one is left alone: the Python of this node's processes reads
-``time.time`` through an offset in a shared file. What asks the system in C does not see it: ``datetime.now``, the
-check of certificates, the times of files. Clocks that only run forwards are not touched, as when a clock is set.
-
-A process that moves to another node still reads the clock of its first.
+Linux has one wall clock per machine, so this module patches ``time.time`` and ``time.time_ns`` to add an offset from a
+memory-mapped file. Monotonic clocks and C code are not affected, including ``datetime.now``, certificate validation and
+file timestamps. A migrated process keeps the clock of its original node.
 """
 
 from __future__ import annotations
@@ -14,7 +12,7 @@ import struct
 from pathlib import Path
 
 VARIABLE = "DASK_COMPUTEMESH_CLOCK"
-"""Names the file to a process; what begins with ``DASK_`` reaches tasks too."""
+"""Holds the path of the offset file. The ``DASK_`` prefix lets the variable pass into the sandbox."""
 SITECUSTOMIZE = f"""\
 import mmap, os, struct, time
 with open(os.environ["{VARIABLE}"], "rb") as file:
@@ -23,13 +21,12 @@ seconds, nanoseconds, read = time.time, time.time_ns, struct.Struct("<d").unpack
 time.time = lambda: seconds() + read(offset)[0]
 time.time_ns = lambda: nanoseconds() + int(read(offset)[0] * 10**9)
 """
-"""Run by each Python that finds it as ``sitecustomize`` on its path."""
 
 
 class OffsetClock:
-    """The wall clock of what runs in its `environment`.
+    """The wall clock of the Python processes that are started with `environment`.
 
-    Clocks in one folder bring the same to Python's path, so tasks see the same on all nodes and can move between them.
+    Clocks in the same directory add the same ``PYTHONPATH`` entry, which keeps their nodes compatible for migration.
     """
 
     def __init__(self, file: Path) -> None:
@@ -40,12 +37,12 @@ class OffsetClock:
 
     @property
     def environment(self) -> dict[str, str]:
-        """Return what shows it to a process, beside what this one has."""
+        """The environment variables that enable this clock in a subprocess."""
         path = os.pathsep.join(filter(None, (str(self.file.parent), os.environ.get("PYTHONPATH"))))
         return {VARIABLE: str(self.file), "PYTHONPATH": path}
 
     def set(self, seconds: float) -> None:
-        """Put it that far from the real one, at once."""
-        # In place: a new file would not be the one that they look at.
+        """Set the offset from the real time. Running processes see it immediately."""
+        # Write in place, because the processes have mapped this file.
         with self.file.open("r+b" if self.file.exists() else "w+b", buffering=0) as file:
             file.write(struct.pack("<d", seconds))

@@ -47,7 +47,7 @@ class MeshHarness(ProcessGroup):
 
     Parameters
     ----------
-    folder, hosts, environment
+    directory, hosts, environment
         See `ProcessGroup`. The driver listens on the loopback address unless `hosts` has an entry ``"driver"``.
     writable : iterable of Path, optional
         Directories that tasks may read and write. By default, the new directory `shared`.
@@ -140,7 +140,7 @@ class MeshHarness(ProcessGroup):
         return {**created, "ca": self.api.status().mesh}
 
     def login(self, name: str, home: Path | None = None) -> Identity:
-        """Enroll an ordinary user in `home`, by default ``home_of(name)``, and return the user's identity."""
+        """Enroll an ordinary user in `home`, by default ``get_home(name)``, and return the user's identity."""
         token, directory = self.token("user", name), (home or self.get_home(name)) / "user"
         return self.call_on(DRIVER, lambda: enroll(self.address, token["ca"], token["token"], directory))
 

@@ -1,4 +1,4 @@
-"""Network namespaces as hosts on one or several local networks: real interfaces, addresses, cables and multicast."""
+"""Virtual LANs built from network namespaces, veth pairs and bridges. Requires Linux and root."""
 
 from __future__ import annotations
 
@@ -21,35 +21,34 @@ T = TypeVar("T")
 CLONE_NEWNET, CLONE_NEWNS = 0x40000000, 0x00020000
 MS_REC, MS_PRIVATE = 0x4000, 0x40000
 PROGRAMS = ("ip", "nsenter")
-"""What hosts are made with: iproute2 and util-linux."""
 
 
 def ip(*arguments: str, check: bool = True) -> None:
-    """Run one command of iproute2's."""
+    """Run the ``ip`` command of iproute2."""
     subprocess.run(["ip", *arguments], check=check, capture_output=True, text=True, timeout=20)  # noqa: S607
 
 
 def unavailable_reason() -> str:
-    """Return what this machine lacks to make hosts; empty where it can."""
+    """Return why this process cannot create virtual networks, or an empty string if it can."""
     if sys.platform != "linux":
-        return f"network namespaces are Linux's, and this is {sys.platform}"
+        return f"network namespaces are not available on {sys.platform}"
     if missing := [program for program in PROGRAMS if shutil.which(program) is None]:
         return f"{' and '.join(missing)} must be installed (iproute2, util-linux)"
-    return "" if os.geteuid() == 0 else "only root can make network namespaces"
+    return "" if os.geteuid() == 0 else "creating network namespaces requires root"
 
 
 def unshare_mounts() -> None:
-    """Give this process mounts of its own: what it mounts from now on is seen below it only, and gone with it.
+    """Enter a private mount namespace, so that later mounts disappear with this process and its children.
 
-    Call it before there are threads, which would keep the machine's.
+    Call this before starting threads. Existing threads stay in the original namespace.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(CLONE_NEWNS) or libc.mount(b"none", b"/", None, MS_REC | MS_PRIVATE, None):
-        raise OSError(ctypes.get_errno(), "this process cannot have mounts of its own")
+        raise OSError(ctypes.get_errno(), "Cannot create a private mount namespace")
 
 
 def call_in_namespace(name: str, function: Callable[[], T]) -> T:
-    """Call `act` in this process with the network of the namespace `name`; threads that it starts have it too."""
+    """Call `function` in the network namespace `name`. Threads that it starts inherit the namespace."""
 
     def enter_and_call() -> T:
         with Path("/run/netns", name).open() as namespace:
@@ -57,14 +56,14 @@ def call_in_namespace(name: str, function: Callable[[], T]) -> T:
                 raise OSError(ctypes.get_errno(), f"setns to {name}")
         return function()
 
-    # The kernel keeps a network for each thread, so this one's ends with it.
+    # setns affects only the calling thread, so use a temporary one.
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(enter_and_call).result()
 
 
 @dataclass
 class Host:
-    """A machine: a namespace with one interface, ``e0``, whose cable ends at a switch."""
+    """A virtual host: a network namespace whose interface ``e0`` is connected to a port of a switch."""
 
     name: str
     switch: str
@@ -73,51 +72,51 @@ class Host:
 
     @property
     def command(self) -> list[str]:
-        """What runs a program on this host; the process that it starts is the program itself."""
-        # Not `ip netns exec`, which hides the control groups.
+        """The command prefix that runs a program on this host, without an intermediate process."""
+        # `ip netns exec` would hide the cgroup file system.
         return ["nsenter", f"--net=/run/netns/{self.name}", "--"]
 
     @property
     def namespace_inode(self) -> int:
-        """The kernel's number of its namespace, which ``/proc/PID/ns/net`` of all its processes shows."""
+        """The inode of the namespace, as shown by ``/proc/PID/ns/net``."""
         return Path("/run/netns", self.name).stat().st_ino
 
     def call(self, function: Callable[[], T]) -> T:
-        """Call `act` in this process, with this host's network; threads that it starts have it too."""
+        """Call `function` in this host's network namespace."""
         return call_in_namespace(self.name, function)
 
     def bytes_sent(self) -> int:
-        """Return how many bytes have left it."""
-        # The ninth figure of the kernel's table; psutil reads the process's, and a network is the thread's.
+        """Return the number of bytes that the host has transmitted."""
+        # psutil would read the namespace of the main thread. The ninth column is the transmitted bytes.
         table = self.call(lambda: Path("/proc/thread-self/net/dev").read_text())
         return int(table.partition("e0:")[2].split()[8])
 
     def set_address(self, address: str) -> None:
-        """Give it another address, such as 10.55.0.9/24, as another Wi-Fi or an expired lease does."""
+        """Replace the host's address, as a new DHCP lease would. `address` has the form 10.55.0.9/24."""
         ip("-n", self.name, "addr", "flush", "dev", "e0", "scope", "global")
         ip("-n", self.name, "addr", "add", address, "brd", "+", "dev", "e0")
-        # The kernel takes the routes of an address away with it.
+        # Removing the old address also removed its routes.
         ip("-n", self.name, "route", "replace", "default", "dev", "e0")
         self.address = address.partition("/")[0]
 
     def add_address(self, address: str) -> None:
-        """Give it a second address, and let it speak from that one, as docking a laptop does."""
+        """Add an address and make it the preferred source address, as docking a laptop would."""
         ip("-n", self.name, "addr", "add", address, "dev", "e0")
         host, _, _ = address.partition("/")
         ip("-n", self.name, "route", "replace", str(ip_interface(address).network), "dev", "e0", "src", host)
 
     def unplug(self) -> None:
-        """Pull its cable at the switch: it keeps its address and loses its carrier."""
+        """Take the switch port down. The host loses its carrier but keeps its address."""
         ip("-n", self.switch, "link", "set", self.port, "down")
 
     def plug_in(self) -> None:
-        """Put the cable back."""
+        """Bring the switch port up."""
         ip("-n", self.switch, "link", "set", self.port, "up")
 
     @contextmanager
     def degraded_link(self, conditions: LinkConditions, seed: int = 0) -> Iterator[None]:
-        """Lead its cable through a relay with this weather for as long as the context is open."""
-        # The port leaves the switch for a bridge of its own, and the relay carries frames between the two.
+        """Apply `conditions` to the host's link until the context exits."""
+        # Move the port to a separate bridge, and relay frames between that bridge and the switch.
         host_bridge, near, far = f"{self.port}b", f"{self.port}n", f"{self.port}f"
         taps = call_in_namespace(self.switch, lambda: (create_tap(near), create_tap(far)))
         relay = FrameRelay(*taps, conditions, seed)
@@ -129,20 +128,20 @@ class Host:
             yield
         finally:
             ip("-n", self.switch, "link", "set", self.port, "master", "br0")
-            # With its devices the switch forgets that this host was behind them.
+            # Removing the TAP devices also clears their entries in the switch's forwarding table.
             relay.close()
             ip("-n", self.switch, "link", "del", host_bridge, check=False)
 
 
 @dataclass
 class VirtualNetwork:
-    """All switches and hosts of one house."""
+    """A set of virtual switches and hosts."""
 
     hosts: list[Host] = field(default_factory=list)
     switches: list[str] = field(default_factory=list)
 
     def add_switch(self) -> str:
-        """Return a new network that ends at its own switch."""
+        """Create an isolated switch and return its name."""
         name = f"mesh{os.getpid()}s{len(self.switches)}"
         ip("netns", "add", name)
         self.switches.append(name)
@@ -151,7 +150,7 @@ class VirtualNetwork:
         return name
 
     def add_host(self, switch: str, address: str) -> Host:
-        """Return a new host at `switch` with an address such as 10.55.0.1/24."""
+        """Create a host on `switch` with an address such as 10.55.0.1/24."""
         number = len(self.hosts)
         host = Host(f"mesh{os.getpid()}h{number}", switch, f"p{number}", "")
         ip("netns", "add", host.name)
@@ -169,14 +168,14 @@ class VirtualNetwork:
         return {name: self.add_host(switch, f"10.55.0.{number}/24") for number, name in enumerate(names, 1)}
 
     def remove(self) -> None:
-        """Take all of it away."""
+        """Delete all hosts and switches."""
         for name in [*(host.name for host in self.hosts), *self.switches]:
             ip("netns", "del", name, check=False)
 
 
 @contextmanager
 def virtual_network() -> Iterator[VirtualNetwork]:
-    """Lay cables, and take them away at the end; `lacking` says whether that is possible here."""
+    """Yield an empty network and delete it on exit. Check `unavailable_reason` first."""
     network = VirtualNetwork()
     try:
         yield network

@@ -36,7 +36,7 @@ class ProcessGroup:
 
     Parameters
     ----------
-    folder : Path, optional
+    directory : Path, optional
         Directory for logs and other files. By default, a temporary directory that `close` removes.
     hosts : mapping of str to Host, optional
         Network namespace for each process name. Other processes use this machine's network.

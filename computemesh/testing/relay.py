@@ -1,7 +1,7 @@
-"""A relay in the middle of a cable: Ethernet frames pass it late, not all of them, in bursts, or not to everybody.
+"""Emulate latency, packet loss, stalls and partitions by relaying Ethernet frames between two TAP devices.
 
-It stands between two TAP devices and works on any kernel; both ends' TCP lives through the real thing, with its
-retransmissions and timeouts, and no connection is ended by the relay itself.
+The relay needs no netem support in the kernel. It never closes a connection, so both ends go through real TCP
+retransmissions and timeouts.
 """
 
 from __future__ import annotations
@@ -20,28 +20,28 @@ from random import Random
 TUNSETIFF, IFF_TAP, IFF_NO_PI = 0x400454CA, 0x0002, 0x1000
 MAX_FRAME_SIZE = 65536
 MAX_QUEUED_FRAMES = 2000
-"""Frames that wait in one direction at most; more are lost, as in any switch."""
+"""Queue capacity per direction. Further frames are dropped."""
 IPV4, TCP = b"\x08\x00", 6
 
 
 @dataclass(frozen=True, slots=True)
 class LinkConditions:
-    """What happens to frames on their way, in both directions."""
+    """Impairments of a link. They apply in both directions."""
 
     delay: float = 0.0
-    """Seconds."""
+    """One-way latency in seconds."""
     loss: float = 0.0
-    """Share of the frames, 0 to 1."""
+    """Fraction of frames to drop, from 0 to 1."""
     stall: float = 0.0
-    """So many seconds nothing passes, then all that has waited; then a second as ever; and so on."""
+    """Seconds for which frames are held back. Stalls alternate with one second of normal delivery."""
     blocked_port: int = 0
-    """TCP connections to this port get nothing through."""
+    """Drop TCP traffic from and to this port."""
     blocked_host: str = ""
-    """Nothing passes from and to this IPv4 address."""
+    """Drop traffic from and to this IPv4 address."""
 
 
 def delivery_delay(conditions: LinkConditions, frame: bytes, age: float, random: Random) -> float | None:
-    """Return in how many seconds a frame arrives that comes when the weather is `age` seconds old; None: never."""
+    """Return a frame's delay in seconds, or None to drop it. `age` is the time since the relay started."""
     if frame_matches(frame, conditions.blocked_port, conditions.blocked_host) or random.random() < conditions.loss:
         return None
     phase = age % (conditions.stall + 1.0)
@@ -49,7 +49,7 @@ def delivery_delay(conditions: LinkConditions, frame: bytes, age: float, random:
 
 
 def frame_matches(frame: bytes, port: int, host: str) -> bool:
-    """Return whether an Ethernet frame is of a TCP connection with `port` at one end, or from or to `host`."""
+    """Return whether the source or destination of an Ethernet frame is the TCP `port` or the IPv4 address `host`."""
     if frame[12:14] != IPV4:
         return False
     if host and ip_address(host).packed in (frame[26:30], frame[30:34]):
@@ -59,8 +59,8 @@ def frame_matches(frame: bytes, port: int, host: str) -> bool:
 
 
 def create_tap(name: str) -> int:
-    """Make the TAP device `name` in the calling thread's network; it is there for as long as the descriptor is open."""
-    import fcntl  # not on Windows, where the rest of this module can at least be read
+    """Create a TAP device in this thread's network namespace. Closing the returned descriptor removes it."""
+    import fcntl  # Not available on Windows, where this module must still be importable.
 
     descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
     try:
@@ -72,7 +72,7 @@ def create_tap(name: str) -> int:
 
 
 class FrameRelay(threading.Thread):
-    """Carries frames between two TAP devices until it is closed; then the devices are gone too."""
+    """Forwards frames between two TAP devices, and takes ownership of their descriptors."""
 
     def __init__(self, near: int, far: int, conditions: LinkConditions, seed: int) -> None:
         super().__init__(name="relay", daemon=True)
@@ -80,12 +80,12 @@ class FrameRelay(threading.Thread):
         self._conditions, self._random = conditions, Random(seed)
         self._stop_reader, self._stop_writer = os.pipe()
         self._queue: list[tuple[float, int, int, bytes]] = []
-        """When each frame is due, a number that keeps their order, where to, and the frame."""
+        """Heap of (due time, sequence number, destination, frame)."""
         self._last_due = {near: 0.0, far: 0.0}
         self._count = 0
 
     def run(self) -> None:
-        """Carry frames."""
+        """Forward frames until `close` is called."""
         start = time.monotonic()
         while True:
             now = time.monotonic()
@@ -105,7 +105,7 @@ class FrameRelay(threading.Thread):
                 if delay is None or len(self._queue) > 2 * MAX_QUEUED_FRAMES:
                     continue
                 other = self._other[device]
-                # None overtakes another.
+                # Preserve the order of frames.
                 self._last_due[other] = max(self._last_due[other], now + delay)
                 self._count += 1
                 heapq.heappush(self._queue, (self._last_due[other], self._count, other, frame))
@@ -113,12 +113,12 @@ class FrameRelay(threading.Thread):
     def _deliver(self, now: float) -> None:
         while self._queue and self._queue[0][0] <= now:
             _, _, device, frame = heapq.heappop(self._queue)
-            # A device whose queue is full, or that is not up yet, loses frames like any other.
+            # Drop the frame if the device's queue is full or the device is not up yet.
             with suppress(OSError):
                 os.write(device, frame)
 
     def close(self) -> None:
-        """End it, whether it was started or not."""
+        """Stop the thread if it was started, and close the devices."""
         os.write(self._stop_writer, b"x")
         if self.ident is not None:
             self.join()

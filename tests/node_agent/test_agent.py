@@ -410,9 +410,9 @@ async def test_lower_priority_disabled(mesh: Mesh) -> None:
         (["--token", "a.b"], "--token needs --ca"),
         (["{driver}", "--token", "a.b"], "--token needs --ca"),
         (["{driver}", "--token", "a.b", "--ca", "{pin}"], "The token is unknown, used or expired"),
-        (["{driver}", "--token", "a.b", "--ca", "sha256:" + 64 * "0"], "is not the one in the join command"),
+        (["{driver}", "--token", "a.b", "--ca", "sha256:" + 64 * "0"], "does not match --ca"),
         (["{driver}", "--token", "a.b", "--ca", "md5:1"], "--ca 'md5:1' is not usable"),
-        (["127.0.0.1:1", "--token", "a.b", "--ca", "{pin}"], "Nobody listens at 127.0.0.1:1"),
+        (["127.0.0.1:1", "--token", "a.b", "--ca", "{pin}"], "Connection refused by 127.0.0.1:1"),
         (["--cpu", "300%"], "--cpu '300%' is not usable"),
         (["--cpu", "half"], "--cpu 'half' is not usable"),
         (["--memory", "9999TB"], "--memory '9999TB' is not usable: this machine has"),
@@ -458,7 +458,7 @@ async def test_certificate_of_another_mesh_is_turned_away(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", enrolled=False)
     code, errors = await agent.ends()
     assert code == 1
-    assert f"What answers at {mesh.driver.address} is not the driver of this mesh" in errors
+    assert f"The server at {mesh.driver.address} is not the driver of this mesh" in errors
 
 
 async def test_second_agent_of_one_home_is_refused(mesh: Mesh) -> None:

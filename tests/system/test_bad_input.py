@@ -59,8 +59,8 @@ def plain_error(done) -> str:
     [
         (lambda made: {**made, "token": "abcdef.nonsense"}, "not known"),
         (lambda made: {**made, "token": made["token"][:-3]}, "not known"),
-        (lambda made: {**made, "ca": "sha256:" + "0" * 64}, "not the one in the join command"),
-        (lambda made: {**made, "ca": "sha256:short"}, "not usable"),
+        (lambda made: {**made, "ca": "sha256:" + "0" * 64}, "does not match --ca"),
+        (lambda made: {**made, "ca": "sha256:short"}, "Invalid --ca"),
     ],
 )
 def test_wrong_tokens_and_cas_are_refused(up: MeshHarness, tmp_path, spoil, says):
@@ -143,7 +143,7 @@ def test_another_version_or_clock_is_named(up: MeshHarness, tmp_path, monkeypatc
 def test_a_name_that_nobody_has_is_named(up: MeshHarness, command, says):
     error = plain_error(run_cli(*command, "--home", str(up.home)))
     assert says in error
-    assert "no driver" not in error
+    assert "not a driver" not in error
 
 
 def test_events_of_a_node_whose_name_nobody_has_are_none(up: MeshHarness):
@@ -194,7 +194,7 @@ def test_a_driver_that_is_not_there_is_named_with_its_address(up: MeshHarness, t
     assert f"127.0.0.1:{port}" in plain_error(done)
     done = run_cli("nodes", "--home", str(tmp_path / "nowhere"))
     assert "mesh login" in plain_error(done)
-    with pytest.raises(DriverError, match="no address"):
+    with pytest.raises(DriverError, match="Invalid driver address"):
         parse_address("host:port")
 
 

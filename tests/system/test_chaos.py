@@ -1,4 +1,4 @@
-"""`mesh chaos` as an administrator runs it: every fault strikes a mesh at work, and no promise is broken."""
+"""`mesh chaos` injects every fault into a busy mesh without violating an invariant."""
 
 from __future__ import annotations
 
@@ -13,29 +13,31 @@ from computemesh.chaos.schedule import Fault, build_schedule
 from computemesh.testing import network
 
 NODES, MINUTES, SEED = 4, 2, 1
-STRIKES = build_schedule(SEED, NODES, 60 * MINUTES)
+INJECTIONS = build_schedule(SEED, NODES, 60 * MINUTES)
 
 
-def test_this_seed_brings_every_fault():
-    assert {strike.fault for strike in STRIKES} == set(Fault)
+def test_seed_covers_all_faults():
+    assert {injection.fault for injection in INJECTIONS} == set(Fault)
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.chaos
-def test_whatever_strikes_the_nodes_no_promise_is_broken():
-    if why := network.unavailable_reason():
-        pytest.skip(why)
+def test_no_invariant_violated():
+    if reason := network.unavailable_reason():
+        pytest.skip(reason)
     before = namespaces()
     command = ["chaos", "--nodes", str(NODES), "--minutes", str(MINUTES), "--seed", str(SEED), "--json"]
-    done = subprocess.run([sys.executable, "-m", "computemesh", *command], capture_output=True, text=True, check=False)
-    assert done.stdout, done.stderr
-    *events, report = [json.loads(line) for line in done.stdout.splitlines()]
-    said = "\n".join([f"{each['time']} {each['what']} {each['node']} {each['text']}" for each in events])
-    assert not report["broken"], f"{said}\n{report}\n{done.stderr}"
-    assert done.returncode == 0
-    assert report["struck"] == report["survived"] == len(STRIKES)
-    assert all(tally["right"] for tally in report["workloads"].values())
-    assert report["moved"] > 0
+    result = subprocess.run(
+        [sys.executable, "-m", "computemesh", *command], capture_output=True, text=True, check=False
+    )
+    assert result.stdout, result.stderr
+    *events, report = [json.loads(line) for line in result.stdout.splitlines()]
+    log = "\n".join([f"{event['time']} {event['source']} {event['node']} {event['text']}" for event in events])
+    assert not report["violations"], f"{log}\n{report}\n{result.stderr}"
+    assert result.returncode == 0
+    assert report["injected"] == report["survived"] == len(INJECTIONS)
+    assert all(stats["passed"] for stats in report["workloads"].values())
+    assert report["migrations"] > 0
     assert report["logs"] == ""
     assert namespaces() == before
 

@@ -312,7 +312,7 @@ async def test_what_is_wrong_is_said_in_words_and_ends_by_itself(shared_cluster:
     panel = Panel(upstream)
     assert "mesh login" in (await panel.read_until(notice("no-mesh"))).text
     found[0] = nobody
-    assert "Nobody listens" in (await panel.read_until(notice("unreachable"))).text
+    assert "Connection refused" in (await panel.read_until(notice("unreachable"))).text
     found[0] = load_identity(shared_cluster.directory / "desk" / "node")
     assert "may not watch" in (await panel.read_until(notice("refused"))).text
     found[0] = RequestRejectedError("no")

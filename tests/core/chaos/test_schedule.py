@@ -1,4 +1,4 @@
-"""The schedule of faults: the same seed, the same faults, and always somebody left to do the work."""
+"""Properties of the fault schedule."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FAULTS = st.sets(st.sampled_from(list(Fault)), min_size=1)
 
 
 def faulty_nodes(injections: tuple[Injection, ...], time: float) -> list[int]:
-    """Return the nodes that are struck or recover at that moment."""
+    """Return the nodes that have a fault or are recovering at `time`."""
     return [
         injection.node
         for injection in injections

@@ -1,4 +1,4 @@
-"""A snapshot replaces what was known, a totals sums up, and a slow reader costs nothing."""
+"""Feed snapshots, the cluster summary, and broadcasting to slow subscribers."""
 
 import asyncio
 
@@ -46,11 +46,11 @@ def test_summary_counts_healthy_nodes():
     assert summarize_nodes(rows, 5) == ClusterTotals(
         nodes=4, healthy=2, busy=1, offline=2, cores=36, ram=72, gpus=2, running=2, waiting=5
     )
-    assert summarize_nodes(rows, None).running is None, "nobody knows while the scheduler says nothing"
+    assert summarize_nodes(rows, None).running is None, "unknown without scheduler data"
 
 
 class SlowClient:
-    """Takes a message only when it is let."""
+    """Accepts one message per permit."""
 
     def __init__(self):
         self.received = []
@@ -82,7 +82,9 @@ async def test_slow_subscriber_gets_snapshot():
     for _ in range(100):
         slow.permits.release()
     await run_pending_tasks()
-    assert [type(message) for message in slow.received] == [FeedSnapshot, FeedSnapshot], "one for all that it missed"
+    assert [type(message) for message in slow.received] == [FeedSnapshot, FeedSnapshot], (
+        "one snapshot replaces the deltas"
+    )
     assert slow.received[-1].nodes[0].cores == 100
 
 
@@ -124,6 +126,6 @@ async def test_subscribers_get_latest_topic():
     assert len(unsubscribed.received) == 1
     broadcaster.set_topics(other, frozenset({"jobs"}))
     await run_pending_tasks()
-    assert unsubscribed.received[1].data == {"count": 9}, "what is known is told at once"
+    assert unsubscribed.received[1].data == {"count": 9}, "the cached message is sent immediately"
     broadcaster.unsubscribe(reader)
     assert broadcaster.topics == {"jobs"}

@@ -1,4 +1,4 @@
-"""A driver is found without its address; who it is decides the pin alone."""
+"""Driver discovery through mDNS and Tailscale."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_announcements_filtered():
 
 
 def peer(**fields: object) -> dict[str, object]:
-    """One of PeerStatus, as ``tailscale status --json`` writes it."""
+    """Return a peer entry of ``tailscale status --json``."""
     return {
         "HostName": "laptop", "DNSName": "laptop.tail1234.ts.net.", "OS": "linux", "TailscaleIPs": ["100.64.0.9"],
         "Online": True, **fields,
@@ -82,7 +82,7 @@ def test_unmarked_peers_probed_last():
         peers = {
             "unmarked": peer(TailscaleIPs=["127.0.0.1"]),
             "has no such port": peer(TailscaleIPs=["127.0.0.2"]),
-            "away": peer(TailscaleIPs=["127.0.0.3"], Online=False),
+            "offline": peer(TailscaleIPs=["127.0.0.3"], Online=False),
             "marked": peer(TailscaleIPs=["100.64.0.5"], Tags=["tag:mesh-driver"]),
         }
         candidates = tailscale_drivers({"Peer": peers}, port)
@@ -98,17 +98,17 @@ def test_local_tailscale_address():
 
 def test_bad_candidates_skipped():
     def request(address: str) -> str:
-        if address == "away":
-            raise DriverUnreachableError("nobody listens")
+        if address == "offline":
+            raise DriverUnreachableError("connection refused")
         if address == "foreign":
             raise AuthenticationError("another CA")
         return address
 
-    assert try_candidates(["away", "here"], request, "announces itself") == "here"
-    with pytest.raises(DriverUnreachableError, match="nobody listens"):
-        try_candidates(["away"], request, "announces itself")
-    assert try_candidates(["foreign", "here"], request, "announces itself") == "here"
+    assert try_candidates(["offline", "valid"], request, "announces itself") == "valid"
+    with pytest.raises(DriverUnreachableError, match="connection refused"):
+        try_candidates(["offline"], request, "announces itself")
+    assert try_candidates(["foreign", "valid"], request, "announces itself") == "valid"
     with pytest.raises(AuthenticationError):
-        try_candidates(["away", "foreign"], request, "announces itself")
-    with pytest.raises(DriverUnreachableError, match="No driver of this mesh announces itself: give its address"):
+        try_candidates(["offline", "foreign"], request, "announces itself")
+    with pytest.raises(DriverUnreachableError, match="No driver of this mesh announces itself. Specify its address"):
         try_candidates([], request, "announces itself")

@@ -1,4 +1,4 @@
-"""Certificates say who somebody is, connections check it, and renewals need no restart."""
+"""Certificate issuance, role checks in the TLS handshake, and certificate reloading."""
 
 import asyncio
 import datetime
@@ -33,7 +33,7 @@ def authority():
 
 def issue(authority, directory, role, name, now=NOW, lifetime=WEEK):
     key = generate_key()
-    certificate = sign(authority, create_csr(key, "whatever it claims"), role, name, ["127.0.0.1"], now, lifetime)
+    certificate = sign(authority, create_csr(key, "requested-name"), role, name, ["127.0.0.1"], now, lifetime)
     identity = Identity(directory / name, role, name, "127.0.0.1:8790")
     save_identity(identity, certificate_pem(authority[1]), certificate_pem(certificate), key_pem(key))
     return identity
@@ -100,7 +100,7 @@ async def test_role_checked_with_asyncio(authority, tmp_path):
 
 def test_other_ca_rejected(authority, tmp_path):
     driver = issue(authority, tmp_path, Role.DRIVER, "driver")
-    outsider = issue(create_ca(NOW), tmp_path, Role.USER, "stranger")
+    outsider = issue(create_ca(NOW), tmp_path, Role.USER, "outsider")
     with pytest.raises(ssl.SSLError):
         handshake(driver.server_context(), outsider.client_context((Role.DRIVER,)))
 
@@ -125,7 +125,7 @@ def test_renewed_certificate_reloaded(authority, tmp_path):
     node = issue(authority, tmp_path, Role.NODE, "n")
     context = node.client_context((Role.DRIVER,))
     before = handshake(driver.server_context(), context)
-    time.sleep(0.01)  # the file system's clock must move on
+    time.sleep(0.01)  # The modification time must change.
     issue(authority, tmp_path, Role.NODE, "n")
     assert handshake(driver.server_context(), context).serial != before.serial
 

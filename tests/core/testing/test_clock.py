@@ -1,4 +1,4 @@
-"""A node's own wall clock jumps under its running processes, and those that they fork; no other clock does."""
+"""`OffsetClock` shifts the wall clock of running and forked processes, but not their monotonic clock."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from computemesh.testing.clock import OffsetClock
 SCRIPT = """
 import os, sys, time
 while sys.stdin.readline():
-    asked, said = os.pipe()
+    reader, writer = os.pipe()
     if not os.fork():
-        os.write(said, repr((time.time(), time.time_ns() / 10**9, time.monotonic())).encode())
+        os.write(writer, repr((time.time(), time.time_ns() / 10**9, time.monotonic())).encode())
         os._exit(0)
     os.wait()
-    print(os.read(asked, 1000).decode(), flush=True)
+    print(os.read(reader, 1000).decode(), flush=True)
 """
 
 

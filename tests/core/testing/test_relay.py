@@ -1,4 +1,4 @@
-"""A cable with weather: what passes it, when, and what does not; real TCP between two hosts."""
+"""Link impairments, including real TCP between two virtual hosts."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ SENT = frame(CLIENT, SERVER, (40_000, 8791))
 
 
 @pytest.mark.parametrize(
-    ("found", "port", "host"),
+    ("expected", "port", "host"),
     [
         (True, 8791, ""), (True, 40_000, ""), (False, 8790, ""), (False, 0, ""),
         (True, 0, SERVER), (True, 0, CLIENT), (False, 0, "10.55.0.3"), (True, 8790, SERVER),
     ],
 )  # fmt: skip
-def test_frame_matches(found, port, host):
-    assert frame_matches(SENT, port, host) is found
+def test_frame_matches(expected, port, host):
+    assert frame_matches(SENT, port, host) is expected
 
 
 def test_port_matches_only_tcp():
@@ -62,8 +62,8 @@ def test_delivery_delay():
 
 
 @pytest.fixture(scope="module")
-def talk() -> Iterator[tuple[Host, socket.socket]]:
-    """A connection from a host to another one that says back what it hears."""
+def echo_connection() -> Iterator[tuple[Host, socket.socket]]:
+    """Yield a host and its connection to an echo server on another host."""
     with wired() as network:
         switch = network.add_switch()
         one, other = network.add_host(switch, f"{SERVER}/24"), network.add_host(switch, f"{CLIENT}/24")
@@ -81,7 +81,7 @@ def echo(server: socket.socket) -> None:
 
 
 def round_trip(connection: socket.socket, size: int = 1) -> float:
-    """Return how long that took; what comes back is what went."""
+    """Send `size` bytes, verify the echo, and return the elapsed seconds."""
     sent, start = Random(size).randbytes(size), time.monotonic()
     threading.Thread(target=connection.sendall, args=(sent,), daemon=True).start()
     received = b""
@@ -92,23 +92,23 @@ def round_trip(connection: socket.socket, size: int = 1) -> float:
 
 
 @pytest.mark.netns
-def test_delay_applied_and_removed(talk):
-    host, connection = talk
+def test_delay_applied_and_removed(echo_connection):
+    host, connection = echo_connection
     with host.degraded_link(LinkConditions(delay=0.2)):
         assert round_trip(connection) >= 0.4
     wait_for(lambda: round_trip(connection) < 0.2, "a round trip without the delay")
 
 
 @pytest.mark.netns
-def test_lost_frames_retransmitted(talk):
-    host, connection = talk
+def test_lost_frames_retransmitted(echo_connection):
+    host, connection = echo_connection
     with host.degraded_link(LinkConditions(loss=0.05), seed=3):
         round_trip(connection, 300_000)
 
 
 @pytest.mark.netns
-def test_stall_buffers_frames(talk):
-    host, connection = talk
+def test_stall_buffers_frames(echo_connection):
+    host, connection = echo_connection
     start = time.monotonic()
     with host.degraded_link(LinkConditions(stall=1.5)):
         round_trip(connection, 100_000)
@@ -116,8 +116,8 @@ def test_stall_buffers_frames(talk):
 
 
 @pytest.mark.netns
-def test_port_blocked_and_reopened(talk):
-    host, connection = talk
+def test_port_blocked_and_reopened(echo_connection):
+    host, connection = echo_connection
     connection.sendall(b"before")
     assert connection.recv(10) == b"before"
     with host.degraded_link(LinkConditions(blocked_port=8791)):

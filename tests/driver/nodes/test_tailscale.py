@@ -91,4 +91,4 @@ def test_a_machine_that_is_not_connected_to_tailscale_says_so(says, monkeypatch,
     says(BackendState="NeedsLogin")
     place, printed = started(monkeypatch, tmp_path / "home", "--tailscale")
     assert place is None
-    assert "NeedsLogin: `tailscale up`" in printed
+    assert "NeedsLogin. Run `tailscale up`" in printed

@@ -112,5 +112,5 @@ def test_the_packet_is_six_bytes_of_ones_and_sixteen_times_the_cards_address():
     packet = magic_packet(CARD.mac)
     assert packet[:6] == b"\xff" * 6
     assert packet[6:] == bytes.fromhex("525400123456") * 16
-    with pytest.raises(ValueError, match="no address of a network card"):
+    with pytest.raises(ValueError, match="Invalid MAC address"):
         magic_packet("52:54:00")

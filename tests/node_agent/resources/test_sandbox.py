@@ -372,7 +372,7 @@ def test_guests_get_no_folder_that_somebody_else_laid_out(tmp_path: Path) -> Non
     target.mkdir()
     work = tmp_path / "work"
     work.symlink_to(target)
-    with pytest.raises(OSError, match="belongs to somebody else"):
+    with pytest.raises(OSError, match="not a directory owned by this user"):
         Sandbox(Layer.SECCOMP, work, SandboxLimits(1, 1, 1, 1)).prepare()
     assert list(target.iterdir()) == []
 
