@@ -23,18 +23,18 @@ FINAL_SEQUENCE_NUMBER = -1
 class CheckpointBackend(Protocol):
     """Checkpoint storage and progress reporting for one attempt of a task."""
 
-    spent: float | None
+    save_duration: float | None
     """Seconds that the last save took. None while a save is in progress, or if checkpoints are not stored."""
-    track: Any
+    tracker: Any
     """The task's loop tracker. The backend only holds the reference."""
 
-    def find(self) -> list[Buffer] | None:
+    def load(self) -> list[Buffer] | None:
         """Return the buffers of the newest complete checkpoint.
 
         Each further call returns the next older checkpoint. None means that the task must start from the beginning.
         """
 
-    def keep(self, parts: Sequence[Buffer]) -> None:
+    def save(self, parts: Sequence[Buffer]) -> None:
         """Store a checkpoint. The caller may modify the buffers after this returns."""
 
     def progress(self, done: float, total: float) -> None:

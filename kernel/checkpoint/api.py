@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.checkpoint.loop_tracker import Track
-from computemesh.runtime import checkpoints as checkpointing
+from computemesh.runtime import checkpoints
 from computemesh.utils.time import parse_duration
 
 Item = TypeVar("Item")
@@ -95,19 +95,19 @@ def progress(done: float, total: float = 0) -> None:
 
 def begin(run: int) -> None:
     """Forget the loops of the run before this one in the same task; what it had saved is not this one's."""
-    keeper = checkpointing.current()
+    keeper = checkpoints.current()
     if keeper is None:
-        _outside.track = None
-    elif keeper.track is not None or run:
-        keeper.track = Track(keeper, run, keeper.track)
+        _outside.tracker = None
+    elif keeper.tracker is not None or run:
+        keeper.tracker = Track(keeper, run, keeper.tracker)
 
 
 def _track() -> Track:
-    keeper = checkpointing.current()
+    keeper = checkpoints.current()
     home: Any = _outside if keeper is None else keeper
-    if getattr(home, "track", None) is None:
-        home.track = Track(keeper)
-    found: Track = home.track
+    if getattr(home, "tracker", None) is None:
+        home.tracker = Track(keeper)
+    found: Track = home.tracker
     return found
 
 

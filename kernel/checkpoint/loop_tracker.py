@@ -110,14 +110,14 @@ def seconds_to_next(worked: float, cost: float, every: float | None) -> float:
 class _Nobody:
     """The keeper of what runs outside tasks: it keeps nothing, and never has time to."""
 
-    spent: float | None = None
-    track: Any = None
+    save_duration: float | None = None
+    tracker: Any = None
 
-    def find(self) -> list[Buffer] | None:
+    def load(self) -> list[Buffer] | None:
         """There is nothing."""
         return None
 
-    def keep(self, parts: Sequence[Buffer]) -> None:
+    def save(self, parts: Sequence[Buffer]) -> None:
         """Never called."""
 
     def progress(self, done: float, total: float) -> None:
@@ -309,7 +309,7 @@ class Track:
     def _record(self) -> Record | None:
         """Return what the task's newest readable checkpoint holds, if it is of this run."""
         while not self._looked:
-            parts = self._keeper.find()
+            parts = self._keeper.load()
             if parts is None:
                 self._looked = True
                 break
@@ -333,7 +333,7 @@ class Track:
 
     def _is_due(self, now: float) -> bool:
         """Return whether it is time to save, with what the last time has cost in the end."""
-        spent = self._keeper.spent
+        spent = self._keeper.save_duration
         if spent is None:
             return False
         cost = self._cost + spent
@@ -344,7 +344,7 @@ class Track:
 
     def _keep(self, record: Record, began: float) -> None:
         self._found = None  # what it went on from is of no more use
-        self._keeper.keep(pickled(record))
+        self._keeper.save(pickled(record))
         self._saved_at = self._clock()
         self._cost = self._saved_at - began
 

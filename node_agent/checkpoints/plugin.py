@@ -97,7 +97,7 @@ class Checkpoints:
             running.note(told) if isinstance(told, str) else running.progress(*told)
         elif frame.kind is Kind.FIND:
             parts = _found(running)
-            said = b"nobody" if running.spent is None else b"none"
+            said = b"nobody" if running.save_duration is None else b"none"
             answer(Kind.FOUND, [*frame.parts, *([said] if parts is None else [b"found", *parts])])
         else:
             self._writers.submit(_keep_for_capsule, running, frame.parts, answer)
@@ -254,8 +254,8 @@ class Running:
         self._older: Iterator[Any] | None = None
         self._turn = asyncio.Lock()
         self._far, self._note = (0.0, 0.0), ""
-        self.spent: float | None = 0.0
-        self.track: Any = None
+        self.save_duration: float | None = 0.0
+        self.tracker: Any = None
 
     def _known(self) -> Iterator[Any]:
         if self._older is None:
@@ -263,10 +263,10 @@ class Running:
             self._task = about.get("task", "")
             self._older = iter(about.get("kept", ()))
             if not self._task:
-                self.spent = None
+                self.save_duration = None
         return self._older
 
-    def find(self) -> list[Buffer] | None:
+    def load(self) -> list[Buffer] | None:
         """Return the newest checkpoint that can be had whole; called again, the one before."""
         if not self._checkpoints.may_have(self._key):
             # The way to the scheduler and back is long on a busy machine, and few tasks have begun before.
@@ -290,20 +290,20 @@ class Running:
         fetching = here.fetched(self._task, name, source)
         return asyncio.run_coroutine_threadsafe(fetching, here.worker.loop.asyncio_loop).result()
 
-    def keep(self, parts: Sequence[Buffer]) -> None:
+    def save(self, parts: Sequence[Buffer]) -> None:
         """Store a checkpoint here, and have the scheduler see to its copy."""
         self._known()
         if not self._task:
             return
-        self.spent, began = None, time.monotonic()
+        self.save_duration, began = None, time.monotonic()
         try:
             name = self._checkpoints.store.save(self._task, parts)
             self._checkpoints.tell("kept", self._key, self._task, name, self._turn)
         except Exception as error:  # whatever the store's library raises is no matter of the task's
             logger.warning("%s goes on without a new checkpoint: %s: %s", self._key, type(error).__name__, error)
-            self.spent = REFUSED_SECONDS
+            self.save_duration = REFUSED_SECONDS
         else:
-            self.spent = time.monotonic() - began
+            self.save_duration = time.monotonic() - began
 
     def progress(self, done: float, total: float) -> None:
         """Note how far it is."""
@@ -318,15 +318,15 @@ class Running:
 
 def _found(running: Running) -> list[Buffer] | None:
     try:
-        return running.find()
+        return running.load()
     except Exception:  # the capsule waits for an answer, and can do without a checkpoint
         logger.exception("no checkpoint was found")
         return None
 
 
 def _keep_for_capsule(running: Running, parts: Sequence[Buffer], answer: Answer) -> None:
-    running.keep(parts[1:])
-    answer(Kind.KEPT, [parts[0], json.dumps(running.spent).encode()])
+    running.save(parts[1:])
+    answer(Kind.KEPT, [parts[0], json.dumps(running.save_duration).encode()])
 
 
 def _store(folder: str) -> tuple[Store, bool]:

@@ -64,7 +64,7 @@ class Mailbox:
         if frame.kind is Kind.FOUND:
             self.found.put(frame.parts)
         elif self.keeper is not None and int(bytes(frame.parts[0])) == self.count:
-            self.keeper.spent = json.loads(bytes(frame.parts[1]))
+            self.keeper.save_duration = json.loads(bytes(frame.parts[1]))
 
 
 class CapsuleKeeper:
@@ -72,10 +72,10 @@ class CapsuleKeeper:
 
     def __init__(self, mailbox: Mailbox) -> None:
         self._mailbox = mailbox
-        self.spent: float | None = 0.0
-        self.track: Any = None
+        self.save_duration: float | None = 0.0
+        self.tracker: Any = None
 
-    def find(self) -> list[Buffer] | None:
+    def load(self) -> list[Buffer] | None:
         """Return the newest checkpoint that can be had whole; called again, the one before."""
         self._mailbox.asked += 1
         number = str(self._mailbox.asked).encode()
@@ -84,13 +84,13 @@ class CapsuleKeeper:
         while bytes(answered) != number:
             answered, said, *parts = self._mailbox.found.get()
         if bytes(said) == b"nobody":
-            self.spent = None
+            self.save_duration = None
         return parts if bytes(said) == b"found" else None
 
-    def keep(self, parts: Sequence[Buffer]) -> None:
+    def save(self, parts: Sequence[Buffer]) -> None:
         """Hand a checkpoint over; returns once the worker has read it, and before it is stored."""
         self._mailbox.count += 1
-        self.spent = None
+        self.save_duration = None
         self._mailbox.send(Kind.KEEP, [str(self._mailbox.count).encode(), *parts])
 
     def progress(self, done: float, total: float) -> None:

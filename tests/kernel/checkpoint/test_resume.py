@@ -13,7 +13,7 @@ import pytest
 import computemesh as mesh
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.checkpoint.loop_tracker import LONGEST, Track, in_order, seconds_to_next
-from computemesh.runtime import checkpoints as checkpointing
+from computemesh.runtime import checkpoints
 
 
 class Died(BaseException):
@@ -23,17 +23,17 @@ class Died(BaseException):
 class Keeper:
     """Keeps checkpoints as bytes, as a node does."""
 
-    spent = 0.0
+    save_duration = 0.0
 
     def __init__(self, kept: list[list[bytearray]]) -> None:
         self.kept, self.told = kept, []
-        self.track = Track(self, clock=lambda: work.done * work.seconds)
+        self.tracker = Track(self, clock=lambda: work.done * work.seconds)
         self._newest = reversed(list(kept))
 
-    def find(self) -> Any:
+    def load(self) -> Any:
         return next(self._newest, None)
 
-    def keep(self, parts: Any) -> None:
+    def save(self, parts: Any) -> None:
         self.kept.append([bytearray(part) for part in parts])
 
     def progress(self, done: float, total: float) -> None:
@@ -65,7 +65,7 @@ work = Work()
 def _no_keeper_left() -> Iterator[None]:
     work.__init__()
     yield
-    checkpointing.install(None)
+    checkpoints.install(None)
 
 
 def run(task: Callable[[], Any], *deaths: int) -> Any:
@@ -73,13 +73,13 @@ def run(task: Callable[[], Any], *deaths: int) -> Any:
     kept: list[list[bytearray]] = []
     for dies in deaths:
         work.dies = work.done + dies
-        checkpointing.install(Keeper(kept))
+        checkpoints.install(Keeper(kept))
         try:
             return task()
         except Died:
             continue
     work.dies = 0
-    checkpointing.install(Keeper(kept))
+    checkpoints.install(Keeper(kept))
     return task()
 
 
@@ -237,11 +237,11 @@ def test_items_in_another_order_are_not_taken_for_those_that_are_done():
 
     kept = []
     work.dies = 4
-    checkpointing.install(Keeper(kept))
+    checkpoints.install(Keeper(kept))
     with pytest.raises(Died):
         task()
     names.reverse()
-    checkpointing.install(Keeper(kept))
+    checkpoints.install(Keeper(kept))
     with pytest.warns(RuntimeWarning, match="another order than before; sort them"):
         assert task() == names
 
@@ -272,7 +272,7 @@ def test_an_object_that_refuses_to_be_saved_is_named_too():
             found.append(work(name))
         return found, shy is not None
 
-    checkpointing.install(Keeper([]))
+    checkpoints.install(Keeper([]))
     with pytest.warns(RuntimeWarning, match=r"cannot be saved \(ValueError: not me\)"):
         assert task() == ([*"abc"], True)
 
@@ -289,7 +289,7 @@ def test_what_cannot_be_saved_is_named_and_the_task_goes_on():
         return found
 
     keeper = Keeper([])
-    checkpointing.install(keeper)
+    checkpoints.install(keeper)
     with pytest.warns(RuntimeWarning, match="`stream` cannot be saved .*generator"):
         assert task() == [*"abcdef"]
     assert any("`stream` cannot be saved" in str(told) for told in keeper.told)
@@ -336,7 +336,7 @@ def test_outside_a_task_nothing_is_kept_and_nothing_disturbed():
 
 def test_progress_is_told_by_the_loop_or_by_the_task():
     keeper = Keeper([])
-    checkpointing.install(keeper)
+    checkpoints.install(keeper)
     total()
     assert keeper.told[-1] == (10, 10)
     work()
