@@ -36,7 +36,7 @@ from computemesh.driver.scheduler.process import STATE_FILE, SchedulerProcess
 from computemesh.driver.scheduler.supervisor import SchedulerConfig
 from computemesh.driver.state.recovery import open_journal
 from computemesh.exceptions import ConfigurationError, DriverError
-from computemesh.net.enrollment import local_tailscale_address, local_tailscale_name, tailscale_status
+from computemesh.net.discovery import local_tailscale_address, local_tailscale_name, tailscale_status
 from computemesh.sandbox.scheduler import choose_sandbox
 from computemesh.sandbox.selection import configured_layer
 from computemesh.security.certificates import Role

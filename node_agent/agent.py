@@ -19,7 +19,7 @@ from random import Random
 from computemesh import __version__
 from computemesh.exceptions import DriverError
 from computemesh.models.node import HarvestState, NetworkStats, NodeInfo, Sample, WakeOnLanInfo
-from computemesh.net.api_client import parse_address
+from computemesh.net.address import parse_address
 from computemesh.net.wake_on_lan import send
 from computemesh.node_agent.availability.controller import BY_MESH, Lending, Surface, clock
 from computemesh.node_agent.connection.client import Link, Outbox, hello_of, measure_throughput, smoothed

@@ -17,7 +17,7 @@ from tornado import httpclient, netutil, web, websocket
 from tornado.simple_httpclient import SimpleAsyncHTTPClient
 
 from computemesh.exceptions import ComputeMeshError, DriverUnreachableError, RequestRejectedError
-from computemesh.net.api_client import driver_url
+from computemesh.net.address import driver_url
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
 from computemesh.utils.errors import log_and_suppress

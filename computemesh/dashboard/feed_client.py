@@ -21,7 +21,8 @@ from computemesh.exceptions import (
     NotConnectedError,
     RequestRejectedError,
 )
-from computemesh.net.api_client import DriverClient, driver_url
+from computemesh.net.address import driver_url
+from computemesh.net.api_client import DriverClient
 from computemesh.protocol.base import Message
 from computemesh.protocol.codec import decode, encode
 from computemesh.protocol.dashboard import (

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hmac
 import http.client
 import json
+import logging
 import platform
 import socket
 import ssl
@@ -22,6 +23,8 @@ from urllib.parse import quote
 
 from computemesh import __version__
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
+from computemesh.net import discovery
+from computemesh.net.address import is_loopback, parse_address
 from computemesh.security.certificates import (
     MeshSSLContext,
     Role,
@@ -31,11 +34,20 @@ from computemesh.security.certificates import (
     generate_key,
     key_pem,
 )
-from computemesh.security.credentials import Identity, save_identity
+from computemesh.security.credentials import Identity, save_identity, save_identity_metadata
 from computemesh.utils.concurrency import file_lock
+from computemesh.utils.errors import log_and_suppress
 
-DEFAULT_PORT = 8790
+logger = logging.getLogger(__name__)
+
 REQUEST_TIMEOUT = 10.0
+REDISCOVERY_COOLDOWN = 30.0
+"""Seconds after a failed search for the driver before this process searches again."""
+MAX_PREVIOUS_ADDRESSES = 2
+
+_new_addresses: dict[tuple[Path, str], str] = {}
+"""Rediscovered driver addresses, by identity directory and old address."""
+_next_search: dict[Path, float] = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,26 +87,6 @@ def local_versions() -> Versions:
 
     python = ".".join(platform.python_version_tuple()[:2])
     return Versions(__version__, version("distributed"), python, PROTOCOL_VERSION)
-
-
-def parse_address(address: str) -> tuple[str, int]:
-    """Parse ``host``, ``host:port`` or ``[IPv6]:port``. Raises `DriverError` if the address is invalid."""
-    text = address.removeprefix("https://").rstrip("/")
-    if text.startswith("["):
-        host, _, rest = text[1:].partition("]")
-        port = rest.removeprefix(":")
-    elif text.count(":") == 1:
-        host, _, port = text.partition(":")
-    else:
-        host, port = text, ""
-    if not host or (port and not (port.isdigit() and 0 < int(port) < 65536)):
-        raise DriverError(f"Invalid driver address {address!r}. Use HOST or HOST:PORT, such as 10.0.0.5:8790.")
-    return host, int(port or DEFAULT_PORT)
-
-
-def driver_url(driver: str) -> str:
-    """Return the base URL for a driver address."""
-    return f"https://{format_address(*parse_address(driver))}"
 
 
 def translate_connection_error(error: OSError, host: str, port: int) -> DriverError:
@@ -358,3 +350,55 @@ def with_driver_address(identity: Identity, address: str) -> Identity:
     """Return a copy of `identity` with a different driver address."""
     host, port = parse_address(address)
     return replace(identity, driver=f"{host}:{port}")
+
+
+def rediscover_driver(identity: Identity) -> Identity | None:
+    """Search for a driver whose address has changed. This blocks for up to a few seconds.
+
+    A candidate must present a driver certificate from this mesh's CA. Until then it receives nothing, not even the
+    client's certificate.
+
+    Returns
+    -------
+    Identity or None
+        The identity with the new address, which is also saved to disk. None if no driver was found, if the driver
+        is on this machine, or if the identity is delegated.
+    """
+    now = time.monotonic()
+    if identity.delegated or is_loopback(identity.driver) or now < _next_search.get(identity.directory, now):
+        return None
+    address = _find_driver(identity)
+    if address is None:
+        _next_search[identity.directory] = time.monotonic() + REDISCOVERY_COOLDOWN
+        return None
+    logger.warning("The driver has moved from %s to %s", identity.driver, address)
+    _new_addresses[identity.directory, identity.driver] = address
+    _new_addresses.pop((identity.directory, address), None)
+    identity = _with_latest_address(identity)
+    with log_and_suppress(OSError):
+        save_identity_metadata(identity)
+    return identity
+
+
+def _find_driver(identity: Identity) -> str | None:
+    tried = {identity.driver}
+    for address in discovery.rediscovery_candidates(identity):
+        if address in tried:
+            continue
+        tried.add(address)
+        try:
+            DriverClient(with_driver_address(identity, address), discovery.PROBE_TIMEOUT, rediscover=False).status()
+        except DriverError as error:
+            logger.info("Skipping driver candidate %s: %s", address, error)
+        else:
+            return address
+    return None
+
+
+def _with_latest_address(identity: Identity) -> Identity:
+    """Apply an address change that this process discovered after `identity` was loaded."""
+    address = _new_addresses.get((identity.directory, identity.driver))
+    if address is None:
+        return identity
+    previous = [old for old in (identity.driver, *identity.previous_addresses) if old != address]
+    return replace(identity, driver=address, previous_addresses=tuple(previous[:MAX_PREVIOUS_ADDRESSES]))

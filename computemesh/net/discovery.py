@@ -1,135 +1,44 @@
-"""Finds this mesh's driver again when it has moved: on the local network, by Tailscale, or where it was before.
+"""Find candidate driver addresses through multicast DNS (RFC 6762 and 6763) or Tailscale.
 
-Whoever answers counts only with a certificate of role driver that the mesh's own CA has signed: an announcement, an
-address and a name prove nothing. Before that is proved, nothing is sent, not even one's own certificate.
+Candidates are untrusted, because any host can announce itself. Callers must verify the driver against the mesh's CA
+before they send a token.
 """
 
 from __future__ import annotations
 
-import ipaddress
-import logging
+import json
 import shutil
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from pathlib import Path
+import socket
+import subprocess
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from itertools import compress
+from typing import Any, TypeVar
 
-from computemesh.exceptions import ConfigurationError, DriverError, DriverUnreachableError
+from computemesh.exceptions import AuthenticationError, ConfigurationError, DriverUnreachableError
+from computemesh.net.address import DEFAULT_PORT, format_address, parse_address
 from computemesh.security.certificates import fingerprint
-from computemesh.security.credentials import Identity, save_identity_metadata
+from computemesh.security.credentials import Identity
+from computemesh.utils.errors import log_and_suppress
 
-logger = logging.getLogger("computemesh")
-
-
-LISTEN_SECONDS = 1.5
-"""For announcements; one that is there is heard within a tenth of a second."""
-ANSWER_SECONDS = 2.0
-AGAIN_SECONDS = 30.0
-"""A driver that was not found is not looked for again within that time by the same process."""
-KEPT_ADDRESSES = 2
-
-_moved: dict[tuple[Path, str], str] = {}
-_missed: dict[Path, float] = {}
-
-
-def newest(identity: Identity) -> Identity:
-    """Return `identity` pointing at where this process has found its driver since it was read."""
-    address = _moved.get((identity.directory, identity.driver))
-    return identity if address is None else _pointing(identity, address)
-
-
-def rediscover_driver(identity: Identity) -> Identity | None:
-    """Return `identity`, in memory and on the disk, pointing at where its driver is now; None when it is not found.
-
-    Blocks for up to a few seconds. A driver on this very machine does not move, and a task's borrowed identity is not
-    its to change.
-    """
-    now = time.monotonic()
-    if identity.delegated or _is_here(identity.driver) or now < _missed.get(identity.directory, now):
-        return None
-    found = first_of_this_mesh(identity, nearby(identity), proves_itself)
-    if found is None:
-        _missed[identity.directory] = time.monotonic() + AGAIN_SECONDS
-        return None
-    logger.warning("The driver has moved from %s to %s", identity.driver, found)
-    _moved[identity.directory, identity.driver] = found
-    _moved.pop((identity.directory, found), None)
-    pointing = _pointing(identity, found)
-    with suppress(OSError):
-        save_identity_metadata(pointing)
-    return pointing
-
-
-def first_of_this_mesh(
-    identity: Identity, candidates: Iterable[str], proves: Callable[[Identity, str], bool]
-) -> str | None:
-    """Return the first candidate, other than where the driver was, that proves to be it."""
-    tried = {identity.driver}
-    for address in candidates:
-        if address not in tried and proves(identity, address):
-            return address
-        tried.add(address)
-    return None
-
-
-def nearby(identity: Identity) -> Iterator[str]:
-    """Yield where the driver may be: who says so now, and then where it was."""
-    from cryptography import x509
-
-    from computemesh.net.api_client import parse_address
-    from computemesh.net.enrollment import marked_peers, mdns_drivers, tailscale_status
-
-    with suppress(DriverUnreachableError):
-        pin = fingerprint(x509.load_pem_x509_certificate(identity.authority.read_bytes()))
-        yield from mdns_drivers(pin, LISTEN_SECONDS)
-    if shutil.which("tailscale"):
-        with suppress(ConfigurationError):
-            # Not whoever has that port open: when a driver is down, all its nodes look for it at once.
-            yield from marked_peers(tailscale_status(), parse_address(identity.driver)[1])
-    yield from identity.previous_addresses
-
-
-def proves_itself(identity: Identity, address: str) -> bool:
-    """Return whether a driver of this mesh answers at `address`."""
-    from computemesh.net.api_client import DriverClient, with_driver_address
-
-    try:
-        DriverClient(with_driver_address(identity, address), ANSWER_SECONDS, rediscover=False).status()
-    except DriverError as error:
-        logger.info("what answers at %s is not this mesh's driver: %s", address, error)
-        return False
-    return True
-
-
-def _pointing(identity: Identity, address: str) -> Identity:
-    earlier = [known for known in (identity.driver, *identity.previous_addresses) if known != address]
-    return replace(identity, driver=address, previous_addresses=tuple(earlier[:KEPT_ADDRESSES]))
-
-
-def _is_here(address: str) -> bool:
-    from computemesh.net.api_client import parse_address
-
-    host, _ = parse_address(address)
-    with suppress(ValueError):
-        return ipaddress.ip_address(host).is_loopback
-    return host == "localhost"
-
-
-# What a driver says of itself on the local network by multicast DNS (RFC 6762, 6763), and how it is recognised.  An
-# announcement is a hint and nothing more: anybody can announce anything. Trust comes from the pin of the mesh's CA
-# alone, which the joining machine compares before it sends its token; and what is alive is learned from beats.
-
+T = TypeVar("T")
 
 SERVICE_TYPE = "_computemesh._tcp.local."
-FORMAT = "1"
-PREFIX = 8
-"""Digits of the pin that are announced: enough to tell meshes apart."""
+MDNS_TIMEOUT, MDNS_REDISCOVERY_TIMEOUT = 5.0, 1.5
+"""Seconds to wait for an announcement. A running driver usually responds within 0.1 s."""
+MDNS_GRACE_PERIOD = 0.3
+"""Seconds to wait for more announcements after the first match."""
+DRIVER_TAG, DRIVER_HOSTNAMES = "tag:mesh-driver", ("mesh-driver", "computemesh-driver")
+"""The Tailscale tag and the host name prefixes that mark a peer as the driver."""
+PROBE_TIMEOUT, MAX_CONCURRENT_PROBES = 2.0, 64
+"""Connect timeout in seconds, and concurrency, for probing candidates."""
 
 
 @dataclass(frozen=True, slots=True)
 class Announcement:
-    """One driver, as it announces itself."""
+    """The mDNS service record of one driver."""
 
     addresses: tuple[str, ...]
     port: int
@@ -137,24 +46,174 @@ class Announcement:
 
 
 def announcement_properties(pin: str) -> dict[str, str]:
-    """Return what is announced of a driver whose CA has this pin, ``sha256:…``."""
-    return {"v": FORMAT, "mesh": short(pin), "role": "driver"}
+    """Return the TXT properties of a driver. A prefix of the CA fingerprint `pin` distinguishes meshes."""
+    return {"v": "1", "mesh": pin.removeprefix("sha256:")[:8], "role": "driver"}
 
 
-def short(pin: str) -> str:
-    """Return the part of a pin that is announced."""
-    return pin.removeprefix("sha256:")[:PREFIX]
+def matching_addresses(announcements: Iterable[Announcement], pin: str) -> list[str]:
+    """Return the distinct ``host:port`` addresses that are announced for the CA fingerprint `pin`, in order."""
+    expected = announcement_properties(pin).items()
+    drivers = [driver for driver in announcements if expected <= driver.properties.items()]
+    return list(dict.fromkeys(format_address(host, driver.port) for driver in drivers for host in driver.addresses))
 
 
-def matching_addresses(found: Iterable[Announcement], pin: str) -> list[str]:
-    """Return the addresses ``host:port`` of the drivers that say that they are of the mesh of `pin`, in order."""
-    addresses: list[str] = []
-    for driver in found:
-        said = driver.properties
-        if said.get("v") != FORMAT or said.get("role") != "driver" or said.get("mesh") != short(pin):
-            continue
-        for host in driver.addresses:
-            address = f"[{host}]:{driver.port}" if ":" in host else f"{host}:{driver.port}"
-            if address not in addresses:
-                addresses.append(address)
-    return addresses
+def mdns_drivers(pin: str, timeout: float = MDNS_TIMEOUT, interfaces: Sequence[str] | None = None) -> list[str]:
+    """Return the addresses announced on the local network for the CA fingerprint `pin`.
+
+    Raises
+    ------
+    DriverUnreachableError
+        If no network interface is usable.
+    """
+    from zeroconf import InterfaceChoice, ServiceBrowser, ServiceListener, Zeroconf
+
+    announcements: list[Announcement] = []
+    matched = threading.Event()
+
+    class Listener(ServiceListener):
+        def add_service(self, zc: Zeroconf, type_: str, name: str) -> None:
+            info = zc.get_service_info(type_, name, 2000)
+            if info is None or info.port is None:
+                return
+            properties = {
+                key.decode(): (value or b"").decode(errors="replace") for key, value in info.properties.items()
+            }
+            announcements.append(Announcement(tuple(info.parsed_addresses()), info.port, properties))
+            if matching_addresses(announcements, pin):
+                matched.set()
+
+        def update_service(self, zc: Zeroconf, type_: str, name: str) -> None:
+            self.add_service(zc, type_, name)
+
+        def remove_service(self, zc: Zeroconf, type_: str, name: str) -> None:
+            pass
+
+    try:
+        zeroconf = Zeroconf(interfaces=list(interfaces) if interfaces else InterfaceChoice.Default)
+    except OSError as error:
+        raise DriverUnreachableError(f"Cannot listen for mDNS announcements: {error}") from None
+    try:
+        ServiceBrowser(zeroconf, SERVICE_TYPE, Listener())
+        if matched.wait(timeout):
+            threading.Event().wait(MDNS_GRACE_PERIOD)
+    finally:
+        zeroconf.close()
+    return matching_addresses(announcements, pin)
+
+
+def tailscale_status() -> dict[str, Any]:
+    """Return the output of ``tailscale status --json``, or raise `ConfigurationError` if Tailscale is not running."""
+    try:
+        command = [shutil.which("tailscale") or "tailscale", "status", "--json"]
+        process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False, timeout=10)
+        status: dict[str, Any] = json.loads(process.stdout)
+    except FileNotFoundError:
+        raise ConfigurationError("Tailscale is not installed. Install it and run `tailscale up`.") from None
+    except (OSError, ValueError, subprocess.SubprocessError) as error:
+        raise ConfigurationError(f"Cannot read the output of `tailscale status --json`: {error}") from None
+    if status.get("BackendState") != "Running":
+        raise ConfigurationError(f"Tailscale is in state {status.get('BackendState', 'unknown')}. Run `tailscale up`.")
+    return status
+
+
+def tailscale_drivers(status: Mapping[str, Any], port: int = DEFAULT_PORT) -> Iterator[str]:
+    """Yield the addresses of marked Tailscale peers, then lazily probe the other peers for an open `port`."""
+    marked = marked_peers(status, port)
+    yield from marked
+    yield from _filter_listening(
+        address for peer in _online_peers(status) for address in _first_address(peer, port) if address not in marked
+    )
+
+
+def marked_peers(status: Mapping[str, Any], port: int = DEFAULT_PORT) -> list[str]:
+    """Return the addresses of peers that are marked as the driver, those with the tag first."""
+    tagged: list[str] = []
+    named: list[str] = []
+    for peer in _online_peers(status):
+        if DRIVER_TAG in (peer.get("Tags") or ()):
+            tagged += _first_address(peer, port)
+        elif str(peer.get("HostName", "")).lower().startswith(DRIVER_HOSTNAMES):
+            named += _first_address(peer, port)
+    return tagged + named
+
+
+def _online_peers(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the reachable peers. In Tailscale's status, ``Peer``, ``Tags`` and ``TailscaleIPs`` may be null."""
+    peers = (status.get("Peer") or {}).values()
+    return [peer for peer in peers if peer.get("Online") and not peer.get("Expired") and not peer.get("ShareeNode")]
+
+
+def _first_address(peer: Mapping[str, Any], port: int) -> list[str]:
+    return [format_address(address, port) for address in peer.get("TailscaleIPs") or ()][:1]
+
+
+def _filter_listening(addresses: Iterable[str], timeout: float = PROBE_TIMEOUT) -> list[str]:
+    """Return the addresses that accept a TCP connection. No data is sent."""
+
+    def is_listening(address: str) -> bool:
+        try:
+            with socket.create_connection(parse_address(address), timeout=timeout):
+                return True
+        except OSError:
+            return False
+
+    candidates = list(addresses)
+    with ThreadPoolExecutor(MAX_CONCURRENT_PROBES, thread_name_prefix="probe") as pool:
+        return list(compress(candidates, pool.map(is_listening, candidates)))
+
+
+def local_tailscale_address(status: Mapping[str, Any]) -> str:
+    """Return this machine's Tailscale IP address, or raise `ConfigurationError` if it has none."""
+    addresses = (status.get("Self") or {}).get("TailscaleIPs") or ()
+    if not addresses:
+        raise ConfigurationError("Tailscale has assigned no address to this machine yet. Check `tailscale status`.")
+    return str(addresses[0])
+
+
+def local_tailscale_name(status: Mapping[str, Any]) -> str:
+    """Return this machine's MagicDNS name, or an empty string if MagicDNS is disabled."""
+    if not (status.get("CurrentTailnet") or {}).get("MagicDNSEnabled"):
+        return ""
+    return str((status.get("Self") or {}).get("DNSName") or "").rstrip(".")
+
+
+def tailscale_tags(status: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+    """Return the tags of all tagged machines, including this one, by IP address."""
+    peers = [status.get("Self") or {}, *(status.get("Peer") or {}).values()]
+    return {
+        str(address): tuple(peer["Tags"])
+        for peer in peers
+        if peer.get("Tags")
+        for address in peer.get("TailscaleIPs") or ()
+    }
+
+
+def rediscovery_candidates(identity: Identity) -> Iterator[str]:
+    """Yield possible new addresses of a known driver: from mDNS, from Tailscale, then its previous addresses."""
+    from cryptography import x509
+
+    with log_and_suppress(DriverUnreachableError):
+        pin = fingerprint(x509.load_pem_x509_certificate(identity.authority.read_bytes()))
+        yield from mdns_drivers(pin, MDNS_REDISCOVERY_TIMEOUT)
+    if shutil.which("tailscale"):
+        with log_and_suppress(ConfigurationError):
+            # Unmarked peers are not probed, because all nodes search at the same time when the driver is down.
+            yield from marked_peers(tailscale_status(), parse_address(identity.driver)[1])
+    yield from identity.previous_addresses
+
+
+def try_candidates(addresses: Iterable[str], request: Callable[[str], T], source: str) -> T:
+    """Return the first successful ``request(address)``, skipping unreachable drivers and those of other meshes.
+
+    If all candidates are skipped, the last error is raised. `source` describes the discovery method for the error that
+    is raised if there are no candidates.
+    """
+    last_error: Exception | None = None
+    for address in addresses:
+        try:
+            return request(address)
+        except (DriverUnreachableError, AuthenticationError) as error:
+            last_error = error
+    if last_error is not None:
+        raise last_error
+    raise DriverUnreachableError(f"No driver of this mesh {source}. Specify its address: `mesh join HOST[:PORT] …`.")

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from computemesh.net.api_client import DEFAULT_PORT, DriverClient, enroll
+from computemesh.net.address import DEFAULT_PORT
+from computemesh.net.api_client import DriverClient, enroll
 from computemesh.security.credentials import Identity, load_identity
 from computemesh.testing.processes import ProcessGroup, command_line
 from computemesh.testing.waiting import DEFAULT_TIMEOUT, wait_for

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 
-from computemesh.net.api_client import parse_address
+from computemesh.net.address import parse_address
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
 

@@ -21,7 +21,7 @@ from typing import Any
 
 from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import NodeInfo
-from computemesh.net.enrollment import tailscale_status, tailscale_tags
+from computemesh.net.discovery import tailscale_status, tailscale_tags
 
 logger = logging.getLogger("computemesh.driver")
 TAG = "tag:"

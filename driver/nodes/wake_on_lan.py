@@ -18,7 +18,7 @@ from typing import Any
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Health, NetworkInterface, Node
 from computemesh.models.requirements import Requirement, parse_requirement
-from computemesh.net.api_client import parse_address
+from computemesh.net.address import parse_address
 from computemesh.net.wake_on_lan import send
 from computemesh.placement.filters import allowlist_violation, unmet_requirements
 from computemesh.protocol.agent import WakePeer

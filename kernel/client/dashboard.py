@@ -9,7 +9,8 @@ from typing import Any
 from dask.utils import format_bytes
 
 from computemesh.exceptions import DriverError
-from computemesh.net.api_client import DriverClient, driver_url
+from computemesh.net.address import driver_url
+from computemesh.net.api_client import DriverClient
 from computemesh.security.credentials import Identity
 
 

@@ -26,8 +26,9 @@ from computemesh.exceptions import (
     RequestRejectedError,
 )
 from computemesh.models.requirements import parse_requirement
-from computemesh.net.api_client import enroll, parse_address, with_driver_address
-from computemesh.net.enrollment import mdns_drivers, tailscale_drivers, tailscale_status, try_candidates
+from computemesh.net.address import parse_address
+from computemesh.net.api_client import enroll, with_driver_address
+from computemesh.net.discovery import mdns_drivers, tailscale_drivers, tailscale_status, try_candidates
 from computemesh.node_agent.agent import Agent, AgentPlan
 from computemesh.node_agent.control_server import ask_agent
 from computemesh.node_agent.deploy.install import is_root, own_installation, places

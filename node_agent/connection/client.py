@@ -18,7 +18,7 @@ from tornado.websocket import WebSocketClientConnection, WebSocketClosedError, W
 
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
 from computemesh.models.node import NodeInfo, Sample
-from computemesh.net.api_client import parse_address
+from computemesh.net.address import parse_address
 from computemesh.protocol.agent import DriverToAgent, Heartbeat, HeartbeatAck, Hello, Leave, Leaving, Welcome
 from computemesh.protocol.base import PROTOCOL_VERSION, Message, NodeEvent
 from computemesh.protocol.codec import decode_known, encode

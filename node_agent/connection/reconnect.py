@@ -14,8 +14,7 @@ from dataclasses import dataclass
 from random import Random
 
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
-from computemesh.net.api_client import renew
-from computemesh.net.discovery import rediscover_driver
+from computemesh.net.api_client import rediscover_driver, renew
 from computemesh.node_agent.connection.backoff import BackOff
 from computemesh.node_agent.connection.client import Link
 from computemesh.security.credentials import Identity

@@ -22,7 +22,7 @@ from typing import NoReturn
 
 from computemesh import __version__, config
 from computemesh.exceptions import ComputeMeshError, ConfigurationError, DriverUnreachableError
-from computemesh.net.api_client import parse_address
+from computemesh.net.address import parse_address
 from computemesh.node_agent.deploy.install import own_installation, program_of
 from computemesh.node_agent.monitor.accounting import Accounting
 from computemesh.protocol.agent import PrepareUpgrade

@@ -16,7 +16,7 @@ from copy import copy
 from dataclasses import dataclass
 from typing import Any
 
-from computemesh.net.api_client import parse_address
+from computemesh.net.address import parse_address
 from computemesh.node_agent.worker.task_logs import Printing
 from computemesh.protocol.dask_extensions import DUPLICATE_ANNOTATION, RUNNING_TASKS_KEY
 

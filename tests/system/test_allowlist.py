@@ -18,7 +18,8 @@ from distributed.protocol.serialize import ToPickle
 
 from computemesh.driver.auth.ca import open_authority
 from computemesh.exceptions import AuthenticationError
-from computemesh.net.api_client import DriverClient, enroll, parse_address, renew
+from computemesh.net.address import parse_address
+from computemesh.net.api_client import DriverClient, enroll, renew
 from computemesh.security.certificates import Role, create_csr, generate_key, key_pem
 from computemesh.security.credentials import Identity, load_identity, save_identity
 from computemesh.security.dask_tls import client_security

@@ -16,7 +16,8 @@ import psutil
 import pytest
 
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
-from computemesh.net.api_client import DriverClient, enroll, parse_address
+from computemesh.net.address import parse_address
+from computemesh.net.api_client import DriverClient, enroll
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for

@@ -48,7 +48,7 @@ class Wire:
     @classmethod
     def to(cls, address: str, context: MeshSSLContext) -> Wire:
         """Connect to the agent at ``host:port``."""
-        from computemesh.net.api_client import parse_address  # root's own program speaks with no other machine
+        from computemesh.net.address import parse_address  # root's own program speaks with no other machine
 
         try:
             plain = socket.create_connection(parse_address(address), HANDSHAKE_SECONDS)

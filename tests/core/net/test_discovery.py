@@ -9,10 +9,12 @@ import pytest
 
 from computemesh.driver.nodes.announcement import announce
 from computemesh.exceptions import AuthenticationError, ConfigurationError, DriverUnreachableError
-from computemesh.net.discovery import Announcement, announcement_properties, matching_addresses
-from computemesh.net.enrollment import (
+from computemesh.net.discovery import (
+    Announcement,
+    announcement_properties,
     local_tailscale_address,
     marked_peers,
+    matching_addresses,
     mdns_drivers,
     tailscale_drivers,
     try_candidates,
