@@ -10,8 +10,10 @@ from html import escape
 from pathlib import Path
 from typing import Self
 
+from dask.system import CPU_COUNT
 from dask.utils import parse_bytes
 from distributed import Client, Status
+from distributed.system import MEMORY_LIMIT
 from distributed.utils import NoOpAwaitable
 
 import computemesh
@@ -46,7 +48,8 @@ class LocalMesh:
     threads_per_node : int, default 1
         Number of tasks that each node runs at the same time.
     memory_limit : str or int, default "2GB"
-        Memory of each node, in bytes or as text with a unit.
+        Memory of each node, in bytes or as text with a unit. ``"auto"`` splits this machine's memory evenly among
+        the initial nodes, or by their share of the CPU cores if `n_nodes` is 0.
     shared_directories : iterable of path-like, optional
         Existing directories that tasks may read and write, by absolute path. The sandbox hides your other files.
 
@@ -84,7 +87,8 @@ class LocalMesh:
         config.validate()
         _check_count("n_nodes", n_nodes, minimum=0)
         _check_count("threads_per_node", threads_per_node, minimum=1)
-        memory, writable = _parse_memory(memory_limit), _resolve_directories(shared_directories)
+        share = 1 / n_nodes if n_nodes else min(1, threads_per_node / CPU_COUNT)
+        memory, writable = _parse_memory(memory_limit, share), _resolve_directories(shared_directories)
         self.status = Status.starting
         self._nodes: list[str] = []
         self._numbers = itertools.count(1)
@@ -143,7 +147,7 @@ class LocalMesh:
 
         Raises
         ------
-        Refused
+        RequestRejectedError
             If a node is not drained within ten minutes. That node keeps running, but accepts no new tasks.
         computemesh.testing.ProcessExitedError
             If an agent fails to start. No node is added.
@@ -238,13 +242,13 @@ def _check_count(name: str, value: object, minimum: int) -> None:
         raise ConfigurationError(f"Invalid {name}={value!r}. Use an integer of at least {minimum}.")
 
 
-def _parse_memory(value: str | int) -> int:
+def _parse_memory(value: str | int, share: float) -> int:
     try:
-        size = int(parse_bytes(value))
+        size = int(MEMORY_LIMIT * share if value == "auto" else parse_bytes(value))
     except (AttributeError, ValueError):
         size = 0
     if size < 256_000_000:
-        raise ConfigurationError(f"Invalid memory_limit={value!r}. Use a size of at least 256MB, such as '2GB'.")
+        raise ConfigurationError(f"Invalid memory_limit={value!r}. Each node needs at least 256MB, such as '2GB'.")
     return size
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 from distributed import Client
+from distributed.system import MEMORY_LIMIT
 
 import computemesh as mesh
 from computemesh.exceptions import ConfigurationError
@@ -75,6 +76,7 @@ def test_client_controls_cluster(recwarn):
         ({"n_nodes": "3"}, "n_nodes='3'"),
         ({"threads_per_node": 0}, "threads_per_node=0"),
         ({"memory_limit": "lots"}, "memory_limit='lots'"),
+        ({"memory_limit": "auto", "n_nodes": 10**6}, "memory_limit='auto'"),
         ({"memory_limit": 2}, "memory_limit=2"),
         ({"shared_directories": "/no/such/directory"}, "/no/such/directory does not exist"),
     ],
@@ -114,3 +116,11 @@ def test_demo_without_sandbox(tmp_path: Path, monkeypatch):
     for expected in ("127.0.0.1", "unsandboxed", "Killed node-", "All 16 scores equal"):
         assert expected in demo.stdout
     assert (tmp_path / ".demo" / "scores.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("n_nodes", [1, 2])
+def test_auto_memory_limit(n_nodes):
+    with mesh.LocalMesh(n_nodes, memory_limit="auto") as cluster:
+        workers = cluster.get_client().scheduler_info()["workers"].values()
+        assert [worker["memory_limit"] for worker in workers] == [MEMORY_LIMIT // n_nodes] * n_nodes
