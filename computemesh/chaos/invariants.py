@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from pathlib import Path
+from typing import Any
 
 from distributed import Client, Scheduler
 from distributed.scheduler import TaskState
@@ -46,7 +47,8 @@ def find_leaked_state(dask_scheduler: Scheduler) -> list[str]:
 
 def migratable_tasks(dask_scheduler: Scheduler) -> list[str]:
     """Return the keys of the tasks that run in migratable processes."""
-    return [str(key) for key in dask_scheduler.plugins["computemesh"].lifecycle.migration.of]
+    plugin: Any = dask_scheduler.plugins["computemesh"]  # This package must not import the plugin.
+    return [str(key) for key in plugin.lifecycle.migration.of]
 
 
 def dump_scheduler(dask_scheduler: Scheduler) -> str:
