@@ -1,1 +1,1 @@
-"""The agent on each machine: watches it, obeys its owner, and lends it by running a Dask worker with capsules."""
+"""The node agent: monitors a machine, enforces its owner's policy, and runs a sandboxed Dask worker on it."""

@@ -35,7 +35,7 @@ from computemesh.node_agent.monitor.processes import Explorer
 from computemesh.node_agent.monitor.sampler import Sampler
 from computemesh.node_agent.platforms.processes import KILL, adopt_orphans, children_of, end_children
 from computemesh.node_agent.resources.allocation import Lent, Share, held_to
-from computemesh.node_agent.resources.bandwidth import Traffic
+from computemesh.node_agent.resources.bandwidth import BandwidthLimiter
 from computemesh.node_agent.status import View
 from computemesh.node_agent.worker.supervisor import Supervisor, WorkerPlan
 from computemesh.protocol.agent import (
@@ -108,8 +108,8 @@ class Agent:
         self._stop = asyncio.Event()
         self._accounting = Accounting()
         self._sources = find_sources(plan.displays)
-        self._traffic = Traffic()
-        self._signs = Signs([] if plan.dedicated else [*find_signs(self._sources), self._traffic.crowded])
+        self._traffic = BandwidthLimiter()
+        self._signs = Signs([] if plan.dedicated else [*find_signs(self._sources), self._traffic.detect_owner_traffic])
         self._sampler = Sampler(self._accounting, gpus, self._sources, plan.home)
         self._outbox = Outbox(plan.news)
         self.upgrading = Upgrading(plan.identity, plan.dedicated, self._accounting, self._note)

@@ -1,4 +1,4 @@
-"""Logs in the home's ``logs`` folder, rotated so that they never fill a disk."""
+"""Rotating log files of the agent and its worker."""
 
 from __future__ import annotations
 
@@ -8,52 +8,52 @@ import logging.handlers
 import sys
 from pathlib import Path
 
-LARGEST_BYTES = 5_000_000
-KEPT = 3
-_LINE = "%(asctime)s %(levelname)s %(message)s"
+MAX_BYTES = 5_000_000
+BACKUP_COUNT = 3
+_FORMAT = "%(asctime)s %(levelname)s %(message)s"
 
 
-def log_to(folder: Path, on_stderr: bool) -> None:
-    """Send this process's log to ``agent.log`` in `folder`, and to stderr as well when `on_stderr`."""
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+def configure_agent_logging(directory: Path, on_stderr: bool) -> None:
+    """Log to ``agent.log`` in `directory`, and optionally to stderr."""
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     handlers: list[logging.Handler] = [
         logging.handlers.RotatingFileHandler(
-            folder / "agent.log", maxBytes=LARGEST_BYTES, backupCount=KEPT, encoding="utf-8"
+            directory / "agent.log", maxBytes=MAX_BYTES, backupCount=BACKUP_COUNT, encoding="utf-8"
         )
     ]
     if on_stderr:
         handlers.append(logging.StreamHandler(sys.stderr))
-    logging.basicConfig(format=_LINE, level=logging.INFO, handlers=handlers, force=True)
+    logging.basicConfig(format=_FORMAT, level=logging.INFO, handlers=handlers, force=True)
 
 
 class OutputLog:
-    """Keeps what a child process writes, as bytes, in a rotated file."""
+    """A rotating file for the raw output of a child process."""
 
-    def __init__(self, file: Path, largest: int = LARGEST_BYTES, kept: int = KEPT) -> None:
+    def __init__(self, file: Path, max_bytes: int = MAX_BYTES, backup_count: int = BACKUP_COUNT) -> None:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._file = file
-        self._largest = largest
-        self._kept = kept
+        self._max_bytes = max_bytes
+        self._backup_count = backup_count
         self._stream = file.open("ab", buffering=0)
 
     def write(self, data: bytes) -> None:
-        """Append `data`, beginning a new file when this one is full; what the disk has no room for is lost."""
-        # Whoever writes here reads a child's pipe: should that end, the child would soon stand still.
+        """Append `data`. It is dropped if the disk is full."""
+        # The caller must keep draining the child's pipe, or the child blocks. Logging would need the same disk.
         with contextlib.suppress(OSError):
-            if self._stream.closed or (self._stream.tell() > 0 and self._stream.tell() + len(data) > self._largest):
+            if self._stream.closed or (self._stream.tell() > 0 and self._stream.tell() + len(data) > self._max_bytes):
                 self._rotate()
             self._stream.write(data)
 
     def _rotate(self) -> None:
         self._stream.close()
-        for number in range(self._kept, 0, -1):
-            older = self._numbered(number - 1)
+        for index in range(self._backup_count, 0, -1):
+            older = self._backup_path(index - 1)
             if older.exists():
-                older.replace(self._numbered(number))
+                older.replace(self._backup_path(index))
         self._stream = self._file.open("ab", buffering=0)
 
-    def _numbered(self, number: int) -> Path:
-        return self._file if number == 0 else self._file.with_name(f"{self._file.name}.{number}")
+    def _backup_path(self, index: int) -> Path:
+        return self._file if index == 0 else self._file.with_name(f"{self._file.name}.{index}")
 
     def close(self) -> None:
         """Close the file."""

@@ -33,7 +33,7 @@ from computemesh.node_agent.agent import Agent, AgentPlan
 from computemesh.node_agent.control_server import ask_agent
 from computemesh.node_agent.deploy.install import is_root, own_installation, places
 from computemesh.node_agent.deploy.upgrade import change_to, news_of
-from computemesh.node_agent.logs import log_to
+from computemesh.node_agent.logs import configure_agent_logging
 from computemesh.node_agent.monitor.gpu import find_gpus
 from computemesh.node_agent.monitor.inventory import core_speed, cpu_model, node_facts
 from computemesh.node_agent.platforms.linux.cgroups import Wanted, lowers_priority, mechanism
@@ -192,7 +192,7 @@ def _run(given: Asked, folder: Path) -> Path | None:
     asked = kept_wishes(given, folder / "node" / "lending.json")
     portion = portion_of(asked)
     share, memory = portion.share, portion.memory
-    log_to(folder / "logs", on_stderr=asked.service)
+    configure_agent_logging(folder / "logs", on_stderr=asked.service)
     identity = identity_for(asked, folder / "node")
     keep_wishes(asked, folder / "node" / "lending.json")
     speed = core_speed(folder / "node" / "benchmark.json", cpu_model())

@@ -190,7 +190,7 @@ class Explorer:
 
     def _parts(self) -> dict[int, float]:
         capsules = self._supervisor.carrier.stock.everyone()
-        return {**self._supervisor.pacer.slowed, **{each.pid: 0.0 for each in capsules if each.paused}}
+        return {**self._supervisor.pacer.task_fractions, **{each.pid: 0.0 for each in capsules if each.paused}}
 
     def _by_process(self) -> list[tuple[str, int]]:
         """Return each task's key and its first process as this machine counts, without those that have ended."""
@@ -213,7 +213,7 @@ class Explorer:
         here = {place.key for place in told.processes}
         for key in self._slowed.keys() - here:
             # The process may have another task by now.
-            self._supervisor.pacer.slow(self._slowed.pop(key), 1.0)
+            self._supervisor.pacer.throttle_task(self._slowed.pop(key), 1.0)
 
     def _pace(self, key: str, part: float) -> None:
         name = next((place.name for place in self._places if place.key == key), "")
@@ -229,7 +229,7 @@ class Explorer:
             return
         if sys.platform == "win32":
             raise ConfigurationError("Tasks on Windows cannot be slowed or paused yet: stop it, or run it elsewhere")
-        self._supervisor.pacer.slow(process, part)
+        self._supervisor.pacer.throttle_task(process, part)
         self._slowed.pop(key, None)
         if part < 1:
             self._slowed[key] = process

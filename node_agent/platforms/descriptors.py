@@ -13,7 +13,7 @@ import ctypes
 import io
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import BinaryIO, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
@@ -94,15 +94,13 @@ def detach_control_pipes() -> tuple[BinaryIO, BinaryIO]:
     return reader, writer
 
 
-def close_network_on_fork() -> None:
-    """Disconnect Dask's connections and the running event loop's sockets in every child that this process forks.
+def close_network_on_fork(get_sockets: Callable[[], Iterable[_HasFileno]]) -> None:
+    """Disconnect the given sockets and the running event loop's sockets in every child that this process forks.
 
     A child that held them would keep the scheduler and peers from noticing a closed connection or a dead worker.
     """
     if not hasattr(os, "register_at_fork"):
         return
-    from distributed.comm import Comm
-
     loop = vars(asyncio.get_running_loop())
     selectors = [loop["_selector"]]
 
@@ -114,8 +112,7 @@ def close_network_on_fork() -> None:
         _disconnect(list(selector.get_map()))
         if sys.platform == "linux":
             _disconnect([selector.fileno()])
-        streams = [getattr(comm, "stream", None) for comm in Comm._instances]
-        _disconnect(_open_descriptors([loop["_csock"], *(each.socket for each in streams if each and each.socket)]))
+        _disconnect(_open_descriptors([loop["_csock"], *get_sockets()]))
 
     os.register_at_fork(after_in_child=disconnect_network)
 

@@ -1,166 +1,147 @@
-"""Holds our processes to a share of the machine's CPU.
+"""Throttles process trees by duty cycling, that is, by alternating SIGSTOP and SIGCONT.
 
-By a control group's quota where one can be made (`cgroups`). Else by turns: within each tenth of a second all of them
-run for their part and are stopped for the rest. That is coarser, and a stopped worker answers late, but it needs no
-rights.
+This is coarser than a cgroup quota and delays the processes' responses, but it needs no privileges.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import os
 import signal
 import sys
-from collections.abc import Callable, Coroutine, Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable, Iterator
 
 from computemesh.node_agent.platforms.processes import children_of, tree_of
+from computemesh.node_agent.resources.bandwidth import BandwidthLimiter
 
-if TYPE_CHECKING:
-    from computemesh.node_agent.resources.bandwidth import Traffic
+logger = logging.getLogger(__name__)
 
-logger = logging.getLogger("computemesh.node_agent")
-
-TURN_SECONDS = 0.1
-LOOK_SECONDS = 0.05
-"""Between two looks whether the network's rate has evened out."""
-LOOK_TURNS = 5
-"""Every how many turns the tree is looked at for new processes."""
+PERIOD = 0.1
+"""Seconds per duty cycle."""
+RESCAN_CYCLES = 5
+"""Number of cycles between scans for new processes."""
+BANDWIDTH_POLL_INTERVAL = 0.05
 
 
-async def take_turns(
+async def duty_cycle(
     root: int,
-    part: float,
-    too_much: Callable[[], bool] = lambda: False,
-    frozen: Callable[[], bool] = lambda: False,
+    fraction: float,
+    bandwidth_exceeded: Callable[[], bool] = lambda: False,
+    suspended: Callable[[], bool] = lambda: False,
     tree: Callable[[int], Iterable[int]] = tree_of,
     send: Callable[[int, int], None] = os.kill,
 ) -> None:
-    """Let the tree under `root` run for `part` of the time until cancelled; it runs when this returns, unless `frozen`.
+    """Let the process tree of `root` run for `fraction` of the time, and not at all while `bandwidth_exceeded`.
 
-    With all its threads busy the tree then gets the lent share; with fewer it gets less. It rests for longer while it
-    is `too_much`: above its network rate.
+    Cancellation resumes the tree, unless it is `suspended`.
     """
     if sys.platform == "win32":
-        logger.warning(
-            "processes are not held back on this platform: fewer threads are --cpu's only effect, network-rate has none"
-        )
+        logger.warning("Throttling is not supported on Windows: --cpu only limits threads, and network-rate is ignored")
         return
-    members: list[int] = []
-    turn = 0
+    pids: list[int] = []
     try:
-        while True:
-            if turn % LOOK_TURNS == 0:
-                members = list(tree(root))
-            turn += 1
-            await asyncio.sleep(TURN_SECONDS * part)
-            if part == 1 and not too_much():
+        for cycle in itertools.count():
+            if cycle % RESCAN_CYCLES == 0:
+                pids = list(tree(root))
+            await asyncio.sleep(PERIOD * fraction)
+            if fraction == 1 and not bandwidth_exceeded():
                 continue
-            _signal(members, signal.SIGSTOP, send)
-            await asyncio.sleep(TURN_SECONDS * (1 - part))
-            while too_much():
-                # Whoever sends too much may have started others that do.
-                members = list(tree(root))
-                _signal(members, signal.SIGSTOP, send)
-                await asyncio.sleep(LOOK_SECONDS)
-            _signal(members, signal.SIGCONT, send)
+            _signal(pids, signal.SIGSTOP, send)
+            await asyncio.sleep(PERIOD * (1 - fraction))
+            while bandwidth_exceeded():
+                # The traffic may come from processes that started after the last scan.
+                pids = list(tree(root))
+                _signal(pids, signal.SIGSTOP, send)
+                await asyncio.sleep(BANDWIDTH_POLL_INTERVAL)
+            _signal(pids, signal.SIGCONT, send)
     finally:
-        if not frozen():
-            _signal([*members, *tree(root)], signal.SIGCONT, send)
+        if not suspended():
+            _signal([*pids, *tree(root)], signal.SIGCONT, send)
 
 
-def _signal(members: Iterable[int], number: int, send: Callable[[int, int], None]) -> None:
-    for member in members:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            send(member, number)
-
-
-async def stand_still(
-    root: int,
-    frozen: Callable[[], bool] = lambda: False,
-    tree: Callable[[int], Iterable[int]] = tree_of,
-    send: Callable[[int, int], None] = os.kill,
-) -> None:
-    """Keep the tree under `root` stopped until cancelled; it runs when this returns, unless `frozen`."""
+async def _keep_stopped(root: int, suspended: Callable[[], bool], tree: Callable[[int], Iterable[int]]) -> None:
     if sys.platform == "win32":
         return
     try:
         while True:
-            # Again and again: one that was just being started, and what a thaw of all has let go on.
-            _signal(tree(root), signal.SIGSTOP, send)
-            await asyncio.sleep(TURN_SECONDS)
+            # Repeating the signal catches new processes, and those that were resumed with the whole tree.
+            _signal(tree(root), signal.SIGSTOP)
+            await asyncio.sleep(PERIOD)
     finally:
-        if not frozen():
-            _signal(tree(root), signal.SIGCONT, send)
+        if not suspended():
+            _signal(tree(root), signal.SIGCONT)
 
 
-class Pacer:
-    """The turns of one worker's processes, and of tasks below it that somebody has slowed or paused.
+def _signal(pids: Iterable[int], signum: int, send: Callable[[int, int], None] = os.kill) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            send(pid, signum)
 
-    `traffic` says when all of them are above their network rate; `held` that all are frozen for the machine's owner,
-    whom nothing here overrules.
+
+class CpuThrottle:
+    """Runs the duty cycles of a process tree and of individually throttled tasks in it.
+
+    No process is resumed while `suspended` returns True.
     """
 
-    def __init__(self, traffic: Traffic, held: Callable[[], bool]) -> None:
-        self._traffic, self._held = traffic, held
-        self._worker, self._part = 0, 1.0
-        self._turns: dict[int, asyncio.Task[None]] = {}
-        """By the first process of the tree."""
-        self.slowed: dict[int, float] = {}
-        """For which part of the time a task may run, by its first process; 0: it is paused."""
+    def __init__(self, bandwidth: BandwidthLimiter, suspended: Callable[[], bool]) -> None:
+        self._bandwidth, self._suspended = bandwidth, suspended
+        self._root, self._fraction = 0, 1.0
+        self._cycles: dict[int, asyncio.Task[None]] = {}
+        self.task_fractions: dict[int, float] = {}
+        """The fractions passed to `throttle_task`, by PID."""
 
-    def begin(self, worker: int, part: float) -> None:
-        """Let the worker's tree run for `part` of the time from now on."""
+    def start(self, root: int, fraction: float) -> None:
+        """Let the tree of `root` run for `fraction` of the time."""
         self.stop()
-        self._worker, self._part = worker, part
-        if part < 1 or self._traffic.by_turns:
-            self._traffic.begin()
-            self._take(worker, take_turns(worker, part, self._traffic.too_much, self._held, self._unslowed))
-        for process in self.slowed:
-            self._slow(process)
+        self._root, self._fraction = root, fraction
+        if fraction < 1 or self._bandwidth.duty_cycling:
+            self._bandwidth.reset()
+            cycle = duty_cycle(root, fraction, self._bandwidth.is_exceeded, self._suspended, self._walk_unthrottled)
+            self._cycles[root] = asyncio.create_task(cycle)
+        for pid in self.task_fractions:
+            self._start_task_cycle(pid)
 
-    def slow(self, process: int, part: float) -> None:
-        """Let a task's tree run for `part` of the time that the worker has; 0 pauses it, 1 ends that."""
-        self.slowed.pop(process, None)
-        if process in self._turns:
-            self._turns.pop(process).cancel()
-        if part < 1:
-            self.slowed[process] = part
-            if not self._held():  # else it counts as soon as all goes on
-                self._slow(process)
+    def throttle_task(self, pid: int, fraction: float) -> None:
+        """Let a subtree run for `fraction` of the whole tree's time. 0 pauses it, and 1 removes the limit."""
+        self.task_fractions.pop(pid, None)
+        if pid in self._cycles:
+            self._cycles.pop(pid).cancel()
+        if fraction < 1:
+            self.task_fractions[pid] = fraction
+            if not self._suspended():  # otherwise the next `start` applies it
+                self._start_task_cycle(pid)
 
     def stop(self) -> None:
-        """Signal nobody any more."""
-        for turns in self._turns.values():
-            turns.cancel()
-        self._turns = {}
+        """Cancel all duty cycles."""
+        for cycle in self._cycles.values():
+            cycle.cancel()
+        self._cycles = {}
 
-    def end(self) -> None:
-        """The worker has ended, and all tasks with it."""
+    def reset(self) -> None:
+        """Cancel all duty cycles and remove the limits of individual tasks."""
         self.stop()
-        self.slowed.clear()
+        self.task_fractions.clear()
 
-    def _slow(self, process: int) -> None:
-        if part := self.slowed[process]:
-            part *= self._part
-            self._take(process, take_turns(process, part, self._traffic.too_much, self._held, self._below_worker))
+    def _start_task_cycle(self, pid: int) -> None:
+        if fraction := self.task_fractions[pid] * self._fraction:
+            cycle = duty_cycle(pid, fraction, self._bandwidth.is_exceeded, self._suspended, self._walk_task)
         else:
-            self._take(process, stand_still(process, self._held, self._below_worker))
+            cycle = _keep_stopped(pid, self._suspended, self._walk_task)
+        self._cycles[pid] = asyncio.create_task(cycle)
 
-    def _take(self, process: int, turns: Coroutine[Any, Any, None]) -> None:
-        self._turns[process] = asyncio.create_task(turns)
+    def _walk_unthrottled(self, root: int) -> Iterator[int]:
+        """Yield the tree of `root` without the tasks that have their own duty cycle."""
+        stack = [root]
+        while stack:
+            pid = stack.pop()
+            if pid not in self.task_fractions:
+                yield pid
+                stack.extend(children_of(pid))
 
-    def _unslowed(self, root: int) -> Iterator[int]:
-        """Yield the tree but for slowed tasks, which have turns of their own."""
-        waiting = [root]
-        while waiting:
-            process = waiting.pop()
-            if process not in self.slowed:
-                yield process
-                waiting.extend(children_of(process))
-
-    def _below_worker(self, root: int) -> Iterable[int]:
-        """Return the tree of a task, or nothing when it has ended: its number may be a stranger's by now."""
-        return tree_of(root) if root in tree_of(self._worker) else ()
+    def _walk_task(self, pid: int) -> Iterable[int]:
+        # An unrelated process may have reused the PID of a finished task.
+        return tree_of(pid) if pid in tree_of(self._root) else ()

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import cast
 
 from computemesh.node_agent.monitor.accounting import Member, too_large
@@ -15,6 +17,17 @@ from computemesh.sandbox import scratch
 from computemesh.sandbox.layers import Layer, Sandbox
 
 logger = logging.getLogger("computemesh.node_agent")
+
+
+MIN_FREE_DISK = 50_000_000
+
+
+def is_full(directory: Path) -> bool:
+    """Return whether the disk has less than `MIN_FREE_DISK` bytes free."""
+    try:
+        return shutil.disk_usage(directory).free < MIN_FREE_DISK
+    except OSError:
+        return False
 
 
 class Caps:

@@ -19,8 +19,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from computemesh.node_agent.platforms.descriptors import close_network_on_fork, detach_control_pipes
 from computemesh.node_agent.platforms.processes import die_with_parent, step_back
-from computemesh.node_agent.worker.credentials import Credentials, HeldIdentity
-from computemesh.node_agent.worker.preemption import go_on, hand_back, sent
+from computemesh.node_agent.worker.credentials import Credentials, InMemoryIdentity
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.channel import Channel, PipeTransport
 from computemesh.protocol.worker import (
@@ -55,8 +54,6 @@ SCHEDULER_LOST = 4
 DISK_FULL = 5
 """Exit codes; any other means that something went wrong inside."""
 
-BROKEN = frozenset({"worker-handle-scheduler-connection-broken", "worker-heartbeat-missing"})
-"""Reasons for which Dask closes a worker that has lost its scheduler."""
 START_SECONDS = 60.0
 KEPT_SECONDS = 600.0
 """How long a worker may take to reach its scheduler: the first of a process, and one that goes on with what runs."""
@@ -118,7 +115,7 @@ class _Serving:
         self._channel = channel
         self._retire = asyncio.Event()
         self._ends_with = RETIRED
-        self._held: HeldIdentity | None = None
+        self._held: InMemoryIdentity | None = None
         self._worker: Any = None
         self._movables: Movables | None = None
         self._capsules: CapsulePlugin | None = None
@@ -129,9 +126,9 @@ class _Serving:
 
         from computemesh.node_agent.executors.process.migratable import Movables
         from computemesh.node_agent.executors.process.plugin import CapsulePlugin
-        from computemesh.node_agent.worker.dask_compat import when_shuffles_find_it_full
-        from computemesh.node_agent.worker.reconnect import KeptRuns, is_gone
-        from computemesh.node_agent.worker.task_logs import Printing
+        from computemesh.node_agent.worker.dask_compat import get_comm_sockets, on_shuffle_disk_full
+        from computemesh.node_agent.worker.reconnect import DetachedTasks, has_scheduler_exited
+        from computemesh.node_agent.worker.task_logs import TaskLogPlugin
         from computemesh.runtime import multiprocessing_pickle
         from computemesh.security.allowlist import Allowlist
         from computemesh.security.credentials import HOME_VARIABLE, load_identity
@@ -141,9 +138,9 @@ class _Serving:
         from computemesh.utils.time import install_steady_clock
 
         install_steady_clock()
-        close_network_on_fork()
+        close_network_on_fork(get_comm_sockets)
         multiprocessing_pickle.install()
-        when_shuffles_find_it_full(self._leave_full_disk)
+        on_shuffle_disk_full(self._leave_full_disk)
         settings = self._settings
         # Whatever runs here runs for others: it must not find the identity of this machine's owner.
         os.environ[HOME_VARIABLE] = str(Path(settings.local_directory, "nobodys-home"))
@@ -152,36 +149,38 @@ class _Serving:
         if settings.spill:
             dask.config.set({"distributed.worker.memory.max-spill": settings.spill})
         if settings.credentials is not None:
-            self._held = HeldIdentity(Path(settings.local_directory, "identity"), settings.credentials)
+            self._held = InMemoryIdentity(Path(settings.local_directory, "identity"), settings.credentials)
         verifier = PeerVerifier(Allowlist(), self._refused)
         security = MeshSecurity(self._held.identity if self._held else load_identity(Path(settings.identity)), verifier)
         guard = RpcAuthorizer("worker", self._refused)
         if settings.movable:
             self._movables = Movables(Path(settings.movable), self._channel.notify)
         self._capsules = capsules = CapsulePlugin(confinement=settings.confinement, movables=self._movables)
-        lasting = (capsules, Printing())
-        kept = KeptRuns(capsules.end)
+        lasting = (capsules, TaskLogPlugin())
+        kept = DetachedTasks(capsules.end)
         while True:
             try:
-                worker, lost = self._new_worker(security, guard, lasting, KEPT_SECONDS if kept.waits else START_SECONDS)
-                kept.give_to(worker)
+                worker, lost = self._new_worker(
+                    security, guard, lasting, KEPT_SECONDS if kept.pending else START_SECONDS
+                )
+                kept.attach(worker)
                 if self._worker is None:
                     self._listen_to_agent(verifier)
                 self._worker = worker
                 await worker
             except Exception as error:
-                if kept.waits:
+                if kept.pending:
                     logger.info("what ran here is of no use any more: %s", error)
                     return SCHEDULER_LOST
                 logger.exception("the worker cannot start")
                 self._channel.notify(WorkerFailed(text=f"{type(error).__name__}: {error}"))
                 return CANNOT_START
-            kept.registered(worker)
+            kept.start_timeout(worker)
             self._channel.notify(WorkerReady(address=worker.address))
             if not await self._serves(worker, lost):
                 return await self._leave(worker)
             logger.warning("the connection to the scheduler at %s has ended", settings.scheduler)
-            if await is_gone(settings.scheduler) or not await kept.take_from(worker):
+            if await has_scheduler_exited(settings.scheduler) or not await kept.detach(worker):
                 await asyncio.to_thread(capsules.close)
                 return SCHEDULER_LOST
             logger.info("what runs goes on, and another worker answers for it")
@@ -195,8 +194,8 @@ class _Serving:
         """
         from distributed import Worker
 
-        from computemesh.node_agent.worker.dask_compat import spare
-        from computemesh.node_agent.worker.quorum import AgreePlugin, DigestPlugin
+        from computemesh.node_agent.worker.dask_compat import intercept_close, isolate_deserialization_errors
+        from computemesh.node_agent.worker.quorum import ComparisonPlugin, DigestPlugin
 
         settings = self._settings
         worker = Worker(
@@ -210,13 +209,13 @@ class _Serving:
             security=security,
             dashboard=False,
             death_timeout=patience,
-            plugins=[*lasting, DigestPlugin(), AgreePlugin()],  # type: ignore[arg-type]
+            plugins=[*lasting, DigestPlugin(), ComparisonPlugin()],  # type: ignore[arg-type]
         )
         # Dask opens a plain HTTP port even when its dashboard is off.
         worker.start_http_server = lambda *_, **__: None  # type: ignore[method-assign]
         guard.install(worker)
-        spare(worker)
-        return worker, notice_closing(worker)
+        isolate_deserialization_errors(worker)
+        return worker, intercept_close(worker)
 
     async def _serves(self, worker: Any, lost: asyncio.Event) -> bool:
         """Return once it is told to retire, or has lost its scheduler; True for the latter."""
@@ -251,6 +250,8 @@ class _Serving:
         self._channel.notify(NodeEvent(kind=kind, text=f"{peer}: {text}", data={"peer": peer}))
 
     def _listen_to_agent(self, verifier: PeerVerifier) -> None:
+        from computemesh.node_agent.worker.preemption import pause_and_requeue, resume_worker
+
         loop = asyncio.get_running_loop()
 
         def obey(message: Message) -> None:
@@ -259,10 +260,10 @@ class _Serving:
                     verifier.update(update)
                 case Pause():
                     # At once: a worker that could not answer in time finds the next order right behind this one.
-                    count = hand_back(self._worker)
+                    count = pause_and_requeue(self._worker)
                     self._handing = loop.create_task(self._say_held(self._worker, count))
                 case Resume():
-                    go_on(self._worker)
+                    resume_worker(self._worker)
                 case CertificateRenewed(certificate=certificate, key=key):
                     if self._held is not None:
                         self._held.renew(certificate, key)
@@ -279,7 +280,9 @@ class _Serving:
         thread.start()
 
     async def _say_held(self, worker: Any, count: int) -> None:
-        await sent(worker)
+        from computemesh.node_agent.worker.preemption import flush_messages
+
+        await flush_messages(worker)
         self._channel.notify(Paused(requeued=count))
 
     async def _say_when_busy(self, worker: Any) -> None:
@@ -290,21 +293,6 @@ class _Serving:
                 said = tasks
                 self._channel.notify(WorkerBusy(tasks=tasks))
             await asyncio.sleep(1)
-
-
-def notice_closing(worker: Any) -> asyncio.Event:
-    """Return what tells that a worker begins to close, which Dask does when the scheduler has gone.
-
-    After a broken connection that is all that it does: Dask would end what runs, and wait up to 30 s for its threads.
-    """
-    stock, lost = worker.close, asyncio.Event()
-
-    async def close(*args: Any, reason: str = "", **kwargs: Any) -> Any:
-        lost.set()
-        return None if reason in BROKEN else await stock(*args, reason=reason, **kwargs)
-
-    worker.close = close
-    return lost
 
 
 def _read_orders(channel: Channel, loop: asyncio.AbstractEventLoop, obey: Callable[[Message], None]) -> None:

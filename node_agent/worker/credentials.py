@@ -1,4 +1,4 @@
-"""Passes a capsule's request for the right to use the mesh on, and keeps the folder of what was granted."""
+"""The worker's copy of the node's credentials, and the credentials that are delegated to its tasks."""
 
 from __future__ import annotations
 
@@ -10,69 +10,65 @@ import shutil
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from computemesh.node_agent.platforms.descriptors import close_on_fork
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity, write_private
 
-SECONDS = 30.0
-"""How long a capsule waits for its right."""
+if TYPE_CHECKING:
+    from distributed import Worker
+
+DELEGATION_TIMEOUT = 30.0
 
 
-class Rights:
-    """The rights of one worker's running tasks."""
+class DelegatedCredentials:
+    """Requests certificates with which task processes connect to the mesh as their user."""
 
-    def __init__(self, worker: Any) -> None:
+    def __init__(self, worker: Worker) -> None:
         self.worker = worker
         self._homes: dict[str, Path] = {}
 
-    def answer(self, key: str, request: bytes, folder: str) -> bytes:
-        """Return the answer to the capsule that runs `key`, in JSON; called in the capsule's own thread.
+    def request(self, key: str, signing_request: bytes, directory: str) -> bytes:
+        """Forward a task's signing request to the scheduler and return the response as JSON. This call blocks.
 
-        What is granted goes into a new folder in `folder`, where that capsule may write; empty: it makes one itself.
+        The task stores its credentials in a new subdirectory of `directory`, if one is given.
         """
-        asked = asyncio.run_coroutine_threadsafe(self._ask(key, request), self.worker.loop.asyncio_loop)
+        loop = self.worker.loop.asyncio_loop  # type: ignore[attr-defined]
+        future = asyncio.run_coroutine_threadsafe(self._delegate(key, signing_request), loop)
         try:
-            answer = asked.result(SECONDS)
+            response = future.result(DELEGATION_TIMEOUT)
         except (OSError, TimeoutError) as error:
-            asked.cancel()
-            answer = {"error": f"the scheduler did not answer ({type(error).__name__}): try again"}
-        return json.dumps(answer if answer.get("error") else self._at_home(key, answer, folder)).encode()
+            future.cancel()
+            response = {"error": f"the scheduler did not respond ({type(error).__name__}): try again"}
+        return json.dumps(response if response.get("error") else self._add_node_info(key, response, directory)).encode()
 
-    def forget(self, key: str) -> None:
-        """The task has ended: remove what it was granted."""
-        home = self._homes.pop(key, None)
-        if home is not None:
+    def remove(self, key: str) -> None:
+        """Delete the credentials of a finished task."""
+        if (home := self._homes.pop(key, None)) is not None:
             shutil.rmtree(home, ignore_errors=True)
 
-    async def _ask(self, key: str, request: bytes) -> dict[str, Any]:
-        answer = await self.worker.scheduler.mesh_delegate(key=key, request=request.decode())
-        # A scheduler without the mesh's plugin answers nothing.
-        return dict(answer or {"error": "this scheduler grants no rights to tasks"})
+    async def _delegate(self, key: str, signing_request: bytes) -> dict[str, str]:
+        response = await self.worker.scheduler.mesh_delegate(key=key, request=signing_request.decode())
+        # A scheduler without the mesh plugin returns None.
+        return dict(response or {"error": "this scheduler does not issue credentials to tasks"})
 
-    def _at_home(self, key: str, answer: dict[str, Any], folder: str) -> dict[str, Any]:
-        """Add what this node knows: where the driver is, whom to trust, and where the task may keep its key."""
-        if folder and key not in self._homes:
-            self._homes[key] = Path(tempfile.mkdtemp(prefix="right-", dir=folder))
-        own = self.worker.security.identity
+    def _add_node_info(self, key: str, response: dict[str, str], directory: str) -> dict[str, str]:
+        if directory and key not in self._homes:
+            self._homes[key] = Path(tempfile.mkdtemp(prefix="credentials-", dir=directory))
+        identity: Identity = self.worker.security.identity  # type: ignore[attr-defined]
         return {
             "home": str(self._homes.get(key, "")),
-            "driver": own.driver,
-            "user": answer["user"],
-            "authority": own.authority.read_text("utf-8"),
-            "certificate": answer["certificate"],
+            "driver": identity.driver,
+            "user": response["user"],
+            "authority": identity.authority.read_text("utf-8"),
+            "certificate": response["certificate"],
         }
-
-
-# The node's certificate in the hands of a worker, with its key in no file that anybody else could open.  The key
-# comes over the agent's pipe into memory that only this process reaches; where TLS wants a path, there is a link to
-# the process's own descriptor, which means nothing in any other process.
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """A node's identity as its agent hands it over; certificates and key in PEM."""
+    """A node's identity as the agent sends it to a sandboxed worker. The certificates and the key are PEM text."""
 
     name: str
     driver: str
@@ -81,8 +77,8 @@ class Credentials:
     key: str
 
 
-def credentials_of(identity: Identity) -> Credentials:
-    """Read a stored identity."""
+def read_credentials(identity: Identity) -> Credentials:
+    """Load the files of `identity`."""
     return Credentials(
         name=identity.name,
         driver=identity.driver,
@@ -92,21 +88,25 @@ def credentials_of(identity: Identity) -> Credentials:
     )
 
 
-class HeldIdentity:
-    """One identity, kept in `folder` but for its key; Linux."""
+class InMemoryIdentity:
+    """A node identity whose private key is never written to disk (Linux only).
 
-    def __init__(self, folder: Path, given: Credentials) -> None:
-        self.identity = Identity(folder, Role.NODE, given.name, given.driver)
-        self._memory = os.memfd_create("key", os.MFD_CLOEXEC)
-        self._key_file = close_on_fork(io.FileIO(self._memory, closefd=False))
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    The key is in a memfd. The ssl module needs a path, so the key file is a symlink into ``/proc/self/fd``. Other
+    processes cannot reach the key through it.
+    """
+
+    def __init__(self, directory: Path, credentials: Credentials) -> None:
+        self.identity = Identity(directory, Role.NODE, credentials.name, credentials.driver)
+        self._key_fd = os.memfd_create("key", os.MFD_CLOEXEC)
+        self._key_file = close_on_fork(io.FileIO(self._key_fd, closefd=False))
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.identity.key.unlink(missing_ok=True)
-        self.identity.key.symlink_to(f"/proc/self/fd/{self._memory}")
-        write_private(self.identity.authority, given.authority.encode())
-        self.renew(given.certificate, given.key)
+        self.identity.key.symlink_to(f"/proc/self/fd/{self._key_fd}")
+        write_private(self.identity.authority, credentials.authority.encode())
+        self.renew(credentials.certificate, credentials.key)
 
     def renew(self, certificate: str, key: str) -> None:
-        """Take a new certificate in; contexts notice it at their next handshake."""
-        os.pwrite(self._memory, key.encode(), 0)
-        os.ftruncate(self._memory, len(key.encode()))
+        """Replace the certificate and the key. TLS contexts load them at the next handshake."""
+        os.pwrite(self._key_fd, key.encode(), 0)
+        os.ftruncate(self._key_fd, len(key.encode()))
         write_private(self.identity.certificate, certificate.encode())

@@ -1,93 +1,189 @@
-"""A task that this node cannot read fails by itself, and nothing else with it.
-
-Its function may be of a package that is not installed here. Dask's worker would give up its connection to the
-scheduler for that, and end with all that it runs for others; the next worker likewise.
-"""
+"""Every patch of Dask, and every use of its private names, in the worker and in task processes."""
 
 from __future__ import annotations
 
+import asyncio
 import errno
-import shutil
-from collections.abc import Callable, Iterable
+import socket
+import sys
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn, Protocol
+
+import distributed.worker
+from dask._task_spec import Task, TaskRef
+from dask.typing import Key
+from distributed import Worker
+from distributed.comm import Comm
+from distributed.shuffle._disk import DiskShardsBuffer
+from distributed.shuffle._exceptions import ShuffleClosedError
+from distributed.worker_state_machine import StateMachineEvent
 
 from computemesh.security.unpickling import unpickle_error_handler
 
-
-class Unreadable:
-    """Stands for what could not be read, and raises why when it is called."""
-
-    def __init__(self, kind: type[Exception], text: str) -> None:
-        self.kind, self.text = kind, text
-
-    def __call__(self, *_: Any, **__: Any) -> Any:
-        """Raise what reading it raised."""
-        raise self.kind(self.text)
+CONNECTION_LOST_REASONS = frozenset({"worker-handle-scheduler-connection-broken", "worker-heartbeat-missing"})
+"""The reasons that Dask passes to ``Worker.close`` when a worker loses its scheduler."""
 
 
-def unreadable(error: Exception, node: str) -> Unreadable:
-    """Return what raises `error` in a task; an exception that may need more than a text is told as a RuntimeError."""
+class Execute(Protocol):
+    """The signature of ``Worker.execute``."""
+
+    def __call__(self, key: Key, *, stimulus_id: str) -> Coroutine[Any, Any, StateMachineEvent]:
+        """Run a task and return the event that describes its outcome."""
+
+
+def wrap_execute(
+    worker: Worker, wrapper: Callable[[Execute, Key, str], Coroutine[Any, Any, StateMachineEvent]]
+) -> None:
+    """Run every task through ``wrapper(execute, key, stimulus_id)``. The wrapper that was added last runs first."""
+    execute = worker.execute
+    worker.execute = lambda key, *, stimulus_id: wrapper(execute, key, stimulus_id)  # type: ignore[method-assign]
+
+
+def on_free_keys(worker: Worker, callback: Callable[[Collection[Key]], None]) -> None:
+    """Call `callback` with the keys that the scheduler releases, before the worker handles them."""
+    original = worker.stream_handlers["free-keys"]
+
+    def free_keys(keys: Collection[Key], stimulus_id: str) -> None:
+        callback(keys)
+        original(keys=keys, stimulus_id=stimulus_id)
+
+    worker.stream_handlers["free-keys"] = free_keys
+
+
+def disable_http_server(worker: Worker) -> None:
+    """Prevent the unencrypted HTTP server that Dask starts even if the dashboard is disabled."""
+    worker.start_http_server = lambda *_, **__: None  # type: ignore[method-assign]
+
+
+def intercept_close(worker: Worker) -> asyncio.Event:
+    """Return an event that is set when Dask tries to close the worker.
+
+    After a lost connection the worker stays open. Dask would cancel its tasks and wait up to 30 s for their threads.
+    """
+    original, closing = worker.close, asyncio.Event()
+
+    async def close(*args: Any, reason: str = "", **kwargs: Any) -> object:
+        closing.set()
+        return None if reason in CONNECTION_LOST_REASONS else await original(*args, reason=reason, **kwargs)
+
+    worker.close = close  # type: ignore[method-assign]
+    return closing
+
+
+def stop_networking(worker: Worker) -> None:
+    """Stop the worker's periodic callbacks, scheduler stream and listeners. Running tasks continue."""
+    for callback in worker.periodic_callbacks.values():
+        callback.stop()
+    worker.batched_stream.abort()
+    worker._stop_listeners()
+
+
+def redirect_events(source: Worker, target: Worker) -> None:
+    """Send the events that are logged on `source` through `target`."""
+    source.log_event = target.log_event  # type: ignore[method-assign]
+
+
+def get_work_directory(worker: Worker) -> object:
+    """Return the handle of the worker's directory. Dask deletes the directory with the last reference to it."""
+    return worker._workdir
+
+
+def get_execution(worker: Worker, key: Key) -> asyncio.Task[StateMachineEvent]:
+    """Return the asyncio task that runs ``Worker.execute`` for `key`."""
+    return {task.get_name(): task for task in worker._async_instructions}[f"execute({key!r})"]
+
+
+def get_comm_sockets() -> list[socket.socket]:
+    """Return the sockets of all Dask connections in this process."""
+    streams = [getattr(comm, "stream", None) for comm in Comm._instances]
+    return [stream.socket for stream in streams if stream and stream.socket]
+
+
+@dataclass(frozen=True)
+class _FailingCall:
+    """Replaces a task that could not be deserialized."""
+
+    error_type: type[Exception]
+    message: str
+
+    def __call__(self, *_: object, **__: object) -> NoReturn:
+        raise self.error_type(self.message)
+
+
+def _defer_error(error: Exception, node: str) -> _FailingCall:
     if isinstance(error, ModuleNotFoundError):
-        advice = f"node {node} lacks it: ask for it with @mesh.task(packages=…), or have it installed there"
-        return Unreadable(ModuleNotFoundError, f"{error}; {advice}")
-    return Unreadable(RuntimeError, f"node {node} cannot read this task: {type(error).__name__}: {error}")
+        advice = "Install it there, or require it with @mesh.task(packages=...)."
+        return _FailingCall(ModuleNotFoundError, f"{error} on node {node}. {advice}")
+    # The constructor of another exception type may need more than a message.
+    return _FailingCall(RuntimeError, f"Node {node} cannot deserialize this task: {type(error).__name__}: {error}")
 
 
-def spare(worker: Any) -> None:
-    """Have a Dask worker outlive tasks that it cannot read; it must use a `MeshSecurity`."""
-    from dask._task_spec import Task
+def isolate_deserialization_errors(worker: Worker) -> None:
+    """Fail only the affected task if it cannot be deserialized. The worker must use `MeshSecurity`.
 
-    handle, compute = worker.handle_scheduler, worker.stream_handlers["compute-task"]
+    Dask would close the scheduler connection and lose all running tasks, and then do the same on the next worker.
+    """
+    original_handle, original_compute = worker.handle_scheduler, worker.stream_handlers["compute-task"]
 
-    async def handle_scheduler(comm: Any) -> None:
-        unpickle_error_handler.set(partial(unreadable, node=str(worker.name)))
-        await handle(comm)
+    async def handle_scheduler(comm: Comm) -> None:
+        unpickle_error_handler.set(partial(_defer_error, node=str(worker.name)))
+        await original_handle(comm)
 
-    def compute_task(*, key: Any, run_spec: Any, **about: Any) -> Any:
-        run_spec = Task(key, run_spec) if isinstance(run_spec, Unreadable) else run_spec
-        return compute(key=key, run_spec=run_spec, **about)
+    def compute_task(*, key: Key, run_spec: object, **kwargs: object) -> object:
+        run_spec = Task(key, run_spec) if isinstance(run_spec, _FailingCall) else run_spec
+        return original_compute(key=key, run_spec=run_spec, **kwargs)
 
-    worker.handle_scheduler = handle_scheduler
+    worker.handle_scheduler = handle_scheduler  # type: ignore[method-assign]
     worker.stream_handlers["compute-task"] = compute_task
 
 
-# What a worker does when the disk is full: it makes room, and comes back when there is some.  Dask's shuffles put
-# what they receive on the disk. A worker that could not would fail the whole shuffle; one that leaves has its part
-# done by others. All that lay on the disk for its tasks goes with it.
+def on_shuffle_disk_full(retire: Callable[[], None]) -> None:
+    """Call `retire` when a shuffle in this process runs out of disk space.
 
-
-LEAST = 50_000_000
-"""Bytes that must be free where a worker starts."""
-
-
-def is_full(folder: Path) -> bool:
-    """Return whether a worker would have too little room in `folder`; one that is not there says nothing."""
-    try:
-        return shutil.disk_usage(folder).free < LEAST
-    except OSError:
-        return False
-
-
-def when_shuffles_find_it_full(act: Callable[[], None]) -> None:
-    """Call `act`, by which this worker leaves, whenever a shuffle in this process finds the disk full.
-
-    Its tasks, here and on the workers that send to it, hear what they hear of any worker that leaves, and run again. A
-    full disk would be their end.
+    ENOSPC would fail the whole shuffle. It is replaced by the error of a closing worker, after which Dask restarts the
+    shuffle on the remaining workers.
     """
-    from distributed.shuffle._disk import DiskShardsBuffer
-    from distributed.shuffle._exceptions import ShuffleClosedError
+    original = DiskShardsBuffer._write_frames
 
-    stock = DiskShardsBuffer._write_frames
-
-    def write(buffer: Any, frames: Iterable[Any], name: str) -> None:
+    def write_frames(buffer: DiskShardsBuffer, frames: Iterable[bytes], name: str) -> None:
         try:
-            stock(buffer, frames, name)
+            original(buffer, frames, name)
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            act()
-            raise ShuffleClosedError("The disk is full, and the worker leaves") from error
+            retire()
+            raise ShuffleClosedError("The worker is closing because the disk is full.") from error
 
-    DiskShardsBuffer._write_frames = write  # type: ignore[assignment, method-assign]
+    DiskShardsBuffer._write_frames = write_frames  # type: ignore[assignment, method-assign]
+
+
+def make_task(key: Key, function: Callable[..., object], dependencies: Iterable[Key]) -> Task:
+    """Return a task that calls `function` with the values of `dependencies`."""
+    return Task(key, function, *map(TaskRef, dependencies))
+
+
+def execute_task(task: Task, data: Mapping[Key, object], time_delay: float) -> dict[str, Any]:
+    """Run a task as a worker thread would, and return Dask's ``task-finished`` or ``task-erred`` message."""
+    return distributed.worker._run_task_simple(task, data, time_delay)  # type: ignore[arg-type, return-value]
+
+
+class _NoWorker:
+    """Replaces the context variable that `distributed.get_worker` reads."""
+
+    def get(self) -> NoReturn:
+        # Dask raises and catches ValueError where there is no worker.
+        raise ValueError(
+            "get_worker() is not available because this task runs in its own process. "
+            "Use get_client(), mesh.submit or mesh.map to submit tasks."
+        )
+
+
+def patch_task_process(get_client: Callable[..., object], worker_client: Callable[..., object]) -> None:
+    """Replace Dask's `get_client` and `worker_client`, and make `get_worker` explain why there is no worker."""
+    distributed.worker._worker_cvar = _NoWorker()  # type: ignore[assignment]
+    for module in (distributed, distributed.worker, sys.modules["distributed.worker_client"]):
+        for name, function in (("get_client", get_client), ("worker_client", worker_client)):
+            if hasattr(module, name):
+                setattr(module, name, function)

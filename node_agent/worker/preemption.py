@@ -1,54 +1,50 @@
-"""What a worker does in the last moment before it is frozen: it hands back what it has not begun.
+"""Requeues a worker's pending tasks just before the worker is suspended, so that they start elsewhere at once.
 
-The scheduler hears, in this order on one stream, that the worker is paused and that these tasks are to be placed anew,
-so they begin elsewhere at once. They are released here before that is said, and a paused worker begins nothing: a task
-never runs twice on this way.
+The worker pauses and releases the tasks before it notifies the scheduler, so no task runs twice. The pause and the
+``reschedule`` messages share one stream and arrive in that order. Call these functions on the worker's event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from typing import Any
 
-FLUSH_SECONDS = 0.003
-"""Longer than Dask collects messages for one batch."""
-UNBEGUN = ("ready", "constrained", "waiting")
-"""States of Dask's worker in which a task of its own has not begun."""
+from distributed import Worker
+from distributed.core import Status
+from distributed.worker_state_machine import FreeKeysEvent
+
+FLUSH_INTERVAL = 0.003
+"""Seconds. Longer than Dask's batching interval."""
+PENDING_STATES = ("ready", "constrained", "waiting")
 
 
-def hand_back(worker: Any) -> int:
-    """Pause `worker` and have the scheduler place its unbegun tasks anew; return how many. In the worker's loop."""
-    from distributed.core import Status
-    from distributed.worker_state_machine import FreeKeysEvent
-
+def pause_and_requeue(worker: Worker) -> int:
+    """Pause `worker`, requeue the tasks that have not started, and return their number."""
     if worker.status is not Status.running:
         return 0
-    stimulus = f"mesh-hold-{time.time()}"
+    stimulus_id = f"mesh-pause-{time.time()}"
     worker.status = Status.paused
-    keys = [ts.key for ts in worker.state.tasks.values() if ts.state in UNBEGUN]
-    worker.handle_stimulus(FreeKeysEvent(keys=keys, stimulus_id=stimulus))
+    keys = [ts.key for ts in worker.state.tasks.values() if ts.state in PENDING_STATES]
+    worker.handle_stimulus(FreeKeysEvent(keys=keys, stimulus_id=stimulus_id))
     for key in keys:
-        # One that a running task's fetch still needs stays here; it is not ours to compute any more.
-        worker.batched_send({"op": "reschedule", "key": key, "stimulus_id": stimulus})
+        # A key that another task depends on stays in the worker's state, but is no longer computed here.
+        worker.batched_send({"op": "reschedule", "key": key, "stimulus_id": stimulus_id})
     return len(keys)
 
 
-async def sent(worker: Any) -> None:
-    """Return once the scheduler's end of the stream has all that was said; what is still here would be frozen too."""
+async def flush_messages(worker: Worker) -> None:
+    """Wait until all messages to the scheduler are sent. A suspended worker could not send the rest."""
     stream = worker.batched_stream
-    while stream.buffer or stream.comm is None:  # noqa: ASYNC110 - Dask has no event for it
-        await asyncio.sleep(FLUSH_SECONDS)
+    while stream.buffer or stream.comm is None:  # noqa: ASYNC110 - Dask has no event for this
+        await asyncio.sleep(FLUSH_INTERVAL)
     # The last batch has left the buffer and is being written.
     connection = getattr(stream.comm, "stream", None)
-    await asyncio.sleep(FLUSH_SECONDS)
-    while connection is not None and not connection.closed() and connection.writing():  # noqa: ASYNC110 - nor tornado
-        await asyncio.sleep(FLUSH_SECONDS)
+    await asyncio.sleep(FLUSH_INTERVAL)
+    while connection is not None and not connection.closed() and connection.writing():  # noqa: ASYNC110 - no event
+        await asyncio.sleep(FLUSH_INTERVAL)
 
 
-def go_on(worker: Any) -> None:
-    """Let a paused worker take tasks again; in the worker's loop."""
-    from distributed.core import Status
-
+def resume_worker(worker: Worker) -> None:
+    """Let a paused worker accept tasks again."""
     if worker.status is Status.paused:
         worker.status = Status.running

@@ -1,124 +1,115 @@
-"""Compares two results by their user's function, on a worker that has one of them, in a process of its own."""
+"""Worker RPCs that let the scheduler compare the results of replicas without deserializing them."""
 
 from __future__ import annotations
 
 import asyncio
 import pickle
-from typing import Any
+from collections.abc import Callable
+from typing import TypedDict, cast
 
-from distributed.diagnostics.plugin import WorkerPlugin
+from dask.base import tokenize
+from dask.typing import Key
+from distributed import Worker, WorkerPlugin
+from distributed.worker import get_data_from_worker
 
-BUSY_SECONDS = 0.1
-"""Between two questions to a worker that sends as much as it can already."""
+from computemesh.node_agent.executors.process.executor import NAME, CapsuleExecutor
+from computemesh.node_agent.worker.dask_compat import make_task
+from computemesh.utils.errors import log_and_suppress
+
+BUSY_RETRY_DELAY = 0.1
+"""Seconds between requests to a worker that has reached its transfer limit."""
 
 
-class AgreePlugin(WorkerPlugin):
-    """Answers ``mesh_agree``, which the scheduler alone may ask (`computemesh.security.dask_authorization`)."""
+class ComparisonReply(TypedDict, total=False):
+    """Whether two results agree, or why the comparison failed. Empty if a result is unavailable."""
 
-    name = "computemesh-agree"
+    agree: bool
+    error: str
 
-    def setup(self, worker: Any) -> None:
-        """Called by Dask with the worker."""
+
+class DigestPlugin(WorkerPlugin):
+    """Serves ``mesh_digest``, for exact comparisons."""
+
+    name = "computemesh-digests"
+
+    def setup(self, worker: Worker) -> None:
+        """Register the RPC handler."""
+        self._data = worker.data
+        worker.handlers["mesh_digest"] = self.digest
+
+    async def digest(self, key: Key) -> dict[str, str]:
+        """Return a digest of the result that does not depend on the node. Raise KeyError if it was released."""
+        return {"digest": await asyncio.to_thread(tokenize, self._data[key])}
+
+
+class ComparisonPlugin(WorkerPlugin):
+    """Serves ``mesh_agree``, which runs the user's comparison function, in a task process if possible."""
+
+    name = "computemesh-comparison"
+
+    def setup(self, worker: Worker) -> None:
+        """Register the RPC handler."""
         self._worker = worker
-        worker.handlers["mesh_agree"] = self.agree
+        worker.handlers["mesh_agree"] = self.compare
 
-    async def agree(self, key: Any, other: str, function: bytes, seconds: float) -> dict[str, Any]:
-        """Compare the result of `key` here with that at the worker `other`.
-
-        Returns:
-            ``agree``: whether they do. ``error``: why the function cannot say, in words. Nothing: one result cannot be
-            had.
-        """
-        key = tuple(key) if isinstance(key, list) else key
+    async def compare(self, key: Key, other: str, function: bytes, seconds: float) -> ComparisonReply:
+        """Compare the local result of `key` with the one on the worker `other`, with a timeout of `seconds`."""
+        key = tuple(key) if isinstance(key, list | tuple) else key
         try:
             async with asyncio.timeout(seconds):
-                theirs = await self._fetched(key, other)
-                return await self._judged(key, function, self._worker.data[key], theirs)
+                remote = await self._fetch(key, other)
+                return await self._run_comparison(key, function, self._worker.data[key], remote)
         except TimeoutError:
             return {"error": f"it took more than {seconds:g} s"}
         except (OSError, KeyError):
             return {}
-        except Exception as error:  # of the user's objects while they are read; the scheduler is told in words only
-            return {"error": f"a result cannot be read: {type(error).__name__}: {error}"}
+        except Exception as error:  # unpickling runs user code, so the scheduler gets the error only as text
+            return {"error": f"a result cannot be deserialized: {type(error).__name__}: {error}"}
 
-    async def _fetched(self, key: Any, other: str) -> Any:
-        from distributed.worker import get_data_from_worker
-
+    async def _fetch(self, key: Key, address: str) -> object:
         while True:
-            answer = await get_data_from_worker(self._worker.rpc, [key], other, who=self._worker.address)
-            if answer["status"] == "OK":
-                return answer["data"][key]
-            await asyncio.sleep(BUSY_SECONDS)
+            response = await get_data_from_worker(self._worker.rpc, [key], address, who=self._worker.address)
+            if response["status"] == "OK":
+                return response["data"][key]
+            await asyncio.sleep(BUSY_RETRY_DELAY)
 
-    async def _judged(self, key: Any, function: bytes, mine: Any, theirs: Any) -> dict[str, Any]:
-        capsules = self._worker.executors.get("process")
-        if capsules is None:
-            return await asyncio.to_thread(judged, function, mine, theirs)
-        from dask._task_spec import Task, TaskRef
-
-        name = f"agree-{key}-{id(theirs)}"
-        task = Task(name, judged, function, TaskRef("mine"), TaskRef("theirs"))
-        running = capsules.submit(None, task, {"mine": mine, "theirs": theirs}, 0.0)
+    async def _run_comparison(self, key: Key, function: bytes, local: object, remote: object) -> ComparisonReply:
+        executor = cast(CapsuleExecutor | None, self._worker.executors.get(NAME))
+        if executor is None:
+            return await asyncio.to_thread(compare_results, function, local, remote)
+        name = f"agree-{key}-{id(remote)}"
+        arguments = {"function": function, "local": local, "remote": remote}
+        future = executor.submit(None, make_task(name, compare_results, arguments), arguments, 0.0)
         try:
-            message = await asyncio.wrap_future(running)
+            message = await asyncio.wrap_future(future)
         finally:
-            # Out of time, or nobody waits any more: it ends at once, also in compiled code.
-            capsules.cancel(name)
+            # After a timeout or cancellation this kills the process, even if it is in compiled code.
+            executor.cancel(name)
         if message["op"] == "task-finished":
-            found: dict[str, Any] = message["result"]
-            return found
+            return cast(ComparisonReply, message["result"])
         return {"error": message["exception_text"]}
 
 
-def judged(function: bytes, mine: Any, theirs: Any) -> dict[str, Any]:
-    """Call a user's function on two results; as the answer of `AgreePlugin.agree`.
+def compare_results(function: bytes, local: object, remote: object) -> ComparisonReply:
+    """Call the user's pickled comparison function on two results.
 
-    One that raises may have met a result that is none: those do not agree. Where it cannot compare either result even
-    with itself, the fault is its own.
+    An exception counts as a mismatch, because one result may be corrupt. It counts as an error in the function only
+    if neither result can be compared with itself.
     """
     try:
-        agree = pickle.loads(function)  # noqa: S301 - sent by the task's own user, as the task is
-    except Exception as error:  # whatever the user's function needs
-        return {"error": f"it cannot be read here: {type(error).__name__}: {error}"}
+        agree = pickle.loads(function)  # noqa: S301 - comes from the same user as the task
+    except Exception as error:
+        return {"error": f"it cannot be deserialized on the worker: {type(error).__name__}: {error}"}
     try:
-        return {"agree": bool(agree(mine, theirs))}
-    except Exception as error:  # the user's own
-        if _works(agree, mine) or _works(agree, theirs):
+        return {"agree": bool(agree(local, remote))}
+    except Exception as error:
+        if _is_comparable(agree, local) or _is_comparable(agree, remote):
             return {"agree": False}
         return {"error": f"it raised {type(error).__name__}: {error}"}
 
 
-def _works(agree: Any, result: Any) -> bool:
-    try:
+def _is_comparable(agree: Callable[[object, object], object], result: object) -> bool:
+    with log_and_suppress(Exception):
         bool(agree(result, result))
-    except Exception:  # the user's own
-        return False
-    return True
-
-
-# Lets a worker say what a result of its is, without showing it: the mesh compares digests of several machines.
-
-
-class DigestPlugin(WorkerPlugin):
-    """Answers ``mesh_digest``, which the scheduler alone may ask (`computemesh.security.dask_authorization`)."""
-
-    name = "computemesh-digests"
-
-    def setup(self, worker: Any) -> None:
-        """Called by Dask with the worker."""
-        self._data = worker.data
-        worker.handlers["mesh_digest"] = self.digest
-
-    async def digest(self, key: Any) -> dict[str, str]:
-        """Return the digest of the result of `key`: equal for equal contents, on whichever machine they were made.
-
-        Raises:
-            KeyError: the result is not here any more.
-        """
-        return {"digest": await asyncio.to_thread(_digest, self._data[key])}
-
-
-def _digest(value: Any) -> str:
-    from dask.base import tokenize
-
-    return str(tokenize(value))
+        return True
+    return False

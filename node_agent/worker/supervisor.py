@@ -35,9 +35,9 @@ from computemesh.node_agent.platforms.processes import (
     thaw,
 )
 from computemesh.node_agent.resources.allocation import Share
-from computemesh.node_agent.resources.bandwidth import Traffic
-from computemesh.node_agent.resources.cpu import Pacer
-from computemesh.node_agent.resources.memory_disk import Caps
+from computemesh.node_agent.resources.bandwidth import BandwidthLimiter
+from computemesh.node_agent.resources.cpu import CpuThrottle
+from computemesh.node_agent.resources.memory_disk import Caps, is_full
 from computemesh.node_agent.worker.__main__ import (
     CANNOT_START,
     DISK_FULL,
@@ -46,8 +46,7 @@ from computemesh.node_agent.worker.__main__ import (
     SCHEDULER_LOST,
     WorkerSettings,
 )
-from computemesh.node_agent.worker.credentials import credentials_of
-from computemesh.node_agent.worker.dask_compat import is_full
+from computemesh.node_agent.worker.credentials import read_credentials
 from computemesh.protocol.agent import WORKER_DIED
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.channel import AsyncChannel
@@ -119,7 +118,7 @@ class WorkerPlan:
             dedicated=self.dedicated,
             lower_priority=lowers_priority(),
             confinement=house.confinement if held else None,
-            credentials=credentials_of(load_identity(Path(self.identity))) if held else None,
+            credentials=read_credentials(load_identity(Path(self.identity))) if held else None,
             spill=house.limits.disk // 2 if held else 0,
             movable=movable,
         )
@@ -195,7 +194,7 @@ class Supervisor:
         report: Callable[[NodeEvent], None],
         own_address: Callable[[str], str],
         random: Random,
-        traffic: Traffic,
+        traffic: BandwidthLimiter,
         to_driver: Callable[[Message], bool],
     ) -> None:
         """`own_address` says under which address peers reach this machine, given the scheduler's."""
@@ -233,7 +232,7 @@ class Supervisor:
         """Told where tasks run, each time after `ask_places`."""
         self._held_back = asyncio.Event()
         """The worker has handed its queue back, or had its time to: it may be frozen itself."""
-        self.pacer = Pacer(traffic, lambda: self.held)
+        self.pacer = CpuThrottle(traffic, lambda: self.held)
         self._host = ""
         self.held = False
         """Everything of it is frozen, or about to be."""
@@ -282,7 +281,7 @@ class Supervisor:
     def certified(self) -> None:
         """Hand the worker the certificate that was renewed, where it cannot read it itself."""
         if self._plan.sandbox.layer is not Layer.OFF:
-            now = credentials_of(load_identity(Path(self._plan.identity)))
+            now = read_credentials(load_identity(Path(self._plan.identity)))
             self._say(CertificateRenewed(certificate=now.certificate, key=now.key))
 
     async def look_at_address(self) -> bool:
@@ -388,12 +387,12 @@ class Supervisor:
 
     def hold_traffic(self, rate: float) -> None:
         """Hold tasks to a network rate in bits per second from now on."""
-        if self._traffic.allow(rate) and self.pid is not None and not self.held:
+        if self._traffic.set_rate(rate) and self.pid is not None and not self.held:
             self._pace(self.pid)
 
     def _pace(self, worker: int) -> None:
         part = self._plan.share.thread_speed if self._plan.share.paced and not self._paced_by_group() else 1.0
-        self.pacer.begin(worker, part)
+        self.pacer.start(worker, part)
 
     def owner_is(self, present: bool) -> None:
         """Leave a core to an owner who is present, and lends all the same."""
@@ -474,7 +473,7 @@ class Supervisor:
     def _make_group(self) -> None:
         plan = self._plan
         group, _ = make_group(group_name(os.getpid()), plan.wanted)
-        self._group = self._traffic.enclose(group)
+        self._group = self._traffic.attach(group)
         if plan.share.paced:
             how = "a quota" if self._paced_by_group() else "turns of running and resting"
             logger.info("held to %.2f cores by %s", plan.share.lent, how)
@@ -492,10 +491,10 @@ class Supervisor:
             async with asyncio.timeout(TRIAL_SECONDS):
                 can = await self.carrier.can()
         paced = self._plan.share.paced and (self.carrier.apart or not self._paced_by_group())
-        if can and (paced or self._traffic.by_turns):
+        if can and (paced or self._traffic.duty_cycling):
             # What would be let go on after such a stop may be another machine's by then.
             logger.info("tasks cannot move while they are stopped now and then, to hold them to a share or a rate")
-        return can and not paced and not self._traffic.by_turns
+        return can and not paced and not self._traffic.duty_cycling
 
     def _room(self) -> int:
         """Return how much of the memory that is lent nobody uses yet."""
@@ -555,7 +554,7 @@ class Supervisor:
                 self._say(SetMigratableDefault(enabled=True))
             code = self._code_of(await process.wait())
         finally:
-            self.pacer.end()
+            self.pacer.reset()
             if process.returncode is None:
                 kill_tree(process.pid)
                 await process.wait()

@@ -1,163 +1,163 @@
-"""Keeps the end of what tasks print, beside writing it where it went before, for whoever opens their page.
+"""Stores the tail of each task's stdout and stderr for the dashboard.
 
-In the worker each execution has its own, by the context that it runs in: so have its coroutines, and the threads of
-`asyncio.to_thread`. In a capsule all that the process prints is the task's; its worker is told now and then.
+Output in the worker process is attributed through context variables, which also covers a task's coroutines and
+`asyncio.to_thread` calls. Task processes send their tail periodically.
 """
 
 from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Collection, Hashable, Mapping
+from collections.abc import Collection, Coroutine, Mapping
 from contextvars import ContextVar
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, TextIO
 
-from distributed.diagnostics.plugin import WorkerPlugin
+from dask.typing import Key
+from distributed import Worker, WorkerPlugin
+from distributed.worker_state_machine import StateMachineEvent
 
 from computemesh.node_agent.executors.process.output import Tail
+from computemesh.node_agent.worker.dask_compat import Execute, wrap_execute
 from computemesh.runtime.output import MAX_LOG_CHARACTERS, TASK_LOG_TOPIC, make_log_event
 
-MOST_TASKS = 5_000
-MOST_CHARACTERS = 8_000_000
-"""What one worker keeps of tasks that have ended; those that run come on top."""
-LOOK_EVERY = 100
-"""New tasks that print, between two looks at how much is kept."""
+# Limits per worker. The logs of running tasks do not count.
+MAX_LOGS = 5_000
+MAX_TOTAL_CHARACTERS = 8_000_000
+EVICTION_INTERVAL = 100
+"""Number of new logs between two checks of the limits."""
 
-Which = tuple[Hashable, int]
-"""An execution: its task's key, and Dask's number of it."""
-
-
-class Execution:
-    """One execution of a task on a worker, from its begin; most never print."""
-
-    __slots__ = ("key", "number", "printing", "tail")
-
-    def __init__(self, printing: Printing, key: Hashable, number: int) -> None:
-        self.printing, self.key, self.number = printing, key, number
-        self.tail: Tail | None = None
+AttemptId = tuple[Key, int]
+"""A task's key and Dask's run ID."""
 
 
-_execution: ContextVar[Execution | None] = ContextVar("computemesh_execution", default=None)
+@dataclass(slots=True)
+class _LogContext:
+    plugin: TaskLogPlugin
+    key: Key
+    run_id: int
+    tail: Tail | None = None
+    """Created on the first write, because most tasks print nothing."""
+
+
+_context: ContextVar[_LogContext | None] = ContextVar("computemesh_log_context", default=None)
 _tail: ContextVar[Tail | None] = ContextVar("computemesh_tail", default=None)
-"""That of the execution, once it has printed in this context: found with one look for each piece of text."""
+"""Caches the context's tail, so that a write needs only one lookup."""
 
 
-def _begun() -> Tail | None:
-    """Return where the text of whoever prints first in a context belongs; None: it is no task's."""
-    execution = _execution.get()
-    if execution is None or not execution.printing.is_task(execution):
+def _open_tail() -> Tail | None:
+    """Return the current task's tail, or None if the caller is not a task."""
+    context = _context.get()
+    if context is None or not context.plugin.is_in_task(context.key):
         return None
-    if execution.tail is None:
-        execution.tail = Tail()
-        execution.printing.begins(execution, execution.tail)
-    _tail.set(execution.tail)
-    return execution.tail
+    if context.tail is None:
+        context.tail = Tail()
+        context.plugin.add_threadsafe((context.key, context.run_id), context.tail)
+    _tail.set(context.tail)
+    return context.tail
 
 
-def note_tasks(stream: Any) -> None:
-    """Note what tasks write to a text stream from now on. It stays the object that it is, with all that it can do."""
-    if stream is None or getattr(stream.write, "notes", False):
+def _capture(stream: TextIO | None) -> None:
+    """Copy task output from `stream`. It is patched in place, so it keeps its type and existing references work."""
+    if stream is None or getattr(stream.write, "captures_task_logs", False):
         return
-    write, current = stream.write, _tail.get
+    original, get_tail = stream.write, _tail.get
 
-    def noting(text: str, /) -> Any:
-        written = write(text)
-        tail = current() or _begun()
+    def write(text: str, /) -> int:
+        written = original(text)
+        tail = get_tail() or _open_tail()
         if tail is not None:
-            # As `Tail.add`, without a call: some tasks print millions of lines.
+            # `Tail.add` is inlined because some tasks print millions of lines.
             tail.pieces.append(text)
             tail.size += len(text)
             if tail.size > 2 * MAX_LOG_CHARACTERS:
                 tail.shorten()
         return written
 
-    noting.notes = True  # type: ignore[attr-defined]
-    stream.write = noting
+    write.captures_task_logs = True  # type: ignore[attr-defined]
+    stream.write = write  # type: ignore[assignment, method-assign]
 
 
-def forgettable(
-    sizes: Mapping[Which, int], running: Collection[Which], tasks: int = MOST_TASKS, characters: int = MOST_CHARACTERS
-) -> list[Which]:
-    """Return the executions, given with the lengths of their texts and the oldest first, that are to make room."""
-    ended = {which: size for which, size in sizes.items() if which not in running}
-    count, total, found = len(ended), sum(ended.values()), []
-    for which, size in ended.items():
-        if count <= tasks and total <= characters:
+def select_evictions(
+    sizes: Mapping[AttemptId, int],
+    running: Collection[AttemptId],
+    max_logs: int = MAX_LOGS,
+    max_characters: int = MAX_TOTAL_CHARACTERS,
+) -> list[AttemptId]:
+    """Return the logs to drop in order to meet the limits. `sizes` holds the length of each log, oldest first."""
+    finished = {attempt: size for attempt, size in sizes.items() if attempt not in running}
+    count, total, evicted = len(finished), sum(finished.values()), []
+    for attempt, size in finished.items():
+        if count <= max_logs and total <= max_characters:
             break
-        found.append(which)
+        evicted.append(attempt)
         count, total = count - 1, total - size
-    return found
+    return evicted
 
 
-class Printing(WorkerPlugin):
-    """Keeps what a worker's tasks print, and answers ``mesh_printed``, which the scheduler alone may ask
-    (`computemesh.security.dask_authorization`).
+class TaskLogPlugin(WorkerPlugin):
+    """Stores task logs and serves them to the scheduler. One instance serves all successive workers of a process."""
 
-    Another worker of the same process, after the first has lost its scheduler, takes over the text of what goes on.
-    """
-
-    name = "computemesh-printing"
+    name = "computemesh-task-logs"
 
     def __init__(self) -> None:
-        self._tails: dict[Which, Tail] = {}
-        self._before: dict[Which, Tail] = {}
-        """Those of the worker that lost its scheduler: another one may count its executions anew."""
-        self._new = 0
+        self._tails: dict[AttemptId, Tail] = {}
+        self._old_tails: dict[AttemptId, Tail] = {}
+        """The previous worker's logs. They are separate because a new scheduler may reuse run IDs."""
+        self._added = 0
 
-    def setup(self, worker: Any) -> None:
-        """Called by Dask with the worker."""
+    def setup(self, worker: Worker) -> None:
+        """Register the RPC handler and start capturing output."""
         self._worker = worker
-        self._before, self._tails = self._tails, {}
-        worker.handlers["mesh_printed"] = self.asked
-        stock, tasks = worker.execute, worker.state.tasks
+        self._old_tails, self._tails = self._tails, {}
+        worker.handlers["mesh_printed"] = self.get_log
 
-        def execute(key: Any, *, stimulus_id: str) -> Any:
-            # Dask begins some tasks in the context of another, such as of one that secedes.
+        def set_context(execute: Execute, key: Key, stimulus_id: str) -> Coroutine[Any, Any, StateMachineEvent]:
+            # Dask starts some tasks in the context of another task, for example one that secedes.
             _tail.set(None)
-            _execution.set(Execution(self, key, tasks[key].run_id))
-            return stock(key, stimulus_id=stimulus_id)
+            _context.set(_LogContext(self, key, worker.state.tasks[key].run_id))
+            return execute(key, stimulus_id=stimulus_id)
 
-        worker.execute = execute
+        wrap_execute(worker, set_context)
         for stream in (sys.stdout, sys.stderr):
-            note_tasks(stream)
+            _capture(stream)
 
-    def is_task(self, execution: Execution) -> bool:
-        """Return whether it is the task that prints, not Dask's worker about it."""
+    def is_in_task(self, key: Key) -> bool:
+        """Return whether the caller is the task itself, and not the worker logging in the task's context."""
         if threading.get_ident() != self._worker.thread_id:
             return True
-        ts = self._worker.state.tasks.get(execution.key)
+        ts = self._worker.state.tasks.get(key)
         return ts is not None and ts.run_spec is not None and bool(ts.run_spec.is_coro)
 
-    def begins(self, execution: Execution, tail: Tail) -> None:
-        """An execution prints for the first time; from any thread."""
-        # In the loop this comes before its end does, so the scheduler still knows for whom it runs.
-        self._worker.loop.asyncio_loop.call_soon_threadsafe(self._keep, (execution.key, execution.number), tail)
+    def add_threadsafe(self, attempt: AttemptId, tail: Tail) -> None:
+        """Register a new log from any thread."""
+        # The callback runs before the task's completion is handled, so the scheduler still knows the task's user.
+        self._worker.loop.add_callback(self._add, attempt, tail)
 
-    def take(self, key: Hashable, number: int, text: str) -> None:
-        """Take the end of what a capsule has printed so far; on the worker's loop."""
-        tail = self._tails.get((key, number))
+    def set_log(self, key: Key, run_id: int, text: str) -> None:
+        """Store the tail that a task process has sent. Call this on the worker's event loop."""
+        tail = self._tails.get((key, run_id))
         if tail is None:
             tail = Tail()
-            self._keep((key, number), tail)
+            self._add((key, run_id), tail)
         tail.pieces, tail.size = [text], len(text)
 
-    def goes_on(self, key: Hashable, before: int, number: int) -> None:
-        """An execution that outlived its worker has another number now."""
-        if tail := self._before.pop((key, before), None):
-            self._keep((key, number), tail)
-
-    def _keep(self, which: Which, tail: Tail) -> None:
-        self._tails[which] = tail
-        self._worker.log_event(TASK_LOG_TOPIC, make_log_event(*which))
-        self._new += 1
-        if self._new >= LOOK_EVERY:
-            self._new = 0
-            state = self._worker.state
-            running = {(ts.key, ts.run_id) for ts in (*state.executing, *state.long_running)}
-            for old in forgettable({each: tail.size for each, tail in self._tails.items()}, running):
-                del self._tails[old]
-
-    async def asked(self, key: Any, run: int) -> dict[str, str]:
-        """Return the end of what an execution has printed; nothing when that is not kept any more."""
+    async def get_log(self, key: Key, run: int) -> dict[str, str]:
+        """Return the tail of an attempt's output, or an empty dict if it was evicted."""
         tail = self._tails.get((key, run))
         return {} if tail is None else {"text": tail.text()}
+
+    def reattach(self, key: Key, old_run_id: int, run_id: int) -> None:
+        """Move the log of a reattached task to its new run ID."""
+        if tail := self._old_tails.pop((key, old_run_id), None):
+            self._add((key, run_id), tail)
+
+    def _add(self, attempt: AttemptId, tail: Tail) -> None:
+        self._tails[attempt] = tail
+        self._worker.log_event(TASK_LOG_TOPIC, make_log_event(*attempt))
+        self._added += 1
+        if self._added % EVICTION_INTERVAL == 0:
+            state = self._worker.state
+            running = {(ts.key, ts.run_id) for ts in (*state.executing, *state.long_running)}
+            for evicted in select_evictions({attempt: log.size for attempt, log in self._tails.items()}, running):
+                del self._tails[evicted]

@@ -241,7 +241,7 @@ class SchedulerQueries:
 
 
 def _no_rights(key: Key, request: str) -> dict[str, Any]:
-    return {"error": "this scheduler grants no rights to tasks"}
+    return {"error": "this scheduler does not issue credentials to tasks"}
 
 
 def _chosen(placed: PlacementRecord) -> dict[str, Any]:

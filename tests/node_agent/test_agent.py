@@ -253,10 +253,10 @@ WITHOUT_CGROUP = """
 from computemesh.node_agent.resources import cpu as pacing
 from computemesh.node_agent.worker import supervisor
 supervisor.make_group = lambda name, wanted: (None, None)
-def logged(root, part, *arguments, take_turns=pacing.take_turns):
+def logged(root, part, *arguments, duty_cycle=pacing.duty_cycle):
     pacing.logger.info("duty cycle %.2f", part)
-    return take_turns(root, part, *arguments)
-pacing.take_turns = logged
+    return duty_cycle(root, part, *arguments)
+pacing.duty_cycle = logged
 """
 
 

@@ -228,7 +228,7 @@ def test_default_name_is_always_a_name(hostname: str) -> None:
 
 
 def test_worker_output_is_kept_within_bounds(tmp_path: Path) -> None:
-    log = OutputLog(tmp_path / "logs" / "worker.log", largest=1000, kept=2)
+    log = OutputLog(tmp_path / "logs" / "worker.log", max_bytes=1000, backup_count=2)
     for number in range(100):
         log.write(f"{number:03}".encode() * 30)
     log.close()
@@ -242,7 +242,7 @@ def test_worker_output_is_kept_within_bounds(tmp_path: Path) -> None:
 def test_what_a_full_disk_has_no_room_for_is_lost_and_nothing_else(tmp_path):
     file = tmp_path / "worker.log"
     file.symlink_to("/dev/full")
-    log = OutputLog(file, largest=1000, kept=2)
+    log = OutputLog(file, max_bytes=1000, backup_count=2)
     log.write(b"lost")
     file.unlink()
     log._stream.close()  # as when a new file could not be begun

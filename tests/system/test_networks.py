@@ -161,7 +161,7 @@ def installed_rate(agent: int) -> float:
 def test_a_hostile_task_sends_no_more_than_the_owner_allows(lan: MeshHarness):
     file = lan.directory / "laptop" / "policy.toml"
     file.write_text(file.read_text() + 'network-rate = "20 Mbit/s"\n')
-    wait_for(lambda: "tasks may send and receive 20 Mbit/s" in lan.log("laptop"), "the policy to count")
+    wait_for(lambda: "Limiting bandwidth to 20 Mbit/s" in lan.log("laptop"), "the policy to count")
 
     def work() -> float:
         with socket.create_server(("0.0.0.0", 0)) as sink, lan.dask_client() as client:

@@ -14,7 +14,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from queue import SimpleQueue
-from typing import Any, NoReturn
+from typing import Any
 
 import msgspec
 
@@ -110,11 +110,12 @@ def run_task(run_spec: Any, data: Mapping[Any, Any], delay: float) -> dict[str, 
     """
     import dask.config
     from distributed.exceptions import Reschedule
-    from distributed.worker import _run_task_simple
+
+    from computemesh.node_agent.worker.dask_compat import execute_task
 
     # What the task itself computes with Dask it computes here; there is no scheduler to ask.
     with dask.config.set(scheduler="threads"):
-        message: dict[str, Any] = _run_task_simple(run_spec, data, delay)  # type: ignore[arg-type, assignment]
+        message = execute_task(run_spec, data, delay)
     exception = message.pop("actual_exception", None)
     message.pop("type", None)
     if isinstance(exception, Reschedule):
@@ -122,24 +123,9 @@ def run_task(run_spec: Any, data: Mapping[Any, Any], delay: float) -> dict[str, 
     return message
 
 
-class NotInCapsule(ValueError):
-    """A task in a capsule asked for the worker. A ValueError, as Dask raises where there is none."""
-
-
-class _NoWorker:
-    """Stands where `distributed.get_worker` looks for the worker."""
-
-    def get(self) -> NoReturn:
-        raise NotInCapsule(
-            "This task runs in a capsule, a process of its own, and has no connection to the Dask worker: "
-            "get_worker() is not available there; get_client(), mesh.submit and mesh.map are"
-        )
-
-
 def _install_client() -> None:
     """Let Dask's `get_client` and `worker_client` give the client of the user that the task runs for."""
-    import distributed
-    import distributed.worker
+    from computemesh.node_agent.worker.dask_compat import patch_task_process
 
     opened: list[Any] = []
 
@@ -153,10 +139,7 @@ def _install_client() -> None:
     def worker_client(timeout: Any = None, separate_thread: bool = True) -> Iterator[Any]:
         yield get_client()
 
-    for module in (distributed, distributed.worker, sys.modules["distributed.worker_client"]):
-        for function in (get_client, worker_client):
-            if hasattr(module, function.__name__):
-                setattr(module, function.__name__, function)
+    patch_task_process(get_client, worker_client)
 
 
 def serve(channel: Channel) -> None:
@@ -164,8 +147,6 @@ def serve(channel: Channel) -> None:
 
     Only a process in which the task has left no thread and no child takes another.
     """
-    import distributed.worker
-
     import computemesh.runtime.checkpoints
     import computemesh.runtime.multiprocessing_pickle
     import computemesh.runtime.output
@@ -174,7 +155,6 @@ def serve(channel: Channel) -> None:
     from computemesh.protocol.codec import from_builtins
     from computemesh.runtime.process_state import SavedProcessState
 
-    distributed.worker._worker_cvar = _NoWorker()  # type: ignore[assignment]
     install_steady_clock()
     _install_client()
     computemesh.runtime.multiprocessing_pickle.install()

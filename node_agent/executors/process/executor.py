@@ -47,8 +47,8 @@ from computemesh.node_agent.executors.process.outcomes import (
 )
 from computemesh.node_agent.executors.process.pool import KEPT_SECONDS, Capsule, Series, Spares
 from computemesh.node_agent.platforms.processes import peak_memory
-from computemesh.node_agent.worker.credentials import Rights
-from computemesh.node_agent.worker.task_logs import Printing
+from computemesh.node_agent.worker.credentials import DelegatedCredentials
+from computemesh.node_agent.worker.task_logs import TaskLogPlugin
 from computemesh.protocol.dask_extensions import (
     ADOPT_ANNOTATION,
     DUPLICATE_ANNOTATION,
@@ -232,13 +232,13 @@ class CapsuleExecutor(Executor):
         self.running: dict[str, Run] = {}
         self.ended = Ended(worker)
         self.counts = {"finished": 0, "failed": 0, "ended": 0}
-        self._rights = Rights(worker)
+        self._credentials = DelegatedCredentials(worker)
         self._threads = ThreadPoolExecutor(MOST_CAPSULES, thread_name_prefix="process")
         self.serve(worker)
 
     def serve(self, worker: Any) -> None:
         """Speak by this worker from now on."""
-        self.worker = self.ended.worker = self._rights.worker = worker
+        self.worker = self.ended.worker = self._credentials.worker = worker
         if self._movables is not None:
             show_uploads(Path(worker.local_directory))
 
@@ -411,7 +411,7 @@ class CapsuleExecutor(Executor):
                     self._say_where(run, capsule.name)
                 return self._listen(run, capsule, handed)
             finally:
-                self._rights.forget(run.key)
+                self._credentials.remove(run.key)
                 if run.detach() and isinstance(capsule, Capsule):
                     self._series.keep(run.series, capsule)
                     self._later(KEPT_SECONDS, self._end_old_capsules)
@@ -478,7 +478,7 @@ class CapsuleExecutor(Executor):
                     continue  # it was heard on the machine where it began
                 if frame.kind is Kind.ASK:
                     number, request = frame.parts
-                    answer = self._rights.answer(run.key, bytes(request), self._own_folder(capsule))
+                    answer = self._credentials.request(run.key, bytes(request), self._own_folder(capsule))
                     capsule.answer(Kind.ANSWER, [number, answer])
                     continue
                 if frame.kind in OF_CHECKPOINTS:
@@ -520,8 +520,8 @@ class CapsuleExecutor(Executor):
         undelivered.release()
         topic, message = msgspec.msgpack.decode(packed)
         if topic == PRINTED:
-            if printing := self.worker.plugins.get(Printing.name):
-                printing.take(run.key, run.number, message["text"])
+            if logs := self.worker.plugins.get(TaskLogPlugin.name):
+                logs.set_log(run.key, run.number, message["text"])
             return
         message["key"] = str(run.key)
         if place is not None:

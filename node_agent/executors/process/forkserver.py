@@ -48,6 +48,7 @@ FIRST = (
     "cloudpickle",
     "msgspec.msgpack",
     "distributed.worker",
+    "computemesh.node_agent.worker.dask_compat",
     "numpy.random",
     "computemesh.runtime.multiprocessing_pickle",
     "computemesh.runtime.output",

@@ -16,6 +16,7 @@ from computemesh.models.task_annotations import OPTIONS_ANNOTATION, TaskOptionsR
 from computemesh.node_agent.checkpoints.plugin import Checkpoints
 from computemesh.node_agent.executors.process.executor import NAME, CapsuleExecutor
 from computemesh.node_agent.executors.process.migratable import Movables
+from computemesh.node_agent.worker.dask_compat import Execute, wrap_execute
 from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, SECEDE_OP, SIGNAL_TASK_OP
 from computemesh.protocol.worker import TaskProcessRef
 from computemesh.sandbox.confinement import Confinement
@@ -46,20 +47,20 @@ class EveryTask:
 
     def install(self, worker: Any) -> None:
         """Look at each task that begins on `worker`, which has capsules that travel."""
-        stock, tasks = worker.execute, worker.state.tasks
+        tasks = worker.state.tasks
 
-        async def execute(key: Any, *, stimulus_id: str) -> Any:
+        async def annotate(execute: Execute, key: Any, stimulus_id: str) -> Any:
             if not self.movable:
-                return await stock(key, stimulus_id=stimulus_id)
+                return await execute(key, stimulus_id=stimulus_id)
             ts, kind = tasks[key], key_split(key)
             if self.is_worth_it(kind):
                 ts.annotations = self.annotated(ts.run_spec, ts.annotations or {}, key in worker.state.actors)
-            ended = await stock(key, stimulus_id=stimulus_id)
+            ended: Any = await execute(key, stimulus_id=stimulus_id)
             if getattr(ended, "stop", None) and ended.start:
                 self.note(kind, ended.stop - ended.start)
             return ended
 
-        worker.execute = execute
+        wrap_execute(worker, annotate)
 
     def is_worth_it(self, kind: str) -> bool:
         """Return whether tasks of this kind take long, as far as is known."""

@@ -371,10 +371,10 @@ async def test_worker_and_client_are_refused_in_words(cluster: Cluster) -> None:
         with worker_client():
             pass
 
-    with pytest.raises(ValueError, match=r"runs in a capsule.*get_worker\(\) is not available"):
+    with pytest.raises(ValueError, match=r"get_worker\(\) is not available.*runs in its own process"):
         await cluster.submit(get_worker)
     for call in (get_client, with_worker_client):
-        with pytest.raises(RequestRejectedError, match="this scheduler grants no rights to tasks"):
+        with pytest.raises(RequestRejectedError, match="this scheduler does not issue credentials to tasks"):
             await cluster.submit(call)
 
 

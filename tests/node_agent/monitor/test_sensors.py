@@ -34,7 +34,7 @@ from computemesh.node_agent.monitor.sampler import Battery, Sampler, hottest, re
 from computemesh.node_agent.platforms.linux.x11 import X11Source
 from computemesh.node_agent.platforms.processes import children_of, kill_tree, peak_memory, times_of
 from computemesh.node_agent.resources.allocation import share_of
-from computemesh.node_agent.resources.cpu import take_turns
+from computemesh.node_agent.resources.cpu import duty_cycle
 from computemesh.testing import async_wait_for, wait_for
 from tests.node_agent.waiting import BOUND, needed
 
@@ -416,13 +416,13 @@ def test_containers_tell_what_they_are(tmp_path: Path, file: str, text: str, kin
 async def test_turns_leave_everybody_running() -> None:
     child = await asyncio.create_subprocess_exec(sys.executable, "-c", "while True: pass")
     try:
-        turns = asyncio.create_task(take_turns(child.pid, share_of(4, "5%", 1).thread_speed))
+        turns = asyncio.create_task(duty_cycle(child.pid, share_of(4, "5%", 1).thread_speed))
         process = psutil.Process(child.pid)
         await async_wait_for(lambda: process.status() == psutil.STATUS_STOPPED)
         turns.cancel()
         await asyncio.gather(turns, return_exceptions=True)
         await async_wait_for(lambda: process.status() == psutil.STATUS_RUNNING)
-        turns = asyncio.create_task(take_turns(child.pid, 0.1, frozen=lambda: True))
+        turns = asyncio.create_task(duty_cycle(child.pid, 0.1, suspended=lambda: True))
         await async_wait_for(lambda: process.status() == psutil.STATUS_STOPPED)
         turns.cancel()
         await asyncio.gather(turns, return_exceptions=True)

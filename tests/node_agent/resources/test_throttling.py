@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from computemesh.node_agent.resources import cpu as pacing
-from computemesh.node_agent.resources.bandwidth import Traffic
+from computemesh.node_agent.resources.bandwidth import BandwidthLimiter
 
 
 @dataclass
@@ -32,10 +32,10 @@ class BusyProcess:
         self.now += seconds
         self.ran += 0 if self.stopped else seconds
 
-    async def duty_cycle(self, share: float, too_much: Callable[[], bool] = lambda: False) -> float:
+    async def duty_cycle(self, share: float, is_exceeded: Callable[[], bool] = lambda: False) -> float:
         """Return the fraction of the time for which the process runs under these limits."""
         with patch.object(pacing, "asyncio", SimpleNamespace(sleep=self.sleep)), pytest.raises(asyncio.CancelledError):
-            await pacing.take_turns(1, share, too_much, tree=lambda root: [root], send=self.handle_signal)
+            await pacing.duty_cycle(1, share, is_exceeded, tree=lambda root: [root], send=self.handle_signal)
         return self.ran / self.now
 
 
@@ -49,6 +49,6 @@ async def test_cpu_share_is_reached(share: float) -> None:
 )
 async def test_network_rate_is_reached(share: float, offered: float, expected: float) -> None:
     process = BusyProcess()
-    traffic = Traffic(lambda: round(process.ran * offered / 8), lambda: process.now)
-    traffic.allow(40e6)
-    assert offered * await process.duty_cycle(share, traffic.too_much) == pytest.approx(expected, rel=0.01)
+    traffic = BandwidthLimiter(lambda: round(process.ran * offered / 8), lambda: process.now)
+    traffic.set_rate(40e6)
+    assert offered * await process.duty_cycle(share, traffic.is_exceeded) == pytest.approx(expected, rel=0.01)

@@ -34,7 +34,7 @@ async def test_a_function_of_a_package_that_a_node_lacks_fails_alone(mesh: Mesh,
     exec("def alone(x): return x", vars(lonely))
     try:
         task = mesh.submit(lonely.alone, 1, executor=executor)
-        with pytest.raises(ModuleNotFoundError, match="No module named 'lonely'; node n1 lacks it"):
+        with pytest.raises(ModuleNotFoundError, match="No module named 'lonely' on node n1"):
             await task
     finally:
         del sys.modules["lonely"]

@@ -11,13 +11,14 @@ import pytest
 from distributed.shuffle._disk import DiskShardsBuffer
 from distributed.shuffle._exceptions import ShuffleClosedError
 
-from computemesh.node_agent.worker import dask_compat as full_disk
+from computemesh.node_agent.resources.memory_disk import MIN_FREE_DISK, is_full
+from computemesh.node_agent.worker import dask_compat
 
 
 def test_a_shuffle_that_finds_the_disk_full_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DiskShardsBuffer, "_write_frames", DiskShardsBuffer._write_frames)
     told: list[str] = []
-    full_disk.when_shuffles_find_it_full(lambda: told.append("full"))
+    dask_compat.on_shuffle_disk_full(lambda: told.append("full"))
     buffer: Any = SimpleNamespace(directory=tmp_path)
     (tmp_path / "2").symlink_to("/dev/full")
     DiskShardsBuffer._write_frames(buffer, [b"some"], "1")
@@ -32,7 +33,7 @@ def test_a_shuffle_that_finds_the_disk_full_says_so(tmp_path: Path, monkeypatch:
 
 
 def test_when_there_is_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert not full_disk.is_full(tmp_path / "nowhere")
-    for free, full in ((0, True), (full_disk.LEAST, False)):
+    assert not is_full(tmp_path / "nowhere")
+    for free, full in ((0, True), (MIN_FREE_DISK, False)):
         monkeypatch.setattr(shutil, "disk_usage", lambda folder, free=free: SimpleNamespace(free=free))
-        assert full_disk.is_full(tmp_path) is full
+        assert is_full(tmp_path) is full

@@ -10,18 +10,18 @@ from typing import Any
 import cloudpickle
 
 from computemesh.models.usage import USAGE_TOPIC, decode_usage
-from computemesh.node_agent.worker.quorum import AgreePlugin
+from computemesh.node_agent.worker.quorum import ComparisonPlugin
 from computemesh.testing import async_wait_for
 from tests.node_agent.conftest import Cluster
 
 
 async def compared(cluster: Cluster, agree: Callable[[Any, Any], Any], seconds: float = 30.0) -> dict[str, Any]:
     """Let `agree` compare a result with itself, as it comes from another worker."""
-    plugin = AgreePlugin()
+    plugin = ComparisonPlugin()
     plugin.setup(cluster.worker)
     future = cluster.client.submit(lambda: [1, 2], pure=False)
     await future
-    return await plugin.agree(future.key, cluster.worker.address, cloudpickle.dumps(agree), seconds)
+    return await plugin.compare(future.key, cluster.worker.address, cloudpickle.dumps(agree), seconds)
 
 
 async def test_two_results_are_compared_in_another_process(cluster: Cluster) -> None:
@@ -44,9 +44,9 @@ async def test_a_comparison_without_end_is_ended(cluster: Cluster) -> None:
 
 
 async def test_a_result_that_is_gone_is_no_error(cluster: Cluster) -> None:
-    plugin = AgreePlugin()
+    plugin = ComparisonPlugin()
     plugin.setup(cluster.worker)
-    assert await plugin.agree("gone", cluster.worker.address, b"", 30.0) == {}
+    assert await plugin.compare("gone", cluster.worker.address, b"", 30.0) == {}
 
 
 async def test_the_scheduler_is_told_what_a_task_has_used(cluster: Cluster) -> None:

@@ -13,7 +13,7 @@ import dask
 import pytest
 
 from computemesh.node_agent.executors.process.output import Tail
-from computemesh.node_agent.worker.task_logs import Printing, forgettable
+from computemesh.node_agent.worker.task_logs import TaskLogPlugin, select_evictions
 from computemesh.runtime.output import MAX_LOG_CHARACTERS, make_log_event, parse_log_event
 from computemesh.scheduler_plugin.diagnostics.task_logs import EARLIER, AttemptLog, LogStatus, page_of, plain
 from computemesh.security.certificates import Peer, Role
@@ -80,7 +80,7 @@ def test_whatever_is_logged_under_the_topic_is_read(message, found):
 )
 def test_the_oldest_text_of_ended_tasks_makes_room(sizes, running, gone):
     named = {("x", number): size for number, size in enumerate(sizes)}
-    assert forgettable(named, {("x", number) for number in running}, 3, 100) == [("x", number) for number in gone]
+    assert select_evictions(named, {("x", number) for number in running}, 3, 100) == [("x", number) for number in gone]
 
 
 def test_of_any_amount_of_text_the_end_is_kept():
@@ -118,7 +118,7 @@ def fails() -> None:
 async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_their_user_alone(capfd):
     gate = latch("latch")
     async with mesh(nodes=(node("desk"),)) as m:
-        desk = await m.join("desk", 4, plugins=[Printing()])
+        desk = await m.join("desk", 4, plugins=[TaskLogPlugin()])
         m.plugin.users.is_behind(m.client.id, Peer(Role.USER, "ada", 1), m.scheduler)
 
         async def log(key: Any, who: str = "ada") -> str:

@@ -11,7 +11,7 @@ from distributed import get_worker
 
 from computemesh.exceptions import InvalidRequirementError, QuorumError, SerializationError
 from computemesh.models.task_options import Comparator, parse_comparator
-from computemesh.node_agent.worker.quorum import AgreePlugin, DigestPlugin, judged
+from computemesh.node_agent.worker.quorum import ComparisonPlugin, DigestPlugin, compare_results
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
 from tests.scheduler_plugin.recovery.test_attempts import RUNS, submitted
@@ -47,7 +47,7 @@ def patient(one: float, other: float) -> bool:
 
 async def quorate(m: Mesh) -> list[tuple[str, str]]:
     heard: list[tuple[str, str]] = []
-    for plugin in (DigestPlugin(), AgreePlugin()):
+    for plugin in (DigestPlugin(), ComparisonPlugin()):
         await m.client.register_plugin(plugin)
     m.plugin.event_reported.connect(lambda kind, text, node, data: heard.append((kind, node)))
     return heard
@@ -112,10 +112,10 @@ async def test_a_node_that_dies_during_the_comparison_is_replaced():
 
 def test_a_function_that_cannot_compare_one_result_finds_it_different_and_is_not_to_blame():
     function = pickle.dumps(close)
-    assert judged(function, 1.0, 1.0 + 1e-12) == {"agree": True}
-    assert judged(function, 1.0, None) == {"agree": False}
-    assert "TypeError" in judged(function, "x", "y")["error"]
-    assert "cannot be read" in judged(b"junk", 1, 1)["error"]
+    assert compare_results(function, 1.0, 1.0 + 1e-12) == {"agree": True}
+    assert compare_results(function, 1.0, None) == {"agree": False}
+    assert "TypeError" in compare_results(function, "x", "y")["error"]
+    assert "cannot be deserialized" in compare_results(b"junk", 1, 1)["error"]
 
 
 def test_the_function_travels_as_bytes_that_nobody_opens():

@@ -9,7 +9,7 @@ import pytest
 from distributed.core import Status
 
 from computemesh.models.node import HarvestState, Health
-from computemesh.node_agent.worker.preemption import go_on, hand_back
+from computemesh.node_agent.worker.preemption import pause_and_requeue, resume_worker
 from computemesh.scheduler_plugin.recovery import failure_attribution as blame
 from computemesh.scheduler_plugin.recovery.failure_attribution import expected_to_go
 from computemesh.scheduler_plugin.workers.preemption import given_back, is_gone
@@ -180,14 +180,14 @@ async def test_a_worker_that_is_held_hands_back_what_it_has_not_begun():
         await async_wait_for(lambda: len(ws.processing) == 7)
         worker = m.workers["laptop"]
         await async_wait_for(lambda: len(worker.state.tasks) == 7)
-        assert hand_back(worker) == 5
-        assert hand_back(worker) == 0, "it is held already"
+        assert pause_and_requeue(worker) == 5
+        assert pause_and_requeue(worker) == 0, "it is held already"
         await async_wait_for(lambda: len(ws.processing) == 2)
         await m.join("desk")
         m.plugin.set_nodes((node("laptop"), node("desk")))
         assert await waiting == sum(range(1, 6))
         gate.set()
         assert await m.client.gather(running) == [0, 1], "what ran ends where it is"
-        go_on(worker)
+        resume_worker(worker)
         await async_wait_for(lambda: ws.status.name == "running")
         worker.validate_state()

@@ -6,8 +6,8 @@ import dask
 import pytest
 from distributed import Worker, get_worker
 
-from computemesh.node_agent.worker.__main__ import notice_closing
-from computemesh.node_agent.worker.reconnect import KeptRuns
+from computemesh.node_agent.worker.dask_compat import intercept_close
+from computemesh.node_agent.worker.reconnect import DetachedTasks
 from computemesh.scheduler_plugin.workers.reconnect import ReconnectHandler
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
@@ -29,7 +29,7 @@ async def falls_asleep(m: Mesh) -> None:
     """Let the scheduler give the laptop up while it is in the middle of all that it has."""
     worker = m.workers["laptop"]
     await async_wait_for(lambda: worker.state.executing and not worker.state.ready)
-    notice_closing(worker)
+    intercept_close(worker)
     await m.scheduler.remove_worker(worker.address, stimulus_id="test", expected=True, close=False)
 
 
@@ -37,10 +37,10 @@ async def wakes(m: Mesh, ended: list[str] | None = None) -> None:
     """Let the laptop register anew, as its process does; with `ended` nobody told it before whether that is of use."""
     if ended is not None:
         m.scheduler.handlers["mesh_still_wanted"] = lambda node, keys: True
-    kept = KeptRuns((ended if ended is not None else []).append)
-    assert await kept.take_from(m.workers["laptop"])
+    kept = DetachedTasks((ended if ended is not None else []).append)
+    assert await kept.detach(m.workers["laptop"])
     worker = Worker(m.scheduler.address, name="laptop", nthreads=2)
-    kept.give_to(worker)
+    kept.attach(worker)
     await m.cluster.start_worker(worker)
 
 
@@ -134,7 +134,7 @@ async def test_a_worker_with_a_run_that_nobody_can_stop_and_must_not_go_on_is_tu
         twice = m.client.submit(held, 6, "first", **THERE)
         await falls_asleep(m)
         await async_wait_for(lambda: len(m.workers["desk"].state.executing) == 2)
-        assert not await KeptRuns(lambda _: None).take_from(m.workers["laptop"]), "it is told so when it asks"
+        assert not await DetachedTasks(lambda _: None).detach(m.workers["laptop"]), "it is told so when it asks"
         with pytest.raises(RuntimeError, match="failed to start"):
             await wakes(m, [])
         first.set()
