@@ -235,8 +235,6 @@ def create_driver(place: ListenConfig, now: datetime.datetime) -> Driver:
         ledger=place.home / "driver" / "ledger.sqlite",
         owner_rules=place.home / "driver" / "policy.toml",
     )
-    # The scheduler reads it, where nobody would hear what is wrong.
-    config.get_task_options("placement.task-defaults")
     driver = Driver(settings, journal, renew_own)
     driver.rights.took_over(first)
     return driver

@@ -89,6 +89,7 @@ class MeshPlugin(SchedulerPlugin):
         """Attach to the scheduler, replacing any other `MeshPlugin`. Dask may call this twice."""
         if self._scheduler is scheduler:
             return
+        config.validate()
         check_compatibility(scheduler)
         previous = scheduler.plugins.get(self.name)
         if isinstance(previous, MeshPlugin) and previous is not self:

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh import config
-from computemesh.exceptions import ConfigurationError
 from computemesh.sandbox import landlock, seccomp
 from computemesh.sandbox.landlock import LINUX
 from computemesh.sandbox.layers import Layer
@@ -65,28 +64,8 @@ def candidates(setting: str, support: SandboxSupport) -> tuple[list[tuple[Layer,
 
 
 def configured_layer(key: str) -> str:
-    """Read a sandbox setting.
-
-    Parameters
-    ----------
-    key
-        Name of the setting, such as ``agent.sandbox``.
-
-    Returns
-    -------
-    str
-        ``auto`` or the name of a `Layer`.
-
-    Raises
-    ------
-    ConfigurationError
-        The setting has any other value.
-    """
-    setting = config.get(key)
-    name = "off" if setting is False else str(setting)  # YAML reads a bare off as False
-    if name not in (AUTO, *Layer):
-        raise ConfigurationError(f"computemesh.{key} is {name!r}: set it to auto, bubblewrap, landlock, seccomp or off")
-    return name
+    """Return a setting such as ``agent.sandbox``: ``auto`` or the name of a `Layer`."""
+    return config.get(key) or "off"  # YAML parses an unquoted off as False.
 
 
 def boot_id() -> str:
@@ -98,12 +77,5 @@ def boot_id() -> str:
 
 
 def configured_directories(access: str) -> tuple[str, ...]:
-    """Return the additional directories that are configured for ``read`` or ``write`` access by tasks."""
-    paths: object = config.get(f"agent.task-limits.{access}")
-    if isinstance(paths, str):
-        paths = [paths]
-    if not isinstance(paths, list | tuple) or not all(isinstance(path, str) and path[:1] == "/" for path in paths):
-        raise ConfigurationError(
-            f"computemesh.agent.task-limits.{access} is {paths!r}: set it to a list of absolute paths"
-        )
-    return tuple(paths)
+    """Return the additional directories that tasks may ``read`` or ``write``."""
+    return config.get_list(f"agent.task-limits.{access}")

@@ -10,7 +10,6 @@ from functools import lru_cache
 from typing import Any
 
 from computemesh.driver.accounting.usage import HOUR, Place, Usage
-from computemesh.exceptions import ConfigurationError
 
 GROUPINGS = ("node", "pool", "site", "day")
 DAY_SECONDS = 86400.0
@@ -31,19 +30,9 @@ class Prices:
         return next((price for part, price in self.gpus.items() if part.lower() in name.lower()), self.gpu_hour)
 
 
-def parse_prices(written: Mapping[str, Any]) -> Prices:
-    """Read the configured price list.
-
-    Raises:
-        ConfigurationError: a price is no number of 0 or more; names it.
-    """
-    gpus = written.get("gpus", {})
-    listed = {name: written[name] for name in ("core-hour", "gpu-hour")}
-    listed |= {f"gpus.{name}": price for name, price in gpus.items()}
-    for name, price in listed.items():
-        if isinstance(price, bool) or not isinstance(price, int | float) or price < 0:
-            raise ConfigurationError(f"computemesh.savings.{name} is {price!r}: set it to a price of 0 or more an hour")
-    return Prices(str(written["currency"]), written["core-hour"], written["gpu-hour"], dict(gpus))
+def parse_prices(section: Mapping[str, Any]) -> Prices:
+    """Build the price list from the ``savings`` configuration section."""
+    return Prices(section["currency"], section["core-hour"], section["gpu-hour"], dict(section["gpus"]))
 
 
 def worth(place: Place, usage: Usage, prices: Prices) -> float:

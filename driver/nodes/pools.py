@@ -87,8 +87,6 @@ def parse_pool_rules(written: Mapping[str, Any]) -> tuple[PoolRule, ...]:
 
 def _rule(pool: str, text: Any) -> PoolRule:
     where = f"computemesh.pools.{pool}"
-    if not isinstance(text, str):
-        raise ConfigurationError(f"{where} is {text!r}: write a condition such as 'vram >= 8GB'")
     try:
         parse_requirement({"pool": pool})
         condition = expressions.parse(text, FACTS, ("calendar",))

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from computemesh import config
-from computemesh.exceptions import ConfigurationError
 from computemesh.kernel.client.uploads import uploads_for
 from computemesh.kernel.remote.context import RunFiles, SentFile
 from computemesh.kernel.serialization.blobs import SHARED_BYTES, digest_of, once_a_node
@@ -45,17 +44,8 @@ def packed_files(mesh: Any, notebook: Any, paths: Iterable[str], here: Path) -> 
 
 
 def configured_files() -> tuple[str, ...]:
-    """Return the files of ``notebook.files``: papermill's command line has no option for them.
-
-    Raises:
-        ConfigurationError: it is neither a path nor a list of paths.
-    """
-    found = config.get("notebook.files")
-    if isinstance(found, str):
-        return (found,)
-    if not isinstance(found, list | tuple) or not all(isinstance(each, str) for each in found):
-        raise ConfigurationError(f"computemesh.notebook.files is {found!r}: set it to a path or a list of paths")
-    return tuple(found)
+    """Return the setting ``notebook.files``, which exists because the papermill CLI has no such option."""
+    return config.get_list("notebook.files")
 
 
 def sent_once(client: Any, files: bytes) -> Any:

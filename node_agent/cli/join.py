@@ -37,7 +37,6 @@ from computemesh.node_agent.logs import configure_agent_logging
 from computemesh.node_agent.monitor.gpu import find_gpus
 from computemesh.node_agent.monitor.inventory import core_speed, cpu_model, node_facts
 from computemesh.node_agent.platforms.linux.cgroups import Wanted, lowers_priority, mechanism
-from computemesh.node_agent.platforms.linux.x11 import displays_from
 from computemesh.node_agent.platforms.processes import die_with_parent
 from computemesh.node_agent.platforms.services import every_service, install, uninstall, usual_service
 from computemesh.node_agent.resources.allocation import Share, memory_of, share_of
@@ -216,7 +215,7 @@ def _run(given: Asked, folder: Path) -> Path | None:
         dedicated=dedicated,
         sample_seconds=config.get_seconds("agent.sample-interval"),
         idle_after=config.get_seconds("agent.idle-after"),
-        displays=displays_from(config.get("agent.displays")),
+        displays=None if config.get("agent.displays") is None else config.get_list("agent.displays"),
         news=() if given.trial else news_of(folder),
         trial=given.trial,
     )

@@ -116,6 +116,7 @@ def test_every_key_is_described_and_checked(key):
         ("drivers.port", "1", "Did you mean 'driver'?"),
         ("driver_port", "1", "two underscores"),
         ("tasks.color", "1", "Choose from executor, retries."),
+        ("pools.night", "5", "a string"),
         ("scores.cpu", "abc", "a number"),
         ("savings.gpus.a100", "-1", "at least 0"),
         ("placement.max-candidates", "0", "at least 1"),

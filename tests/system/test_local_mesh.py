@@ -99,7 +99,7 @@ def test_process_failures(monkeypatch):
 
 
 def test_failed_start_reports_log(monkeypatch):
-    monkeypatch.setenv("DASK_COMPUTEMESH__DRIVER__HEARTBEAT_INTERVAL", "often")
+    monkeypatch.setenv("DASK_COMPUTEMESH__POOLS__NIGHT", "often")  # Only the driver parses pool rules.
     before = descendants()
     with pytest.raises(ProcessExitedError, match="often"):
         mesh.LocalMesh()

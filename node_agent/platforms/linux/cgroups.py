@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh import config
-from computemesh.exceptions import ConfigurationError
 from computemesh.node_agent.platforms.processes import KILL, LINUX, tree_of
 
 ROOT = Path("/sys/fs/cgroup")
@@ -47,17 +46,8 @@ class Wanted:
 
 
 def lowers_priority() -> bool:
-    """Return the setting ``computemesh.agent.lower-priority``.
-
-    Raises
-    ------
-    ConfigurationError
-        If the value is not a boolean.
-    """
-    found = config.get("agent.lower-priority")
-    if not isinstance(found, bool):
-        raise ConfigurationError(f"computemesh.agent.lower-priority is {found!r}: set it to true or false")
-    return found
+    """Return the setting ``computemesh.agent.lower-priority``."""
+    return bool(config.get("agent.lower-priority"))
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,6 @@ from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar
 
-from computemesh.exceptions import ConfigurationError
-
 # Whether the active window fills the screen: X11's ``_NET_WM_STATE_FULLSCREEN`` (Extended Window Manager Hints).
 
 
@@ -170,21 +168,6 @@ def _environment(name: str, value: str) -> Iterator[None]:
             del os.environ[name]
         elif value and before is not None:
             os.environ[name] = before
-
-
-def displays_from(value: object) -> tuple[str, ...] | None:
-    """Return which displays ``computemesh.agent.displays`` names; None: all.
-
-    Raises:
-        ConfigurationError: it is no list of displays.
-    """
-    if value is None:
-        return None
-    if not isinstance(value, list) or not all(isinstance(each, str) and ":" in each for each in value):
-        raise ConfigurationError(
-            f'computemesh.agent.displays is {value!r}: set it to a list of X displays such as [":0"], or to null'
-        )
-    return tuple(value)
 
 
 class Displays:

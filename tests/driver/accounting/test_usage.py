@@ -5,11 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+import dask.config
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.driver.accounting.savings import GROUPINGS, Prices, parse_prices, summarize
+from computemesh import config
+from computemesh.driver.accounting.savings import GROUPINGS, Prices, summarize
 from computemesh.driver.accounting.usage import Usage, UsageStore, place_of, usage_of
 from computemesh.driver.cli.tables import hours_in_words
 from computemesh.exceptions import ConfigurationError
@@ -143,8 +145,8 @@ def test_a_node_in_two_pools_counts_in_both_and_once_in_the_total():
 
 @pytest.mark.parametrize("wrong", [{"core-hour": -1}, {"gpu-hour": "much"}, {"gpus": {"A100": True}}])
 def test_a_price_that_is_none_is_named(wrong):
-    with pytest.raises(ConfigurationError, match=rf"computemesh\.savings\.{next(iter(wrong))}"):
-        parse_prices({"currency": "USD", "core-hour": 1, "gpu-hour": 1, "gpus": {}, **wrong})
+    with dask.config.set({"computemesh.savings": wrong}), pytest.raises(ConfigurationError, match=rf"computemesh\.savings\.{next(iter(wrong))}"):
+        config.get("savings")
 
 
 def test_what_was_lent_is_shown_to_the_second():

@@ -54,7 +54,6 @@ def test_a_node_is_in_the_pools_whose_rules_it_meets(facts, now, pools):
         ("open('/etc/passwd')", "is not allowed"),
         ("calendar(name)", "is not allowed"),
         ("().__class__", "is not allowed"),
-        (5, "write a condition such as"),
     ],
 )
 def test_a_rule_that_cannot_be_used_is_named(rule, says):

@@ -98,7 +98,7 @@ def test_what_cannot_go_along_is_refused_before_anything_runs(mesh, project):
         run(source, project / "out.ipynb", files=["none.csv"])
     with (
         dask.config.set({"computemesh.notebook.files": 5}),
-        pytest.raises(ConfigurationError, match="notebook.files is 5: set it to a path"),
+        pytest.raises(ConfigurationError, match="notebook.files is 5, but must be a string or a list"),
     ):
         configured_files()
 

@@ -12,10 +12,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import dask.config
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from computemesh import config
 from computemesh.exceptions import ConfigurationError
 from computemesh.node_agent.platforms.linux.evdev import (
     ABSOLUTE,
@@ -27,7 +29,7 @@ from computemesh.node_agent.platforms.linux.evdev import (
     is_use,
     kinds_of,
 )
-from computemesh.node_agent.platforms.linux.x11 import Displays, X11Source, cookies_of, displays_from, displays_here
+from computemesh.node_agent.platforms.linux.x11 import Displays, X11Source, cookies_of, displays_here
 from computemesh.testing import wait_for
 from tests.node_agent.waiting import BOUND, needed
 
@@ -147,13 +149,14 @@ def test_the_cookies_of_a_desktop_are_found_at_its_programs(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("value", ["0", ":0", [0], ["zero"], {"a": 1}, True])
 def test_nonsense_displays_are_refused(value: object) -> None:
-    with pytest.raises(ConfigurationError, match="list of X displays"):
-        displays_from(value)
+    with dask.config.set({"computemesh.agent.displays": value}), pytest.raises(ConfigurationError, match="must be (a list|an X display)"):
+        config.get("agent.displays")
 
 
 def test_displays_that_are_named() -> None:
-    assert displays_from(None) is None
-    assert displays_from([":0", "far:1"]) == (":0", "far:1")
+    assert config.get("agent.displays") is None
+    with dask.config.set({"computemesh.agent.displays": [":0", "far:1"]}):
+        assert config.get_list("agent.displays") == (":0", "far:1")
 
 
 # ---------------------------------------------------------------- the kernel's devices
