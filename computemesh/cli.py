@@ -12,6 +12,7 @@ import click
 
 from computemesh import __version__
 from computemesh.exceptions import ComputeMeshError
+from computemesh.utils.cli_options import with_log_level
 
 
 class MeshGroup(click.Group):
@@ -45,6 +46,7 @@ class MeshGroup(click.Group):
 
 @click.group(cls=MeshGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="mesh")
+@with_log_level
 def mesh() -> None:
     """Turn idle machines into one Dask cluster for your notebooks.
 

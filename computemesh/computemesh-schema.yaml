@@ -10,7 +10,8 @@ properties:
     properties:
       log-level:
         description: >-
-          Log level of the driver, the scheduler, the agent and the worker. The `--log-level` option overrides it.
+          Level of the ComputeMesh loggers in the driver, the scheduler, the agent and the worker. `--log-level`
+          overrides it. Dask's loggers are configured separately, with `distributed.logging`.
         enum: [debug, info, warning, error]
       driver:
         description: Settings of the driver, read by `mesh up`.

@@ -7,6 +7,7 @@ call `validate` at start. The getters also validate each value, because `dask.co
 from __future__ import annotations
 
 import difflib
+import logging
 import math
 import operator
 import re
@@ -77,6 +78,13 @@ def get_task_options(key: str) -> TaskOptions:
 def get_section(key: str) -> dict[str, Any]:
     """Return a section as keyword arguments, with underscores in the names."""
     return {name.replace("-", "_"): value for name, value in get(key).items()}
+
+
+def apply_log_level() -> None:
+    """Set the ComputeMesh loggers to ``log-level``. Call this after adding the handlers."""
+    logger = logging.getLogger("computemesh")
+    logger.setLevel(get("log-level").upper())
+    logger.debug("Debug logging is enabled")
 
 
 def validate(**parsers: Callable[[Mapping[str, Any]], object]) -> None:

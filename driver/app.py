@@ -330,6 +330,6 @@ def run(place: ListenConfig, ready: Callable[[Driver], None]) -> None:
 
     root = logging.getLogger("computemesh")
     root.addHandler(log_to(place.home, "driver"))
-    root.setLevel(logging.INFO)
+    config.apply_log_level()
     logging.getLogger("tornado").addHandler(log_to(place.home, "http"))
     asyncio.run(main())

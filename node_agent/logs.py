@@ -8,6 +8,8 @@ import logging.handlers
 import sys
 from pathlib import Path
 
+from computemesh import config
+
 MAX_BYTES = 5_000_000
 BACKUP_COUNT = 3
 _FORMAT = "%(asctime)s %(levelname)s %(message)s"
@@ -24,6 +26,7 @@ def configure_agent_logging(directory: Path, on_stderr: bool) -> None:
     if on_stderr:
         handlers.append(logging.StreamHandler(sys.stderr))
     logging.basicConfig(format=_FORMAT, level=logging.INFO, handlers=handlers, force=True)
+    config.apply_log_level()
 
 
 class OutputLog:

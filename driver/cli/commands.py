@@ -16,7 +16,7 @@ import click
 from computemesh.driver.cli import drain as draining
 from computemesh.driver.cli.connection import administer, ask
 from computemesh.driver.nodes.labels import command as label
-from computemesh.utils.cli_options import with_home, with_json
+from computemesh.utils.cli_options import with_home, with_json, with_log_level
 
 if TYPE_CHECKING:
     from computemesh.security.credentials import Identity
@@ -169,6 +169,7 @@ for command in (why, task, failures, migrate, draining.command, label, ui):
 @click.option("--ui-key", type=click.Path(dir_okay=False, path_type=Path), help="Its key. Both are in PEM.")
 @click.option("--ui-port", type=PORT, help="Port of the page with that certificate.  [default: likewise, else 8443]")
 @with_home
+@with_log_level
 def up(
     host: str | None,
     port: int | None,

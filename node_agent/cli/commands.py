@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from computemesh.node_agent.cli.doctor import doctor
-from computemesh.utils.cli_options import DEFAULT_HOME_HELP, home_option, with_home, with_json
+from computemesh.utils.cli_options import DEFAULT_HOME_HELP, home_option, with_home, with_json, with_log_level
 
 with_agent_home = home_option(f"Home of the agent.  {DEFAULT_HOME_HELP}")
 
@@ -322,6 +322,7 @@ for owners in (pause, resume, leave, status, policy, service, doctor):
 @click.option("--plain-logs", is_flag=True, help="Plain logs instead of the status line.")
 @click.option("--self-test", is_flag=True, hidden=True, help="End as soon as the driver has welcomed this agent.")
 @with_home
+@with_log_level
 def join(
     host: str | None,
     token: str,

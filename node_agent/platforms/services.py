@@ -17,6 +17,7 @@ from pathlib import Path
 
 from computemesh.exceptions import ConfigurationError, NotConnectedError
 from computemesh.node_agent.deploy.install import is_root, own_installation
+from computemesh.utils.cli_options import log_level_arguments
 
 UNIT = "computemesh-agent.service"
 SYSTEM_UNITS = Path("/etc/systemd/system")
@@ -44,7 +45,7 @@ class Service:
     def command(self) -> list[str]:
         """The agent's command."""
         program = [self.mesh] if self.mesh else [self.python, "-m", "computemesh"]
-        return [*program, "join", "--plain-logs", "--home", str(self.home)]
+        return [*program, "join", "--plain-logs", "--home", str(self.home), *log_level_arguments()]
 
 
 def run(command: Sequence[str]) -> tuple[int, str]:

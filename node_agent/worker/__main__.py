@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from computemesh import config
 from computemesh.node_agent.platforms.descriptors import close_network_on_fork, detach_control_pipes
 from computemesh.node_agent.platforms.processes import die_with_parent, step_back
 from computemesh.node_agent.worker.credentials import Credentials, InMemoryIdentity
@@ -99,6 +100,7 @@ def main() -> None:
         os.chdir(os.environ["HOME"])
     die_with_parent(settings.parent)
     logging.basicConfig(format="%(asctime)s %(name)s %(levelname)s %(message)s", level=logging.INFO)
+    config.apply_log_level()
     asyncio.run(_serve_and_end(_Serving(settings, channel)))
 
 

@@ -20,6 +20,7 @@ from typing import Any
 import dask
 from distributed import Scheduler
 
+from computemesh import config
 from computemesh.exceptions import ComputeMeshError
 from computemesh.scheduler_plugin.plugin import MeshPlugin
 from computemesh.scheduler_plugin.server.auth import DelegationHandler
@@ -163,6 +164,7 @@ def main(arguments: list[str] | None = None) -> int:
         level=logging.INFO,
         format=LOG_FORMAT,
     )
+    config.apply_log_level()
     if given.local_directory is not None:
         dask.config.set(temporary_directory=str(given.local_directory))
     try:

@@ -145,7 +145,10 @@ def test_a_node_in_two_pools_counts_in_both_and_once_in_the_total():
 
 @pytest.mark.parametrize("wrong", [{"core-hour": -1}, {"gpu-hour": "much"}, {"gpus": {"A100": True}}])
 def test_a_price_that_is_none_is_named(wrong):
-    with dask.config.set({"computemesh.savings": wrong}), pytest.raises(ConfigurationError, match=rf"computemesh\.savings\.{next(iter(wrong))}"):
+    with (
+        dask.config.set({"computemesh.savings": wrong}),
+        pytest.raises(ConfigurationError, match=rf"computemesh\.savings\.{next(iter(wrong))}"),
+    ):
         config.get("savings")
 
 

@@ -149,7 +149,10 @@ def test_the_cookies_of_a_desktop_are_found_at_its_programs(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("value", ["0", ":0", [0], ["zero"], {"a": 1}, True])
 def test_nonsense_displays_are_refused(value: object) -> None:
-    with dask.config.set({"computemesh.agent.displays": value}), pytest.raises(ConfigurationError, match="must be (a list|an X display)"):
+    with (
+        dask.config.set({"computemesh.agent.displays": value}),
+        pytest.raises(ConfigurationError, match="must be (a list|an X display)"),
+    ):
         config.get("agent.displays")
 
 
