@@ -92,7 +92,7 @@ def writes(log: str, gate: str, megabytes: int) -> bool:
 
 def images_of(key: str, dask_scheduler: Any = None) -> dict[str, tuple[int, float]]:
     """Return the images of a task that both nodes have, newest first: bytes that were new in each, and what it cost."""
-    book = dask_scheduler.plugins["computemesh"].lifecycle.migration.images.of.get(key)
+    book = dask_scheduler.plugins["computemesh"].lifecycle.migration.snapshots.by_key.get(key)
     saved = book.saved if book is not None else ()
     return {image.name: (image.size, image.cost) for image in saved if len(image.holders) == len(NODES)}
 

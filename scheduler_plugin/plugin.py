@@ -9,8 +9,8 @@ from typing import Any
 
 from dask.typing import Key
 from distributed import Scheduler, SchedulerPlugin, Status
-from distributed.compatibility import PeriodicCallback
 from distributed.scheduler import TaskStateState
+from tornado.ioloop import PeriodicCallback
 
 from computemesh import config
 from computemesh.models import usage
@@ -22,7 +22,7 @@ from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, Schedu
 from computemesh.scheduler_plugin.compat.signatures import check_compatibility
 from computemesh.scheduler_plugin.diagnostics.job_progress import JobTracker
 from computemesh.scheduler_plugin.hooks import Hook
-from computemesh.scheduler_plugin.placement.speed_model import SHORTEST, SpeedModel
+from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME, SpeedModel
 from computemesh.scheduler_plugin.server.auth import ClientUsers
 from computemesh.scheduler_plugin.subsystems import (
     DiagnosticsSubsystem,
@@ -31,7 +31,7 @@ from computemesh.scheduler_plugin.subsystems import (
     PluginContext,
     RecoverySubsystem,
 )
-from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry, executors_of
+from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry, parse_executors
 
 TICK_INTERVAL = 1.0
 """Seconds between periodic checks."""
@@ -101,7 +101,7 @@ class MeshPlugin(SchedulerPlugin):
 
         for address in list(scheduler.workers):
             self.add_worker(scheduler, address)
-        self.placement.queue.read(scheduler.tasks)
+        self.placement.queue.add_tasks(scheduler.tasks)
         if self._initial_nodes:
             self.set_nodes(self._initial_nodes)
         monitor = self._monitor_workers
@@ -137,7 +137,7 @@ class MeshPlugin(SchedulerPlugin):
             before_reschedule=(duplicates.absorb_reschedule,),
             before_graph=(self.jobs.record_source,),
             before_status_report=(lifecycle.eligibility.record_status,),
-            after_heartbeat=(lifecycle.heartbeats.take,),
+            after_heartbeat=(lifecycle.heartbeats.read,),
             after_who_has_request=(lifecycle.partitions.on_who_has_request,),
         )
         self.adapter.listen(listeners)
@@ -166,14 +166,14 @@ class MeshPlugin(SchedulerPlugin):
     def set_nodes(self, nodes: Iterable[Node]) -> None:
         """Replace all nodes."""
         by_name = {node.name: node for node in nodes}
-        self.change_nodes(by_name.values(), self.registry.nodes.keys() - by_name.keys())
+        self.update_nodes(by_name.values(), self.registry.nodes.keys() - by_name.keys())
 
-    def change_nodes(self, nodes: Iterable[Node], removed: Iterable[str] = ()) -> None:
+    def update_nodes(self, nodes: Iterable[Node], removed: Iterable[str] = ()) -> None:
         """Add or update `nodes`, and forget the nodes whose names are in `removed`."""
-        previous_users = self.registry.named
-        self.registry.change_nodes(nodes, removed)
-        if self.registry.named - previous_users:
-            self.placement.queue.name_people()
+        previous_users = self.registry.allowlisted_users
+        self.registry.update_nodes(nodes, removed)
+        if self.registry.allowlisted_users - previous_users:
+            self.placement.queue.reclassify_by_user()
 
     def report(self, kind: str, text: str, node: str, data: dict[str, Any]) -> None:
         """Write an event to the ``mesh`` topic of Dask's event log, and pass it to `event_reported`."""
@@ -194,10 +194,10 @@ class MeshPlugin(SchedulerPlugin):
     def add_worker(self, scheduler: Scheduler, worker: str) -> None:
         """Register a new worker, and reattach any tasks that it still runs."""
         ws = scheduler.workers[worker]
-        info = WorkerInfo(ws, ws.address, str(ws.name), ws.status.name, executors=executors_of(ws.metrics))
-        self.lifecycle.heartbeats.take(ws)
+        info = WorkerInfo(ws, ws.address, str(ws.name), ws.status.name, executors=parse_executors(ws.metrics))
+        self.lifecycle.heartbeats.read(ws)
         self.registry.add(info)
-        self.lifecycle.reattachment.came(info)
+        self.lifecycle.reattachment.on_worker_added(info)
         self.membership_changed(info, False)
 
     def remove_worker(self, scheduler: Scheduler, worker: str, **kwargs: object) -> None:
@@ -210,9 +210,11 @@ class MeshPlugin(SchedulerPlugin):
 
     def update_graph(self, scheduler: Scheduler, *, client: str, tasks: Collection[Key], **kwargs: object) -> None:
         """Record the job and the requirements of new tasks, before Dask places them."""
-        self.lifecycle.reattachment.look()
-        self.jobs.take(client, tasks)
-        self.placement.queue.read(tasks, self.users.of_client(client) if self.registry.named else "")
+        self.lifecycle.reattachment.reconcile()
+        self.jobs.add_graph(client, tasks)
+        self.placement.queue.add_tasks(
+            tasks, self.users.get_client_user(client) if self.registry.allowlisted_users else ""
+        )
 
     def transition(  # type: ignore[override]  # Dask never passes the *args that its base class declares.
         self, key: Key, start: TaskStateState, finish: TaskStateState, stimulus_id: str = "", **details: object
@@ -225,56 +227,56 @@ class MeshPlugin(SchedulerPlugin):
             return
         placement, recovery, migration = self.placement, self.recovery, self.lifecycle.migration
         if finish == "processing":
-            if self.registry.awake:
-                placement.observer.placement(key)
+            if self.registry.has_nodes:
+                placement.observer.record_placement(key)
         elif start == "processing":
             self._on_processing_ended(key, finish, details)
-        if placement.constraints.of and key in placement.constraints.of:
+        if placement.constraints.by_key and key in placement.constraints.by_key:
             if start == "processing" and finish == "memory":
-                recovery.history.won(key, details)
-            placement.queue.step(key, start, finish)
-            recovery.speculation.step(key, finish)
-            recovery.quorum.step(key, start)
-        if migration.of or migration.going or migration.images.of:
-            migration.step(key, finish)
-        if recovery.failures.open and key in recovery.failures.open:
-            recovery.failures.step(key, finish)
+                recovery.history.record_success(key, details)
+            placement.queue.on_transition(key, start, finish)
+            recovery.speculation.on_transition(key, finish)
+            recovery.quorum.on_transition(key, start)
+        if migration.migratable or migration.in_progress or migration.snapshots.by_key:
+            migration.on_transition(key, finish)
+        if recovery.failures.unrecovered and key in recovery.failures.unrecovered:
+            recovery.failures.on_transition(key, finish)
         # A negative size means that the task never produced a result.
         if start == "erred" or (finish == "forgotten" and self._scheduler.tasks[key].nbytes < 0):
-            self.jobs.step(key, start)
-        if (start == "memory" or finish == "forgotten") and key in recovery.replicator.wanted:
-            recovery.replicator.ended(key, finish == "forgotten")
+            self.jobs.on_transition(key, start)
+        if (start == "memory" or finish == "forgotten") and key in recovery.replicator.replica_targets:
+            recovery.replicator.on_result_released(key, finish == "forgotten")
         # An erred task keeps its checkpoints, because it can be retried.
-        if recovery.checkpoints.of and finish in ("memory", "forgotten"):
-            recovery.checkpoints.end(key)
+        if recovery.checkpoints.by_key and finish in ("memory", "forgotten"):
+            recovery.checkpoints.discard(key)
 
     def _on_processing_ended(self, key: Key, finish: TaskStateState, details: dict[str, object]) -> None:
         placement, recovery, drainer = self.placement, self.recovery, self.lifecycle.drainer
-        if recovery.duplicates.of:
-            recovery.duplicates.settle(key)
+        if recovery.duplicates.by_key:
+            recovery.duplicates.cancel_duplicates(key)
         if finish != "memory":
-            recovery.history.dropped(key)
+            recovery.history.record_cancellation(key)
             if finish == "released" and placement.shuffle is not None:
                 placement.shuffle.on_task_released(key)
-        elif self.registry.awake:
-            runtime = placement.observer.run(key, details)
+        elif self.registry.has_nodes:
+            runtime = placement.observer.record_runtime(key, details)
             # `transition` records constrained tasks regardless of their runtime.
-            if runtime >= SHORTEST and key not in placement.constraints.of:
-                recovery.history.won(key, details)
-            if runtime >= recovery.replicator.worth.seconds:
-                recovery.replicator.finished(key, runtime)
-        if drainer.going_on:
-            drainer.notice()
-        if placement.constraints.waiting or drainer.stuck:
+            if runtime >= MIN_OBSERVED_RUNTIME and key not in placement.constraints.by_key:
+                recovery.history.record_success(key, details)
+            if runtime >= recovery.replicator.config.min_runtime:
+                recovery.replicator.on_task_finished(key, runtime)
+        if drainer.active_drains:
+            drainer.notify()
+        if placement.constraints.waiting or drainer.pending_moves:
             placement.queue.start_waiting_soon()
 
     def log_event(self, topic: str, msg: object) -> None:
         """Handle usage and output reports, and worker status changes, for which Dask has no other plugin hook."""
         if topic == usage.USAGE_TOPIC:
-            self.recovery.history.hear(msg)
+            self.recovery.history.record_usage(msg)
         elif topic == output.TASK_LOG_TOPIC:
-            self.diagnostics.logs.hear(msg)
+            self.diagnostics.logs.register_source(msg)
         elif self._scheduler is not None and isinstance(msg, dict) and msg.get("action") == "worker-status-change":
             self.lifecycle.eligibility.on_status_change(topic, msg)
-            if self.lifecycle.drainer.stuck:
+            if self.lifecycle.drainer.pending_moves:
                 self.placement.queue.start_waiting_soon()

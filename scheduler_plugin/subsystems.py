@@ -87,7 +87,7 @@ class PlacementSubsystem:
                 self.constraints,
                 self.policy,
                 self.queue.start_waiting_soon,
-                self.observer.placement,
+                self.observer.record_placement,
             )
         )
         shuffle = scheduler.extensions.get("shuffle")
@@ -95,9 +95,9 @@ class PlacementSubsystem:
 
     def on_workers_changed(self, workers: list[WorkerInfo]) -> None:
         """Retry queued tasks."""
-        if self.slots.look(workers):
+        if self.slots.update_reserved(workers):
             self.queue.start_unconstrained_soon()
-        self.queue.look_again()
+        self.queue.report_unschedulable()
         self.queue.start_waiting_soon()
         self.fill_slots_soon()
 
@@ -108,12 +108,12 @@ class PlacementSubsystem:
 
     def tick(self) -> None:
         """Apply newly learned speeds, and reconsider slow workers that were left idle."""
-        self.observer.apply()
+        self.observer.update_speeds()
         if self.policy.withheld:
             self.fill_slots_soon()
 
     def _is_active(self) -> bool:
-        return self._registry.awake
+        return self._registry.has_nodes
 
     def _fill_slots(self) -> None:
         if self.policy.withheld:
@@ -137,47 +137,47 @@ class RecoverySubsystem:
         scheduler, constraints, policy = adapter.scheduler, placement.constraints, placement.policy
         self._scheduler, self._constraints = scheduler, constraints
         self.history = AttemptHistory(
-            scheduler, registry, placement.history, context.users.first_of_task, jobs.stage_of
+            scheduler, registry, placement.history, context.users.find_task_user, jobs.get_stage_id
         )
-        self.failures = FailureLog(scheduler, placement.history.when, report, self.history)
+        self.failures = FailureLog(scheduler, placement.history.get_time, report, self.history)
         self.attribution = FailureAttribution(adapter, registry, self.failures, placement.queue, report)
         self.duplicates = DuplicateAttempts(
             scheduler, registry, constraints, policy, self.history, placement.stealing, placement.fill_slots_soon
         )
         self.speculation = SpeculationPolicy(
-            adapter, registry, constraints, self.duplicates, SpeculationConfig.configured()
+            adapter, registry, constraints, self.duplicates, SpeculationConfig.from_config()
         )
         comparator = ResultComparator(scheduler, config.get_bytes("quorum.max-compare-size"))
         self.quorum = QuorumValidator(
             adapter, registry, constraints, self.duplicates, self.speculation, comparator, report
         )
         self.checkpoints = CheckpointTracker(
-            adapter, registry, policy.sampled, self._get_resumable_duplicates, report, self.record_resume
+            adapter, registry, policy.sample_workers, self._get_resumable_duplicates, report, self.record_resume
         )
-        self.replicator = ResultReplicator(adapter, registry, constraints, policy, ReplicationConfig.configured())
+        self.replicator = ResultReplicator(adapter, registry, constraints, policy, ReplicationConfig.from_config())
 
         replicas = ReplicaPlacement(scheduler, registry, self.duplicates, self.replicator)
         adapter.override_replica_placement(replicas.find_recipient, replicas.find_dropper)
         adapter.on_close(self.duplicates.cancel_all)
         # The thief could be a worker that already runs a duplicate.
         placement.stealing.vetoes.append(self.duplicates.has_duplicates)
-        placement.observer.runtime_observed.connect(self.speculation.note)
-        self.failures.task_retried.connect(self.checkpoints.stopped)
+        placement.observer.runtime_observed.connect(self.speculation.record_runtime)
+        self.failures.task_retried.connect(self.checkpoints.record_interruption)
 
     def on_worker_removed(self, info: WorkerInfo) -> None:
         """Replace the checkpoints, replica attempts and result replicas that the worker had."""
-        self.checkpoints.lose(info.address)
-        self.speculation.lost_worker()
-        self.replicator.lost_worker()
+        self.checkpoints.on_worker_removed(info.address)
+        self.speculation.on_worker_removed()
+        self.replicator.on_worker_removed()
 
     def tick(self) -> None:
         """Check timeouts, detect stragglers and retry pending copies."""
-        self.attribution.look()
-        self.failures.look()
-        self.duplicates.look()
-        self.speculation.look()
-        self.replicator.copy()
-        self.checkpoints.look()
+        self.attribution.review_deaths()
+        self.failures.flush_events()
+        self.duplicates.prune_cancelled()
+        self.speculation.start_duplicates()
+        self.replicator.replicate()
+        self.checkpoints.retry_replication()
 
     def record_resume(self, key: Key, worker: str, saved_at: float, time_lost: float, snapshot: bool = False) -> float:
         """Record that a task resumed from a checkpoint or a process snapshot. Return the seconds of work lost.
@@ -185,20 +185,20 @@ class RecoverySubsystem:
         `saved_at` is a Unix time. `time_lost` is the number of seconds between saving and the failure.
         """
         ts = self._scheduler.tasks.get(key)
-        run_id = self.duplicates.of.get(key, {}).get(worker, ts.run_id if ts is not None else None)
+        run_id = self.duplicates.by_key.get(key, {}).get(worker, ts.run_id if ts is not None else None)
         if run_id is not None:
-            self.history.keep(self.history.resumed, run_id, saved_at)
+            self.history.store(self.history.checkpoint_times, run_id, saved_at)
             if snapshot:
                 # The restored process reports the start time of its first attempt.
-                self.history.doubled(run_id)
-        return self.failures.resumed(key, time_lost, "a process snapshot" if snapshot else "a checkpoint")
+                self.history.record_start(run_id)
+        return self.failures.record_resume(key, time_lost, "a process snapshot" if snapshot else "a checkpoint")
 
     def _get_resumable_duplicates(self, key: Key) -> Iterable[str]:
         """Return the workers whose duplicates may use the task's checkpoints. Quorum replicas must be independent."""
-        constraint = self._constraints.of.get(key)
+        constraint = self._constraints.by_key.get(key)
         if isinstance(constraint, ConstraintClass) and constraint.spec.quorum > 1:
             return ()
-        return self.duplicates.of.get(key, ())
+        return self.duplicates.by_key.get(key, ())
 
 
 class LifecycleSubsystem:
@@ -213,9 +213,9 @@ class LifecycleSubsystem:
         self.eligibility = EligibilityFilter(adapter, registry, self._on_unschedulable)
         self.partitions = PartitionHandler(scheduler, registry, self.drainer)
         self.preemption = PreemptionHandler(
-            scheduler, registry, failures, recovery.attribution, duplicates, speculation.may_run_twice
+            scheduler, registry, failures, recovery.attribution, duplicates, speculation.can_duplicate
         )
-        self.reattachment = TaskReattachment(adapter, duplicates, failures, speculation.may_go_on_twice)
+        self.reattachment = TaskReattachment(adapter, duplicates, failures, speculation.can_reattach)
         self.migration = MigrationCoordinator(
             adapter,
             registry,
@@ -230,42 +230,42 @@ class LifecycleSubsystem:
         )
 
         adapter.override_rebalance(self.eligibility.rebalance)
-        placement.queue.start_waiting_soon.connect(self.drainer.try_again)
-        self.migration.task_moved.connect(placement.observer.placement)
+        placement.queue.start_waiting_soon.connect(self.drainer.retry_moves)
+        self.migration.task_moved.connect(placement.observer.record_placement)
         self.migration.task_moved.connect(self._on_task_moved)
         duplicates.attempt_failed.connect(self.migration.on_attempt_failed)
-        failures.task_retried.connect(self.migration.images.end)
+        failures.task_retried.connect(self.migration.snapshots.discard)
         recovery.checkpoints.checkpoint_replicated.connect(self.migration.on_checkpoint_replicated)
-        speculation.node_unresponsive.connect(self.migration.look)
-        speculation.replenish_soon.connect(self.migration.look)
+        speculation.node_unresponsive.connect(self.migration.reconcile)
+        speculation.replenish_soon.connect(self.migration.reconcile)
         # A task that is migrating or has a snapshot must not be duplicated.
-        speculation.moving, speculation.imaged = self.migration.going, self.migration.images.kept
+        speculation.migrating, speculation.snapshotted = self.migration.in_progress, self.migration.snapshots.restorable
 
     def on_workers_changed(self, workers: list[WorkerInfo]) -> None:
         """Apply the new state of each node to its worker."""
         self.eligibility.apply(workers)
-        self.preemption.look(workers)
-        self.drainer.look(workers)
+        self.preemption.remove_evicted(workers)
+        self.drainer.enforce_allowlists(workers)
 
     def on_worker_removed(self, info: WorkerInfo) -> None:
         """Complete a drain that waits for the worker, and forget its samples."""
-        self.drainer.notice()
+        self.drainer.notify()
         self.heartbeats.forget(info)
 
     def tick(self) -> None:
         """Apply new samples, and check the timeouts of workers and migrations."""
         self.heartbeats.flush()
-        self.preemption.listen()
-        self.reattachment.look()
-        self.migration.look()
+        self.preemption.check_heartbeats()
+        self.reattachment.reconcile()
+        self.migration.reconcile()
 
     def _on_unschedulable(self, info: WorkerInfo) -> None:
         # An unresponsive worker would not answer steal requests, so its tasks are duplicated instead.
-        if not self._speculation.fell_silent(info):
+        if not self._speculation.duplicate_if_unresponsive(info):
             self.drainer.move_queued(info)
 
     def _on_task_moved(self, key: Key) -> None:
-        self.drainer.notice()
+        self.drainer.notify()
 
 
 class DiagnosticsSubsystem:
@@ -285,10 +285,10 @@ class DiagnosticsSubsystem:
         self.queries = SchedulerQueries(adapter, registry, placement.constraints, placements, failures)
         self.records = TaskRecords(adapter, users, self.queries, placements, attempts, failures, duplicates)
         self.running = RunningTasks(
-            scheduler, registry, users, lifecycle.migration, recovery.speculation, self.queries.capsule_signal
+            scheduler, registry, users, lifecycle.migration, recovery.speculation, self.queries.signal_tasks
         )
         self.progress = JobProgressReporter(
-            scheduler, jobs, attempts, placements, duplicates, recovery.speculation.times
+            scheduler, jobs, attempts, placements, duplicates, recovery.speculation.get_runtimes
         )
         self.logs = TaskLogFetcher(scheduler, users, duplicates)
         self.details = TaskDetails(
@@ -300,9 +300,9 @@ class DiagnosticsSubsystem:
             self.records,
             jobs,
             attempts,
-            self.running.one,
+            self.running.describe,
             self.logs,
         )
 
-        failures.attempt_erred.connect(self.logs.save)
-        self.queries.before_signal.connect(lifecycle.migration.stay)
+        failures.attempt_erred.connect(self.logs.prefetch)
+        self.queries.before_signal.connect(lifecycle.migration.cancel)

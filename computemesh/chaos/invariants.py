@@ -48,7 +48,7 @@ def find_leaked_state(dask_scheduler: Scheduler) -> list[str]:
 def migratable_tasks(dask_scheduler: Scheduler) -> list[str]:
     """Return the keys of the tasks that run in migratable processes."""
     plugin: Any = dask_scheduler.plugins["computemesh"]  # This package must not import the plugin.
-    return [str(key) for key in plugin.lifecycle.migration.of]
+    return [str(key) for key in plugin.lifecycle.migration.migratable]
 
 
 def dump_scheduler(dask_scheduler: Scheduler) -> str:

@@ -109,21 +109,21 @@ class AttemptHistory:
         self._shadows: OrderedDict[int, float] = OrderedDict()
         """Since when further executions of a task run."""
         self.used: OrderedDict[int, AttemptUsage] = OrderedDict()
-        self.resumed: OrderedDict[int, float] = OrderedDict()
+        self.checkpoint_times: OrderedDict[int, float] = OrderedDict()
         """When the checkpoint was saved that it went on from; seconds since the epoch."""
 
-    def keep(self, table: OrderedDict[int, Value], run: int, value: Value) -> None:
+    def store(self, table: OrderedDict[int, Value], run: int, value: Value) -> None:
         """Add to one of the tables; the oldest entry makes room."""
         table[run] = value
         if len(table) > 2 * self._placements.half:
             table.popitem(last=False)
 
-    def hear(self, message: object) -> None:
+    def record_usage(self, message: object) -> None:
         """A worker tells what executions have used."""
         for used in decode_usage(message):
-            self.keep(self.used, used.run_id, used)
+            self.store(self.used, used.run_id, used)
 
-    def won(self, key: Key, details: Mapping[str, Any]) -> None:
+    def record_success(self, key: Key, details: Mapping[str, Any]) -> None:
         """`key` has its result; `details` are those of Dask's message."""
         place = self._roster.places.get(details.get("worker", ""))
         if place is not None:
@@ -137,11 +137,11 @@ class AttemptHistory:
             about = AttemptRecord(
                 key, self._stage_of(ts), place.name, began, seconds, AttemptOutcome.SUCCEEDED, user=self._user_of(ts)
             )
-            self.keep(self._ended, run, about)
+            self.store(self._ended, run, about)
 
-    def doubled(self, run: int) -> None:
+    def record_start(self, run: int) -> None:
         """A further execution has been sent to a worker."""
-        self.keep(self._shadows, run, metrics.time())
+        self.store(self._shadows, run, metrics.time())
 
     def since(self, ts: TaskState, run: int, ws: WorkerState) -> tuple[float, float | None]:
         """Return when an execution that goes on began, and for how long it runs; None: not begun at its last word."""
@@ -149,7 +149,7 @@ class AttemptHistory:
         seconds = running_for(ts, ws, now)
         if seconds is not None:
             return now - seconds, seconds
-        given = self._shadows.get(run) or self._placements.when(ts.key) or now
+        given = self._shadows.get(run) or self._placements.get_time(ts.key) or now
         return given, None
 
     def ended(
@@ -176,9 +176,9 @@ class AttemptHistory:
         about = AttemptRecord(
             ts.key, self._stage_of(ts), place.name, began, seconds, end, why[:LONGEST_WHY], self._user_of(ts)
         )
-        self.keep(self._ended, run, about)
+        self.store(self._ended, run, about)
 
-    def dropped(self, key: Key) -> None:
+    def record_cancellation(self, key: Key) -> None:
         """`key` left its worker without a result: note it if nobody wanted that any more and it had begun."""
         ts, placed = self._scheduler.tasks.get(key), self._placements.get(key)
         place = self._roster.place_of(placed[0]) if placed is not None else None

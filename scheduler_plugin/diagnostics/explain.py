@@ -147,7 +147,7 @@ class PlacementHistory:
         found = self.newer.get(key)
         return found if found is not None else self._older.get(key)
 
-    def when(self, key: Key) -> float | None:
+    def get_time(self, key: Key) -> float | None:
         """Return when `key` was placed, in seconds since the epoch; None when it is not remembered."""
         found = self.get(key)
         return found[3] if found is not None else None

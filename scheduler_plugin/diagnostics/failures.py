@@ -107,7 +107,7 @@ class FailureLog:
     ) -> None:
         self._scheduler, self._given, self._report, self._executions = scheduler, given, report, executions
         self._all: deque[FailedAttempt] = deque(maxlen=REMEMBERED)
-        self.open: dict[Key, FailedAttempt] = {}
+        self.unrecovered: dict[Key, FailedAttempt] = {}
         """By key, those whose task has not gone on yet."""
         self._raised: list[FailedAttempt] = []
         self._went_on: list[FailedAttempt] = []
@@ -152,7 +152,7 @@ class FailureLog:
         lost = [_loss(ts, node, now, cause, ran) for ts, ran in begun.items()]
         for ts in begun:
             self._executions.ended(ts, worker.address, get_run_id(ts), AttemptOutcome.LOST)
-        self.open.update(zip((ts.key for ts in begun), lost, strict=True))
+        self.unrecovered.update(zip((ts.key for ts in begun), lost, strict=True))
         self._all.extend(lost)
         seconds = sum(loss.seconds for loss in lost)
         text = f"{_tasks(lost)} of {node} had to begin again, {seconds:.1f} s of work lost: {cause}"
@@ -181,10 +181,10 @@ class FailureLog:
             loss.recovery = FAILED
             return
         self._raised.append(loss)
-        self.open[key] = loss
+        self.unrecovered[key] = loss
         self.task_retried(key)
 
-    def look(self) -> None:
+    def flush_events(self) -> None:
         """Called once a second: report what raised and runs again, and what went on after its machine had gone."""
         raised, self._raised = self._raised, []
         for node, losses in _by_node(raised).items():
@@ -207,17 +207,17 @@ class FailureLog:
             if not wanted:
                 return
 
-    def step(self, key: Key, finish: str) -> None:
+    def on_transition(self, key: Key, finish: str) -> None:
         """A task that was lost went to `finish`: to another worker, or nowhere any more."""
         if finish == "processing":
-            loss, ts = self.open.pop(key), self._scheduler.tasks[key]
+            loss, ts = self.unrecovered.pop(key), self._scheduler.tasks[key]
             loss.recovery_node, loss.recovery_delay = str(get_worker(ts).name), round(metrics.time() - loss.time, 3)
             loss.recovery = "began again"
             self._went_on.append(loss)
         elif finish == "memory":
-            _ended_well(self.open.pop(key), self._scheduler.tasks[key])
+            _ended_well(self.unrecovered.pop(key), self._scheduler.tasks[key])
         elif finish in ("forgotten", "erred"):
-            self.open.pop(key).recovery = (
+            self.unrecovered.pop(key).recovery = (
                 "nobody wanted it any more" if finish == "forgotten" else "the task was given up"
             )
 
@@ -225,10 +225,10 @@ class FailureLog:
         """The machine that was given up with `key` is back, and the task still runs there."""
         for loss in reversed(self.of(key)):
             if loss.node == node:
-                self.open[key] = loss
+                self.unrecovered[key] = loss
                 return
 
-    def resumed(self, key: Key, lost: float, what: str) -> float:
+    def record_resume(self, key: Key, lost: float, what: str) -> float:
         """`key` goes on from `what`, which was made `lost` seconds before it was given up; return the time lost."""
         loss = next((loss for loss in reversed(self._all) if loss.key == str(key)), None)
         if loss is None:

@@ -130,12 +130,12 @@ class JobTracker:
 
     # ------------------------------------------------------------ what comes and goes
 
-    def take(self, client: str, tasks: Iterable[Key]) -> None:
+    def add_graph(self, client: str, tasks: Iterable[Key]) -> None:
         """A graph has come from a client."""
         (cell, title), now = self._told, time.time()
         job = self._last.get((client, cell))
         if job is None or (not cell and now - job.heard > TOGETHER):
-            job = self._last[client, cell] = self._new(self._people.of_client(client), title, now)
+            job = self._last[client, cell] = self._new(self._people.get_client_user(client), title, now)
         job.heard, job.ended = now, 0.0
         self._add(job, tasks)
 
@@ -173,7 +173,7 @@ class JobTracker:
         if not self._with[name]:
             del self._with[name]
 
-    def step(self, key: Key, start: str) -> None:
+    def on_transition(self, key: Key, start: str) -> None:
         """A task that had failed left that state, or one that was never done is being forgotten."""
         if start == "erred":
             self._erred = key
@@ -214,7 +214,7 @@ class JobTracker:
             return jobs[0]
         return next((job for job in reversed(jobs) if job.has(ts.key)), None)
 
-    def stage_of(self, ts: TaskState) -> str:
+    def get_stage_id(self, ts: TaskState) -> str:
         """Return the job and the stage of a task as screens name them."""
         job = self.of(ts)
         return f"{job.number} {ts.group.name}" if job is not None else ""
@@ -434,7 +434,7 @@ class JobProgressReporter:
     def _spent(self) -> defaultdict[str, StageUsage]:
         """Return by stage what the newest executions came to."""
         found: defaultdict[str, StageUsage] = defaultdict(StageUsage)
-        tasks, stage_of = self._scheduler.tasks, self._jobs.stage_of
+        tasks, stage_of = self._scheduler.tasks, self._jobs.get_stage_id
         for run, each in self._executions.newest(LOOKED_AT):
             spent = found[each.stage]
             spent.nodes.add(each.node)
@@ -450,7 +450,7 @@ class JobProgressReporter:
         for key, (node, *_) in self._placements.newest(LOOKED_AT):
             if (ts := tasks.get(key)) is not None:
                 found[stage_of(ts)].nodes.add(node)
-        for key, runs in itertools.islice(self._shadows.of.items(), LOOKED_AT):
+        for key, runs in itertools.islice(self._shadows.by_key.items(), LOOKED_AT):
             if (ts := tasks.get(key)) is not None:
                 found[stage_of(ts)].beside += len(runs)
         return found

@@ -13,7 +13,7 @@ from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
-from computemesh.scheduler_plugin.placement.speed_model import SHORTEST, SpeedModel
+from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME, SpeedModel
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
 PUT_TOGETHER = 1.0
@@ -43,7 +43,7 @@ class TaskObserver:
         self.runtime_observed: Hook[str, float] = Hook()
         """Told the run time of each task that is not short."""
 
-    def placement(self, key: Key) -> None:
+    def record_placement(self, key: Key) -> None:
         """`key` was just given to a worker."""
         ws = self._tasks[key].processing_on
         place = self._places.get(ws.address) if ws is not None else None
@@ -53,13 +53,13 @@ class TaskObserver:
             if len(newer) >= self._placements.half:
                 self._placements.turn()
 
-    def run(self, key: Key, details: dict[str, Any]) -> float:
+    def record_runtime(self, key: Key, details: dict[str, Any]) -> float:
         """`key` has ended well; `details` are those of Dask's message. Return for how many seconds it ran."""
         seconds = 0.0
         for startstop in details.get("startstops") or ():
             if startstop["action"] == "compute":
                 seconds += startstop["stop"] - startstop["start"]
-        if seconds < SHORTEST:
+        if seconds < MIN_OBSERVED_RUNTIME:
             return seconds
         place = self._places.get(details.get("worker", ""))
         if place is None:
@@ -76,7 +76,7 @@ class TaskObserver:
             task_state.set_expected_duration(ts, self._speeds.work[prefix.name].value / self._roster.mean_speed)
         return seconds
 
-    def apply(self) -> None:
+    def update_speeds(self) -> None:
         """Let what was learned count; called once a second, since it compares all nodes."""
         if self._learned:
             self._learned = False

@@ -60,7 +60,7 @@ class SchedulerQueries:
                 "mesh_why": self.why,
                 "mesh_nodes": self.nodes,
                 "mesh_tasks": self.tasks,
-                "mesh_capsule_signal": self.capsule_signal,
+                "mesh_capsule_signal": self.signal_tasks,
                 "mesh_delegate": _no_rights,  # `DelegationHandler` replaces this if there is a driver.
             }
         )
@@ -83,7 +83,7 @@ class SchedulerQueries:
         ts = self._scheduler.tasks.get(key)
         placed = self._placements.get(key)
         state = ts.state if ts is not None else ("forgotten" if placed is not None else "unknown")
-        need = self._needs.of.get(key)
+        need = self._needs.by_key.get(key)
         if isinstance(need, BlockedTask):
             text = f"{key} {need}"
             return {"key": str(key), "state": state, "requirement": {}, "chosen": None, "eligible": [],
@@ -221,7 +221,7 @@ class SchedulerQueries:
         waiting = len(self._scheduler.queued) + len(self._scheduler.unrunnable)
         return {"running": {name: count for name, count in running.items() if count}, "waiting": waiting}
 
-    def capsule_signal(self, keys: Iterable[Key], how: str) -> list[Key]:
+    def signal_tasks(self, keys: Iterable[Key], how: str) -> list[Key]:
         """Pass a signal on to the capsules that run `keys`; return the keys that it was sent for.
 
         Only workers that advertise capsules are sent anything: an unknown operation ends a Dask worker.

@@ -110,7 +110,7 @@ class TaskLogFetcher:
         self._shown: OrderedDict[int, str] = OrderedDict()
         self._saving: set[asyncio.Future[AttemptLog]] = set()
 
-    def hear(self, message: object) -> None:
+    def register_source(self, message: object) -> None:
         """A worker says that an execution has begun to print."""
         key, run = parse_log_event(message) or ("", -1)
         ts = self._scheduler.tasks.get(key)
@@ -124,7 +124,7 @@ class TaskLogFetcher:
             if len(self._printers) > REMEMBERED:
                 self._printers.popitem(last=False)
 
-    def save(self, run: int) -> None:
+    def prefetch(self, run: int) -> None:
         """An execution has raised: its text is fetched now, for its machine may be gone when somebody wants it."""
         printer = self._printers.get(run)
         if printer is not None and len(self._saving) < SAVED_AT_ONCE:

@@ -29,7 +29,7 @@ from computemesh.scheduler_plugin.diagnostics.job_progress import JobTracker
 from computemesh.scheduler_plugin.diagnostics.rpc import SchedulerQueries
 from computemesh.scheduler_plugin.diagnostics.task_logs import TaskLogFetcher, plain
 from computemesh.scheduler_plugin.migration.coordinator import MigrationCoordinator
-from computemesh.scheduler_plugin.placement.speed_model import SHORTEST
+from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, in_capsule
 from computemesh.scheduler_plugin.recovery.checkpoints import progress_at
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
@@ -157,7 +157,7 @@ class TaskRecords:
             "recovery_node": "",
             "recovery_delay": 0.0,
             "recovery": "",
-            "checkpoint": self._executions.resumed.get(run),
+            "checkpoint": self._executions.checkpoint_times.get(run),
         }
 
     def _lost(self, loss: FailedAttempt, raised: AttemptRecord | None) -> dict[str, Any]:
@@ -187,7 +187,11 @@ class TaskRecords:
         placed = self._placements.get(key)
         if placed is None or any(row["outcome"] in (AttemptOutcome.CANCELLED, AttemptOutcome.ERRED) for row in rows):
             return []
-        return [self._row(run, placed[0], placed[3], None, AttemptOutcome.SUCCEEDED, f"within {1000 * SHORTEST:g} ms")]
+        return [
+            self._row(
+                run, placed[0], placed[3], None, AttemptOutcome.SUCCEEDED, f"within {1000 * MIN_OBSERVED_RUNTIME:g} ms"
+            )
+        ]
 
 
 # Answers whoever opens a stage or a task on a screen: its tasks, or why it runs there, what it printed and raised.
@@ -249,13 +253,13 @@ class TaskDetails:
     def _running(self, stage: str) -> Iterator[Row]:
         for place in self._roster.places.values():
             for ts, seconds in place.worker.executing.items():
-                if ts in place.worker.processing and self._jobs.stage_of(ts) == stage:
+                if ts in place.worker.processing and self._jobs.get_stage_id(ts) == stage:
                     yield ts.key, "running", place.name, round(seconds, 1)
 
     def _failed(self, stage: str) -> Iterator[Row]:
         for erred in self._scheduler.erred_tasks:
             ts = self._scheduler.tasks.get(erred.key)
-            if ts is not None and ts.state == "erred" and self._jobs.stage_of(ts) == stage:
+            if ts is not None and ts.state == "erred" and self._jobs.get_stage_id(ts) == stage:
                 placed = self._placements.get(erred.key)
                 yield erred.key, "failed", placed[0] if placed is not None else "", None
 
@@ -268,7 +272,7 @@ class TaskDetails:
     def _placed(self, stage: str) -> Iterator[Row]:
         for key, placed in self._placements.newest(LOOKED_AT):
             ts = self._scheduler.tasks.get(key)
-            if ts is not None and self._jobs.stage_of(ts) == stage:
+            if ts is not None and self._jobs.get_stage_id(ts) == stage:
                 yield key, STATES.get(ts.state, "waiting"), placed[0], None
 
     async def task(self, key: Key, user: str) -> dict[str, Any]:
@@ -303,7 +307,7 @@ class TaskDetails:
         """Return what a cell's run has printed lately, as its notebook heard it; of others' notebooks nothing."""
         name, pieces = str(key), list[str]()
         for client in list(self._scheduler.clients):
-            if user and self._people.of_client(client) != user:
+            if user and self._people.get_client_user(client) != user:
                 continue
             for _, message in self._scheduler.get_events(output_topic(client)):
                 if isinstance(message, dict) and message.get("key") == name and message.get("kind") == "text":
@@ -355,7 +359,7 @@ class RunningTasks:
         ]
         return {"tasks": rows, "omitted": len(found) - len(rows)}
 
-    def one(self, key: Key) -> dict[str, Any] | None:
+    def describe(self, key: Key) -> dict[str, Any] | None:
         """Return one task as `running` has it; None: it does not run."""
         ts = self._scheduler.tasks.get(key)
         if ts is None or (ws := ts.processing_on) is None or ts not in ws.executing:
@@ -370,7 +374,7 @@ class RunningTasks:
             "user": ", ".join(sorted(self._people.for_whom(ts))),
             "seconds": round(seconds, 1),
             "isolated": self._is_confined(ts),
-            "migratable": ts.key in self._moving.of and ts.key not in self._moving.going,
+            "migratable": ts.key in self._moving.migratable and ts.key not in self._moving.in_progress,
             "progress": self._progress(ws, ts),
         }
 
@@ -382,7 +386,9 @@ class RunningTasks:
                 if ts in place.worker.processing:
                     groups.setdefault(ts.group, []).append(ts)
         # What is in one group was submitted together.
-        return {"running": sum(len(tasks) for tasks in groups.values() if self._people.first_of_task(tasks[0]) == user)}
+        return {
+            "running": sum(len(tasks) for tasks in groups.values() if self._people.find_task_user(tasks[0]) == user)
+        }
 
     def stop(self, key: Key, user: str, how: str) -> dict[str, Any]:
         """Interrupt or kill a running task for `user`, empty for an administrator; return it and its node.
@@ -425,7 +431,7 @@ class RunningTasks:
 
     def _is_confined(self, ts: TaskState) -> bool:
         # A node's own policy puts there also what did not ask for it.
-        return in_capsule(ts) or ts.key in self._moving.of
+        return in_capsule(ts) or ts.key in self._moving.migratable
 
     def _progress(self, ws: WorkerState, ts: TaskState) -> float | None:
         """Return which part of its work a task says that it has done."""

@@ -117,7 +117,7 @@ class TargetSelector:
         places, busy, now = self._roster.places, self._busy(), self._clock()
         able = [
             ws
-            for ws in self._decisions.sampled(self._decisions.open_to(ts, but=source.worker))
+            for ws in self._decisions.sample_workers(self._decisions.open_to(ts, but=source.worker))
             if (place := places.get(ws.address)) is not None
             and not self._against(ts, place, must)
             and busy[place.name] < AT_ONCE
@@ -141,7 +141,7 @@ class TargetSelector:
         held, given = place.shadows + place.extra_slots, len(ws.processing) - len(ws.long_running)
         if held + given >= ws.nthreads and not (must and held + _long(ws) < ws.nthreads):
             return "has no free slot"
-        if ts in ws.executing or ws.address in self._shadows.of.get(ts.key, ()):
+        if ts in ws.executing or ws.address in self._shadows.by_key.get(ts.key, ()):
             return "runs this task too, or still ends what it ran of it"
         return "" if ws in self._decisions.open_to(ts) else "has not what the task asks for, or no room for it now"
 
@@ -249,23 +249,25 @@ class MigrationCoordinator:
     ) -> None:
         self._scheduler, self._roster = adapter.scheduler, roster
         self._shadows, self._people, self._report = shadows, people, report
-        self._may_run_twice, self._checkpoints = speculation.may_run_twice, checkpoints
+        self._may_run_twice, self._checkpoints = speculation.can_duplicate, checkpoints
         self._clock = clock
         self.task_moved: Hook[Key] = Hook()
         """Called when a running task has changed workers, which involves no Dask transition."""
         self.tell: Callable[[Message], None] | None = None
         self.away = False
         """The driver has died: what is said waits for the next one, and nothing begins to move."""
-        self.of: dict[Key, MigratableTask] = {}
+        self.migratable: dict[Key, MigratableTask] = {}
         """Tasks that run in capsules which may travel, by key."""
-        self.going: dict[Key, ActiveMigration] = {}
+        self.in_progress: dict[Key, ActiveMigration] = {}
         """By key."""
         self._settled: OrderedDict[tuple[str, str], bool] = OrderedDict()
         """By transfer_id and node: whether its copy stays, for an agent that did not hear it."""
-        self.images = SnapshotCoordinator(
-            adapter, roster, needs, self.of, self.going, report, self._say, resumed, clock
+        self.snapshots = SnapshotCoordinator(
+            adapter, roster, needs, self.migratable, self.in_progress, report, self._say, resumed, clock
         )
-        self._targets = TargetSelector(adapter.scheduler, roster, decisions, shadows, self.of, self.going, clock)
+        self._targets = TargetSelector(
+            adapter.scheduler, roster, decisions, shadows, self.migratable, self.in_progress, clock
+        )
         self._rebalancing = Rebalancer(adapter.scheduler, roster, needs, self._targets.where, self._targets.elsewhere)
         self._rebalances = config.get("placement.rebalance")
         self._rebalancing.held = speculation.slowed
@@ -275,22 +277,22 @@ class MigrationCoordinator:
 
     def is_at(self, key: Key, run_id: int, name: str, worker: str) -> None:
         """A worker has a task in a capsule that may travel, newly or since it came there."""
-        ts, move = self._scheduler.tasks.get(key), self.going.get(key)
+        ts, move = self._scheduler.tasks.get(key), self.in_progress.get(key)
         if ts is None or ts.run_id != run_id or ts.processing_on is None or ts.processing_on.address != worker:
             return
-        self.of[key] = MigratableTask(name, worker, run_id)
-        self.images.is_at(ts, name, self._roster.places[worker])
+        self.migratable[key] = MigratableTask(name, worker, run_id)
+        self.snapshots.is_at(ts, name, self._roster.places[worker])
         if move is not None and move.to == worker and move.capsule.name == name:
             move.runs = self._clock()
             self._run(move)
 
-    def step(self, key: Key, finish: str) -> None:
+    def on_transition(self, key: Key, finish: str) -> None:
         """A task went to `finish`; of most nothing is known here."""
-        self.images.step(key, finish)
+        self.snapshots.step(key, finish)
         if finish == "released":
             return  # where it goes from there is told next
-        self.of.pop(key, None)
-        move = self.going.get(key)
+        self.migratable.pop(key, None)
+        move = self.in_progress.get(key)
         # What begins anew since its machine has gone is overtaken by what arrives from there.
         if move is not None and not (finish in ANEW and move.phase is MigrationPhase.TRAVELS_ALONE):
             if move.runs and finish not in ANEW:
@@ -301,8 +303,8 @@ class MigrationCoordinator:
         """Fail the migrations to the worker, and shorten the deadline of those from it."""
         address = removal.worker.address
         if (place := self._roster.places.get(address)) is not None:
-            self.images.lose(place)
-        for move in list(self.going.values()):
+            self.snapshots.lose(place)
+        for move in list(self.in_progress.values()):
             if move.to == address:
                 self._fail(move, f"{move.target} has left")
             elif move.capsule.address == address:
@@ -311,7 +313,7 @@ class MigrationCoordinator:
 
     def on_attempt_failed(self, key: Key, worker: str) -> None:
         """Fail a migration if its attempt on the target has failed."""
-        move = self.going.get(key)
+        move = self.in_progress.get(key)
         if move is not None and move.to == worker and move.phase in (MigrationPhase.LANDS, MigrationPhase.LANDS_ALONE):
             self._fail(move, f"{move.target} could not go on with it")
 
@@ -319,9 +321,9 @@ class MigrationCoordinator:
 
     def hear(self, said: MigrationStatusRelay) -> None:
         """Take what a node, or the driver in its place, says of a move or of an image."""
-        if self.images.hear(said):
+        if self.snapshots.hear(said):
             return
-        move = next((move for move in self.going.values() if move.transfer_id == said.transfer_id), None)
+        move = next((move for move in self.in_progress.values() if move.transfer_id == said.transfer_id), None)
         if move is None or said.node not in (move.source, move.target):
             if said.phase not in ("started", "failed"):
                 # Its move is over, and it waits for a word that was lost.
@@ -346,7 +348,7 @@ class MigrationCoordinator:
     def driver_is_back(self) -> None:
         """Another driver is there. What the one before had not passed on is lost; agents say their last word again."""
         self.away = False
-        for move in list(self.going.values()):
+        for move in list(self.in_progress.values()):
             if not move.heard:
                 self._fail(move, "the driver ended before it could pass it on")
 
@@ -375,7 +377,7 @@ class MigrationCoordinator:
         phase, acts = step(move.phase, event)
         if phase is None:
             # First: what is done below may be heard of here again.
-            del self.going[move.ts.key]
+            del self.in_progress[move.ts.key]
             if move.phase in (MigrationPhase.TRAVELS, MigrationPhase.TRAVELS_ALONE):
                 self._shadows.free_room(move.ts.key, move.to)
         else:
@@ -425,7 +427,7 @@ class MigrationCoordinator:
         self._report("migration-completed", text, move.target, about)
 
     def _say_failed(self, move: ActiveMigration) -> None:
-        capsule = self.of.get(move.ts.key, move.capsule)
+        capsule = self.migratable.get(move.ts.key, move.capsule)
         capsule.failures = move.capsule.failures + 1
         until = self._clock() + min(LONGEST_AGAIN, AGAIN * 2 ** (capsule.failures - 1))
         capsule.avoid = {**move.capsule.avoid, move.target: until}
@@ -443,11 +445,11 @@ class MigrationCoordinator:
 
     # ------------------------------------------------------------ which, and where to
 
-    def look(self) -> None:
+    def reconcile(self) -> None:
         """Have leave what should, and see which moves take too long; called once a second, and when nodes change."""
         now, places = self._clock(), self._roster.places
-        self.images.look()
-        for move in list(self.going.values()):
+        self.snapshots.look()
+        for move in list(self.in_progress.values()):
             target = places.get(move.to)
             if target is not None and target.node is not None and target.node.harvest is not HarvestState.AVAILABLE:
                 if move.phase is not MigrationPhase.LANDS_ALONE:
@@ -460,7 +462,7 @@ class MigrationCoordinator:
                 self._fail(move, f"{move.target} had no thread free for it")
             elif move.phase is MigrationPhase.LANDS and now > move.arrived + TRAVEL_SECONDS:
                 self._fail(move, "its memory did not follow in time")
-        for key, capsule in list(self.of.items()):
+        for key, capsule in list(self.migratable.items()):
             place = places.get(capsule.address)
             why = "" if place is None else why_leave(place.node, place.name in self._roster.forced, self._roster.limits)
             if why and (target := self._targets.elsewhere(key, must=True)) is not None:
@@ -478,23 +480,23 @@ class MigrationCoordinator:
 
     def on_checkpoint_replicated(self, key: Key) -> None:
         """A running task has just saved where it is: if it should leave and cannot move, it goes on from there."""
-        ts, capsule = self._scheduler.tasks.get(key), self.of.get(key)
+        ts, capsule = self._scheduler.tasks.get(key), self.migratable.get(key)
         place = self._roster.places.get(ts.processing_on.address) if ts is not None and ts.processing_on else None
         if ts is None or place is None or not in_capsule(ts) or (capsule is not None and not capsule.failures):
             return
         why = why_leave(place.node, place.name in self._roster.forced, self._roster.limits)
         if why and self._may_run_twice(ts) and self._shadows.replace(ts, why):
-            self._checkpoints.stopped(key)
+            self._checkpoints.record_interruption(key)
             self.task_moved(key)
 
     def _begin(self, key: Key, target: WorkerInfo, why: str) -> ActiveMigration | None:
         if self.tell is None or self.away:
             return None
-        ts, capsule, now = self._scheduler.tasks[key], self.of[key], self._clock()
+        ts, capsule, now = self._scheduler.tasks[key], self.migratable[key], self._clock()
         source = self._roster.places[capsule.address]
         transfer_id = secrets.token_hex(8)
         names = source.name, target.name
-        move = self.going[key] = ActiveMigration(
+        move = self.in_progress[key] = ActiveMigration(
             transfer_id, ts, capsule, *names, target.address, why, now, now + TRAVEL_SECONDS
         )
         self._shadows.hold_room(ts, target.address)
@@ -514,7 +516,7 @@ class MigrationCoordinator:
         Raises:
             ComputeMeshError: it cannot, or did not; it goes on where it was.
         """
-        ts, capsule = self._scheduler.tasks.get(key), self.of.get(key)
+        ts, capsule = self._scheduler.tasks.get(key), self.migratable.get(key)
         if ts is not None and user and user not in self._people.of_task(ts):
             raise ComputeMeshError(f"{key} is not {user}'s: an administrator can move it")
         if ts is None or ts.state != "processing":
@@ -524,8 +526,8 @@ class MigrationCoordinator:
                 f"{key} runs where it cannot be moved from: ask for it with `@mesh.task(migrate=True)` or `%%mesh "
                 "--migrate`, on nodes that `mesh doctor` finds able to"
             )
-        if key in self.going:
-            raise ComputeMeshError(f"{key} is on its way to {self.going[key].target} already")
+        if key in self.in_progress:
+            raise ComputeMeshError(f"{key} is on its way to {self.in_progress[key].target} already")
         source = self._roster.places[capsule.address]
         move = self._begin(key, self._targets.asked(ts, capsule, source, node), "somebody asked for it")
         if move is None:
@@ -536,8 +538,8 @@ class MigrationCoordinator:
             raise ComputeMeshError(f"{key} goes on at {source.name}: {found['failure']}")
         return {"key": str(key), "from": move.source, "to": move.target, "migrated": found["migrated"]}
 
-    def stay(self, key: Key) -> None:
+    def cancel(self, key: Key) -> None:
         """Somebody wants to stop the task: it is to hear that where it is."""
-        move = self.going.get(key)
+        move = self.in_progress.get(key)
         if move is not None and move.phase is MigrationPhase.TRAVELS:
             self._fail(move, "it was stopped")

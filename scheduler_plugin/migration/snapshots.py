@@ -162,9 +162,9 @@ class SnapshotCoordinator:
         self._scheduler, self._roster, self._needs = adapter.scheduler, roster, needs
         self._running, self._going = running, going
         self._report, self._tell, self._clock = report, tell, clock
-        self.of: dict[Key, TaskSnapshots] = {}
+        self.by_key: dict[Key, TaskSnapshots] = {}
         """By key."""
-        self.kept: set[Key] = set()
+        self.restorable: set[Key] = set()
         """Keys of tasks that have an image."""
         self._coming: dict[str, PendingRestore] = {}
         """By transfer_id."""
@@ -176,14 +176,14 @@ class SnapshotCoordinator:
 
     def is_at(self, ts: TaskState, name: str, place: WorkerInfo) -> None:
         """A task runs in the capsule `name` there: newly, since it moved, or since it went on from an image."""
-        need, book, now = self._needs.of.get(ts.key), self.of.get(ts.key), self._clock()
+        need, book, now = self._needs.by_key.get(ts.key), self.by_key.get(ts.key), self._clock()
         if not isinstance(need, ConstraintClass) or (every := need.spec.snapshot_interval) is None:
             return
         if book is not None and (book.ts is not ts or book.name != name):
-            self.end(ts.key)
+            self.discard(ts.key)
             book = None
         if book is None:
-            self.of[ts.key] = TaskSnapshots(ts.key, ts, name, every, place.name, now, now + (every or FIRST))
+            self.by_key[ts.key] = TaskSnapshots(ts.key, ts, name, every, place.name, now, now + (every or FIRST))
             return
         book.node = place.name
         for transfer_id, coming in list(self._coming.items()):
@@ -194,15 +194,15 @@ class SnapshotCoordinator:
     def step(self, key: Key, finish: str) -> None:
         """A task went to `finish`."""
         if finish in ENDED:
-            self.end(key)
-        elif finish == "released" and key in self.of:
+            self.discard(key)
+        elif finish == "released" and key in self.by_key:
             # What it ran has come to nothing.
-            self.of[key].lost = self._clock()
+            self.by_key[key].lost = self._clock()
 
-    def end(self, key: Key) -> None:
+    def discard(self, key: Key) -> None:
         """The images of a task go."""
-        self.kept.discard(key)
-        book = self.of.pop(key, None)
+        self.restorable.discard(key)
+        book = self.by_key.pop(key, None)
         if book is None:
             return
         task_state.remove_annotation(book.ts, HAS_SNAPSHOT_ANNOTATION)
@@ -215,7 +215,7 @@ class SnapshotCoordinator:
 
     def lose(self, place: WorkerInfo) -> None:
         """A worker is about to go."""
-        for book in self.of.values():
+        for book in self.by_key.values():
             if book.node == place.name:
                 book.taking = ""
         for coming in self._coming.values():
@@ -228,7 +228,7 @@ class SnapshotCoordinator:
         """Called once a second: have images taken that are due, and see what does not come."""
         now = self._clock()
         for key, capsule in self._running.items():
-            book, place = self.of.get(key), self._roster.places.get(capsule.address)
+            book, place = self.by_key.get(key), self._roster.places.get(capsule.address)
             if book is None or place is None or place.node is None or key in self._going:
                 continue
             if now < (book.since + TRAVEL_SECONDS if book.taking else book.due):
@@ -277,11 +277,11 @@ class SnapshotCoordinator:
             if said.phase in ("arrived", "failed") and not coming.ended.done():
                 coming.ended.set_result(said)
             return True
-        book = next((book for book in self.of.values() if book.taking == said.transfer_id != ""), None)
+        book = next((book for book in self.by_key.values() if book.taking == said.transfer_id != ""), None)
         if book is None and said.phase in ("saved", "replicated", "inventory"):
             # Its task may have ended, or it took too long.
             name = str(said.data.get("name"))
-            known = next((book for book in self.of.values() if book.name == name), None)
+            known = next((book for book in self.by_key.values() if book.name == name), None)
             self._tell(
                 PruneSnapshotsRequest(node=said.node, name=name, keep=_useful(known) if known is not None else ())
             )
@@ -301,7 +301,7 @@ class SnapshotCoordinator:
         image = SnapshotRecord(book.taking, set(), book.since, book.since - book.begun)
         book.saved.insert(0, image)
         book.why_not = ""
-        self.kept.add(book.key)
+        self.restorable.add(book.key)
         task_state.annotate(book.ts, {HAS_SNAPSHOT_ANNOTATION: True})
         return image
 
@@ -352,7 +352,7 @@ class SnapshotCoordinator:
         Empty: it is to begin anew.
         """
         key = tuple(key) if isinstance(key, list) else key
-        book, place = self.of.get(key), self._roster.places.get(worker)
+        book, place = self.by_key.get(key), self._roster.places.get(worker)
         if book is None or place is None or speaker(self._scheduler, comm, worker) is None:
             return {}
         why = "" if place.node is not None and place.node.accepts_migrations else f"{place.name} takes no running tasks"
@@ -363,7 +363,7 @@ class SnapshotCoordinator:
             if said.phase == "arrived":
                 return {"name": book.name, "ran": self._landed(said)}
             why = said.text
-        if self.of.get(key) is book:
+        if self.by_key.get(key) is book:
             text = f"{key} does not go on from an image of it: {why or 'nobody who has one is there'}"
             self._report("snapshot-restore-failed", text, place.name, {"key": str(key), "reason": why})
         return {}

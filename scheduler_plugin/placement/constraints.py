@@ -71,7 +71,7 @@ class ConstraintIndex:
         self._kinds: dict[tuple[TaskOptions, bool, str], ConstraintClass] = {}
         self._arrivals = 0
         self._where: dict[Key, list[WorkerInfo]] = {}
-        self.of: dict[Key, ConstraintClass | BlockedTask] = {}
+        self.by_key: dict[Key, ConstraintClass | BlockedTask] = {}
         """By key, constrained and refused tasks only."""
         self.waiting: dict[Key, ConstraintClass] = {}
         """Constrained tasks that wait for room, by key."""
@@ -80,7 +80,7 @@ class ConstraintIndex:
 
     def enter(self, key: Key, spec: TaskOptions, slotted: bool, user: str = "") -> ConstraintClass:
         """Note that `key` asks for `spec`; one that asked for it already keeps its place among those that wait."""
-        known = self.of.get(key)
+        known = self.by_key.get(key)
         if isinstance(known, ConstraintClass) and (known.spec, known.slotted, known.user) == (spec, slotted, user):
             return known
         self.leave(key)
@@ -88,23 +88,23 @@ class ConstraintIndex:
         if need is None:
             need = self._kinds[spec, slotted, user] = ConstraintClass(spec, slotted, user)
         need.tasks += 1
-        self.of[key] = need
+        self.by_key[key] = need
         return need
 
     def refuse(self, key: Key, error: Exception) -> None:
         """Note that what `key` asks makes no sense."""
         self.leave(key)
-        self.of[key] = BlockedTask(error)
+        self.by_key[key] = BlockedTask(error)
 
     def hold_back(self, key: Key) -> None:
         """Have `key` run nowhere until `let_go`."""
-        asked = self.of.get(key)
+        asked = self.by_key.get(key)
         self.leave(key)
-        self.of[key] = BlockedTask(None, asked if isinstance(asked, ConstraintClass) else None)
+        self.by_key[key] = BlockedTask(None, asked if isinstance(asked, ConstraintClass) else None)
 
     def let_go(self, key: Key) -> ConstraintClass | None:
         """Let `key` run again; return what it asks for, None for nothing."""
-        held = self.of.get(key)
+        held = self.by_key.get(key)
         if not isinstance(held, BlockedTask):
             # A later graph has named it meanwhile.
             return held
@@ -114,7 +114,7 @@ class ConstraintIndex:
 
     def leave(self, key: Key) -> None:
         """Forget `key`."""
-        need = self.of.pop(key, None)
+        need = self.by_key.pop(key, None)
         self.waiting.pop(key, None)
         if isinstance(need, ConstraintClass):
             need.tasks -= 1
@@ -164,7 +164,7 @@ class ConstraintIndex:
 
     def hold(self, key: Key, place: WorkerInfo) -> None:
         """Take what `key` needs at `place`, even beyond what is free: Dask has decided."""
-        need = self.of.get(key)
+        need = self.by_key.get(key)
         if not isinstance(need, ConstraintClass) or key in place.holds:
             return
         requirement = need.spec.requirement
@@ -212,7 +212,7 @@ class ConstraintIndex:
 
     def wait(self, key: Key, priority: tuple[float, ...]) -> None:
         """`key` found no room."""
-        need = self.of.get(key)
+        need = self.by_key.get(key)
         if isinstance(need, ConstraintClass) and key not in self.waiting:
             self._arrivals += 1
             heapq.heappush(need.waiting, (priority, self._arrivals, key))

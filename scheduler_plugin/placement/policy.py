@@ -76,7 +76,7 @@ class PlacementPolicy:
     def valid_workers(self, ts: TaskState) -> set[WorkerState] | None:
         """Return the workers that may run `ts` now; None for all that run."""
         allowed: set[WorkerState] | None = self._original.valid_workers(ts)
-        need = self._needs.of.get(ts.key) if self._needs.of else None
+        need = self._needs.by_key.get(ts.key) if self._needs.by_key else None
         if need is None:
             return (
                 self._plain(self._scheduler.running if allowed is None else allowed) if self._roster.choosy else allowed
@@ -104,13 +104,13 @@ class PlacementPolicy:
         running: set[WorkerState] = self._scheduler.running
         if but is not None:
             valid, running = valid and valid - {but}, running - {but}
-        if valid is None or (not valid and ts.loose_restrictions and ts.key not in self._needs.of):
+        if valid is None or (not valid and ts.loose_restrictions and ts.key not in self._needs.by_key):
             return self._plain(running)
         return valid
 
     def is_rootish(self, ts: TaskState) -> bool:
         """Return whether Dask may queue `ts` and then place it without looking at it."""
-        if self._needs.of and ts.key in self._needs.of:
+        if self._needs.by_key and ts.key in self._needs.by_key:
             return False
         rootish: bool = self._original.is_rootish(ts)
         if rootish:
@@ -146,7 +146,7 @@ class PlacementPolicy:
 
     def worker_objective(self, ts: TaskState, ws: WorkerState) -> tuple[float, ...]:
         """Return what the best worker for `ts` has least of."""
-        if not self._roster.awake:
+        if not self._roster.has_nodes:
             return self._original.worker_objective(ts, ws)
         place = self._places.get(ws.address)
         transfer = self._scheduler.get_comm_cost(ts, ws) if ts.dependencies else 0.0
@@ -161,7 +161,7 @@ class PlacementPolicy:
         load = len(ws.processing) / ws.nthreads
         return (load >= 1, place.penalty if place is not None else 0.0, load)
 
-    def sampled(self, pool: Collection[WorkerState]) -> Collection[WorkerState]:
+    def sample_workers(self, pool: Collection[WorkerState]) -> Collection[WorkerState]:
         """Return the workers of `pool` that a decision looks at."""
         if len(pool) <= self._sample:
             return pool
@@ -172,8 +172,8 @@ class PlacementPolicy:
 
     def decide_worker_non_rootish(self, ts: TaskState) -> WorkerState | None:
         """Return the worker for `ts`, or None when no worker has room for it."""
-        need = self._needs.of.get(ts.key) if self._needs.of else None
-        if need is None and not self._roster.awake:
+        need = self._needs.by_key.get(ts.key) if self._needs.by_key else None
+        if need is None and not self._roster.has_nodes:
             return self._original.decide_worker_non_rootish(ts)
         running = self._scheduler.running
         if not running or (need is not None and not isinstance(need, ConstraintClass)):
@@ -195,7 +195,7 @@ class PlacementPolicy:
             return None
         if ts.dependencies:
             return self._near_data(ts, valid)
-        looked_at = self.sampled(valid if valid is running else valid & running)
+        looked_at = self.sample_workers(valid if valid is running else valid & running)
         self.considered = len(looked_at)
         if len(looked_at) == 1:
             return next(iter(looked_at))
@@ -212,7 +212,7 @@ class PlacementPolicy:
                 held[ws] = held.get(ws, 0) + size
         running = self._scheduler.running
         near: Collection[WorkerState] = [ws for ws in held if ws in running and (valid is running or ws in valid)]
-        looked_at = self.sampled(near or (valid if valid is running else valid & running))
+        looked_at = self.sample_workers(near or (valid if valid is running else valid & running))
         self.considered = len(looked_at)
         if len(looked_at) == 1:
             return next(iter(looked_at))
@@ -255,7 +255,7 @@ class PlacementPolicy:
         """Return the worker for a root-ish task where Dask does not queue: siblings together, faster nodes more."""
         self._asking = None
         roster, s = self._roster, self._scheduler
-        if not roster.awake:
+        if not roster.has_nodes:
             return self._original.decide_worker_rootish_queuing_disabled(ts)
         pool = self._plain(s.running)
         if not pool:
@@ -263,7 +263,7 @@ class PlacementPolicy:
         group = ts.group
         ws = group.last_worker
         if not (ws and group.last_worker_tasks_left and ws in pool and s.workers.get(ws.address) is ws):
-            looked_at = self.sampled(pool)
+            looked_at = self.sample_workers(pool)
             self.considered = len(looked_at)
             ws = min(looked_at, key=partial(self.worker_objective, ts))
             place = self._places.get(ws.address)
@@ -278,7 +278,7 @@ class PlacementPolicy:
     def decide_worker_rootish_queuing_enabled(self) -> WorkerState | None:
         """Return the worker for the next root-ish task, or None when it is to wait in the queue."""
         ts, self._asking = self._asking, None
-        if not self._roster.awake:
+        if not self._roster.has_nodes:
             return self._original.decide_worker_rootish_queuing_enabled()
         s = self._scheduler
         pool = s.idle_task_count
@@ -292,7 +292,7 @@ class PlacementPolicy:
             ts = s.queued.peek()
         if ts is None or not self._known_long(ts):
             return self._next_free(pool)
-        looked_at = self.sampled(pool)
+        looked_at = self.sample_workers(pool)
         self.considered = len(looked_at)
         return self._soonest_done(ts, self.duration(ts), looked_at)
 
@@ -304,7 +304,7 @@ class PlacementPolicy:
         for ws in self._roster.ranking[: self._sample]:
             if len(ws.processing) < ws.nthreads and ws in pool:
                 return ws
-        return min(self.sampled(pool), key=self._least_loaded)
+        return min(self.sample_workers(pool), key=self._least_loaded)
 
     @staticmethod
     def _known_long(ts: TaskState) -> bool:
@@ -376,7 +376,7 @@ class PlacementPolicy:
         s = self._scheduler
         if not s.queued or not (s.idle_task_count or self.withheld):
             return
-        if not self._roster.awake:
+        if not self._roster.has_nodes:
             self._original.stimulus_queue_slots_maybe_opened(stimulus_id=stimulus_id)
             return
         while s.queued and (s.idle_task_count or self.withheld):
@@ -394,7 +394,7 @@ class PlacementPolicy:
     def reconsider(self) -> None:
         """Let Dask see the fastest of the withheld workers again."""
         s = self._scheduler
-        back = self.withheld if len(self.withheld) <= self._sample else self.sampled(self.withheld)
+        back = self.withheld if len(self.withheld) <= self._sample else self.sample_workers(self.withheld)
         for ws in list(back):
             self.withheld.discard(ws)
             if s.workers.get(ws.address) is ws:

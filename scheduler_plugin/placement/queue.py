@@ -51,15 +51,15 @@ class ConstrainedQueue:
         self._usual = config.get_task_options("placement.task-defaults").to_spec()
         self._original = adapter.original
         self.start_waiting_soon = adapter.defer(self.start_waiting)
-        self.start_unconstrained_soon = adapter.defer(self.start_plain)
-        self._fail_invalid_soon = adapter.defer(self.fail_refused)
+        self.start_unconstrained_soon = adapter.defer(self.start_unconstrained)
+        self._fail_invalid_soon = adapter.defer(self.fail_invalid)
 
     # ------------------------------------------------------------ a graph comes
 
-    def read(self, keys: Iterable[Key], user: str = "") -> None:
+    def add_tasks(self, keys: Iterable[Key], user: str = "") -> None:
         """Read what tasks of `user` that are not placed yet ask for; empty: nobody knows whose they are."""
         known = self._scheduler.tasks
-        user = user if user in self._roster.named else ""
+        user = user if user in self._roster.allowlisted_users else ""
         spec_of = self._reader.read
         for key in keys:
             ts = known[key]
@@ -76,18 +76,18 @@ class ConstrainedQueue:
             if spec or user:
                 self._take(ts, spec, user)
 
-    def name_people(self) -> None:
+    def reclassify_by_user(self) -> None:
         """An owner's terms name somebody anew: what is not placed yet of that person's tasks may go there too."""
         asked: dict[str, frozenset[str]] = {}
         steps: Recs = {}
         for key, ts in self._scheduler.tasks.items():
-            known = self._needs.of.get(key)
+            known = self._needs.by_key.get(key)
             if ts.run_spec is None or ts.state not in _UNPLACED | {"queued"} or isinstance(known, BlockedTask):
                 continue
             people = asked.get(ts.group.name)
             if people is None:
                 people = asked[ts.group.name] = self._people.of_task(ts)
-            if len(people) != 1 or not people <= self._roster.named:
+            if len(people) != 1 or not people <= self._roster.allowlisted_users:
                 continue
             self._take(ts, known.spec if known is not None else DEFAULT_TASK_OPTIONS, next(iter(people)))
             if ts.state == "queued":
@@ -111,7 +111,7 @@ class ConstrainedQueue:
                 self._needs.wait(ts.key, get_priority(ts))
                 self.start_waiting_soon()
 
-    def look_again(self) -> None:
+    def report_unschedulable(self) -> None:
         """Nodes have changed: say what can run nowhere now."""
         for need in self._needs.kinds():
             self._say_if_unschedulable(need)
@@ -127,7 +127,7 @@ class ConstrainedQueue:
 
     # ------------------------------------------------------------ a task takes a step
 
-    def step(self, key: Key, start: str, finish: str) -> None:
+    def on_transition(self, key: Key, start: str, finish: str) -> None:
         """A constrained task went from `start` to `finish`."""
         ts = self._scheduler.tasks[key]
         # An actor lives on where it was made, and so does what it holds.
@@ -137,7 +137,7 @@ class ConstrainedQueue:
         if start == "no-worker":
             self._needs.go(key)
         if finish == "no-worker":
-            if isinstance(self._needs.of[key], BlockedTask):
+            if isinstance(self._needs.by_key[key], BlockedTask):
                 self._fail_invalid_soon()
             else:
                 self._needs.wait(key, get_priority(ts))
@@ -157,16 +157,16 @@ class ConstrainedQueue:
             for key in self._needs.heads(startable):
                 s.transitions({key: "processing"}, stimulus)
 
-    def start_plain(self) -> None:
+    def start_unconstrained(self) -> None:
         """An owner takes any task again: start what asks for nothing and found nobody."""
         s = self._scheduler
-        steps: Recs = {ts.key: "processing" for ts in s.unrunnable if ts.key not in self._needs.of}
+        steps: Recs = {ts.key: "processing" for ts in s.unrunnable if ts.key not in self._needs.by_key}
         s.transitions(steps, f"mesh-terms-{time.time()}")
 
-    def fail_refused(self) -> None:
+    def fail_invalid(self) -> None:
         """Let tasks fail whose spec makes no sense; in the hook that read it Dask does not allow that yet."""
         s = self._scheduler
-        for key, refused in list(self._needs.of.items()):
+        for key, refused in list(self._needs.by_key.items()):
             ts = s.tasks.get(key)
             if isinstance(refused, BlockedTask) and refused.error is not None and ts is not None:
                 self.fail(ts, refused.error)
@@ -198,7 +198,7 @@ class ConstrainedQueue:
         s = self._scheduler
         if len(self._needs.waiting) == len(s.unrunnable):
             return {}
-        runnable = [ts for ts in s.unrunnable if ts.key not in self._needs.of]
+        runnable = [ts for ts in s.unrunnable if ts.key not in self._needs.by_key]
         runnable = [ts for ts in runnable if (valid := s.valid_workers(ts)) is None or ws in valid]
         runnable.sort(key=get_priority, reverse=True)
         return {ts.key: "processing" for ts in runnable}

@@ -97,7 +97,7 @@ class SlotTracker:
             self._reserved.discard(ws)
         return free and not choosy
 
-    def look(self, places: Iterable[WorkerInfo]) -> bool:
+    def update_reserved(self, places: Iterable[WorkerInfo]) -> bool:
         """Hide or show the slots of workers whose owners have changed their terms; return whether any is shown."""
         shown = False
         for place in places:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 MEMORY = 20
 """Observations that a mean remembers."""
-SHORTEST = 0.02
+MIN_OBSERVED_RUNTIME = 0.02
 """Seconds under which a run says more about the machinery than about the node."""
 WIDEST = 16.0
 """A correction lies between 1/16 and 16: what is outside is no speed but a fault."""
@@ -55,7 +55,7 @@ class SpeedModel:
 
     def observe(self, prefix: str, node: str, seconds: float) -> None:
         """Learn from one task that ran for `seconds` on `node`."""
-        if seconds < SHORTEST:
+        if seconds < MIN_OBSERVED_RUNTIME:
             return
         known = self.work.get(prefix, MovingAverage())
         if known.count:

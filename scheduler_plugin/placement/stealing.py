@@ -39,7 +39,7 @@ class StealingPolicy:
 
     def stealing_objective(self, ts: TaskState, ws: WorkerState, *, occupancies: Occupancies) -> tuple[float, ...]:
         """Return what the best thief has least of."""
-        if not self._roster.awake:
+        if not self._roster.has_nodes:
             return self._stealing.original_stealing_objective(ts, ws, occupancies=occupancies)
         cost, tie = self._cost(ts, ws, occupancies)
         return (len(ws.actors), cost, tie, ws.nbytes) if ts.actor else (cost, tie, ws.nbytes)
@@ -58,8 +58,8 @@ class StealingPolicy:
         occupancies: Occupancies,
     ) -> WorkerState | None:
         """Return who should take `ts` over, or None."""
-        need = self._needs.of.get(ts.key)
-        if need is None and not self._roster.awake:
+        need = self._needs.by_key.get(ts.key)
+        if need is None and not self._roster.has_nodes:
             return self._stealing.original_get_thief(scheduler, ts, potential_thieves, occupancies=occupancies)
         valid = self._scheduler.valid_workers(ts)
         pool: set[WorkerState] = potential_thieves
@@ -70,7 +70,7 @@ class StealingPolicy:
         if not pool:
             return None
         objective = partial(self.stealing_objective, ts, occupancies=occupancies)
-        thief = min(self._decisions.sampled(pool), key=objective)
+        thief = min(self._decisions.sample_workers(pool), key=objective)
         victim = ts.processing_on
         if self._roster.uneven and victim is not None and not ts.actor:
             there = self.combined_occupancy(victim, occupancies=occupancies) / victim.nthreads
@@ -87,7 +87,7 @@ class StealingPolicy:
         """Release the reservation on the worker that does not have the task."""
         if ts.processing_on is not None and ts.processing_on is not victim:
             self._on_placed(ts.key)
-        if not isinstance(self._needs.of.get(ts.key), ConstraintClass):
+        if not isinstance(self._needs.by_key.get(ts.key), ConstraintClass):
             return
         for ws in (victim, thief):
             info = self._roster.places.get(ws.address)

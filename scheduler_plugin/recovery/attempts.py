@@ -50,7 +50,7 @@ class DuplicateAttempts:
         self._scheduler, self._roster, self._needs, self._decisions = scheduler, roster, needs, decisions
         self.executions = executions
         self._stealing, self._freed = stealing, freed
-        self.of: dict[Key, RunIds] = {}
+        self.by_key: dict[Key, RunIds] = {}
         """The shadows of each task, by key."""
         self.attempt_failed: Hook[Key, str] = Hook()
         """Told of each execution that came to nothing while another of its task goes on."""
@@ -64,7 +64,7 @@ class DuplicateAttempts:
     def runs(self, ts: TaskState) -> RunIds:
         """Return all executions of `ts` that go on, the official one first."""
         return (
-            {ts.processing_on.address: get_run_id(ts), **self.of.get(ts.key, {})}
+            {ts.processing_on.address: get_run_id(ts), **self.by_key.get(ts.key, {})}
             if ts.processing_on is not None
             else {}
         )
@@ -75,18 +75,18 @@ class DuplicateAttempts:
         return {
             workers[address]
             for dependent in ts.waiters or ()
-            for address in self.of.get(dependent.key, ())
+            for address in self.by_key.get(dependent.key, ())
             if address in workers
         }
 
     def has_duplicates(self, ts: TaskState) -> bool:
         """Return whether the task has more than one running attempt."""
-        return ts.key in self.of
+        return ts.key in self.by_key
 
     def cancel_all(self) -> None:
         """Cancel every duplicate attempt."""
-        for key in list(self.of):
-            self.settle(key)
+        for key in list(self.by_key):
+            self.cancel_duplicates(key)
 
     # ------------------------------------------------------------ one more execution
 
@@ -113,8 +113,8 @@ class DuplicateAttempts:
         """Send a further execution to a worker with room for it."""
         message = task_state.build_compute_message(self._scheduler, ts) | otherwise
         message["annotations"] = {**message["annotations"], **annotations}
-        self.of.setdefault(ts.key, {})[address] = message["run_id"]
-        self.executions.doubled(message["run_id"])
+        self.by_key.setdefault(ts.key, {})[address] = message["run_id"]
+        self.executions.record_start(message["run_id"])
         self._stealing.mark_unstealable(ts)
         self._scheduler.worker_send(address, message)
 
@@ -148,7 +148,7 @@ class DuplicateAttempts:
 
     def _best(self, ts: TaskState, idle_only: bool) -> WorkerState | None:
         places = self._roster.places
-        addresses = {get_worker(ts).address, *self.of.get(ts.key, ())}
+        addresses = {get_worker(ts).address, *self.by_key.get(ts.key, ())}
         there = [place.node.info for address in addresses if (place := places.get(address)) and place.node]
         hosts = {facts.hostname for facts in there} - {""}
         sites = {facts.site for facts in there} - {""}
@@ -170,7 +170,7 @@ class DuplicateAttempts:
             busy = len(ws.processing) + (place.shadows if place is not None else 0) >= ws.nthreads
             return (*(near or (False, False)), busy, *self._decisions.worker_objective(ts, ws))
 
-        return min(self._decisions.sampled(fitting), key=cost, default=None)
+        return min(self._decisions.sample_workers(fitting), key=cost, default=None)
 
     # ------------------------------------------------------------ who counts
 
@@ -179,21 +179,21 @@ class DuplicateAttempts:
         # A pending steal request refers to the previous primary attempt.
         if (thief := self._stealing.cancel_request(ts)) is not None:
             place = self._roster.places.get(thief.address)
-            if place is not None and thief.address not in self.of[ts.key]:
+            if place is not None and thief.address not in self.by_key[ts.key]:
                 self._needs.release_at(ts.key, place)
         old = get_worker(ts)
-        runs = self.of[ts.key]
+        runs = self.by_key[ts.key]
         run = runs.pop(address)
         runs[old.address] = get_run_id(ts)
         task_state.reassign(self._scheduler, ts, self._scheduler.workers[address], run)
         self._occupy(old.address, 1)
         self._occupy(address, -1)
 
-    def settle(self, key: Key) -> None:
+    def cancel_duplicates(self, key: Key) -> None:
         """`key` is not being processed any more: call off what else runs of it."""
         ts = self._scheduler.tasks.get(key)
         end = AttemptOutcome.SUPERSEDED if ts is not None and ts.state == "memory" else AttemptOutcome.CANCELLED
-        for address, run in self.of.pop(key, {}).items():
+        for address, run in self.by_key.pop(key, {}).items():
             if ts is not None:
                 self.executions.ended(ts, address, run, end)
             self.call_off(key, address, run)
@@ -222,12 +222,12 @@ class DuplicateAttempts:
 
     def let_go(self, ts: TaskState, address: str, end: AttemptOutcome, why: str) -> None:
         """End one that is not the official execution."""
-        runs = self.of.get(ts.key, {})
+        runs = self.by_key.get(ts.key, {})
         run = runs.pop(address, None)
         if run is None:
             return
         if not runs:
-            del self.of[ts.key]
+            del self.by_key[ts.key]
         self.executions.ended(ts, address, run, end, why)
         self.call_off(ts.key, address, run)
 
@@ -236,13 +236,13 @@ class DuplicateAttempts:
         before = get_worker(ts).address
         if not self.add(ts, idle_only=True):
             return False
-        self.promote(ts, next(reversed(self.of[ts.key])))
+        self.promote(ts, next(reversed(self.by_key[ts.key])))
         self.let_go(ts, before, AttemptOutcome.LOST, why)
         return True
 
     def let_be(self, key: Key, address: str) -> None:
         """Count one execution no more: it has ended, and its result stays where it is."""
-        run = self.of.get(key, {}).pop(address, None)
+        run = self.by_key.get(key, {}).pop(address, None)
         if run is not None:
             self.executions.ended(self._scheduler.tasks[key], address, run, AttemptOutcome.MATCHED)
             self._occupy(address, -1)
@@ -256,13 +256,13 @@ class DuplicateAttempts:
     def before_worker_removal(self, removal: WorkerRemoval) -> None:
         """A worker is about to go: tasks with a living shadow go on there, and lose no time."""
         ws, address = removal.worker, removal.worker.address
-        for ts in list(ws.processing) if self.of else ():
-            living = [other for other in self.of.get(ts.key, ()) if other in self._scheduler.workers]
+        for ts in list(ws.processing) if self.by_key else ():
+            living = [other for other in self.by_key.get(ts.key, ()) if other in self._scheduler.workers]
             if living:
                 self.promote(ts, min(living, key=self._is_gated))
         tasks = self._scheduler.tasks
-        self.left = [(tasks[key], runs.pop(address)) for key, runs in self.of.items() if address in runs]
-        self.of = {key: runs for key, runs in self.of.items() if runs}
+        self.left = [(tasks[key], runs.pop(address)) for key, runs in self.by_key.items() if address in runs]
+        self.by_key = {key: runs for key, runs in self.by_key.items() if runs}
         for runs in self._beaten.values():
             runs.pop(address, None)
 
@@ -270,7 +270,7 @@ class DuplicateAttempts:
         place: WorkerInfo | None = self._roster.places.get(address)
         return place is not None and bool(place.gates)
 
-    def look(self) -> None:
+    def prune_cancelled(self) -> None:
         """Called once a second: see which threads have ended at last, and forget whose last word has come."""
         s = self._scheduler
         for (key, address), since in list(self._lingering.items()):
@@ -299,7 +299,7 @@ class DuplicateAttempts:
 
     def promote_winner(self, message: WorkerMessage) -> None:
         """Make a finished duplicate the primary attempt, so that Dask accepts its result."""
-        if self.of and self.of.get(message["key"], {}).get(message["worker"]) == message["run_id"]:
+        if self.by_key and self.by_key.get(message["key"], {}).get(message["worker"]) == message["run_id"]:
             ts = self._scheduler.tasks.get(message["key"])
             if ts is not None and ts.state == "processing":
                 self.promote(ts, message["worker"])
@@ -307,7 +307,7 @@ class DuplicateAttempts:
     def absorb_error(self, message: WorkerMessage) -> bool:
         """Consume the error of an attempt if another one still runs. Only the last attempt can fail the task."""
         key, worker, run_id = message["key"], message["worker"], message["run_id"]
-        if self.of.get(key) and (ts := self._scheduler.tasks.get(key)) is not None:
+        if self.by_key.get(key) and (ts := self._scheduler.tasks.get(key)) is not None:
             error = message.get("exception_text", "")
             self.executions.ended(ts, worker, run_id, AttemptOutcome.ERRED, error, computed(message))
         return self._goes_on(key, worker, run_id)
@@ -320,7 +320,7 @@ class DuplicateAttempts:
 
     def _goes_on(self, key: Key, worker: str, run: int) -> bool:
         """Drop one execution that came to nothing; return whether another of the same task goes on."""
-        ts, runs = self._scheduler.tasks.get(key), self.of.get(key)
+        ts, runs = self._scheduler.tasks.get(key), self.by_key.get(key)
         if ts is None or ts.state != "processing" or not runs:
             return False
         if ts.run_id == run:
@@ -332,7 +332,7 @@ class DuplicateAttempts:
             return False
         del runs[worker]
         if not runs:
-            del self.of[key]
+            del self.by_key[key]
         self.call_off(key, worker, run)
         self.attempt_failed(key, worker)
         return True

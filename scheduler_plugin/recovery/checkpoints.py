@@ -105,7 +105,7 @@ class CheckpointTracker:
     ) -> None:
         self._scheduler, self._roster, self._sampled = adapter.scheduler, roster, sampled
         self._shadows, self._report = shadows, report
-        self.of: dict[Key, TrackedCheckpoints] = {}
+        self.by_key: dict[Key, TrackedCheckpoints] = {}
         """By key, only tasks that have asked."""
         self.resumed = resumed
         """Told of each task that goes on: where, from when its checkpoint is (seconds since the epoch), and how long
@@ -128,12 +128,12 @@ class CheckpointTracker:
         ws = speaker(self._scheduler, comm, worker)
         if ts is None or ws is None or (ts.processing_on is not ws and worker not in self._shadows(key)):
             return {}
-        book = self.of.get(key)
+        book = self.by_key.get(key)
         if book is None or book.ts is not ts:
-            self.end(key)
-            book = self.of[key] = TrackedCheckpoints(key, ts, secrets.token_hex(16))
-            if len(self.of) > MOST:
-                self.end(next(iter(self.of)))
+            self.discard(key)
+            book = self.by_key[key] = TrackedCheckpoints(key, ts, secrets.token_hex(16))
+            if len(self.by_key) > MOST:
+                self.discard(next(iter(self.by_key)))
         if ts.processing_on is ws:
             book.runner = worker
             book.unable.clear()
@@ -152,7 +152,7 @@ class CheckpointTracker:
         Returns:
             What that worker is to ``keep`` of the task, in names: none once the task has ended. None: as it is.
         """
-        book = self.of.get(tuple(key) if isinstance(key, list) else key)
+        book = self.by_key.get(tuple(key) if isinstance(key, list) else key)
         if speaker(self._scheduler, comm, worker) is None:
             return None
         if book is None or book.task != task:
@@ -235,10 +235,10 @@ class CheckpointTracker:
                 book.told[address] = keep
                 self._tell(book, address, keep)
 
-    def look(self) -> None:
+    def retry_replication(self) -> None:
         """Called once a second: have copied what nobody could take before."""
         for key in list(self._alone):
-            book = self.of.get(key)
+            book = self.by_key.get(key)
             if book is None:
                 self._alone.discard(key)
             else:
@@ -271,9 +271,9 @@ class CheckpointTracker:
             about = {"key": book.key, "task": book.task, "keep": list(keep), "order": book.orders}
             self._scheduler.worker_send(worker, {"op": CHECKPOINT_OP, **about, **further})
 
-    def end(self, key: Key) -> None:
+    def discard(self, key: Key) -> None:
         """The task has its result, or nobody wants it: its checkpoints go."""
-        book = self.of.pop(key, None)
+        book = self.by_key.pop(key, None)
         if book is None:
             return
         holders = {address for address in book.told if address in self._scheduler.workers}
@@ -283,15 +283,15 @@ class CheckpointTracker:
         for address in sorted(holders)[: 1 if book.shared else None]:
             self._tell(book, address, (), order=FINAL_SEQUENCE_NUMBER)
 
-    def stopped(self, key: Key) -> None:
+    def record_interruption(self, key: Key) -> None:
         """The task has raised, and runs again."""
-        book = self.of.get(key)
+        book = self.by_key.get(key)
         if book is not None:
             book.lost = time.monotonic()
 
-    def lose(self, address: str) -> None:
+    def on_worker_removed(self, address: str) -> None:
         """A worker has gone, with all that it kept."""
-        for book in self.of.values():
+        for book in self.by_key.values():
             if book.runner == address:
                 book.lost = time.monotonic()
             if book.told.pop(address, None) is None and book.copying[1] != address:

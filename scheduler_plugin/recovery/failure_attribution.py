@@ -112,7 +112,7 @@ class FailureAttribution:
             self._losses.amend(node, f"its worker {how}", death.keys)
             self._soon()
 
-    def look(self) -> None:
+    def review_deaths(self) -> None:
         """Called once a second: take back the blame for what was no task's fault.
 
         The word of that comes by the driver, a little later than the end itself.

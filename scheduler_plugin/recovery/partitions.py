@@ -32,7 +32,7 @@ class PartitionHandler:
 
     def on_who_has_request(self, keys: Iterable[Key], worker: str, stimulus_id: str) -> None:
         """A worker asks where results are."""
-        if self._roster.awake and stimulus_id.startswith(MISSING):
+        if self._roster.has_nodes and stimulus_id.startswith(MISSING):
             new = {(worker, key) for key in keys} - self.waits
             if new:
                 self.waits |= new

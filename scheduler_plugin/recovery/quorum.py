@@ -176,7 +176,7 @@ class QuorumValidator:
         self._asking: set[asyncio.Task[None]] = set()
         self._finish_task = adapter.original.handle_task_finished
 
-    def step(self, key: Key, start: str) -> None:
+    def on_transition(self, key: Key, start: str) -> None:
         """Discard the votes of a task that is no longer processing."""
         if start == "processing":
             self._votes.pop(key, None)
@@ -184,7 +184,7 @@ class QuorumValidator:
 
     def hold_result(self, message: WorkerMessage) -> bool:
         """Consume a ``task-finished`` message whose result needs a quorum, and request the result's digest."""
-        need = self._needs.of.get(message["key"]) if self._needs.of else None
+        need = self._needs.by_key.get(message["key"]) if self._needs.by_key else None
         if not isinstance(need, ConstraintClass) or need.spec.quorum < 2:
             return False
         ts, worker = self._scheduler.tasks.get(message["key"]), message["worker"]
@@ -212,7 +212,7 @@ class QuorumValidator:
         if vote is None or vote.message["run_id"] != run:
             return
         vote.own, vote.unsure = digest, digest.startswith(UNREAD)
-        need = self._needs.of.get(key)
+        need = self._needs.by_key.get(key)
         if not isinstance(need, ConstraintClass) or need.spec.agree is None or vote.unsure:
             vote.digest = digest
         else:
@@ -240,7 +240,7 @@ class QuorumValidator:
         vote.digest = same
 
     def _judge(self, key: Key) -> None:
-        ts, need, votes = self._scheduler.tasks.get(key), self._needs.of.get(key), self._votes.get(key)
+        ts, need, votes = self._scheduler.tasks.get(key), self._needs.by_key.get(key), self._votes.get(key)
         if ts is None or ts.state != "processing" or not isinstance(need, ConstraintClass) or not votes:
             return
         there = set(self._shadows.runs(ts))

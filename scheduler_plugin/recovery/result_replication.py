@@ -38,11 +38,11 @@ class ReplicationConfig:
     """On how many machines they are; 1: nothing is copied."""
     size: int = 1_000_000
     """Bytes at most."""
-    seconds: float = 0.1
+    min_runtime: float = 0.1
     """Run time at least: what is quicker is computed again sooner than copied."""
 
     @classmethod
-    def configured(cls) -> ReplicationConfig:
+    def from_config(cls) -> ReplicationConfig:
         """Return what is configured."""
         return cls(
             config.get("results.replicas"),
@@ -52,7 +52,7 @@ class ReplicationConfig:
 
     def covers(self, size: int, seconds: float) -> bool:
         """Return whether a result of so many bytes, computed in `seconds`, is copied."""
-        return self.copies > 1 and size <= self.size and seconds >= self.seconds
+        return self.copies > 1 and size <= self.size and seconds >= self.min_runtime
 
 
 class ResultReplicator:
@@ -67,8 +67,8 @@ class ResultReplicator:
         worth: ReplicationConfig,
     ) -> None:
         self._scheduler, self._roster, self._needs, self._decisions = adapter.scheduler, roster, needs, decisions
-        self.worth, self._soon = worth, adapter.defer(self.copy)
-        self.wanted: dict[Key, int] = {}
+        self.config, self._soon = worth, adapter.defer(self.replicate)
+        self.replica_targets: dict[Key, int] = {}
         """On how many machines a result is to be, by key, oldest first."""
         self._asked: dict[Key, float] = {}
         """Of them those that somebody asked for, which count when they are computed anew too; by key, and until when a
@@ -89,7 +89,7 @@ class ResultReplicator:
         asked = [tuple(key) if isinstance(key, list) else key for key in keys]
         until = time.monotonic() + UNDER_WAY
         for key in asked:
-            self.wanted[key] = copies
+            self.replica_targets[key] = copies
             self._asked[key] = until
             self._short[key] = 0.0
         self._soon()
@@ -101,33 +101,33 @@ class ResultReplicator:
 
     # ------------------------------------------------------------ what comes and goes
 
-    def finished(self, key: Key, seconds: float) -> None:
+    def on_task_finished(self, key: Key, seconds: float) -> None:
         """`key` has come to a result within `seconds`."""
         if key in self._asked:
             self._short[key] = 0.0
-        elif self.worth.covers(self._tasks[key].get_nbytes(), seconds):
-            self.wanted[key] = self.worth.copies
+        elif self.config.covers(self._tasks[key].get_nbytes(), seconds):
+            self.replica_targets[key] = self.config.copies
             self._short[key] = 0.0
-            if len(self.wanted) > MOST + len(self._asked):
-                self._let_go(next(key for key in self.wanted if key not in self._asked))
+            if len(self.replica_targets) > MOST + len(self._asked):
+                self._let_go(next(key for key in self.replica_targets if key not in self._asked))
         else:
             return
         self._soon()
 
-    def ended(self, key: Key, forgotten: bool) -> None:
+    def on_result_released(self, key: Key, forgotten: bool) -> None:
         """The result of `key` is not there any more, nor to come if `forgotten`."""
         if forgotten or key not in self._asked:
             self._let_go(key)
 
     def _let_go(self, key: Key) -> None:
-        self.wanted.pop(key, None)
+        self.replica_targets.pop(key, None)
         self._short.pop(key, None)
         self._asked.pop(key, None)
 
-    def lost_worker(self) -> None:
+    def on_worker_removed(self) -> None:
         """A worker has gone, and with it copies."""
         tasks = self._tasks
-        for key, copies in self.wanted.items():
+        for key, copies in self.replica_targets.items():
             ts = tasks.get(key)
             if ts is not None and len(ts.who_has or ()) < copies:
                 self._short[key] = 0.0
@@ -138,10 +138,10 @@ class ResultReplicator:
 
     def is_kept(self, ts: TaskState, dropping: int) -> bool:
         """Return whether no copy of a result may go, while `dropping` of them already do."""
-        copies = self.wanted.get(ts.key, 1)
+        copies = self.replica_targets.get(ts.key, 1)
         return copies > 1 and len(ts.who_has or ()) - dropping <= copies
 
-    def copy(self) -> None:
+    def replicate(self) -> None:
         """Ask for what is missing of copies, one more of each result at a time."""
         now, tasks = time.monotonic(), self._tasks
         orders: dict[str, list[Key]] = {}
@@ -150,7 +150,7 @@ class ResultReplicator:
             if ts is None:
                 if self._asked.get(key, 0.0) < now:
                     self._let_go(key)
-            elif ts.actor or len(ts.who_has or ()) >= self.wanted[key]:
+            elif ts.actor or len(ts.who_has or ()) >= self.replica_targets[key]:
                 del self._short[key]
             elif ts.who_has and now - asked >= AGAIN and (ws := self._recipient(ts)) is not None:
                 self._short[key] = now
@@ -165,7 +165,7 @@ class ResultReplicator:
         # Names alone do not tell machines apart: many are called localhost.
         machines = {(facts.hostname, ws.host) for ws, facts in there if facts.hostname}
         sites = {facts.site for _, facts in there} - {""}
-        need = self._needs.of.get(ts.key)
+        need = self._needs.by_key.get(ts.key)
         need = need if isinstance(need, ConstraintClass) else None
 
         def takes(place: WorkerInfo | None) -> bool:
@@ -173,7 +173,7 @@ class ResultReplicator:
                 return False
             return place.node is None or (place.node.info.hostname, place.worker.host) not in machines
 
-        pool = self._decisions.sampled(self._scheduler.running.difference(ts.who_has or ()))
+        pool = self._decisions.sample_workers(self._scheduler.running.difference(ts.who_has or ()))
         fitting = [ws for ws in pool if takes(places.get(ws.address))]
 
         def cost(ws: WorkerState) -> tuple[float, ...]:
@@ -203,7 +203,7 @@ class ReplicaPlacement:
         pending_repl: set[WorkerState],
     ) -> WorkerState | None:
         """Return who gets a copy of a result: among those that Dask would take, one of the better half."""
-        if not self._roster.awake:
+        if not self._roster.has_nodes:
             return original(ts, candidates, pending_repl)
         running = self._scheduler.running
         pool = set(running) if candidates is None else candidates & running
@@ -228,8 +228,8 @@ class ReplicaPlacement:
         """
         if ts.annotations and ts.annotations.get(SHARED_INPUT_ANNOTATION):
             return None
-        if self._keeping.wanted and self._keeping.is_kept(ts, len(pending_drop)):
+        if self._keeping.replica_targets and self._keeping.is_kept(ts, len(pending_drop)):
             return None
-        if self._shadows.of and (reading := self._shadows.readers(ts)):
+        if self._shadows.by_key and (reading := self._shadows.readers(ts)):
             candidates = set(ts.who_has or () if candidates is None else candidates) - reading
         return original(ts, candidates, pending_drop)

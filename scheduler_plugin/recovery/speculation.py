@@ -43,7 +43,7 @@ class SpeculationConfig:
     """Tasks of plain Dask too, not only those of `@mesh.task` and ``%%mesh``."""
 
     @classmethod
-    def configured(cls) -> SpeculationConfig:
+    def from_config(cls) -> SpeculationConfig:
         """Return what is configured."""
         factor, least = config.get("speculation.factor"), config.get_seconds("speculation.min-runtime")
         return cls(factor, least, config.get("speculation.all-tasks"))
@@ -73,29 +73,29 @@ class SpeculationPolicy:
         """Tasks that run on fewer machines than they ask for, by key, oldest first."""
         self.further: dict[Key, int] = {}
         """How many more executions than it asked for a task needs until its results agree, by key."""
-        self.moving: Collection[Key] = ()
+        self.migrating: Collection[Key] = ()
         """Tasks that are on their way to another machine, by key."""
         self.node_unresponsive: Hook[[]] = Hook()
         """Called before the tasks of an unresponsive node are duplicated."""
-        self.imaged: Collection[Key] = ()
+        self.snapshotted: Collection[Key] = ()
         """Tasks of which there is an image: they go on from that, and need not begin anew beside a late one."""
         self.slowed: dict[Key, int | None] = {}
         """Tasks that somebody has slowed or paused: their being late says nothing of their machines."""
         self._times: dict[str, deque[float]] = {}
         self.replenish_soon = adapter.defer(self.replenish)
 
-    def look(self) -> None:
+    def start_duplicates(self) -> None:
         """Called once a second: see what no event announces."""
         if self._short:
             self.replenish()
         for place in self._roster.places.values():
             if place.gates:
-                self.fell_silent(place)
+                self.duplicate_if_unresponsive(place)
         self._speculate()
 
     # ------------------------------------------------------------ replicas
 
-    def step(self, key: Key, finish: str) -> None:
+    def on_transition(self, key: Key, finish: str) -> None:
         """A task that asks for something went to `finish`."""
         if finish == "processing":
             if self.wanted(key) > 1:
@@ -111,7 +111,7 @@ class SpeculationPolicy:
 
     def wanted(self, key: Key) -> int:
         """Return on how many machines `key` is to run."""
-        need = self._needs.of.get(key)
+        need = self._needs.by_key.get(key)
         asked = need.spec.copies if isinstance(need, ConstraintClass) else 1
         return asked + self.further.get(key, 0)
 
@@ -122,52 +122,52 @@ class SpeculationPolicy:
             if ts is None or ts.state != "processing":
                 del self._short[key]
                 continue
-            while 1 + len(self._shadows.of.get(key, ())) < self.wanted(key):
+            while 1 + len(self._shadows.by_key.get(key, ())) < self.wanted(key):
                 if not self._shadows.add(ts):
                     break
             else:
                 del self._short[key]
 
-    def lost_worker(self) -> None:
+    def on_worker_removed(self) -> None:
         """A worker has gone, and with it perhaps replicas."""
         if not any(need.spec.copies > 1 for need in self._needs.kinds()):
             return
-        for key in self._needs.of:
+        for key in self._needs.by_key:
             ts = self._scheduler.tasks.get(key)
             if ts is not None and ts.state == "processing" and self.wanted(key) > 1:
                 self.is_short(key)
 
     # ------------------------------------------------------------ silent machines
 
-    def fell_silent(self, place: WorkerInfo) -> bool:
+    def duplicate_if_unresponsive(self, place: WorkerInfo) -> bool:
         """Double all that a machine was given if it is merely silent; return whether it is."""
         if place.node is None or place.node.health is not Health.SUSPECTED:
             return False
         # What can move loses nothing so, should the machine only be slow to answer.
         self.node_unresponsive()
         for ts in sorted(place.worker.processing, key=get_priority)[:AT_ONCE]:
-            if ts.key not in self._shadows.of and ts.key not in self.imaged and self.may_run_twice(ts):
+            if ts.key not in self._shadows.by_key and ts.key not in self.snapshotted and self.can_duplicate(ts):
                 self._shadows.add(ts)
         return True
 
-    def may_run_twice(self, ts: TaskState) -> bool:
+    def can_duplicate(self, ts: TaskState) -> bool:
         """Return whether nothing forbids a second execution of `ts` beside its first, such as its way elsewhere."""
-        if ts.key in self.moving:
+        if ts.key in self.migrating:
             return False
-        need = self._needs.of.get(ts.key)
+        need = self._needs.by_key.get(ts.key)
         spec = need.spec if isinstance(need, ConstraintClass) else self._reader.read(ts.run_spec, ts.annotations)
         return bool(spec.speculation)
 
-    def may_go_on_twice(self, ts: TaskState) -> bool:
+    def can_reattach(self, ts: TaskState) -> bool:
         """Return whether a run of `ts` on a machine that is back may go on beside the one that has begun since.
 
         Not where that went on from an image: of two copies of one process nobody could tell what each has said.
         """
-        return ts.key not in self.imaged and self.may_run_twice(ts)
+        return ts.key not in self.snapshotted and self.can_duplicate(ts)
 
     # ------------------------------------------------------------ stragglers
 
-    def note(self, prefix: str, seconds: float) -> None:
+    def record_runtime(self, prefix: str, seconds: float) -> None:
         """A task has run for so long."""
         times = self._times.get(prefix)
         if times is None:
@@ -176,7 +176,7 @@ class SpeculationPolicy:
             times = self._times[prefix] = deque(maxlen=REMEMBERED)
         times.append(seconds)
 
-    def times(self, prefix: str) -> Iterable[float]:
+    def get_runtimes(self, prefix: str) -> Iterable[float]:
         """Return the newest run times of a prefix, in seconds; none of a prefix whose tasks are short."""
         return self._times.get(prefix, ())
 
@@ -192,9 +192,9 @@ class SpeculationPolicy:
             frozen = place is not None and place.node is not None and place.node.harvest is HarvestState.SUSPENDED
             since = 0.0 if frozen else max(0.0, now - ws.last_seen)
             for ts, seconds in ws.executing.items():
-                if ts.processing_on is not ws or ts.key in self._shadows.of or ts in ws.long_running:
+                if ts.processing_on is not ws or ts.key in self._shadows.by_key or ts in ws.long_running:
                     continue
-                if ts.key in self.imaged or ts.key in self.slowed:
+                if ts.key in self.snapshotted or ts.key in self.slowed:
                     continue
                 known = self._times.get(ts.prefix.name, ())
                 if frozen or is_straggler(seconds + since, known, self._patience):
@@ -202,5 +202,5 @@ class SpeculationPolicy:
         for _, _, ts in sorted(late)[: len(s.idle_task_count)]:
             if (
                 self._patience.all_tasks or self._reader.is_mesh_task(ts.run_spec, ts.annotations)
-            ) and self.may_run_twice(ts):
+            ) and self.can_duplicate(ts):
                 self._shadows.add(ts, idle_only=True)

@@ -45,7 +45,7 @@ class ClientUsers:
             return
         self._behind[client] = peer
 
-    def of_client(self, client: str) -> str:
+    def get_client_user(self, client: str) -> str:
         """Return the name of the person behind a client; empty when nobody is known."""
         peer = self._behind.get(client)
         return peer.name if peer is not None and peer.role in (Role.USER, Role.ADMIN) else ""
@@ -56,7 +56,7 @@ class ClientUsers:
         found: set[str] = set()
         while waiting and len(seen) < LOOKED_AT:
             wanted = waiting.pop()
-            found |= {name for client in wanted.who_wants or () if (name := self.of_client(client.client_key))}
+            found |= {name for client in wanted.who_wants or () if (name := self.get_client_user(client.client_key))}
             further = set(wanted.dependents) - seen
             seen |= further
             waiting += further
@@ -64,16 +64,16 @@ class ClientUsers:
 
     def for_whom(self, ts: TaskState) -> frozenset[str]:
         """Return the names of those who want the task's own result; where nobody does, of one who wants a later one."""
-        direct = {name for client in ts.who_wants or () if (name := self.of_client(client.client_key))}
-        return frozenset(direct or filter(None, [self.first_of_task(ts)]))
+        direct = {name for client in ts.who_wants or () if (name := self.get_client_user(client.client_key))}
+        return frozenset(direct or filter(None, [self.find_task_user(ts)]))
 
-    def first_of_task(self, ts: TaskState) -> str:
+    def find_task_user(self, ts: TaskState) -> str:
         """Return the name of one who wants what the task leads to; the nearest is found in a few steps."""
         seen, waiting = {ts}, [ts]
         while waiting and len(seen) < LOOKED_AT:
             wanted = waiting.pop()
             for client in wanted.who_wants or ():
-                if name := self.of_client(client.client_key):
+                if name := self.get_client_user(client.client_key):
                     return name
             further = [each for each in itertools.islice(wanted.dependents, BRANCHES) if each not in seen]
             seen.update(further)

@@ -170,7 +170,7 @@ class Link:
             case NodesSnapshot():
                 self._plugin.set_nodes(message.nodes)
             case NodesDelta():
-                self._plugin.change_nodes(apply_nodes_delta(self._plugin.registry.nodes, message), message.removed)
+                self._plugin.update_nodes(apply_nodes_delta(self._plugin.registry.nodes, message), message.removed)
             case WorkerDied():
                 self._plugin.recovery.attribution.hear(message.node, message.address, message.reason)
             case AllowlistUpdate():

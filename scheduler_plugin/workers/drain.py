@@ -37,14 +37,14 @@ class NodeDrainer:
         self._scheduler, self._roster, self._decisions = scheduler, roster, decisions
         self._stealing = stealing
         self._noticed = asyncio.Event()
-        self.going_on = 0
+        self.active_drains = 0
         """Drains that wait for tasks to end."""
-        self.stuck: dict[Key, WorkerInfo] = {}
+        self.pending_moves: dict[Key, WorkerInfo] = {}
         """Tasks on gated nodes that nobody had room for, or that could not be moved just then, by key."""
         self._choosy: set[WorkerState] = set()
         """Workers whose owners' terms were acted on."""
 
-    def notice(self) -> None:
+    def notify(self) -> None:
         """A task has left some worker, or a worker the mesh."""
         self._noticed.set()
 
@@ -59,7 +59,7 @@ class NodeDrainer:
             [ts for ts in tasks if ts not in place.worker.long_running and not ts.actor],
         )
 
-    def look(self, places: list[WorkerInfo]) -> None:
+    def enforce_allowlists(self, places: list[WorkerInfo]) -> None:
         """Move what has not begun from where its owner lets it run no longer."""
         for place in places:
             ws = place.worker
@@ -70,9 +70,9 @@ class NodeDrainer:
                 unwanted = [ts for ts in ws.processing if ts not in ws.long_running and not ts.actor]
                 self.move(place, [ts for ts in unwanted if ws not in self._decisions.open_to(ts)])
 
-    def try_again(self) -> None:
+    def retry_moves(self) -> None:
         """Room has appeared somewhere: move what was left behind for want of it."""
-        left, self.stuck = self.stuck, {}
+        left, self.pending_moves = self.pending_moves, {}
         for key, place in left.items():
             ts = self._scheduler.tasks.get(key)
             if ts is None or ts.processing_on is not place.worker:
@@ -87,7 +87,7 @@ class NodeDrainer:
         for ts in tasks:
             thief = self._thief(ts, ws, coming)
             if thief is None or not self._stealing.request_move(ts, ws, thief):
-                self.stuck[ts.key] = place
+                self.pending_moves[ts.key] = place
                 continue
             coming[thief] = coming.get(thief, 0) + 1
             moved += 1
@@ -95,7 +95,7 @@ class NodeDrainer:
 
     def _thief(self, ts: TaskState, victim: WorkerState, coming: Mapping[WorkerState, int]) -> WorkerState | None:
         pool = self._decisions.open_to(ts, but=victim)
-        looked_at = self._decisions.sampled(pool)
+        looked_at = self._decisions.sample_workers(pool)
 
         def cost(ws: WorkerState) -> tuple[float, ...]:
             first, *rest = self._decisions.worker_objective(ts, ws)
@@ -127,7 +127,7 @@ class NodeDrainer:
         if place is None:
             return {**self.left_at(name), "empty": True}
         self._roster.force(name, "is draining")
-        self.going_on += 1
+        self.active_drains += 1
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
@@ -137,7 +137,7 @@ class NodeDrainer:
                         await self._noticed.wait()
                     await self._copy_results(place)
         finally:
-            self.going_on -= 1
+            self.active_drains -= 1
             # From here on the node's own data say that it drains; while they do not, the administrator took it back.
             self._roster.force(name, "")
         found = self.left_at(name)

@@ -58,7 +58,7 @@ class EligibilityFilter:
     ) -> object:
         """Rebalance as Dask does, but only among workers that run."""
         s = self._scheduler
-        if self._roster.awake:
+        if self._roster.has_nodes:
             chosen = s.workers if workers is None else workers
             workers = [address for address in chosen if s.workers.get(address) in s.running]
         return await self._rebalance(keys=keys, workers=workers, stimulus_id=stimulus_id)

@@ -43,7 +43,7 @@ class HeartbeatReader:
         if foreign.NAME in self._scheduler.worker_plugins:
             await self._scheduler.unregister_worker_plugin(None, foreign.NAME)
 
-    def take(self, ws: WorkerState) -> None:
+    def read(self, ws: WorkerState) -> None:
         """Read the newest heartbeat of one worker."""
         said = ws.metrics.get("mesh")
         if not isinstance(said, dict):

@@ -75,7 +75,7 @@ class PreemptionHandler:
         if not removal.expected and info.worker.processing:
             self._blame.add(info)
 
-    def look(self, places: list[WorkerInfo]) -> None:
+    def remove_evicted(self, places: list[WorkerInfo]) -> None:
         """Remove the workers of those nodes that have given them back."""
         for place in places:
             if place.node is not None and place.node.worker:
@@ -110,7 +110,7 @@ class PreemptionHandler:
             if not ts.actor and self._may_run_twice(ts):
                 task_state.reschedule(self._scheduler, ts, ws)
 
-    def listen(self) -> None:
+    def check_heartbeats(self) -> None:
         """Called once a second: let Dask's limit on silence not count for workers whose freezing was announced, see
         that they keep no queue, and remove those of machines that are gone: Dask itself would wait for the network
         to give up.

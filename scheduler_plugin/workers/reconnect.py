@@ -54,7 +54,7 @@ class TaskReattachment:
         """Remember the tasks of the worker, in case it reconnects."""
         ws = removal.worker
         tasks = self._scheduler.tasks
-        shadows = {key: tasks[key] for key, runs in self._shadows.of.items() if ws.address in runs}
+        shadows = {key: tasks[key] for key, runs in self._shadows.by_key.items() if ws.address in runs}
         if had := {ts.key: ts for ts in ws.processing} | shadows:
             self._left[str(ws.name)] = had
 
@@ -82,7 +82,7 @@ class TaskReattachment:
             return False
         return ts.state in LATER or (ts.state == "processing" and self._may_run_twice(ts))
 
-    def came(self, place: WorkerInfo) -> None:
+    def on_worker_added(self, place: WorkerInfo) -> None:
         """A worker has registered."""
         had = self._left.pop(place.name, {})
         runs = (place.worker.extra or {}).get(RUNNING_TASKS_KEY) or ()
@@ -90,9 +90,9 @@ class TaskReattachment:
             if key in had:
                 self._back[key] = had[key], place.worker
         self._end(place.worker, [key for key in runs if key not in had])
-        self.look()
+        self.reconcile()
 
-    def look(self) -> None:
+    def reconcile(self) -> None:
         """Called once a second: see what has begun elsewhere since, and forget what is not wanted any more.
 
         Called for each new graph too, before it is placed: a key in it may mean another task now.
@@ -125,7 +125,7 @@ class TaskReattachment:
                 return False
             if ts.state in LATER or self._shadows.is_moving(ts):
                 return True
-            if ws.address not in self._shadows.of.get(ts.key, ()):
+            if ws.address not in self._shadows.by_key.get(ts.key, ()):
                 self._shadows.run_on(ts, ws)
         self._losses.goes_on(ts.key, str(ws.name))
         return False

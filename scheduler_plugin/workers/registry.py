@@ -70,7 +70,7 @@ class WorkerRegistry:
     places: dict[str, WorkerInfo] = field(default_factory=dict)
     """By worker address."""
     version: int = 0
-    awake: bool = False
+    has_nodes: bool = False
     """Whether any node is known; without one the plugin changes nothing."""
     uneven: bool = False
     ranking: list[WorkerState] = field(default_factory=list)
@@ -81,7 +81,7 @@ class WorkerRegistry:
     """In the unit of the benchmark, weighted by threads."""
     choosy: set[WorkerState] = field(default_factory=set)
     """Workers whose owners' terms keep some tasks away; such a one gets only tasks of kinds that they let in."""
-    named: frozenset[str] = frozenset()
+    allowlisted_users: frozenset[str] = frozenset()
     """People whom some owner's terms name."""
     forced: dict[str, str] = field(default_factory=dict)
     """Nodes gated from here, by name, with the reason."""
@@ -90,15 +90,17 @@ class WorkerRegistry:
     def set_nodes(self, nodes: Iterable[Node]) -> None:
         """Replace what is known of all nodes."""
         known = {node.name: node for node in nodes}
-        self.change_nodes(known.values(), self.nodes.keys() - known.keys())
+        self.update_nodes(known.values(), self.nodes.keys() - known.keys())
 
-    def change_nodes(self, nodes: Iterable[Node], gone: Iterable[str] = ()) -> None:
+    def update_nodes(self, nodes: Iterable[Node], gone: Iterable[str] = ()) -> None:
         """Take in nodes that are new or otherwise, and forget those that are gone."""
         changed = {node.name: node for node in nodes}
         left = frozenset(gone)
         self.nodes = {name: node for name, node in self.nodes.items() if name not in left} | changed
-        self.awake = bool(self.nodes)
-        self.named = frozenset(name for node in self.nodes.values() for name in node.task_allowlist.users or ())
+        self.has_nodes = bool(self.nodes)
+        self.allowlisted_users = frozenset(
+            name for node in self.nodes.values() for name in node.task_allowlist.users or ()
+        )
         self.speeds.promised, self.speeds.usual = _promised(self.nodes.values())
         self.speeds.seed({node.name: node.speed for node in changed.values()})
         self.speeds.keep(self.nodes)
@@ -180,7 +182,7 @@ class WorkerRegistry:
     def _compare(self) -> None:
         """Compute what depends on several places: relative speeds and the ranking."""
         places = list(self.places.values())
-        if not self.awake:
+        if not self.has_nodes:
             for place in places:
                 place.slowness, place.uneven = 1.0, False
             self.uneven, self.ranking, self.fastest = False, [], []
@@ -207,7 +209,7 @@ def _promised(nodes: Iterable[Node]) -> tuple[dict[str, float], float]:
     return measured, (sum(measured.values()) / len(measured) if measured else 1.0)
 
 
-def executors_of(metrics: object) -> tuple[str, ...]:
+def parse_executors(metrics: object) -> tuple[str, ...]:
     """Return what a worker's metrics say that it can run tasks in beside threads."""
     mesh = metrics.get("mesh") if isinstance(metrics, dict) else None
     found = mesh.get("executors", ()) if isinstance(mesh, dict) else ()

@@ -73,7 +73,7 @@ async def test_without_nodes_every_decision_is_dasks_own():
         total = m.client.submit(sum, futures)
         assert await total == sum(2 * i for i in range(50))
         assert not len(m.plugin.placement.history)
-        assert not m.plugin.registry.awake
+        assert not m.plugin.registry.has_nodes
 
 
 @pytest.mark.parametrize("saturation", [0.1, 0.5, 1.0, 1.1, 2.5])

@@ -77,7 +77,7 @@ def ran(folder: Path) -> list[int]:
 def newest_of(key: str, since: float = 0.0, dask_scheduler: Any = None) -> tuple[str, list[str], int]:
     """Return which node runs a task, which nodes have its newest checkpoint, and how many checkpoints are kept."""
     names = {address: str(ws.name) for address, ws in dask_scheduler.workers.items()}
-    book = dask_scheduler.plugins["computemesh"].recovery.checkpoints.of.get(key)
+    book = dask_scheduler.plugins["computemesh"].recovery.checkpoints.by_key.get(key)
     if book is None or not book.saved or book.saved[0].when < since:
         return "", [], 0
     return names.get(book.runner, ""), sorted(names[holder] for holder in book.saved[0].holders), len(book.saved)

@@ -396,7 +396,7 @@ def test_mobile_token_sign_in_and_revocation(mesh: MeshHarness):
 
 def is_migratable(key: str, dask_scheduler: Any = None) -> bool:
     """Run on the scheduler."""
-    return key in dask_scheduler.plugins["computemesh"].lifecycle.migration.of
+    return key in dask_scheduler.plugins["computemesh"].lifecycle.migration.migratable
 
 
 @pytest.mark.criu

@@ -280,7 +280,7 @@ class Day:
         now = [self._registry.node(each) for each in self._enrolled.values()]
         change = diff_nodes(self._told, now)
         self._told = {each.name: each for each in now}
-        self.plugin.change_nodes(apply_nodes_delta(self.plugin.registry.nodes, change), change.removed)
+        self.plugin.update_nodes(apply_nodes_delta(self.plugin.registry.nodes, change), change.removed)
 
     async def _settled(self) -> None:
         """Wait until the scheduler has sent out as much as there is room for, and results are taken."""

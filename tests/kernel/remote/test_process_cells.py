@@ -197,7 +197,7 @@ def when_copied(capsules, capsule_cluster, tmp_path):
 
 
 def _on_both(dask_scheduler=None) -> bool:
-    books = dask_scheduler.plugins["computemesh"].recovery.checkpoints.of.values()
+    books = dask_scheduler.plugins["computemesh"].recovery.checkpoints.by_key.values()
     return bool(books) and all(book.saved and len(book.saved[0].holders) == 2 for book in books)
 
 

@@ -148,7 +148,7 @@ def runner_of(found: Mesh, future: Any) -> str:
 
 
 def books(found: Mesh) -> dict[Any, Any]:
-    return found.plugin.recovery.checkpoints.of
+    return found.plugin.recovery.checkpoints.by_key
 
 
 async def held_at(found: Mesh, future: Any, item: int, name: str = "task") -> tuple[str, str]:

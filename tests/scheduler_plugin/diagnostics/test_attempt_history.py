@@ -101,7 +101,7 @@ async def test_an_error_that_retries_forgive_is_a_failure_with_the_time_that_it_
         assert found["retries_left"] == 1
         [loss] = m.plugin.recovery.failures.newest(10)
         assert (loss["key"], loss["node"], loss["recovery_node"]) == ("unsteady-1", "desk", "desk")
-        m.plugin.recovery.failures.look()
+        m.plugin.recovery.failures.flush_events()
         events = {event["kind"]: event for _, event in m.scheduler.get_events("mesh")}
         assert events["tasks-lost"]["seconds"] == loss["seconds"]
         [told_of] = events["tasks-rescheduled"]["attempts"]
@@ -118,7 +118,7 @@ async def test_what_a_task_raised_is_for_its_user_alone_also_when_its_future_is_
         future = m.client.submit(secretive, key="bad-1", retries=1)
         with pytest.raises(FileNotFoundError):
             await future
-        m.plugin.recovery.failures.look()
+        m.plugin.recovery.failures.flush_events()
         again, ended = m.plugin.recovery.failures.newest(10)
         assert (again["cause"], again["recovery"]) == ("it raised FileNotFoundError", "began again")
         assert (ended["cause"], ended["recovery"], ended["recovery_node"]) == (

@@ -71,4 +71,4 @@ async def test_a_lost_task_is_on_record_with_its_next_machine_and_the_cause_that
         assert await m.client.gather(futures) == [0, 1]
         assert "s lost on laptop (its machine is gone)" in m.why(futures[0])["message"]
         assert "lost" not in m.why(futures[1])["message"]
-        assert not m.plugin.recovery.failures.open
+        assert not m.plugin.recovery.failures.unrecovered

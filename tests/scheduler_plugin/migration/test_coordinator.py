@@ -292,7 +292,7 @@ async def begun(
             await async_wait_for(lambda: "migratable" in m.plugin.registry.place_of("a").executors)
             with nullcontext() if plain else dask.annotate(mesh=asked or {"migrate": True}):
                 future = m.client.submit(anything, pure=False)
-            await async_wait_for(lambda: m.plugin.lifecycle.migration.of)
+            await async_wait_for(lambda: m.plugin.lifecycle.migration.migratable)
     return future, carriers
 
 
@@ -314,7 +314,7 @@ async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
         await async_wait_for(carriers.wanted)
         wanted = carriers.wanted()
         assert (wanted.name, wanted.source, wanted.target) == ("m-1", "a", "b")
-        assert m.plugin.recovery.duplicates.of == {}, "nothing runs twice meanwhile"
+        assert m.plugin.recovery.duplicates.by_key == {}, "nothing runs twice meanwhile"
         carriers.say("b", "arrived", frozen=0.25)
         await async_wait_for(lambda: carriers.settled(wanted.transfer_id))
         assert carriers.settled(wanted.transfer_id) == {"a": False}
@@ -330,7 +330,7 @@ async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
         assert rows[1]["outcome"] in ("assigned", "running")
         gate.set()
         assert await future == "b"
-        assert m.plugin.lifecycle.migration.of == m.plugin.lifecycle.migration.going == {}
+        assert m.plugin.lifecycle.migration.migratable == m.plugin.lifecycle.migration.in_progress == {}
         assert all(place.shadows == 0 for place in m.plugin.registry.places.values())
         assert not m.plugin.placement.constraints.holding()
 
@@ -343,7 +343,7 @@ async def test_a_plain_task_on_a_node_that_wants_all_to_leave_does_and_holds_no_
         every.install(m.workers["a"])
         every.movable = True
         future, carriers = await begun(m, plain=True)
-        await async_wait_for(lambda: (row := m.plugin.diagnostics.running.one(future.key)) and row["isolated"])
+        await async_wait_for(lambda: (row := m.plugin.diagnostics.running.describe(future.key)) and row["isolated"])
         m.plugin.set_nodes((carrying("b"), carrying("a", harvest=HarvestState.SUSPENDED)))
         await async_wait_for(carriers.wanted)
         carriers.say("b", "arrived", frozen=0.25)
@@ -351,7 +351,7 @@ async def test_a_plain_task_on_a_node_that_wants_all_to_leave_does_and_holds_no_
         left.set()
         gate.set()
         assert await future == "b"
-        assert m.plugin.lifecycle.migration.of == m.plugin.lifecycle.migration.going == {}
+        assert m.plugin.lifecycle.migration.migratable == m.plugin.lifecycle.migration.in_progress == {}
         await async_wait_for(lambda: all(place.shadows == 0 for place in m.plugin.registry.places.values()))
 
 
@@ -366,7 +366,7 @@ async def test_on_a_busy_mesh_it_takes_the_next_slot_of_short_tasks_and_waits_fo
         await async_wait_for(lambda: len(m.scheduler.workers[m.workers["b"].address].processing) == 3)
         m.scheduler.tasks[others[0].key].prefix.duration_average = seconds
         m.plugin.set_nodes((carrying("b"), carrying("a", harvest=HarvestState.SUSPENDED)))
-        m.plugin.lifecycle.migration.look()
+        m.plugin.lifecycle.migration.reconcile()
         assert bool(carriers.wanted()) is goes
         if goes:
             carriers.say("b", "arrived", frozen=0.25)
@@ -382,10 +382,10 @@ def test_of_a_task_that_moved_each_machine_has_its_own_time():
     task, placements = SimpleNamespace(run_id=7), SimpleNamespace(half=10)
     roster: Any = SimpleNamespace(places={"tcp://b": SimpleNamespace(name="b")})
     executions = AttemptHistory(SimpleNamespace(tasks={"x": task}), roster, cast(Any, placements), str, str)
-    executions.doubled(7)
+    executions.record_start(7)
     arrived = metrics.time()
     span = {"action": "compute", "start": arrived - 60, "stop": arrived + 5}
-    executions.won("x", {"worker": "tcp://b", "startstops": [span]})
+    executions.record_success("x", {"worker": "tcp://b", "startstops": [span]})
     ((_, found),) = executions.of("x")
     assert found.began == pytest.approx(arrived, abs=1)
     assert found.seconds == pytest.approx(5, abs=1)
@@ -420,11 +420,11 @@ async def test_who_cannot_take_it_is_followed_by_the_next_and_who_uses_it_hears_
         assert {first.target, carriers.wanted().target} == {"b", "c"}
         for _ in range(2):
             carriers.say("a", "failed", "it has a socket", fault="task")
-            m.plugin.lifecycle.migration.look()
-            assert m.plugin.lifecycle.migration.going == {}, "nobody else is asked"
-            capsule = m.plugin.lifecycle.migration.of[future.key]
+            m.plugin.lifecycle.migration.reconcile()
+            assert m.plugin.lifecycle.migration.in_progress == {}, "nobody else is asked"
+            capsule = m.plugin.lifecycle.migration.migratable[future.key]
             capsule.again, capsule.avoid = 0.0, {}
-            m.plugin.lifecycle.migration.look()
+            m.plugin.lifecycle.migration.reconcile()
         await async_wait_for(lambda: heard)
         for gate in gates:
             gate.set()
@@ -454,7 +454,7 @@ async def test_until_its_memory_has_followed_a_task_can_go_on_where_it_was(end: 
         asked = asyncio.create_task(m.plugin.lifecycle.migration.migrate(future.key, "b"))
         await async_wait_for(carriers.wanted)
         assert carriers.wanted().post_copy
-        move = m.plugin.lifecycle.migration.going[future.key]
+        move = m.plugin.lifecycle.migration.in_progress[future.key]
         for _ in range(2):  # it may be said again
             carriers.say("b", "arrived", post_copy=True)
         await async_wait_for(lambda: move.runs)

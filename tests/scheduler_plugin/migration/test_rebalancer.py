@@ -114,7 +114,7 @@ async def test_without_a_gain_everybody_stays():
     async with both() as m:
         future, carriers = await begun(m)
         for _ in range(3):
-            m.plugin.lifecycle.migration.look()
+            m.plugin.lifecycle.migration.reconcile()
         assert carriers.wanted() is None
         home.set()
         assert await future == "a"
@@ -132,14 +132,14 @@ async def test_a_running_task_leaves_a_machine_that_fell_silent_and_is_doubled_o
         wanted = carriers.wanted()
         assert isinstance(wanted, MigrationRequest)
         assert not wanted.post_copy, "it takes its memory along"
-        assert m.plugin.recovery.duplicates.of == {}
+        assert m.plugin.recovery.duplicates.by_key == {}
         if answers:
             carriers.say("a", "started")
             monkeypatch.setattr(moving, "HEARD_SECONDS", 0.0)
-            m.plugin.lifecycle.migration.look()
-            assert m.plugin.lifecycle.migration.going
+            m.plugin.lifecycle.migration.reconcile()
+            assert m.plugin.lifecycle.migration.in_progress
             carriers.say("a", "failed", "a is not connected")
-        await async_wait_for(lambda: m.plugin.recovery.duplicates.of)
+        await async_wait_for(lambda: m.plugin.recovery.duplicates.by_key)
         home.set()
         there.set()
         await future

@@ -91,8 +91,8 @@ def last(carriers: Carriers, kind: type[Any]) -> Any:
 
 async def taken(m: Mesh, carriers: Carriers, key: Any) -> str:
     """Have an image taken at once, on a with a copy on b; return its name."""
-    images = m.plugin.lifecycle.migration.images
-    images.of[key].due = 0.0
+    images = m.plugin.lifecycle.migration.snapshots
+    images.by_key[key].due = 0.0
     images.look()
     wanted = last(carriers, SnapshotRequest)
     assert (wanted.name, wanted.source, wanted.target) == ("m-1", "a", "b")
@@ -132,7 +132,7 @@ async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
         assert carriers.settled(wanted.transfer_id) == {}, "heard twice, it ends nothing"
         gate.set()
         assert await future == "b: m-1"
-        await async_wait_for(lambda: not m.plugin.lifecycle.migration.images.of)
+        await async_wait_for(lambda: not m.plugin.lifecycle.migration.snapshots.by_key)
         assert {each.node: each.keep for each in carriers.told if isinstance(each, PruneSnapshotsRequest)} == {
             "a": (),
             "b": (),
@@ -170,9 +170,9 @@ async def test_what_cannot_be_saved_is_said_once_and_what_raised_does_not_go_on_
     gate = latch("home")
     async with both() as m:
         future, carriers = await begun(m, kind=Asking, checkpoint="auto")
-        images = m.plugin.lifecycle.migration.images
+        images = m.plugin.lifecycle.migration.snapshots
         for _ in range(2):
-            images.of[future.key].due = 0.0
+            images.by_key[future.key].due = 0.0
             images.look()
             transfer_id = last(carriers, SnapshotRequest).transfer_id
             m.plugin.lifecycle.migration.hear(
@@ -181,7 +181,7 @@ async def test_what_cannot_be_saved_is_said_once_and_what_raised_does_not_go_on_
         assert len([text for kind, text, _ in carriers.events if kind == "snapshot-failed" and "GPU" in text]) == 1
         await taken(m, carriers, future.key)
         m.plugin.recovery.failures.task_retried(future.key)
-        assert images.kept == set()
+        assert images.restorable == set()
         assert HAS_SNAPSHOT_ANNOTATION not in m.scheduler.tasks[future.key].annotations
         gate.set()
         await future
@@ -192,7 +192,7 @@ async def test_what_works_beside_a_task_for_its_image_is_a_part_of_the_cost():
     async with both() as m:
         future, carriers = await begun(m, kind=Asking, checkpoint="auto")
         await taken(m, carriers, future.key)
-        book = m.plugin.lifecycle.migration.images.of[future.key]
+        book = m.plugin.lifecycle.migration.snapshots.by_key[future.key]
         assert book.due - book.since == pytest.approx(interval(0.0, 0.2 + 0.5, between_losses(None)))
         gate.set()
         await future

@@ -91,7 +91,7 @@ async def test_only_a_node_that_has_it_runs_it(road, saturation):
         placed = [
             key for key in m.plugin.placement.history if key not in tasks or not isinstance(tasks[key].run_spec, Alias)
         ]
-        constrained = [key for key in placed if key in m.plugin.placement.constraints.of or "on_gpu" in str(key)]
+        constrained = [key for key in placed if key in m.plugin.placement.constraints.by_key or "on_gpu" in str(key)]
         assert constrained
         assert {key: m.plugin.placement.history.get(key)[0] for key in constrained} == dict.fromkeys(constrained, "lab")
 
@@ -100,7 +100,7 @@ async def test_array_blocks_keep_what_their_function_asks_through_fusion():
     async with mesh("desk", "lab", nodes=(PLAIN, GPU)) as m:
         future = m.client.compute(da.ones(400, chunks=20).map_blocks(on_gpu) + 1)
         assert (await future == np.full(400, 3.0)).all()
-        fused = [key for key, need in m.plugin.placement.constraints.of.items()] or list(m.plugin.placement.history)
+        fused = [key for key, need in m.plugin.placement.constraints.by_key.items()] or list(m.plugin.placement.history)
         blocks = [key for key in m.plugin.placement.history if isinstance(key, tuple)]
         assert blocks
         assert {m.plugin.placement.history.get(key)[0] for key in blocks} == {"lab"}
@@ -311,7 +311,7 @@ async def test_forgotten_tasks_leave_no_books():
         await m.client.gather(futures)
         del futures
         await async_wait_for(lambda: not m.scheduler.tasks)
-        assert not m.plugin.placement.constraints.of
+        assert not m.plugin.placement.constraints.by_key
         assert not list(m.plugin.placement.constraints.kinds())
         assert not m.plugin.placement.constraints.waiting
         assert m.plugin.placement.policy.queued_work() == 0

@@ -96,7 +96,7 @@ async def test_what_waited_before_its_owner_was_named_runs_there():
         answer = m.why(roots[0])
         assert "only accepts tasks from user grace" in str(answer["excluded"])
         assert not answer["eligible"]
-        m.plugin.change_nodes([node("choosy", task_allowlist=OF_ADA)])
+        m.plugin.update_nodes([node("choosy", task_allowlist=OF_ADA)])
         assert await asyncio.wait_for(total, DEFAULT_TIMEOUT) == 15
 
 
@@ -105,7 +105,7 @@ async def test_terms_that_are_lifted_let_everything_in():
         roots = m.client.map(increment, range(5))
         total = m.client.submit(sum, roots)
         await async_wait_for(lambda: m.state(roots[0]) in ("no-worker", "queued"))
-        m.plugin.change_nodes([node("choosy")])
+        m.plugin.update_nodes([node("choosy")])
         assert await asyncio.wait_for(total, DEFAULT_TIMEOUT) == 15
 
 
@@ -115,7 +115,7 @@ async def test_an_actor_waits_for_terms_to_be_lifted():
     async with mesh("choosy", nodes=terms, distributed__scheduler__validate=False) as m:
         actor = m.client.submit(dict, actor=True)
         await async_wait_for(lambda: m.state(actor) == "no-worker")
-        m.plugin.change_nodes([node("choosy")])
+        m.plugin.update_nodes([node("choosy")])
         await asyncio.wait_for(actor, DEFAULT_TIMEOUT)
         await m.client.cancel([actor])
         await async_wait_for(lambda: m.state(actor) == "unknown")
@@ -129,7 +129,7 @@ async def test_terms_that_come_while_tasks_run_move_what_has_not_begun():
         (ws,) = m.scheduler.workers.values()
         await async_wait_for(lambda: len(ws.processing) == 10)
         await m.join("open")
-        m.plugin.change_nodes([replace(nodes[0], task_allowlist=NIGHT)])
+        m.plugin.update_nodes([replace(nodes[0], task_allowlist=NIGHT)])
         await async_wait_for(lambda: len(ws.processing) <= 2)
         gate.set()
         assert await m.client.gather(futures) == list(range(10))
@@ -151,4 +151,8 @@ def test_people_behind_clients():
     people.is_behind("one", Peer(Role.USER, "ada", 1), scheduler)
     people.is_behind("one", Peer(Role.USER, "eve", 2), scheduler)
     people.is_behind("two", Peer(Role.NODE, "n1", 3), scheduler)
-    assert (people.of_client("one"), people.of_client("two"), people.of_client("three")) == ("ada", "", "")
+    assert (people.get_client_user("one"), people.get_client_user("two"), people.get_client_user("three")) == (
+        "ada",
+        "",
+        "",
+    )

@@ -65,7 +65,7 @@ async def test_the_first_replica_counts_and_the_other_leaves_no_trace():
         gates[other].set()
         assert await future == other, "the shadow was first"
         assert m.ran([future]) == {other: 1}
-        assert m.plugin.recovery.duplicates.of == {}
+        assert m.plugin.recovery.duplicates.by_key == {}
         slow = m.plugin.registry.place_of(official)
         assert slow.shadows == 1, "a thread that nobody can stop takes its slot until it ends"
         gates[official].set()
@@ -80,7 +80,7 @@ async def test_a_task_that_has_shadows_is_not_stolen():
         future = await submitted(m, named, replicas=2)
         await async_wait_for(lambda: RUNS["a"] == RUNS["b"] == 1)
         ts, stealing = m.scheduler.tasks[future.key], m.scheduler.extensions["stealing"]
-        (shadow,) = m.plugin.recovery.duplicates.of[future.key]
+        (shadow,) = m.plugin.recovery.duplicates.by_key[future.key]
         assert stealing.move_task_request(ts, ts.processing_on, m.scheduler.workers[shadow]) == "in-flight"
         assert future.key not in {getattr(asked, "key", asked) for asked in stealing.in_flight}
         for gate in gates.values():
@@ -146,7 +146,7 @@ async def test_a_cancelled_task_takes_its_shadows_along():
         await async_wait_for(lambda: RUNS.total() == 2)
         await future.cancel()
         await async_wait_for(lambda: not m.scheduler.tasks)
-        assert m.plugin.recovery.duplicates.of == {}
+        assert m.plugin.recovery.duplicates.by_key == {}
 
 
 @pytest.mark.parametrize(
@@ -189,8 +189,8 @@ async def test_a_straggler_of_ours_gets_a_shadow_on_an_idle_machine(ours):
             else:
                 (ws,) = (ws for ws in m.scheduler.workers.values() if ws.name == "a")
                 await async_wait_for(lambda: max(ws.executing.values(), default=0) > 1.0)
-                m.plugin.recovery.speculation.look()
-                assert m.plugin.recovery.duplicates.of == {}, "unchanged Dask tasks run once"
+                m.plugin.recovery.speculation.start_duplicates()
+                assert m.plugin.recovery.duplicates.by_key == {}, "unchanged Dask tasks run once"
             gate.set()
             await late
     finally:

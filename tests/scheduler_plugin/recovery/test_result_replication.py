@@ -75,7 +75,7 @@ async def test_nothing_is_copied_of_what_is_large_or_quick_and_nothing_remembere
         assert [len(homes(m, future)) for future in futures] == [2, 1, 1]
         futures.clear()
         await async_wait_for(lambda: not m.scheduler.tasks)
-        assert not m.plugin.recovery.replicator.wanted
+        assert not m.plugin.recovery.replicator.replica_targets
 
 
 async def test_what_somebody_asked_for_is_kept_whatever_its_size_also_when_it_is_computed_anew():
@@ -88,7 +88,7 @@ async def test_what_somebody_asked_for_is_kept_whatever_its_size_also_when_it_is
             await lose(m, name)
         assert await future == "x"
         assert RUNS["x"] == 2
-        assert m.plugin.recovery.replicator.wanted == {future.key: 2}
+        assert m.plugin.recovery.replicator.replica_targets == {future.key: 2}
         with pytest.raises(InvalidRequirementError, match="Invalid value copies=0"):
             m.plugin.recovery.replicator.keep([future.key], 0)
 

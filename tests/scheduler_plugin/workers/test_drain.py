@@ -63,7 +63,7 @@ async def test_a_drain_ends_in_time_and_says_what_is_left():
         left = m.plugin.lifecycle.drainer.left_at("old")
         assert (left["running"], left["left"], left["bytes"] > 0) == (1, 1, True), "how far it is, while it goes on"
         assert await drain == {**left, "empty": False}
-        assert not m.plugin.lifecycle.drainer.going_on
+        assert not m.plugin.lifecycle.drainer.active_drains
         gate.set()
         assert await running == 1
 

@@ -87,9 +87,9 @@ async def test_a_task_whose_worker_dies_on_a_machine_that_is_well_stays_blamed(m
         future = m.client.submit(held, 5, pure=False, workers=["laptop"], allow_other_workers=True)
         await async_wait_for(lambda: m.state(future) == "processing")
         await m.scheduler.remove_worker(m.workers["laptop"].address, stimulus_id="test")
-        m.plugin.recovery.attribution.look()
+        m.plugin.recovery.attribution.review_deaths()
         m.plugin.set_nodes((node("laptop", health=Health.DEAD), node("desk")))
-        m.plugin.recovery.attribution.look()
+        m.plugin.recovery.attribution.review_deaths()
         assert m.scheduler.tasks[future.key].suspicious == 1
         gate.set()
         assert await future == 5

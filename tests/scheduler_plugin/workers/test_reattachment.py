@@ -51,7 +51,7 @@ async def test_a_run_that_went_on_counts_though_its_task_has_begun_elsewhere():
         await falls_asleep(m)
         await async_wait_for(lambda: m.workers["desk"].state.executing)
         await wakes(m)
-        await async_wait_for(lambda: task.key in m.plugin.recovery.duplicates.of)
+        await async_wait_for(lambda: task.key in m.plugin.recovery.duplicates.by_key)
         first.set()
         assert await task == 5
         assert m.ran([task]) == {"laptop": 1}
@@ -89,7 +89,7 @@ async def test_what_had_just_ended_counts_too():
         latch("latch")  # another run would wait
         await wakes(m)
         assert await task == 5
-        m.plugin.lifecycle.reattachment.look()
+        m.plugin.lifecycle.reattachment.reconcile()
         assert await m.client.submit(int, 7) == 7, "the worker has heard what followed from that"
         assert await m.client.submit(int, task) == 5, "and keeps the result"
 
