@@ -25,9 +25,17 @@ INVALID_STATE_PATTERN = re.compile(
 )
 """Exceptions that Dask and the plugin log when their state is inconsistent."""
 PLUGIN_TASK_INDEXES = (
-    "shadows.of", "needs.of", "needs.waiting", "checkpoints.of", "moving.of", "moving.going", "moving.images.of",
-    "losses.open", "keeping.wanted", "blame.held",
-)  # fmt: skip
+    "placement.constraints.by_key",
+    "placement.constraints.waiting",
+    "recovery.attribution.held",
+    "recovery.checkpoints.by_key",
+    "recovery.duplicates.by_key",
+    "recovery.failures.unrecovered",
+    "recovery.replicator.replica_targets",
+    "lifecycle.migration.in_progress",
+    "lifecycle.migration.migratable",
+    "lifecycle.migration.snapshots.by_key",
+)
 """Attributes of the scheduler plugin that must be empty when there are no tasks."""
 MAX_REPORTED = 5
 
