@@ -132,7 +132,7 @@ class Node:
 
     async def says(self, what: str) -> MigrationStatus:
         """Wait until the driver is told how a move went."""
-        await async_wait_for(lambda: self.said and self.said[-1].what != "started", f"{what} from {self.name}")
+        await async_wait_for(lambda: self.said and self.said[-1].phase != "started", f"{what} from {self.name}")
         said = self.said[-1]
         assert isinstance(said, MigrationStatus)
         assert said.phase == what, said

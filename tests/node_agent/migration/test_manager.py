@@ -180,7 +180,7 @@ async def test_whatever_fails_on_the_way_it_goes_on_where_it_was(
     (disk / "full").unlink(missing_ok=True)
     assert FAULTS[fault] in said.text
     right(await here.result(capsule))
-    assert [message for message in there.said if message.what == "arrived"] == []
+    assert [message for message in there.said if message.phase == "arrived"] == []
     await there.has_nothing_of(capsule.name)
 
 
@@ -213,7 +213,7 @@ async def test_a_source_that_dies_before_its_task_is_elsewhere_leaves_no_copy(
         with pytest.raises(EOFError):  # by which its worker knows: the task begins anew
             await in_thread(lambda: [capsule.read() for _ in iter(int, 1)])
     await there.has_nothing_of(capsule.name)
-    assert not [said for said in there.said if said.what == "arrived"]
+    assert not [said for said in there.said if said.phase == "arrived"]
 
 
 async def test_a_source_that_dies_later_leaves_one(nodes: Pair) -> None:
@@ -332,7 +332,7 @@ async def test_a_killed_criu_leaves_its_task_running_or_without_blame(nodes: Pai
         with suppress(ProcessLookupError):
             os.kill(criu, signal.SIGKILL)
         said = await async_wait_for(
-            lambda: {each.what for each in (*here.said, *there.said)} - {"started", "sent"}, "an end"
+            lambda: {each.phase for each in (*here.said, *there.said)} - {"started", "sent"}, "an end"
         )
         if said == {"failed"}:
             try:

@@ -38,10 +38,10 @@ async def becomes(here: Node, there: Node, wanted: Sequence[str], follows: bool 
     departs(here, there, name, follows=follows)
     said = (here.said, there.said)
     (end,) = await async_wait_for(
-        lambda: {each.what for one in said for each in one} - {"started", "sent"}, f"{wanted} there"
+        lambda: {each.phase for one in said for each in one} - {"started", "sent"}, f"{wanted} there"
     )
     if end == "failed":
-        (why,) = [said.text for said in here.said if said.what == "failed"]
+        (why,) = [said.text for said in here.said if said.phase == "failed"]
         assert await here.result(capsule) == dict.fromkeys(wanted, True)
         return "stays: " + re.sub(r"[:=][0-9]+", "", why)
     assert follows <= any(said.data.get("post_copy", False) for said in there.said)
