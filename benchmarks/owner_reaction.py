@@ -18,7 +18,10 @@ from computemesh.node_agent.platforms.processes import STOPPED, stands_still, st
 from computemesh.testing import wait_for
 
 GOAL = 0.250
-POLICY = 'idle-after = "2 s"\nresume-after = "2 s"\nevict-after = "1 h"\nowner-cpu-threshold = "100 %"\nreserved-disk = "0 B"\nreserved-memory = "0 B"\n'
+POLICY = (
+    'idle-after = "2 s"\nresume-after = "2 s"\nevict-after = "1 h"\n'
+    'owner-cpu-threshold = "100 %"\nreserved-disk = "0 B"\nreserved-memory = "0 B"\n'
+)
 BUSY = """
 import subprocess, time
 child = subprocess.Popen(["sleep", "100000"])

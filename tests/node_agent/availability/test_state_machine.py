@@ -177,14 +177,14 @@ def test_free_memory_of_a_gpu_is_kept():
 
 
 def test_when_the_calendar_ends_what_runs_may_end_within_the_grace():
-    machine = lending(replace(POLICY, calendar=parse_calendar("daily 10:00-12:01", timezone="UTC")))
+    machine = lending(replace(POLICY, calendar=parse_calendar("daily 10:00-12:01", zone="UTC")))
     assert machine.after(59) is HarvestState.AVAILABLE
     assert machine.after(1) is HarvestState.EVICTING
     assert machine.standing.grace == 60
     machine.touch()
     assert machine.standing.grace == 0, "the owner has come meanwhile"
     for bad, _, within in CAUSES.values():
-        other = lending(replace(POLICY, calendar=parse_calendar("daily 10:00-12:01", timezone="UTC")))
+        other = lending(replace(POLICY, calendar=parse_calendar("daily 10:00-12:01", zone="UTC")))
         other.after(61)
         other.after(within, **bad)
         assert other.standing.grace == 0, "the machine needs its strength meanwhile"
@@ -204,7 +204,7 @@ def test_it_says_why_and_until_when():
     machine.touch()
     machine.after(40)
     assert machine.words().startswith("Not lent: used 40 s ago; lent again at ")
-    closed = Machine(replace(POLICY, calendar=parse_calendar("daily 18:00-20:00", timezone="UTC")))
+    closed = Machine(replace(POLICY, calendar=parse_calendar("daily 18:00-20:00", zone="UTC")))
     closed.now()
     assert closed.words() == f"Not lent: its calendar lends it daily 18:00-20:00; lent again at {clock(18)}."
     assert lending(dedicated=True).words() == "Lent: it is dedicated to the mesh."
@@ -217,7 +217,7 @@ def clock(hour: int, minute: int = 0, second: int | None = None) -> str:
     return f"{local:%H:%M}" if second is None else f"{local:%H:%M:%S}"
 
 
-EVENING = replace(POLICY, calendar=parse_calendar("daily 18:00-20:00", timezone="UTC"))
+EVENING = replace(POLICY, calendar=parse_calendar("daily 18:00-20:00", zone="UTC"))
 
 
 def test_it_promises_no_time_at_which_something_else_still_holds_it_back():
