@@ -23,6 +23,7 @@ from computemesh.exceptions import (
     NotConnectedError,
     RequestRejectedError,
 )
+from computemesh.kernel.client import dask_compat
 from computemesh.kernel.client.dashboard import client_html, dashboard_url, sign_in_url
 from computemesh.kernel.client.renewal import Renewal
 from computemesh.kernel.client.upload_cache import ShipCache
@@ -337,7 +338,7 @@ class Mesh:
         old, lost_at = self._client, self.lost_at
         self._client = _open(self.identity, RECONNECT_SECONDS)
         self._client.lost_at, self._client.cluster = lost_at, old.cluster
-        _inherit_default(old, self._client)
+        dask_compat.inherit_default_config(old, self._client)
         # Its futures are lost already and say so; closing waits for a scheduler that is gone, so not here.
         threading.Thread(target=_closed, args=(old,), name="computemesh-close", daemon=True).start()
         self._renewal = _renewal_of(self.identity)
@@ -423,7 +424,7 @@ def connect(
             identity = delegated_identity() if home is None and in_task() else find_identity(home_directory(home))
             found = Mesh(_open(identity, wait), identity=identity)
         if _current is not None and _current._client is not found._client:
-            _inherit_default(_current._client, found._client)
+            dask_compat.inherit_default_config(_current._client, found._client)
             _current.close()
         _current, _failed = found, None
         return found
@@ -534,9 +535,14 @@ def _open(identity: Identity, wait: float) -> Any:
     for name in ("python", "distributed"):
         theirs = getattr(status.versions, name)
         if theirs != getattr(ours, name):
+            remedy = (
+                f"Use a Python {theirs} kernel"
+                if name == "python"
+                else f"Run `pip install {name}=={theirs}` and restart the kernel"
+            )
             raise RequestRejectedError(
-                f"This notebook has {name} {getattr(ours, name)}, the mesh at {identity.driver} {theirs}: pickles do "
-                "not cross; use a kernel with the mesh's version"
+                f"This notebook has {name} {getattr(ours, name)}, but the mesh at {identity.driver} has {theirs}. "
+                f"The versions must match. {remedy}."
             )
     try:
         security = client_security(driver.identity, status)
@@ -548,12 +554,6 @@ def _open(identity: Identity, wait: float) -> Any:
         ) from None
 
 
-def _inherit_default(old: Any, new: Any) -> None:
-    """Let `new`, when it is closed, put Dask's configuration back to what it was before `old`, which ends first."""
-    if hasattr(old, "_set_config") and hasattr(new, "_set_config"):
-        old._set_config, new._set_config = new._set_config, old._set_config
-
-
 def _closed(client: Any) -> None:
     with suppress(OSError, TimeoutError):
         client.close(timeout=2)
@@ -561,5 +561,5 @@ def _closed(client: Any) -> None:
 
 def _patient(client: Any) -> Any:
     # The first connection fails fast; a scheduler that is being restarted deserves more time.
-    client._timeout = RECONNECT_SECONDS
+    dask_compat.set_reconnect_timeout(client, RECONNECT_SECONDS)
     return client

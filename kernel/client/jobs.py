@@ -17,6 +17,7 @@ from dask.utils import key_split
 
 from computemesh import config
 from computemesh.exceptions import InvalidRequirementError, JobNotFoundError
+from computemesh.kernel.client import dask_compat
 from computemesh.kernel.client.futures import LIVE_SECONDS
 from computemesh.kernel.display.progress import duration, panel_link
 from computemesh.models.jobs import DetachedJobRecord, parse_job_record
@@ -91,7 +92,7 @@ def delete(client: Any, gone: Sequence[DetachedJobRecord]) -> None:
 def _flushed(client: Any) -> str:
     """Let the scheduler first read what this client has sent before; return the mark that it waits for."""
     uid = uuid.uuid4().hex
-    client._send_to_scheduler({"op": "publish_flush_batched_send", "uid": uid})
+    dask_compat.send_to_scheduler(client, {"op": "publish_flush_batched_send", "uid": uid})
     return uid
 
 
@@ -152,8 +153,8 @@ class Job:
 
             self._futures = [MeshFuture(key, self._client) for key in self._keys]
             # Dask tells the scheduler only of futures that come from elsewhere by themselves.
-            self._client._send_to_scheduler(
-                {"op": "client-desires-keys", "keys": list(self._keys), "client": self._client.id}
+            dask_compat.send_to_scheduler(
+                self._client, {"op": "client-desires-keys", "keys": list(self._keys), "client": self._client.id}
             )
         return self._futures
 

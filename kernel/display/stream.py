@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from queue import SimpleQueue
 from typing import Any, Protocol
 
+from computemesh.kernel.client import dask_compat
 from computemesh.kernel.display.deduplicate import Asides, SaidAgain
 from computemesh.kernel.display.progress import Progress
 from computemesh.runtime.output import output_topic
@@ -324,7 +325,7 @@ class OutputRouter:
         with self._lock:
             self._queues[run], self._places[run] = queue, {}
         # Said anew for each run, since a restarted scheduler knows no subscriptions; it costs one small message.
-        client._event_handlers.pop(topic_of(client), None)
+        dask_compat.remove_event_handler(client, topic_of(client))
         client.subscribe_topic(topic_of(client), self.receive)
         try:
             yield queue

@@ -1,0 +1,29 @@
+"""Access to private members of Dask's client. `MeshClient` and `MeshFuture` also override private methods."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from distributed import Client
+
+
+def send_to_scheduler(client: Client, message: dict[str, object]) -> None:
+    """Send a message on the client's batched stream, after the graphs that it has submitted."""
+    client._send_to_scheduler(message)
+
+
+def remove_event_handler(client: Client, topic: str) -> None:
+    """Remove the local handler of a topic, which `Client.unsubscribe_topic` leaves in place."""
+    client._event_handlers.pop(topic, None)
+
+
+def set_reconnect_timeout(client: Client, seconds: float) -> None:
+    """Set how long a connected client tries to reconnect."""
+    client._timeout = seconds
+
+
+def inherit_default_config(old: Client, new: Client) -> None:
+    """Make closing `new` restore the Dask configuration from before `old`, which is closed first."""
+    if hasattr(old, "_set_config") and hasattr(new, "_set_config"):
+        old._set_config, new._set_config = new._set_config, old._set_config
