@@ -1,4 +1,4 @@
-"""Dask's P2P shuffle comes to its answer though a worker speaks of what the scheduler has given up, or leaves."""
+"""A P2P shuffle survives stale barrier reports and departing workers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Any
 
 import dask
 import pytest
-from distributed import Worker
+from distributed import Future, Worker
+from distributed.scheduler import TaskState
 from distributed.shuffle._core import barrier_key
 
 from computemesh.testing import async_wait_for
@@ -16,61 +17,61 @@ from tests.scheduler_plugin.real_mesh import Mesh, mesh
 ROWS = 60
 
 
-def shuffled(found: Mesh) -> Any:
-    """Begin a shuffle; return the future of its answer."""
+def submit_shuffle(cluster: Mesh) -> Future:
+    """Submit a shuffle and return the future of its sum."""
     pd = pytest.importorskip("pandas")
     dd = pytest.importorskip("dask.dataframe")
     with dask.config.set({"dataframe.shuffle.method": "p2p"}):
         table = dd.from_pandas(pd.DataFrame({"key": range(ROWS)}), npartitions=4)
-        return found.client.compute(table.shuffle("key").key.sum())
+        return cluster.client.compute(table.shuffle("key").key.sum())
 
 
-@pytest.mark.parametrize(("word", "about"), [("task-erred", {}), ("task-finished", {"metadata": {}})])
-async def test_a_late_word_of_an_old_barrier_does_not_end_the_shuffle(word: str, about: dict[str, Any]) -> None:
-    async with mesh("n1", "n2") as found:
-        scheduler = found.scheduler
+@pytest.mark.parametrize(("op", "fields"), [("task-erred", {}), ("task-finished", {"metadata": {}})])
+async def test_stale_barrier_report(op: str, fields: dict[str, Any]) -> None:
+    async with mesh("n1", "n2") as cluster:
+        scheduler = cluster.scheduler
         extension = scheduler.extensions["shuffle"]
-        stock, begun, go = scheduler.handlers["shuffle_barrier"], asyncio.Event(), asyncio.Event()
+        original, started, release = scheduler.handlers["shuffle_barrier"], asyncio.Event(), asyncio.Event()
 
-        async def barrier(**asked: Any) -> Any:
-            begun.set()
-            await go.wait()
-            return await stock(**asked)
+        async def barrier(**message: Any) -> Any:
+            started.set()
+            await release.wait()
+            return await original(**message)
 
         scheduler.handlers["shuffle_barrier"] = barrier
-        future = shuffled(found)
-        await begun.wait()
+        future = submit_shuffle(cluster)
+        await started.wait()
         (shuffle,) = extension.active_shuffles
         ts = scheduler.tasks[barrier_key(shuffle)]
-        # As after a restart of the shuffle: the worker still ran the barrier of before, and takes it for the new one.
-        scheduler.stream_handlers[word](
-            key=ts.key, worker=ts.processing_on.address, run_id=ts.run_id - 1, stimulus_id="late", **about
+        # Simulate a report from a barrier attempt that started before a restart of the shuffle.
+        scheduler.stream_handlers[op](
+            key=ts.key, worker=ts.processing_on.address, run_id=ts.run_id - 1, stimulus_id="late", **fields
         )
-        go.set()
+        release.set()
         assert await asyncio.wait_for(future, 60) == sum(range(ROWS))
 
 
-async def test_a_shuffle_whose_worker_leaves_at_the_barrier_begins_anew() -> None:
-    async with mesh("n1", "n2") as found:
-        scheduler = found.scheduler
-        handlers, ours, left = scheduler.handlers, scheduler.handlers["shuffle_barrier"], []
+async def test_worker_leaves_at_barrier() -> None:
+    async with mesh("n1", "n2") as cluster:
+        scheduler = cluster.scheduler
+        handlers, original, close_tasks = scheduler.handlers, scheduler.handlers["shuffle_barrier"], []
 
-        async def leave(worker: Worker, barrier: Any) -> None:
-            """Leave once the barrier's end has been heard, whatever it was."""
+        async def close_worker(worker: Worker, barrier: TaskState) -> None:
+            """Close the worker after the barrier has ended."""
             await async_wait_for(lambda: barrier.state != "processing")
-            del worker.plugins["shuffle"]  # it is closed already
+            del worker.plugins["shuffle"]  # Already torn down.
             await worker.close()
 
-        async def barrier(**asked: Any) -> Any:
-            """Have the other worker begin to leave: its plugins go first."""
-            handlers["shuffle_barrier"] = ours
-            ts = scheduler.tasks[barrier_key(asked["id"])]
-            (leaving,) = (worker for worker in found.workers.values() if worker.address != ts.processing_on.address)
-            await leaving.plugins["shuffle"].teardown(leaving)
-            left.append(asyncio.create_task(leave(leaving, ts)))
-            return await ours(**asked)
+        async def barrier(**message: Any) -> Any:
+            """Tear down the shuffle plugin of the other worker, as the first step of closing it does."""
+            handlers["shuffle_barrier"] = original
+            ts = scheduler.tasks[barrier_key(message["id"])]
+            (departing,) = (worker for worker in cluster.workers.values() if worker.address != ts.processing_on.address)
+            await departing.plugins["shuffle"].teardown(departing)
+            close_tasks.append(asyncio.create_task(close_worker(departing, ts)))
+            return await original(**message)
 
         handlers["shuffle_barrier"] = barrier
-        assert await asyncio.wait_for(shuffled(found), 60) == sum(range(ROWS))
-        await asyncio.gather(*left)
-        assert len(left) == 1
+        assert await asyncio.wait_for(submit_shuffle(cluster), 60) == sum(range(ROWS))
+        await asyncio.gather(*close_tasks)
+        assert len(close_tasks) == 1
