@@ -5,6 +5,7 @@
     python3 bootstrap.py test [ARGS]      lint, check types and run the default tests; ARGS go to pytest
     python3 bootstrap.py test-all         the same, followed by every tier
     python3 bootstrap.py test-TIER [ARGS] one tier: e2e, packaging, browser, netns, criu or chaos
+    python3 bootstrap.py test-dask-newest a selection of tests with the newest Dask, in a second environment
     python3 bootstrap.py test-components  one short test each of the sandbox, CRIU, the browser and a network fault
     python3 bootstrap.py system-packages  install the system packages without which default tests are skipped
     python3 bootstrap.py benchmarks       run every benchmark at full length
@@ -69,6 +70,15 @@ CRIU_TIERS = ("criu", "chaos")
 # The tests of one file share their cluster. One test of any other tier can keep two cores busy by itself.
 PARALLEL_TIERS = ("default", "e2e")
 PARALLEL = ["-n", "auto", "--maxprocesses", "4", "--dist", "loadfile", "--no-loadscope-reorder"]
+# The tests of the code that depends most on Dask's internals.
+DASK_TESTS = [
+    "tests/system/test_smoke.py",
+    "tests/scheduler_plugin",
+    "tests/node_agent/worker",
+    "tests/kernel/client",
+    "tests/core/security",
+    "tests/core/test_dask_contract.py",
+]
 
 
 def say(text):
@@ -89,18 +99,22 @@ def use_new_enough_python():
     fail("this is Python %d.%d, and no Python 3.11 or newer is on the PATH: install one" % sys.version_info[:2])
 
 
-def venv_python():
+def venv_python(venv=VENV):
     folder = "Scripts" if os.name == "nt" else "bin"
-    return os.path.join(VENV, folder, "python.exe" if os.name == "nt" else "python")
+    return os.path.join(venv, folder, "python.exe" if os.name == "nt" else "python")
+
+
+def create_venv(venv):
+    if not os.path.exists(venv_python(venv)):
+        say("Creating a virtual environment in " + venv)
+        check([sys.executable, "-m", "venv", "--without-pip", venv], "create the virtual environment")
 
 
 def find_uv():
     """Return the path of uv. The first call creates the virtual environment and installs uv inside it."""
     target = os.path.join(VENV, "uv-" + UV_VERSION)
     program = os.path.join(target, "bin", "uv.exe" if os.name == "nt" else "uv")
-    if not os.path.exists(venv_python()):
-        say("Creating a virtual environment in " + VENV)
-        check([sys.executable, "-m", "venv", "--without-pip", VENV], "create the virtual environment")
+    create_venv(VENV)
     if not os.path.exists(program):
         with tempfile.TemporaryDirectory() as folder:
             pip = [python_with_pip(folder), "-m", "pip", "install", "--disable-pip-version-check"]
@@ -123,26 +137,37 @@ def python_with_pip(folder):
         fail(str(error))
 
 
-def install(extra, precompile=True):
+def install(extra, precompile=True, venv=VENV):
     """Install this clone in editable mode with one extra, at the versions of the lock file."""
     uv = find_uv()
-    stamp = os.path.join(VENV, "computemesh-" + extra)
+    create_venv(venv)
+    stamp = os.path.join(venv, "computemesh-" + extra)
     wanted = hashlib.sha256(os.fsencode(HERE) + read(os.path.join(HERE, "pyproject.toml")) + read(LOCK)).digest()
     if not os.path.exists(stamp) or read(stamp) != wanted:
         say("Installing ComputeMesh and its locked dependencies")
-        command = [uv, "pip", "install", "--python", venv_python(), "--group", "clone", "--editable", ".[%s]" % extra]
+        command = [
+            uv,
+            "pip",
+            "install",
+            "--python",
+            venv_python(venv),
+            "--group",
+            "clone",
+            "--editable",
+            ".[%s]" % extra,
+        ]
         # Relative, because uv splits these options at spaces.
         locked = ["--constraints", os.path.basename(LOCK), "--build-constraints", os.path.basename(LOCK)]
         check(command + locked, "install the dependencies")
-        kernelspec = [venv_python(), "-m", "computemesh", "kernelspec", "install", "--sys-prefix"]
+        kernelspec = [venv_python(venv), "-m", "computemesh", "kernelspec", "install", "--sys-prefix"]
         check(kernelspec, "install the Jupyter kernel")
         with open(stamp, "wb") as file:
             file.write(wanted)
-    link_panel()
+    link_panel(venv)
     # Sandboxed processes cannot write bytecode, so each of them would compile its imports again.
     # The exit status is ignored, because some packages include files with invalid syntax.
-    folders = SOURCES + ([os.path.relpath(os.path.join(VENV, "lib"), HERE)] if precompile else [])
-    python(["-W", "ignore", "-m", "compileall", "-qq", "-j", "0", "-x", "/tests/"] + folders)
+    folders = SOURCES + ([os.path.relpath(os.path.join(venv, "lib"), HERE)] if precompile else [])
+    python(["-W", "ignore", "-m", "compileall", "-qq", "-j", "0", "-x", "/tests/"] + folders, venv=venv)
 
 
 def read(path):
@@ -150,7 +175,7 @@ def read(path):
         return file.read()
 
 
-def link_panel():
+def link_panel(venv=VENV):
     """Link the JupyterLab extension into the environment. An editable installation omits data files."""
     ours = os.path.join(HERE, "jupyterlab_ext")
     for source, target in (
@@ -160,7 +185,7 @@ def link_panel():
             "etc/jupyter/jupyter_server_config.d/computemesh.json",
         ),
     ):
-        target = os.path.join(VENV, *target.split("/"))
+        target = os.path.join(venv, *target.split("/"))
         if os.path.realpath(target) == os.path.realpath(source):
             continue
         if os.path.isdir(target) and not os.path.islink(target):
@@ -228,9 +253,9 @@ def check(command, purpose):
         fail("could not %s. The output above shows the cause." % purpose)
 
 
-def python(arguments, prefix=()):
+def python(arguments, prefix=(), venv=VENV):
     """Run the environment's Python and return its exit status."""
-    with subprocess.Popen(list(prefix) + [venv_python()] + arguments, cwd=HERE) as process:
+    with subprocess.Popen(list(prefix) + [venv_python(venv)] + arguments, cwd=HERE) as process:
         try:
             return process.wait()
         except KeyboardInterrupt:
@@ -263,12 +288,24 @@ def run_tier(tier, arguments, expression=None):
     return python(["-B"] + options + ["-p", "no:cacheprovider"] if prefix else options, prefix)
 
 
-def run_tiers(tiers, arguments):
+def run_with_newest_dask(arguments):
+    """Run DASK_TESTS with the newest release of Dask, even if it is above the upper bound in pyproject.toml."""
+    venv = os.path.join(VENV, "dask-newest")
+    install("test", precompile=False, venv=venv)
+    upgrade = ["--upgrade-package", "dask", "--upgrade-package", "distributed", "dask", "distributed"]
+    check([find_uv(), "pip", "install", "--python", venv_python(venv)] + upgrade, "install the newest Dask")
+    python(["-c", "import distributed; print('Testing with distributed', distributed.__version__)"], venv=venv)
+    return python(["-m", "pytest", "-m", marker_expression("default")] + PARALLEL + DASK_TESTS + arguments, venv=venv)
+
+
+def run_tiers(tiers, arguments, newest_dask=False):
     prepare_system(tiers)
     install("test")
     if "default" in tiers:
         lint()
     failed = [tier for tier in tiers if run_tier(tier, ["--no-skips"] + arguments) != 0]
+    if newest_dask and run_with_newest_dask(["--no-skips"] + arguments) != 0:
+        failed.append("dask-newest")
     if failed:
         fail("these tiers failed: " + " ".join(failed))
     return 0
@@ -297,7 +334,9 @@ def main(command="demo", *arguments):
         lint()
         return run_tier("default", arguments)
     if command == "test-all":
-        return run_tiers(list(TIERS), arguments)
+        return run_tiers(list(TIERS), arguments, newest_dask=True)
+    if command == "test-dask-newest":
+        return run_with_newest_dask(arguments)
     if command == "test-components":
         prepare_system(["criu"])
         return run_tier("criu", ["--no-skips"] + arguments, "component")

@@ -61,7 +61,15 @@ def own_wheel() -> Wheel:
     """
     found = distribution(NAME)
     source = source_of(found)
-    return packed(built(source) if source is not None else files_of(found))
+    return packed(pin_dask(built(source) if source is not None else files_of(found)))
+
+
+def pin_dask(files: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Make a wheel require the Dask versions of this environment, because nodes must match the driver."""
+    path = next(name for name in files if name.endswith(".dist-info/METADATA"))
+    requirement = re.compile(r"^Requires-Dist: (dask|distributed)[ (]*[<>=][^;\r\n]*", re.MULTILINE)
+    metadata = requirement.sub(lambda match: f"Requires-Dist: {match[1]}=={version(match[1])}", files[path].decode())
+    return {**files, path: metadata.encode()}
 
 
 def source_of(found: Distribution) -> Path | None:

@@ -7,12 +7,13 @@ import datetime
 import os
 import shutil
 import subprocess
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 
 from computemesh.driver.auth.ca import ensure_identity, open_authority
-from computemesh.driver.deploy.installer import InstallerService, Wheel, name_of
+from computemesh.driver.deploy.installer import InstallerService, Wheel, name_of, pin_dask
 from computemesh.exceptions import ConfigurationError, RequestRejectedError
 from computemesh.net.api_client import local_versions
 from computemesh.security.certificates import Role
@@ -92,3 +93,11 @@ def test_the_command_pins_the_drivers_key_and_keeps_the_token_out_of_the_address
     assert "--pinnedpubkey sha256//" in fetch
     assert "secret" not in fetch
     assert rest == "sh -s -- --token abc.secret"
+
+
+def test_wheel_pins_dask_to_driver_version():
+    path = "computemesh-1.0.dist-info/METADATA"
+    metadata = 'Requires-Dist: dask{}\nRequires-Dist: distributed{}\nRequires-Dist: dask[array]; extra == "demo"\n'
+    files = pin_dask({path: metadata.format("<2099,>=2020", "<2099,>=2020").encode()})
+    assert files[path].decode() == metadata.format(f"=={version('dask')}", f"=={version('distributed')}")
+    assert pin_dask(files) == files
