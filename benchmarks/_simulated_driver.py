@@ -52,55 +52,50 @@ def make_node_info(number: int) -> NodeInfo:
     )  # fmt: skip
 
 
-def make_sample(facts: NodeInfo, timestamp: float, number: int, random: Random) -> Sample:
+def make_sample(info: NodeInfo, timestamp: float, number: int, random: Random) -> Sample:
     """Return a random resource sample."""
     cpu = random.uniform(0, 100)
     return Sample(
         time=timestamp, cpu=cpu, cpu_mesh=cpu * 0.8, ram_free=random.randrange(GB, 8 * GB), sequence=number,
-        gpus=tuple(GpuSample(GB, random.uniform(0, 100)) for _ in facts.gpus),
+        gpus=tuple(GpuSample(GB, random.uniform(0, 100)) for _ in info.gpus),
     )  # fmt: skip
 
 
 def register_nodes(driver: Driver, nodes: list[NodeInfo], random: Random) -> None:
     """Register the nodes with the driver as connected and alive."""
-    for facts in nodes:
-        driver.books.nodes[facts.name] = EnrolledNode(facts.name, time.time(), facts=facts)
-        driver.registry.mark_connected(facts.name, 1, time.monotonic())
-        live = driver.registry.runtime(facts.name)
-        live.health = Health.ALIVE
-        live.history.extend(
-            make_sample(facts, time.time() - 30 * (HISTORY_SAMPLES - index), 0, random)
+    for info in nodes:
+        driver.books.nodes[info.name] = EnrolledNode(info.name, time.time(), facts=info)
+        driver.registry.mark_connected(info.name, 1, time.monotonic())
+        runtime = driver.registry.runtime(info.name)
+        runtime.health = Health.ALIVE
+        runtime.history.extend(
+            make_sample(info, time.time() - 30 * (HISTORY_SAMPLES - index), 0, random)
             for index in range(HISTORY_SAMPLES)
         )
-        send_heartbeat(driver, facts, 1, random)
+        send_heartbeat(driver, info, 1, random)
 
 
-def send_heartbeat(driver: Driver, facts: NodeInfo, sequence: int, random: Random) -> None:
+def send_heartbeat(driver: Driver, info: NodeInfo, sequence: int, random: Random) -> None:
     """Deliver a heartbeat with a random state and load."""
     state, reason = random.choice(STATES)
-    sample = make_sample(facts, time.time(), sequence, random)
+    sample = make_sample(info, time.time(), sequence, random)
     heartbeat = Heartbeat(
         sequence=sequence, samples=(sample,), harvest=state, reason=reason, worker="tls://127.0.0.1:1"
     )
-    driver.agent_beat(facts.name, heartbeat)
+    driver.agent_beat(info.name, heartbeat)
 
 
 def patch_scheduler_queries(jobs: SimulatedJobs) -> None:
     """Answer the driver's scheduler queries from `jobs`. Other queries still reach the real scheduler."""
     original = SchedulerSupervisor.request
 
-    async def ask(
-        self: SchedulerSupervisor,
-        query: str,
-        argument: str = "",
-        timeout: float = 10.0,
-        seconds: float = 0,
-        **kwargs: str,
+    async def request(
+        self: SchedulerSupervisor, query: str, argument: str = "", /, *args: Any, **kwargs: Any
     ) -> dict[str, Any]:
         response = jobs.respond(query, argument, kwargs.get("node", ""))
-        return await original(self, query, argument, timeout, seconds, **kwargs) if response is None else response
+        return await original(self, query, argument, *args, **kwargs) if response is None else response
 
-    SchedulerSupervisor.request = ask  # type: ignore[method-assign]
+    SchedulerSupervisor.request = request  # type: ignore[method-assign, assignment]
 
 
 def make_process_monitor(driver: Driver, jobs: SimulatedJobs) -> ProcessService:
@@ -120,10 +115,10 @@ async def simulate_nodes(driver: Driver, nodes: list[NodeInfo], random: Random) 
     while True:
         await asyncio.sleep(UPDATE_INTERVAL)
         round_number += 1
-        for number, facts in enumerate(nodes):
+        for number, info in enumerate(nodes):
             if number % ROUNDS_PER_CHANGE == round_number % ROUNDS_PER_CHANGE:
-                send_heartbeat(driver, facts, round_number + 1, random)
-            driver.registry.runtime(facts.name).last_heartbeat = time.monotonic()
+                send_heartbeat(driver, info, round_number + 1, random)
+            driver.registry.runtime(info.name).last_heartbeat = time.monotonic()
 
 
 async def main(home: Path, port: int, scheduler_port: int, count: int) -> None:

@@ -37,7 +37,7 @@ class SimulatedJobs:
     """A workload with one running task on every third node."""
 
     def __init__(self, nodes: Sequence[NodeInfo], random: Random) -> None:
-        self._start, self._nodes = time.time(), [facts.name for facts in nodes]
+        self._start, self._nodes = time.time(), [info.name for info in nodes]
         self._tasks: list[dict[str, Any]] = [
             {
                 "key": f"{stage}-{random.getrandbits(128):032x}", "name": stage, "node": node,
@@ -154,10 +154,10 @@ def record_usage(driver: Driver, nodes: Sequence[NodeInfo], random: Random) -> N
     for day in range(DAYS, 0, -1):
         for hour in range(HOURS):
             timestamp, number = now - 86400 * day + 3600 * hour, number + 1
-            for facts in nodes:
+            for info in nodes:
                 sample = Sample(
                     time=timestamp, cpu=60, cpu_mesh=random.uniform(0, 60), ram_free=1, seconds=3600, available=True,
                     sequence=number, gpus=(),
                 )  # fmt: skip
-                driver.ledger.add_samples(facts, 1, 0, (sample,), timestamp)
+                driver.ledger.add_samples(info, 1, 0, (sample,), timestamp)
     driver.ledger.flush()

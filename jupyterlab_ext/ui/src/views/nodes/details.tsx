@@ -73,8 +73,9 @@ function NodeActions(props: {
 }): React.ReactElement {
   const { node, row, machine, allowedActions, backend } = props;
   const cordoned = row?.cordoned ?? false;
+  // Must match the text in node_agent/availability/reasons.py.
   const paused = node.message.includes('paused by its owner');
-  const actions: [Action, string, string | null, boolean][] = [
+  const actions: [action: Action, text: string, confirmation: string | null, visible: boolean][] = [
     ['uncordon', 'Uncordon', null, cordoned && allowedActions.includes('uncordon')],
     ['cordon', 'Cordon', null, !cordoned && allowedActions.includes('cordon')],
     ['drain', 'Drain', 'Drain this node?', !cordoned && allowedActions.includes('drain')],

@@ -75,7 +75,7 @@ function TaskActions(props: {
     );
   }
   const throttled = task.duty_cycle < 1;
-  const actions: [Action, string, string, boolean][] = [
+  const actions: [action: Action, text: string, confirmation: string, visible: boolean][] = [
     ['stop', 'Stop', 'Stop this task?', true],
     ['kill', 'Kill', 'Kill this task?', true],
     ['resume', 'Resume', 'Resume this task?', throttled],

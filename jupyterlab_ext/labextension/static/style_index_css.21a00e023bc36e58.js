@@ -819,6 +819,13 @@ body.lm-mod-override-cursor .jp-Mesh-frame {
   white-space: nowrap;
 }
 
+/* Keep long state labels clear of the GPU meter. */
+@container (max-width: 300px) {
+  .jp-Mesh-row .jp-Mesh-state {
+    font-size: var(--jp-ui-font-size0);
+  }
+}
+
 /* The third line extends below the other columns, which have at most two lines. */
 .jp-Mesh-subtitle {
   color: var(--mesh-muted);
