@@ -20,7 +20,7 @@ $(COMMANDS):
 	@$(PYTHON) bootstrap.py $@ $(ARGS)
 
 criu: install
-	@.venv/bin/mesh doctor --install
+	@.venv/bin/python -m computemesh.testing.migration_service doctor --install
 
 clean:
 	rm -rf .venv .demo build *.egg-info

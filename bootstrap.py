@@ -242,7 +242,11 @@ def prepare_system(tiers):
         check(apt + ["install", "--yes", "--no-install-recommends"] + missing, "install " + " ".join(missing))
     if needs_criu:
         install("test")
-        check(as_root("install CRIU") + [venv_python(), "-m", "computemesh", "doctor", "--install"], "set up CRIU")
+        check(
+            as_root("install CRIU")
+            + [venv_python(), "-m", "computemesh.testing.migration_service", "doctor", "--install"],
+            "set up CRIU",
+        )
 
 
 def check(command, purpose):

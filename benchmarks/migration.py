@@ -28,6 +28,7 @@ from computemesh.exceptions import RequestRejectedError
 from computemesh.net.api_client import DriverClient
 from computemesh.node_agent.migration.postcopy import session as pipes
 from computemesh.testing import wait_for
+from computemesh.testing.migration_service import private_migration_service
 
 FOLLOWED, ALONG, LATER = "follows it", "goes along", "later"
 NODES = ("follows", "along")
@@ -159,10 +160,10 @@ def settled(pool: Cluster) -> bool:
     """Return whether no task still gets a part of its memory, or the large pages that it had."""
 
     def work() -> tuple[bool, float]:
-        below = [each for name in NODES for each in psutil.Process(pool.processes[name].pid).children(recursive=True)]
+        below = [each for name in NODES for each in pool.tree(name)]
         programs = [(each, each.name(), " ".join(each.cmdline())) for each in below]
-        gives = any(name.startswith(("criu", "ld-linux")) or "migration.pager" in words for _, name, words in programs)
-        return gives, sum(sum(each.cpu_times()) for each, _, words in programs if "migration.mover" in words)
+        gives = any(name.startswith(("criu", "ld-linux")) or "fault_handler" in words for _, name, words in programs)
+        return gives, sum(sum(each.cpu_times()) for each, _, words in programs if "helper.daemon" in words)
 
     try:
         gives, before = work()
@@ -277,11 +278,10 @@ def owner_returns(pool: Cluster, client: Any) -> tuple[float, float]:
     log, gate, driver = new_log(pool.shared, "owner"), pool.shared / "gate-owner", pool.api
     task = running(client, log, watches, str(gate), OWNERS)
     node = node_of(driver, task.key)
-    agent = psutil.Process(pool.processes[node].pid)
 
     def used() -> int:
         found = 0
-        for process in agent.children(recursive=True):
+        for process in pool.tree(node):
             try:
                 found += process.memory_info().rss
             except psutil.NoSuchProcess:
@@ -334,7 +334,7 @@ def takes_longer(pool: Cluster, client: Any) -> list[float]:
 
 def run(quick: bool) -> list[Result]:
     """Return a row for each way and size, and for what a task loses that cannot move."""
-    with pipes.wide(), cluster(Roomy, NODES, 1) as pool:
+    with pipes.wide(), private_migration_service(), cluster(Roomy, NODES, 1) as pool:
         pool.with_client(lambda _client: None)
         wait_for(lambda: all(node["accepts_migrations"] for node in pool.api.nodes()))
         cost = seconds_per_byte(pool)

@@ -6,6 +6,7 @@ import gc
 import signal
 import tempfile
 from collections.abc import Generator, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import dask
@@ -13,6 +14,7 @@ import pytest
 from hypothesis import settings
 
 from computemesh.sandbox.scheduler import ISOLATING, available_sandboxes
+from computemesh.testing.migration_service import private_migration_service
 
 # Parallel test workers may ignore SIGINT, but some tests send it to their own process.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -59,6 +61,14 @@ def temporary_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[No
         Path(directory).chmod(0o1777)  # Sandboxed processes may have another user ID.
         patch.setenv("TMPDIR", directory)
         patch.setattr(tempfile, "tempdir", directory)
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def migration_service(request: pytest.FixtureRequest, temporary_directory: None) -> Iterator[None]:
+    """Start a private migration service before any shared cluster, if a selected test needs CRIU."""
+    needed = any(item.get_closest_marker("criu") for item in request.session.items)
+    with private_migration_service() if needed else nullcontext():
         yield
 
 

@@ -20,6 +20,7 @@ from computemesh.chaos.schedule import Fault, build_schedule
 from computemesh.chaos.workloads import WORKLOADS, Workload
 from computemesh.exceptions import ComputeMeshError, ConfigurationError
 from computemesh.testing import ProcessExitedError, network
+from computemesh.testing.migration_service import private_migration_service
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +73,11 @@ def run_chaos(config: ChaosConfig, as_json: bool) -> bool:
     directory.chmod(0o755)  # Tasks run under other user IDs and must reach their subdirectories.
     keep_logs = True
     try:
-        with _interrupt_on_sigterm(), network.virtual_network() if config.use_namespaces else nullcontext() as lan:
+        with (
+            _interrupt_on_sigterm(),
+            private_migration_service(),
+            network.virtual_network() if config.use_namespaces else nullcontext() as lan,
+        ):
             mesh = ChaosMesh(directory, config.nodes, lan)
             try:
                 runner = ChaosRunner(mesh, injections, config.workloads, printer.print_event)

@@ -114,9 +114,9 @@ class _BaseChannel:
         self._lock = threading.Lock()
         self._log_level = logging.WARNING
 
-    def notify(self, message: Message) -> None:
-        """Send a message that gets no response."""
-        self._send(message)
+    def notify(self, message: Message, fd: int | None = None) -> None:
+        """Send a message that gets no response. Only a `Channel` over a Unix socket can attach `fd`."""
+        self._send(message, fd)
 
     def respond(self, incoming: Incoming, result: object = None, fd: int | None = None) -> None:
         """Send the result of a request, and a duplicate of `fd`. Does nothing for a notification."""
@@ -322,6 +322,11 @@ class Channel(_BaseChannel):
         with self._start_request(message, fd) as future:
             return future.result(timeout)
 
+    def read_responses(self) -> None:
+        """Read until the peer disconnects, and discard everything but responses."""
+        for incoming in self:
+            close_fd(incoming.fd)
+
     def __iter__(self) -> Channel:
         """Iterate over the peer's requests and notifications until it disconnects."""
         return self
@@ -381,7 +386,9 @@ class SocketTransport:
         """Read at most one line, so that a descriptor stays with the frame that carried it."""
         available = self.sock.recv(_CHUNK_SIZE, socket.MSG_PEEK)
         size = available.find(b"\n") + 1 or len(available)
-        if not size or not self.accept_fds:
+        if not size:
+            return b"", []
+        if not self.accept_fds:
             return self.sock.recv(size), []
         data, fds, _, _ = socket.recv_fds(self.sock, size, 1)
         return data, fds
@@ -389,13 +396,14 @@ class SocketTransport:
     def write(self, data: bytes, fd: int | None) -> None:
         """Write all of `data`, with a duplicate of `fd`."""
         sent = 0 if fd is None else socket.send_fds(self.sock, [data], [fd])
-        self.sock.sendall(data[sent:])
+        if sent < len(data):
+            self.sock.sendall(data[sent:])
 
 
 def request_once(sock: socket.socket, message: Message, peer: str, timeout: float, fd: int | None = None) -> Reply:
     """Send one request over a connected socket, then close the socket. See `Channel.request`."""
     channel = Channel(SocketTransport(sock), None, peer)
-    reader = threading.Thread(target=next, args=(channel, None), name="channel-reader", daemon=True)
+    reader = threading.Thread(target=channel.read_responses, name="channel-reader", daemon=True)
     with sock:
         reader.start()
         try:

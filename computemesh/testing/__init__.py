@@ -5,6 +5,7 @@ These modules have further requirements, so they are imported by name:
 
 - `dask_cluster`: a Dask cluster without a driver or agents.
 - `network`, `relay`: hosts in network namespaces, and faulty links between them (Linux, root).
+- `migration_service`: a private migration service for root agents (Linux, root).
 - `clock`: an adjustable wall clock for subprocesses.
 - `browser`: JupyterLab and Chromium.
 """

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LOG_TAIL_LINES = 30
+MIGRATION_SERVICE_VARIABLE = "COMPUTEMESH_MIGRATION_SERVICE"
 
 
 class ProcessExitedError(RuntimeError):
@@ -137,7 +138,7 @@ class ProcessGroup:
         if process is not None and process.poll() is None:
             with suppress(psutil.NoSuchProcess):
                 root = psutil.Process(process.pid)
-                seen |= {root, *root.children(recursive=True)}
+                seen |= {root, *root.children(recursive=True), *helper_processes(root.pid)}
         alive = self._seen[name] = set(filter(is_alive, seen))
         return sorted(alive, key=lambda member: (member.create_time(), member.pid))
 
@@ -197,6 +198,17 @@ class ProcessGroup:
             for name in self.processes:
                 error.add_note(self.log_tail(name))
         self.close()
+
+
+def helper_processes(agent_pid: int) -> list[psutil.Process]:
+    """Return the processes that a private migration service runs for an agent: its helper and the descendants."""
+    processes = []
+    if MIGRATION_SERVICE_VARIABLE in os.environ:
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):
+                if process.name() == f"helper-{agent_pid}":
+                    processes += [process, *process.children(recursive=True)]
+    return processes
 
 
 def is_alive(process: psutil.Process) -> bool:

@@ -10,10 +10,10 @@ import click
 
 @click.command()
 @click.option("--install", "wanted", is_flag=True, help="Bring CRIU, which moves them, where it is missing or too old.")
-@click.option("--enable-migration", "enable", is_flag=True, help="As root: let agents of ordinary users move them too.")
+@click.option("--enable-migration", "enable", is_flag=True, help="Install the migration service. Requires root.")
 @click.option("--for", "users", multiple=True, help="For whom; may be repeated.  [default: who calls sudo]")
 @click.option("--key", default="", help="That of the machines to exchange tasks with, as the first one printed it.")
-@click.option("--disable-migration", "disable", is_flag=True, help="As root: remove all that was enabled.")
+@click.option("--disable-migration", "disable", is_flag=True, help="Remove the migration service. Requires root.")
 def doctor(wanted: bool, enable: bool, users: tuple[str, ...], key: str, disable: bool) -> None:
     """Say whether running tasks can move to and from this machine, by moving one to itself.
 
@@ -33,7 +33,7 @@ def doctor(wanted: bool, enable: bool, users: tuple[str, ...], key: str, disable
 
 
 def _change(enable: bool, users: tuple[str, ...], key: str) -> None:
-    """Let agents that are not root have the mover's service, or remove it."""
+    """Install or remove the migration service."""
     import os
     import sys
 
@@ -41,20 +41,18 @@ def _change(enable: bool, users: tuple[str, ...], key: str) -> None:
 
     if sys.platform != "linux" or os.geteuid() != 0:
         raise MigrationError("only root can do that, on Linux: put `sudo` before the command")
-    from computemesh.node_agent.migration.helper import install as enabling
+    from computemesh.node_agent.migration.helper.install import install_service, uninstall_service
 
     if not enable:
-        enabling.disable()
-        click.echo("Agents that are not root can move no tasks any more; all that was installed for it is gone.")
+        uninstall_service()
+        click.echo("Removed the migration service.")
         return
     caller = os.environ.get("SUDO_USER", "")
-    if not (users or caller or key):
-        raise MigrationError("say for whom: `--for USER`")
-    # With a key alone an agent that is root can exchange tasks with those that are not.
-    enabling.enable(users or ((caller,) if caller else ()), key, click.echo)
+    install_service(users or ((caller,) if caller else ()), key, click.echo)
 
 
 def _prove(wanted: bool) -> None:
+    import os
     import sys
     import tempfile
     from pathlib import Path
@@ -68,7 +66,6 @@ def _prove(wanted: bool) -> None:
         raise MigrationError("only Linux can save running processes")
     from computemesh.node_agent.migration import self_test as proving
     from computemesh.node_agent.migration.criu import install as installing
-    from computemesh.node_agent.migration.helper import settings as enabled
     from computemesh.node_agent.migration.postcopy import session as pipes
     from computemesh.node_agent.resources.sandbox import choose
 
@@ -86,5 +83,5 @@ def _prove(wanted: bool) -> None:
         f"{found.dump:.2f} s and made anew in {found.restore:.2f} s, as user {found.user}."
         + (f" {found.graphics}" if found.graphics else "")
     )
-    if not enabled.is_service(found.program):
+    if os.geteuid() == 0:
         click.echo(pipes.about(wanted))

@@ -1,7 +1,9 @@
 """Running tasks that move to another machine: movable capsules, and CRIU, which saves them and makes them anew."""
 
+from computemesh.exceptions import ComputeMeshError
 
-class MigrationError(Exception):
+
+class MigrationError(ComputeMeshError):
     """Something cannot move, or not from or to this machine: why, in words for whoever waits for it."""
 
 

@@ -10,13 +10,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import socket
 import threading
 import time
 from asyncio import Future
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from random import Random
 from typing import Any
 from weakref import WeakSet
@@ -24,13 +24,10 @@ from weakref import WeakSet
 from computemesh import config
 from computemesh.node_agent.migration import Held, MigrationError, Refused
 from computemesh.node_agent.migration import self_test as proving
-from computemesh.node_agent.migration.helper import settings as enabled
-from computemesh.node_agent.migration.helper.client import MoverLink
-from computemesh.node_agent.migration.helper.protocol import Verb
-from computemesh.node_agent.migration.postcopy.transport import Pages, follow
+from computemesh.node_agent.migration.helper.protocol import Inspection
+from computemesh.node_agent.migration.postcopy.transport import follow
 from computemesh.node_agent.migration.registry import Capsule, Stock, Surroundings, must_live
 from computemesh.node_agent.migration.snapshots.manager import Saving
-from computemesh.node_agent.migration.transfer import hmac as seal
 from computemesh.node_agent.migration.transfer import protocol as crossing
 from computemesh.node_agent.migration.transfer import relay as courier
 from computemesh.node_agent.migration.transfer.protocol import Offer
@@ -112,7 +109,7 @@ class Carrier:
             logger.exception("running tasks cannot move to or from this machine")
         else:
             logger.info("running tasks can move to and from this machine, by CRIU %s", ability.version)
-            self.stock.program, self.user = ability.program, ability.user
+            self.stock.available, self.stock.privileged, self.user = True, os.geteuid() == 0, ability.user
             self._server = listen()
             self._server.setblocking(False)
             context = self._identity.server_context((Role.NODE,))
@@ -127,13 +124,13 @@ class Carrier:
 
     @property
     def apart(self) -> bool:
-        """Whether capsules are another user's, in the care of the machine's service."""
-        return enabled.is_service(self.stock.program)
+        """Whether the agent lacks the privileges to signal migratable tasks or to add them to its cgroup."""
+        return not self.stock.privileged
 
     async def can(self) -> bool:
         """Return whether this machine can move tasks, once that is known."""
         await self._opened.wait()
-        return bool(self.stock.program)
+        return self.stock.available
 
     @property
     def address(self) -> str:
@@ -294,39 +291,31 @@ class Carrier:
 
     async def _send(self, capsule: Capsule, order: StartMigration) -> None:
         """Send a capsule; when this returns it stands still here, and only the scheduler's word lets it go on."""
-        stock, house, mover = self.stock, self._around.house(), self.stock.mover()
+        stock, house, helper = self.stock, self._around.house(), self.stock.helper()
         if house is None:
             raise MigrationError("its worker has ended")
-        folder = Path(house.tasks, capsule.name)
         try:
-            found, given = await stock.ask(mover, Verb.EXAMINE, capsule.name)
+            found, manifest_fd = await stock.in_thread(helper.inspect, capsule.name)
         except MigrationError as error:
             raise Held(str(error)) from None
-        capsule.graphics, road = bool(found["graphics"]), courier if mover.apart else crossing
+        capsule.graphics = found.uses_gpu
         follows = not capsule.heavy and self._may_follow(found, order)
-        with crossing.opened(given) as images:
+        with crossing.closing_fd(manifest_fd):
             try:
                 wire = await stock.in_thread(self._connected, order.destination)
                 self._under_way[capsule.transfer_id] = wire
                 pages: Wire | None = None
                 try:
                     offered = Offer(capsule.name, capsule.transfer_id, follows)
-                    welcome = await stock.in_thread(road.offer, wire, offered, images)
+                    manifest = await stock.in_thread(courier.needs_in, manifest_fd)
+                    welcome = await stock.in_thread(crossing.offer, wire, offered, manifest)
                     follows = welcome.get("post_copy") is True
                     capsule.heavy, capsule.still = capsule.heavy or follows, True
-                    if mover.apart:
-                        asked, behind = str(welcome.get("seal", "")), wire
-                        save = partial(mover.ask, Verb.SEND, capsule.name, asked, follows=follows)
-                        figures, pages = await stock.in_thread(courier.send, wire, save, follows)
-                    else:
-                        pages = await self._pages(mover, capsule.name) if follows else None
-                        sealed = seal.over(wire, welcome, capsule.name)
-                        dump = partial(mover.ask, Verb.DUMP, capsule.name)
-                        figures = await stock.in_thread(crossing.send, sealed, images, folder, dump, follows)
-                        behind = sealed.behind(leaves=True)
+                    save = partial(helper.send, capsule.name, str(welcome["seal"]), follows)
+                    figures, pages = await stock.in_thread(courier.send, wire, save, follows)
                     self._say(capsule, "sent", figures)
                     if follows:
-                        await stock.in_thread(crossing.let_follow, wire, figures, behind, pages)
+                        await stock.in_thread(crossing.let_follow, wire, figures, pages)
                     else:
                         await stock.in_thread(crossing.let_speak, wire, figures)
                 finally:
@@ -335,18 +324,13 @@ class Carrier:
                         pages.close()
             finally:
                 with contextlib.suppress(MigrationError):
-                    await stock.ask(mover, Verb.CLEAR, capsule.name)
+                    await stock.in_thread(helper.release, capsule.name)
 
-    def _may_follow(self, found: dict[str, Any], order: StartMigration) -> bool:
+    def _may_follow(self, found: Inspection, order: StartMigration) -> bool:
         """Return whether the memory of a capsule that was examined may stay a while, and follow it."""
-        if found["graphics"] or not found["post_copy"] or not config.get("agent.post-copy"):
+        if found.uses_gpu or not found.supports_post_copy or not config.get("agent.post-copy"):
             return False
-        return order.post_copy or found["memory"] < SOON
-
-    async def _pages(self, mover: MoverLink, name: str) -> Wire:
-        """Return where CRIU on this machine speaks of the memory that follows a capsule."""
-        _, (pages,) = await self.stock.ask(mover, Verb.PAGES, name)
-        return Pages(pages)
+        return order.post_copy or found.memory < SOON
 
     # ------------------------------------------------------------ from elsewhere to here
 
@@ -401,7 +385,7 @@ class Carrier:
     async def _take_in(self, wire: Wire, offered: Offer) -> None:
         stock = self.stock
         manifest = await stock.in_thread(crossing.hear_needs, wire)
-        house, mover = self._around.house(), stock.mover()
+        house, helper = self._around.house(), stock.helper()
         if house is None or stock.held:
             raise MigrationError("its owner is there, or it lends nothing")
         if manifest.memory > (room := await stock.in_thread(self._around.room)):
@@ -412,26 +396,20 @@ class Carrier:
         pages: Wire | None = None
         following: Future[None] | None = None
         try:
-            _, given = await stock.ask(mover, Verb.ROOM, offered.name)
-            with crossing.opened(given) as images:
-                await stock.in_thread((courier if mover.apart else crossing).keep_manifest, images, manifest)
-                checked, _ = await stock.ask(mover, Verb.CHECK, offered.name)
-                if mover.apart:
-                    read, behind = partial(mover.ask, Verb.TAKE, offered.name, "", follows=follows), wire
-                    pages = await stock.in_thread(courier.take, wire, checked["seal"], read, follows)
-                else:
-                    pages = await self._pages(mover, offered.name) if follows else None
-                    folder = Path(house.tasks, offered.name)
-                    behind = await stock.in_thread(crossing.take, wire, offered.name, images, folder, manifest, follows)
+            with crossing.closing_fd(await stock.in_thread(helper.prepare, offered.name)) as manifest_fd:
+                await stock.in_thread(courier.keep_manifest, manifest_fd, manifest)
+            nonce = await stock.in_thread(helper.check, offered.name)
+            receive = partial(helper.receive, offered.name, follows)
+            pages = await stock.in_thread(courier.take, wire, nonce, receive, follows)
             if follows:
                 figures, told = await stock.in_thread(wire.hear), time.monotonic()
-                following = asyncio.ensure_future(stock.in_thread(follow, behind, pages))
-            said, _ = await stock.ask(mover, Verb.RESTORE, offered.name)
+                following = asyncio.ensure_future(stock.in_thread(follow, wire, pages))
+            restored = await stock.in_thread(helper.restore, offered.name)
             capsule = stock.capsules[offered.name] = Capsule(
-                offered.name, said["pid"], offered.transfer_id, still=True, arrived=True, follows=follows
+                offered.name, restored.pid, offered.transfer_id, still=True, arrived=True, follows=follows
             )
             await capsule.images.acquire()
-            for process in (capsule.pid, said["giver"]):
+            for process in (capsule.pid, restored.fault_handler_pid):
                 self._around.joins(process)
             must_live(capsule)
             if following is None:
@@ -457,8 +435,8 @@ class Carrier:
         else:
             await following
         with contextlib.suppress(MigrationError):
-            cleared, _ = await stock.ask(mover, Verb.CLEAR, offered.name)
-            if capsule.follows and cleared["whole"]:
+            complete = await stock.in_thread(helper.release, offered.name)
+            if capsule.follows and complete:
                 self._has_all(capsule, figures)
         capsule.images.release()
 

@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import WORKER, House
-from computemesh.node_agent.migration.helper import settings as owned
-from computemesh.node_agent.migration.helper.client import MoverLink, ServiceLink, link
-from computemesh.node_agent.migration.helper.protocol import Ended, Verb
+from computemesh.node_agent.migration.helper.client import HELPER_EXITED, HelperClient
+from computemesh.node_agent.migration.helper.protocol import TaskExited
+from computemesh.node_agent.migration.helper.settings import grant_access
 from computemesh.node_agent.platforms import processes as reins
 from computemesh.node_agent.platforms.processes import KILL
 from computemesh.protocol.agent import MigrationStatus
@@ -104,15 +104,17 @@ class Stock:
 
     def __init__(self, around: Surroundings, random: Random) -> None:
         self._around, self._random = around, random
-        self.program = ""
-        """CRIU; empty while it is not known to work."""
+        self.available = False
+        """Whether the migration self-test has passed."""
+        self.privileged = False
+        """Whether the agent runs as root."""
         self.capsules: dict[str, Capsule] = {}
         self.removing: Counter[str] = Counter()
         """Names whose last capsule here is not all gone yet."""
         self.held = False
         self._spare: Capsule | None = None
         self._stocking = False
-        self._mover: MoverLink | None = None
+        self._helper: HelperClient | None = None
         self._threads = ThreadPoolExecutor(MOST_THREADS, thread_name_prefix="carrier")
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -125,26 +127,25 @@ class Stock:
     async def start(self, name: str) -> None:
         """Give the worker a capsule in the folder `name`, and have the next one ready."""
         try:
-            mover, (spare, self._spare) = self.mover(), (self._spare, None)
+            helper, (spare, self._spare) = self.helper(), (self._spare, None)
             if spare is not None:
-                await self.ask(mover, Verb.RENAME, spare.name, name)
+                await self.in_thread(helper.rename, spare.name, name)
                 spare.name = name
-            self.capsules[name] = spare or await self._launched(mover, name)
+            self.capsules[name] = spare or await self._launched(helper, name)
         except MigrationError as error:
             self._around.to_worker(ProcessExited(name=name, code=1, text=str(error)))
             return
         self._around.to_worker(ProcessStarted(name=name))
         if has_ended(self.capsules[name].pid):
             # Its end may have been told before it was known here.
-            self._ended(Ended(name, 1, 0.0), "it ended as it started")
+            self._ended(TaskExited(name, 1, 0.0), "it ended as it started")
         await self._refill()
 
-    async def _launched(self, mover: MoverLink, name: str) -> Capsule:
-        said, _ = await self.ask(mover, Verb.LAUNCH, name)
-        capsule = Capsule(name, said["pid"])
+    async def _launched(self, helper: HelperClient, name: str) -> Capsule:
+        capsule = Capsule(name, await self.in_thread(helper.launch, name))
         self._around.joins(capsule.pid)
         if self.held:
-            mover.freeze({name: capsule.pid})
+            helper.suspend(name)
         return capsule
 
     async def _refill(self) -> None:
@@ -152,7 +153,7 @@ class Stock:
             return
         self._stocking = True
         try:
-            self._spare = await self._launched(self.mover(), f"m-{self._random.getrandbits(32):08x}")
+            self._spare = await self._launched(self.helper(), f"m-{self._random.getrandbits(32):08x}")
         except MigrationError as error:
             logger.warning("no movable capsule is ready: %s", error)
         finally:
@@ -163,8 +164,8 @@ class Stock:
         capsule = self.capsules.get(name)
         if number == KILL:
             self.begin(self.remove(name))
-        elif capsule is not None and number == signal.SIGINT and self._mover is not None:
-            self._mover.interrupt(name, capsule.pid)
+        elif capsule is not None and number == signal.SIGINT and self._helper is not None:
+            self._helper.interrupt(name)
 
     def remove(self, name: str) -> Coroutine[Any, Any, None]:
         """End a capsule, and remove all that is left of it; until then nothing else may have its name."""
@@ -178,11 +179,11 @@ class Stock:
             self.removing -= Counter([name])
 
     async def _remove_all_of(self, name: str) -> None:
-        if self._mover is not None:
+        if self._helper is not None:
             with contextlib.suppress(MigrationError):
-                await self.ask(self._mover, Verb.END, name)
+                await self.in_thread(self._helper.remove, name)
                 return
-        # The mover has ended, and all processes with it.
+        # The helper has ended, and all processes with it.
         house = self._around.house()
         if house is not None:
             await self.in_thread(lambda: shutil.rmtree(Path(house.tasks, name), ignore_errors=True))
@@ -216,28 +217,29 @@ class Stock:
                 self._thaw(capsule)
 
     def _freeze(self, capsules: Iterable[Capsule]) -> None:
-        if self._mover is not None:  # with it all capsules have ended
-            self._mover.freeze({capsule.name: capsule.pid for capsule in capsules})
+        if self._helper is not None:  # with it all capsules have ended
+            for capsule in capsules:
+                self._helper.suspend(capsule.name)
 
     def _thaw(self, capsule: Capsule) -> None:
-        if self._mover is not None:
-            self._mover.thaw(capsule.name, capsule.pid)
+        if self._helper is not None:
+            self._helper.resume(capsule.name)
             if capsule.graphics:
                 capsule.graphics = False
-                self.begin(self._give_back_graphics(self._mover, capsule))
+                self.begin(self._give_back_graphics(self._helper, capsule))
 
     def kill(self, capsule: Capsule) -> None:
         """End a capsule's processes."""
-        if self._mover is not None:
-            self._mover.kill(capsule.name, capsule.pid)
+        if self._helper is not None:
+            self._helper.kill(capsule.name)
 
-    async def _give_back_graphics(self, mover: MoverLink, capsule: Capsule) -> None:
+    async def _give_back_graphics(self, helper: HelperClient, capsule: Capsule) -> None:
         try:
-            await self.ask(mover, Verb.GRAPHICS, capsule.name)
+            await self.in_thread(helper.restore_gpu, capsule.name)
         except MigrationError as error:
             # It would wait for its GPU for ever; so it begins anew.
-            mover.kill(capsule.name, capsule.pid)
-            self._ended(Ended(capsule.name, -KILL, 0.0), f"it did not get its GPU back: {error}")
+            helper.kill(capsule.name)
+            self._ended(TaskExited(capsule.name, -KILL, 0.0), f"it did not get its GPU back: {error}")
 
     # ------------------------------------------------------------ for the machine's owner
 
@@ -255,26 +257,18 @@ class Stock:
         if self.capsules:
             self.begin(self._refill())
 
-    # ------------------------------------------------------------ the mover
+    # ------------------------------------------------------------ the helper
 
-    async def ask(self, mover: MoverLink, verb: Verb, name: str, to: str = "") -> tuple[dict[str, Any], list[int]]:
-        """Have the mover do something.
-
-        Raises:
-            MigrationError: it cannot, or has ended.
-        """
-        return await self.in_thread(mover.ask, verb, name, to)
-
-    def mover(self) -> MoverLink:
-        """Return the mover of the worker that runs now, started when it is first needed.
+    def helper(self) -> HelperClient:
+        """Return the helper of the worker that runs now, started when it is first needed.
 
         Raises:
             MigrationError: there is no worker, or no CRIU.
         """
-        if self._mover is not None:
-            return self._mover
+        if self._helper is not None:
+            return self._helper
         house = self._around.house()
-        if house is None or not self.program:
+        if house is None or not self.available:
             raise MigrationError("this machine moves no tasks now")
         loop = asyncio.get_running_loop()
 
@@ -286,54 +280,51 @@ class Stock:
             # What users upload lies there.
             for bind in house.binds:
                 if bind.target == WORKER:
-                    owned.open_for(Path(bind.source), house.user, owned.READ)
+                    grant_access(Path(bind.source), house.user, os.R_OK | os.X_OK)
         except OSError as error:
             logger.warning("tasks that may travel do not see modules that are uploaded: %s", error)
-        mover = self._mover = link(
-            self.program, house, lambda end: later(self._ended, end), lambda: later(self._lost, mover)
+        helper = self._helper = HelperClient(
+            house,
+            self.privileged,
+            on_ready=lambda ready: later(self._around.follow, ready.pid),
+            on_task_exit=lambda end: later(self._ended, end),
+            on_close=lambda: later(self._lost, helper),
         )
-        if isinstance(mover, ServiceLink):
-            mover.follow(lambda process: later(self._around.follow, process))
-        else:
-            # At once: what the agent does not follow is ended as a stray.
-            self._around.follow(mover.pid)
-        return mover
+        return helper
 
-    def _ended(self, end: Ended, why: str = "") -> None:
+    def _ended(self, end: TaskExited, why: str = "") -> None:
         if self._spare is not None and self._spare.name == end.name:
             self._spare = None
             return
         capsule = self.capsules.pop(end.name, None)
-        if end.disk:
-            text = (
-                f"tasks that may travel had {end.disk / 1e9:.2f} GB on this machine's disk; the one with most was ended"
-            )
+        if end.disk_usage:
+            text = f"Migratable tasks used {end.disk_usage / 1e9:.2f} GB of disk space. The largest one was killed."
             logger.warning("%s", text)
-            self._around.to_driver(NodeEvent(kind="disk-exceeded", text=text, data={"bytes": end.disk}))
+            self._around.to_driver(NodeEvent(kind="disk-exceeded", text=text, data={"bytes": end.disk_usage}))
         if capsule is not None:
-            text = MOVED if capsule.moved else why or end.why
-            self._around.to_worker(ProcessExited(name=end.name, code=end.code, cpu=end.cpu, text=text))
+            text = MOVED if capsule.moved else why or end.reason
+            self._around.to_worker(ProcessExited(name=end.name, code=end.returncode, cpu=end.cpu_seconds, text=text))
             self.begin(self.remove(end.name))
 
-    def _lost(self, mover: MoverLink) -> None:
-        """The mover has ended; unless that was our wish, end what it has left to us, and tell the worker."""
-        if self._mover is not mover:
+    def _lost(self, helper: HelperClient) -> None:
+        """The helper has ended; unless that was our wish, end what it has left to us, and tell the worker."""
+        if self._helper is not helper:
             return
-        logger.warning("the program that moves capsules has ended, and all movable capsules with it")
-        self._mover = None
-        self._around.forget(mover.pid)
+        logger.warning("The migration helper has exited. Its tasks will be restarted.")
+        self._helper = None
+        self._around.forget(helper.pid)
         for capsule in self.everyone():
             with contextlib.suppress(OSError):
                 os.kill(capsule.pid, KILL)
             # No task is to blame: theirs begin anew.
-            self._ended(Ended(capsule.name, -KILL, 0.0), "the program that moves capsules has ended")
+            self._ended(TaskExited(capsule.name, -KILL, 0.0), HELPER_EXITED)
 
     async def end(self) -> None:
         """End all: their worker has ended."""
-        mover, self._mover = self._mover, None
-        if mover is not None:
-            await self.in_thread(mover.close)
-            self._around.forget(mover.pid)
+        helper, self._helper = self._helper, None
+        if helper is not None:
+            await self.in_thread(helper.close)
+            self._around.forget(helper.pid)
         self.capsules.clear()
         self._spare, self.held = None, False
 

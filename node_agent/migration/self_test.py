@@ -10,6 +10,7 @@ import os
 import sys
 import tempfile
 import time
+from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -17,11 +18,10 @@ from computemesh import config
 from computemesh.node_agent.executors.process.channel import OUT
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import NOBODYS, House, house_of
-from computemesh.node_agent.migration.criu import runner as criu
 from computemesh.node_agent.migration.criu.install import place
-from computemesh.node_agent.migration.helper import settings as enabled
-from computemesh.node_agent.migration.helper.client import MoverLink, close_all, link
-from computemesh.node_agent.migration.helper.protocol import Verb
+from computemesh.node_agent.migration.helper.client import HelperClient
+from computemesh.node_agent.migration.helper.protocol import HelperReady
+from computemesh.node_agent.migration.helper.settings import INSTALL_DIRECTORY, private_directory, socket_path
 from computemesh.node_agent.platforms.processes import LINUX, state_of
 from computemesh.sandbox.layers import Layer, Sandbox
 from computemesh.security.credentials import write_private
@@ -44,7 +44,6 @@ BEAT_SECONDS = 10.0
 class Ability:
     """By what this machine moves tasks, and how long it took with a small process, in seconds."""
 
-    program: str
     version: str
     user: int
     """Who capsules are."""
@@ -66,9 +65,8 @@ def find(sandbox: Sandbox, anew: bool = False) -> Ability:
         raise MigrationError(why)
     if sandbox.layer is Layer.OFF:
         raise MigrationError("tasks are not confined here (computemesh.agent.sandbox)")
-    program = criu.find() if os.geteuid() == 0 else str(enabled.SOCKET)
-    about = [_boot(), program, Path(program).stat().st_mtime_ns, str(sandbox.layer)]
-    memory = place().parent / "migration.json"
+    about = [_boot(), socket_path().stat().st_mtime_ns, str(sandbox.layer)]
+    memory = (private_directory() or place().parent) / "migration-self-test.json"
     try:
         known = json.loads(memory.read_text("utf-8"))
         if known["about"] == about and not anew:
@@ -79,7 +77,7 @@ def find(sandbox: Sandbox, anew: bool = False) -> Ability:
         pass  # never tried, or by another version
     found, why = None, ""
     try:
-        found = _tried(sandbox, program)
+        found = _tried(sandbox)
     except MigrationError as error:
         why = str(error)
         raise
@@ -101,46 +99,50 @@ def _hopeless() -> str:
         return "its owner has turned that off (computemesh.agent.migration)"
     if not Path("/proc/self/ns/time").exists():
         return "this machine's kernel has no clock for each process (time namespaces, Linux 5.6)"
-    if os.geteuid() != 0 and not enabled.SOCKET.exists():
-        mesh = Path(sys.prefix, "bin", "mesh")
-        return f"an agent that is not root needs root's help for it, once: `sudo {mesh} doctor --enable-migration`"
-    return ""
+    if os.access(socket_path(), os.F_OK):
+        return ""
+    if INSTALL_DIRECTORY.exists():
+        python = f"python{sys.version_info.major}.{sys.version_info.minor}"
+        return (
+            "the migration service is not running. Start it with `sudo systemctl start computemesh-migration`, or "
+            f"without systemd with `sudo {python} -I {INSTALL_DIRECTORY}`"
+        )
+    mesh = Path(sys.prefix, "bin", "mesh")
+    return f"the migration service is not installed. Run `sudo {mesh} doctor --enable-migration`"
 
 
-def _tried(sandbox: Sandbox, program: str) -> Ability:
+def _tried(sandbox: Sandbox) -> Ability:
     with tempfile.TemporaryDirectory(prefix="computemesh-trial-") as folder:
         work = Path(folder, "work")
         for name in ("tasks", "worker"):
             (work / name).mkdir(parents=True)
         program_in = (sys.executable, "-I", "-S", "-c", BEATS)
         house = house_of(replace(sandbox, work=work), Path(folder, "place"), NOBODYS, os.environ, True, program_in)
-        mover = link(program, house, ended=lambda _end: None, gone=lambda: None)
-        try:
-            return _moved(mover, house, program)
-        finally:
-            mover.close()
+        ready: list[HelperReady] = []
+        with closing(HelperClient(house, os.geteuid() == 0, on_ready=ready.append)) as helper:
+            dump, restore = _time_dump_and_restore(helper, house)
+        return Ability(ready[0].criu_version, ready[0].task_uid, dump, restore, ready[0].gpu_support)
 
 
-def _moved(mover: MoverLink, house: House, program: str) -> Ability:
+def _time_dump_and_restore(helper: HelperClient, house: House) -> tuple[float, float]:
     beat = Path(house.tasks, NAME, OUT)
-    process = mover.ask(Verb.LAUNCH, NAME)[0]["pid"]
+    process = helper.launch(NAME)
     if state_of(process) == "X":
         raise MigrationError("other users' processes cannot be seen here (/proc is mounted with hidepid)")
     _next_beat(beat)
-    close_all(mover.ask(Verb.EXAMINE, NAME)[1])
+    os.close(helper.inspect(NAME)[1])
     began = time.monotonic()
-    mover.ask(Verb.DUMP, NAME)
+    helper.dump(NAME)
     dumped = time.monotonic()
-    mover.kill(NAME, process)
-    while mover.ask(Verb.ALIVE, NAME)[0]["alive"]:
+    helper.kill(NAME)
+    while helper.is_alive(NAME):
         time.sleep(0.002)
     again = time.monotonic()
-    restored = mover.ask(Verb.RESTORE, NAME)[0]["pid"]
+    helper.restore(NAME)
     ended = time.monotonic()
-    mover.thaw(NAME, restored)
+    helper.resume(NAME)
     _next_beat(beat)
-    about = mover.about()
-    return Ability(program, about["version"], about["user"], dumped - began, ended - again, about["graphics"])
+    return dumped - began, ended - again
 
 
 def _next_beat(beat: Path) -> None:

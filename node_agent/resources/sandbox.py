@@ -15,7 +15,7 @@ import msgspec
 
 from computemesh import config
 from computemesh.exceptions import ConfigurationError
-from computemesh.node_agent.migration.helper import settings as enabled
+from computemesh.node_agent.migration.helper.settings import find_user_directory
 from computemesh.sandbox.confinement import Confinement
 from computemesh.sandbox.landlock import SOCKET_FILES_SINCE
 from computemesh.sandbox.layers import (
@@ -104,7 +104,7 @@ def _expose_paths(sandbox: Sandbox, home: Path, have: SandboxSupport) -> Sandbox
         root=have.root,
         bwrap=have.bwrap,
         seccomp=have.seccomp,
-        migratable_tasks=enabled.seen(),
+        migratable_tasks=find_user_directory(),
         system=tuple(map(str, system)),
         readable=tuple(map(str, readable)),
         listable=tuple(map(str, split_system + split)),

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from computemesh.node_agent.executors.process.channel import HOME, TEMPORARY, prepare
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.helper import settings as enabled
+from computemesh.node_agent.migration.helper.settings import agent_tasks_directory
 from computemesh.node_agent.platforms.linux import namespaces as kernel
 from computemesh.node_agent.platforms.processes import KILL
 from computemesh.sandbox.layers import ETC, SYSTEM, Sandbox, editable_directories, gpu_devices
@@ -121,7 +121,7 @@ def house_of(
     limits = sandbox.limits
     return House(
         place=str(place),
-        tasks=str(sandbox.work / "tasks") if sandbox.root else enabled.tasks_of(str(place)),
+        tasks=str(sandbox.work / "tasks") if sandbox.root else agent_tasks_directory(str(place)),
         user=user,
         guests=os.geteuid() if sandbox.user is None else sandbox.user,
         binds=binds_of(sandbox),

@@ -1,262 +1,204 @@
-"""The agent's end of its mover: starts it, asks it, and hears how capsules end.
-
-An agent that is root has a mover as its child. Others ask the machine's service, if root has enabled it for them; then
-capsules are another user's, and what is done to them goes that way too.
-"""
+"""The agent's connection to the migration service."""
 
 from __future__ import annotations
 
-import contextlib
 import os
 import socket
-import subprocess
-import sys
 import threading
-from collections.abc import Callable, Mapping
-from concurrent.futures import Future
-from itertools import count
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import cast
 
 import msgspec
 
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import House
-from computemesh.node_agent.migration.helper import settings as enabled
-from computemesh.node_agent.migration.helper.protocol import LONGEST, Answer, Ended, Order, Revival, Start, Verb
-from computemesh.node_agent.platforms import processes as reins
-from computemesh.node_agent.platforms.processes import kill_tree
+from computemesh.node_agent.migration.helper.protocol import (
+    HelperReady,
+    Inspection,
+    OpenSession,
+    Operation,
+    ReplaySnapshot,
+    RestoredProcess,
+    TaskExited,
+    TaskRequest,
+)
+from computemesh.node_agent.migration.helper.settings import settings_path, socket_path
+from computemesh.protocol.channel import Channel, ChannelClosedError, PeerError, Reply, SocketTransport, request_once
 
-GONE = "the program that moves capsules has ended"
-ANSWER_SECONDS = 600.0
-"""Longest work on one order; a large process takes seconds for each of its gigabytes."""
-Asked = Future[tuple[dict[str, Any], list[int]]]
+HELPER_EXITED = "the migration helper has exited"
+REQUEST_TIMEOUT = 600.0
+"""Seconds. Dumping or restoring takes several seconds per gigabyte."""
+_PEER = "migration helper"
 
 
-class MoverLink:
-    """One mover, a child of this process. `ended` and `gone` are called in a thread of this class's."""
+class HelperClient:
+    """A session with one helper process. Its task processes are killed when the session ends.
 
-    apart = False
-    """It is the machine's service."""
+    `suspend`, `resume`, `interrupt` and `kill` return at once and take effect before any later request. The other
+    methods block and raise `MigrationError` on failure. Callers close the descriptors that they pass or receive.
 
-    def __init__(self, house: House, criu: str, ended: Callable[[Ended], None], gone: Callable[[], None]) -> None:
-        self._ended, self._gone = ended, gone
+    Parameters
+    ----------
+    container
+        Configuration of the containers that tasks run in.
+    privileged
+        Whether to authenticate as root. The helper then uses the directories in `container` without checks.
+    on_ready, on_task_exit, on_close
+        Callbacks, which run in a background thread.
+    """
+
+    def __init__(
+        self,
+        container: House,
+        privileged: bool = False,
+        on_ready: Callable[[HelperReady], None] = lambda message: None,
+        on_task_exit: Callable[[TaskExited], None] = lambda message: None,
+        on_close: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_ready, self._on_task_exit, self._on_close = on_ready, on_task_exit, on_close
         self.pid = 0
-        """Its process, once that is known."""
-        self._wire = self._open()
-        self._numbers = count(1)
-        self._asked: dict[int, Asked] = {0: Future()}
-        self._asking = threading.Lock()
-        self._ready = self._asked[0]
-        self._start = msgspec.json.encode(Start(house, criu))
-        self._listening = threading.Thread(target=self._listen, name="mover", daemon=True)
-        self._listening.start()
-
-    def _open(self) -> socket.socket:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        command = [sys.executable, "-m", "computemesh.node_agent.migration.helper.server", str(theirs.fileno())]
-        with theirs:
-            self.process = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,  # what ends the agent's whole group must leave it its time to end the capsules
-            )
-        self.pid = self.process.pid
-        return ours
-
-    def ask(
-        self, verb: Verb, name: str, to: str = "", given: int | None = None, follows: bool = False
-    ) -> tuple[dict[str, Any], list[int]]:
-        """Have it do something and return what it answers, with the descriptors that come along; blocks.
-
-        Raises:
-            MigrationError: it cannot, or is gone.
-        """
-        self._ready.result(ANSWER_SECONDS)
-        return self._tell(verb, name, to, given, follows).result(ANSWER_SECONDS)
-
-    def about(self) -> dict[str, Any]:
-        """Return what it said of itself: its process (`pid`), who capsules are (`user`), CRIU's `version` …; blocks.
-
-        Raises:
-            MigrationError: it cannot start any.
-        """
-        return self._ready.result(ANSWER_SECONDS)[0]
-
-    def _tell(self, verb: Verb, name: str, to: str = "", given: int | None = None, follows: bool = False) -> Asked:
-        number, answer = next(self._numbers), Asked()
-        with self._asking:
-            self._asked[number] = answer
-            try:
-                order = msgspec.json.encode(Order(number, verb, name, to, follows))
-                socket.send_fds(self._wire, [order], [] if given is None else [given])
-            except OSError:
-                raise MigrationError(GONE) from None
-        return answer
-
-    # ------------------------------------------------------------ what needs no order where capsules are our children's
-
-    def freeze(self, capsules: Mapping[str, int]) -> None:
-        """Stop capsules, by their names and first processes."""
-        reins.freeze(capsules.values())
-
-    def thaw(self, name: str, process: int) -> None:
-        """Let one go on."""
-        reins.thaw(process)
-
-    def interrupt(self, name: str, process: int) -> None:
-        """Interrupt the task in one."""
-        reins.interrupt(process)
-
-    def kill(self, name: str, process: int) -> None:
-        """End all processes of one."""
-        kill_tree(process)
-
-    # ------------------------------------------------------------ its end
+        """Process ID of the helper, or 0 until it is ready."""
+        self._socket = _connect()
+        self._channel = Channel(SocketTransport(self._socket, accept_fds=True), HelperReady | TaskExited, _PEER)
+        message = OpenSession(msgspec.Raw(msgspec.json.encode(container)))
+        if privileged:
+            with _translate_errors(), settings_path().open("rb") as credential:
+                self._channel.notify(message, credential.fileno())
+        else:
+            self._channel.notify(message)
+        self._reader = threading.Thread(target=self._read_messages, name="migration-helper", daemon=True)
+        self._reader.start()
 
     def close(self) -> None:
-        """End it, and with it all capsules; blocks until they are gone."""
-        with contextlib.suppress(OSError):  # it has ended by itself
-            self._wire.shutdown(socket.SHUT_RDWR)
-        self.process.wait()
+        """End the session and wait until all task processes have exited."""
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_WR)
+        self._reader.join()
 
-    def _reap(self) -> None:
-        self.process.wait()
+    def launch(self, name: str) -> int:
+        """Start a task process and return its process ID."""
+        return self._request(Operation.LAUNCH, name).decode(int)
 
-    def _listen(self) -> None:
-        with contextlib.suppress(OSError):  # it is gone, as is heard below
-            self._wire.send(self._start)
-        while True:
-            try:
-                packet, given, _, _ = socket.recv_fds(self._wire, LONGEST, 1)
-            except OSError:
-                packet, given = b"", []
-            if not packet:
-                break
-            said = msgspec.json.decode(packet, type=dict[str, Any])
-            if said.get("type") == "ended":
-                self._ended(msgspec.convert(said, Ended))
-                continue
-            answer = msgspec.convert(said, Answer)
-            with self._asking:
-                waiting = self._asked.pop(answer.number)
-            if answer.error:
-                waiting.set_exception(MigrationError(answer.error))
-            else:
-                waiting.set_result((answer.data, given))
-        with self._asking:
-            left, self._asked = self._asked, {}
-        for waiting in left.values():
-            waiting.set_exception(MigrationError(GONE))
-        self._wire.close()
-        self._reap()
-        self._gone()
+    def rename(self, name: str, new_name: str) -> None:
+        """Rename an idle task process and its directory."""
+        self._request(Operation.RENAME, name, new_name)
+
+    def is_alive(self, name: str) -> bool:
+        """Return whether a task process exists."""
+        return self._request(Operation.IS_ALIVE, name).decode(bool)
+
+    def remove(self, name: str) -> None:
+        """Kill a task process and delete its directory and CRIU images."""
+        self._request(Operation.REMOVE, name)
+
+    def suspend(self, name: str) -> None:
+        """Send SIGSTOP to a task process and its descendants."""
+        self._channel.notify(TaskRequest(Operation.SUSPEND, name))
+
+    def resume(self, name: str) -> None:
+        """Send SIGCONT to a task process and its descendants."""
+        self._channel.notify(TaskRequest(Operation.RESUME, name))
+
+    def interrupt(self, name: str) -> None:
+        """Send SIGINT to the running task."""
+        self._channel.notify(TaskRequest(Operation.INTERRUPT, name))
+
+    def kill(self, name: str) -> None:
+        """Kill a task process and its descendants, but keep its files."""
+        self._channel.notify(TaskRequest(Operation.KILL, name))
+
+    def inspect(self, name: str) -> tuple[Inspection, int]:
+        """Prepare for `dump`, `send` or `snapshot`. Return a summary and a descriptor for reading the manifest."""
+        reply = self._request(Operation.INSPECT, name)
+        return reply.decode(Inspection), cast(int, reply.fd)
+
+    def dump(self, name: str) -> None:
+        """Dump a process for a `restore` in this session. The process stays suspended."""
+        self._request(Operation.DUMP, name)
+
+    def send(self, name: str, nonce: str, post_copy: bool, stream: int) -> dict[str, object]:
+        """Dump a process to `stream`, signed for the target that chose `nonce`, and return transfer statistics.
+
+        The process stays suspended. With `post_copy`, the helper continues to serve memory pages on `stream`.
+        """
+        return self._request(Operation.SEND, name, nonce, post_copy, stream).decode(dict[str, object])
+
+    def snapshot(self, name: str, snapshot_id: str, stream: int) -> None:
+        """Dump a process to `stream`, signed for storage.
+
+        Three empty messages on the stream keep the pause short. The helper sends one when it has reserved memory. The
+        reader replies when the process may be suspended. The helper sends the last when the process may be resumed.
+        """
+        self._request(Operation.SNAPSHOT, name, snapshot_id, fd=stream)
+
+    def prepare(self, name: str) -> int:
+        """Create the directories for an incoming process and return a descriptor for writing its manifest."""
+        return cast(int, self._request(Operation.PREPARE, name).fd)
+
+    def check(self, name: str) -> str:
+        """Check that this machine satisfies the manifest, and return the nonce that the source must sign with."""
+        return self._request(Operation.CHECK, name).decode(str)
+
+    def receive(self, name: str, post_copy: bool, stream: int) -> None:
+        """Read and verify a checked process from `stream`. With `post_copy`, the stream stays in use for its pages."""
+        self._request(Operation.RECEIVE, name, post_copy=post_copy, fd=stream)
+
+    def restore(self, name: str) -> RestoredProcess:
+        """Restore a received or dumped process in the suspended state."""
+        return self._request(Operation.RESTORE, name).decode(RestoredProcess)
+
+    def restore_gpu(self, name: str) -> None:
+        """Restore the GPU state of a process that was dumped but continues on this node."""
+        self._request(Operation.RESTORE_GPU, name)
+
+    def release(self, name: str) -> bool:
+        """Wait for outstanding pages and delete the CRIU images. Return whether the process is alive and complete."""
+        return self._request(Operation.RELEASE, name).decode(bool)
+
+    def _request(
+        self, operation: Operation, name: str, argument: str = "", post_copy: bool = False, fd: int | None = None
+    ) -> Reply:
+        with _translate_errors():
+            return self._channel.request(TaskRequest(operation, name, argument, post_copy), REQUEST_TIMEOUT, fd)
+
+    def _read_messages(self) -> None:
+        with self._socket:
+            for incoming in self._channel:
+                match message := incoming.message:
+                    case HelperReady():
+                        self.pid = message.pid
+                        self._on_ready(message)
+                    case TaskExited():
+                        self._on_task_exit(message)
+        self._on_close()
 
 
-class ServiceLink(MoverLink):
-    """A mover of the machine's service, for an agent that is not root."""
-
-    apart = True
-
-    def _open(self) -> socket.socket:
-        return _service()
-
-    def follow(self, tell: Callable[[int], None]) -> None:
-        """Tell somebody its process: now, or as soon as that is known and from another thread."""
-
-        def there(ready: Asked) -> None:
-            if ready.exception() is None:
-                self.pid = ready.result()[0]["pid"]
-                tell(self.pid)
-
-        self._ready.add_done_callback(there)
-
-    def freeze(self, capsules: Mapping[str, int]) -> None:
-        """Stop capsules, by their names and first processes."""
-        for name in capsules:
-            self._now(Verb.FREEZE, name)
-
-    def thaw(self, name: str, process: int) -> None:
-        """Let one go on."""
-        self._now(Verb.THAW, name)
-
-    def interrupt(self, name: str, process: int) -> None:
-        """Interrupt the task in one."""
-        self._now(Verb.INTERRUPT, name)
-
-    def kill(self, name: str, process: int) -> None:
-        """End all processes of one."""
-        self._now(Verb.KILL, name)
-
-    def _now(self, verb: Verb, name: str) -> None:
-        """Give an order that is obeyed before all later ones, and wait for nothing."""
-        with contextlib.suppress(MigrationError):  # with it all of them have ended
-            self._tell(verb, name)
-
-    def close(self) -> None:
-        """End it, and with it all capsules; blocks until they are gone."""
-        with contextlib.suppress(OSError):
-            self._wire.shutdown(socket.SHUT_WR)
-        self._listening.join()
-
-    def _listen(self) -> None:
-        """Hear first whether this user may ask: what is said to a service that turns it away would cost its reason."""
-        with contextlib.suppress(OSError):
-            if packet := self._wire.recv(LONGEST):
-                answer = msgspec.json.decode(packet, type=Answer)
-                if answer.error:
-                    self._asked.pop(0).set_exception(MigrationError(answer.error))
-        super()._listen()
-
-    def _reap(self) -> None:
-        """Nothing: it is not our child."""
+def replay_snapshot(request: ReplaySnapshot, stream: int) -> None:
+    """Send `request` and wait until it completes. Needs no session, so it also works while the node has no worker."""
+    with _translate_errors():
+        request_once(_connect(), request, _PEER, REQUEST_TIMEOUT, stream)
 
 
-def _service() -> socket.socket:
-    """Return a connection to the machine's service."""
-    wire = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+def _connect() -> socket.socket:
+    sock = socket.socket(socket.AF_UNIX)
     try:
-        wire.connect(str(enabled.SOCKET))
+        sock.connect(os.fspath(socket_path()))
     except OSError as error:
-        wire.close()
-        raise MigrationError(f"the service that moves capsules does not answer ({error}): is it running?") from None
-    return wire
+        sock.close()
+        raise MigrationError(
+            f"cannot connect to the migration service ({error}). Run `sudo mesh doctor --enable-migration` to start it"
+        ) from None
+    return sock
 
 
-def revive(wanted: Revival, stream: int) -> tuple[dict[str, Any], list[int]]:
-    """Have the machine's service make a move of the image that it reads from `stream`; blocks. It needs no worker.
-
-    Raises:
-        MigrationError: it refuses, or is gone.
-    """
-    with _service() as wire:
-        wire.settimeout(ANSWER_SECONDS)
-        try:
-            _must_be_well(wire.recv(LONGEST))
-            socket.send_fds(wire, [msgspec.json.encode(wanted)], [stream])
-            _must_be_well(wire.recv(LONGEST))
-        except OSError:
-            raise MigrationError(GONE) from None
-    return {}, []
-
-
-def _must_be_well(packet: bytes) -> None:
-    if not packet:
-        raise MigrationError(GONE)
-    if error := msgspec.json.decode(packet, type=Answer).error:
-        raise MigrationError(error)
-
-
-def link(program: str, house: House, ended: Callable[[Ended], None], gone: Callable[[], None]) -> MoverLink:
-    """Return the mover that moves capsules by `program`.
-
-    Raises:
-        MigrationError: there is none.
-    """
-    return (ServiceLink if enabled.is_service(program) else MoverLink)(house, program, ended, gone)
-
-
-def close_all(descriptors: list[int]) -> None:
-    """Close descriptors that came with an answer."""
-    for descriptor in descriptors:
-        os.close(descriptor)
+@contextmanager
+def _translate_errors() -> Iterator[None]:
+    try:
+        yield
+    except ChannelClosedError:
+        raise MigrationError(HELPER_EXITED) from None
+    except TimeoutError:
+        raise MigrationError(f"the migration helper did not respond within {REQUEST_TIMEOUT:g} s") from None
+    except (PeerError, OSError) as error:
+        raise MigrationError(str(error)) from None

@@ -1,7 +1,7 @@
-"""Lets agents of ordinary users move running tasks: installs the mover's service as root, and removes all of it again.
+"""Install and uninstall the migration service.
 
-What runs as root must be root's. A user's environment is theirs to change, so the few modules that the service consists
-of are copied, and run by a Python that nobody else can change.
+Code that runs as root must not be writable by other users. The service therefore runs from a root-owned copy of the
+modules that it imports, with a root-owned Python interpreter.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import pwd
+import re
 import secrets
 import shutil
 import subprocess
@@ -21,17 +22,35 @@ import msgspec
 
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import NOBODYS
-from computemesh.node_agent.migration.criu import install as installing
-from computemesh.node_agent.migration.criu import runner as criu
-from computemesh.node_agent.migration.helper import settings as enabled
-from computemesh.node_agent.migration.helper import settings as owned
-from computemesh.node_agent.platforms.services import SYSTEM_UNITS, Run, run
+from computemesh.node_agent.migration.criu import install as criu_install
+from computemesh.node_agent.migration.criu import runner
+from computemesh.node_agent.migration.helper.settings import (
+    BINDS_MOUNT_POINT,
+    CONTAINER_MOUNT_POINT,
+    INSTALL_DIRECTORY,
+    RUNTIME_DIRECTORY,
+    TASKS_DIRECTORY,
+    ServiceSettings,
+    find_unsafe_component,
+    grant_access,
+    load_settings,
+    settings_path,
+    socket_path,
+    user_directory,
+)
+from computemesh.node_agent.platforms import services
 from computemesh.security.credentials import write_private
 
-UNIT = "computemesh-mover.service"
-NUMBERS = range(NOBODYS, 65534)
-"""Who the capsules of one user's agents can be: no package and no person gets these."""
-STARTER = """\
+UNIT_NAME = "computemesh-migration.service"
+TASK_UIDS = range(NOBODYS, 65534)
+"""User IDs for migratable tasks. Distributions do not assign them to accounts."""
+CAPABILITIES = (
+    "CHOWN", "DAC_OVERRIDE", "FOWNER", "KILL", "MKNOD", "NET_ADMIN", "SETGID", "SETPCAP", "SETUID", "SYS_ADMIN",
+    "SYS_CHROOT", "SYS_NICE", "SYS_PTRACE", "SYS_RESOURCE", "SYS_TIME",
+)  # fmt: skip
+"""Capabilities for CRIU and the containers. Only SYS_RESOURCE and SYS_NICE (for restoring huge pages) are optional."""
+
+_MAIN_SCRIPT = """\
 import sys
 from importlib import import_module
 
@@ -42,31 +61,107 @@ else:
 
     daemon.main((sys.executable, "-I", sys.path[0]))
 """
-LOOK = """
+_LIST_MODULES_SCRIPT = """
 import json, sys
 import computemesh.node_agent.migration.helper.daemon
 print(json.dumps({name: module.__file__ for name, module in sys.modules.items() if name.startswith("computemesh")}))
 """
-CAPABILITIES = (
-    "CHOWN", "DAC_OVERRIDE", "FOWNER", "KILL", "MKNOD", "NET_ADMIN", "SETGID", "SETPCAP", "SETUID", "SYS_ADMIN",
-    "SYS_CHROOT", "SYS_NICE", "SYS_PTRACE", "SYS_RESOURCE", "SYS_TIME",
-)  # fmt: skip
-"""What CRIU and a capsule's house need: without any one of them nothing moves, but for SYS_RESOURCE and SYS_NICE. The
-last lets `large_pages` join another process's."""
 
 
-def unit(python: str) -> str:
-    """Return the service's unit.
+def install_service(
+    users: Iterable[str],
+    key: str,
+    echo: Callable[[str], None],
+    execute: services.Run = services.run,
+    unit_directory: Path = services.SYSTEM_UNITS,
+) -> None:
+    """Install or update the service, and start it if systemd is running.
 
-    Nothing in it may filter system calls: the kernel then tells nobody, and so not CRIU, what filters tasks have.
+    Parameters
+    ----------
+    users
+        Names or IDs of users whose agents may connect, in addition to root and the users enabled earlier.
+    key
+        The HMAC key of the other nodes. If empty, the existing key is kept or a new one is generated.
+    echo
+        Prints a message for the administrator.
+    execute, unit_directory
+        Runner for ``systemctl``, and the location of the unit file.
+
+    Raises
+    ------
+    MigrationError
+        If a user or the key is invalid, or the service cannot be installed safely.
+    """
+    os.umask(0o022)
+    uids = [uid for uid in map(_resolve_user, users) if uid != 0]
+    if key and not re.fullmatch(r"[0-9a-f]{64}", key):
+        raise MigrationError("invalid key. Use the 64-digit key printed when migration was enabled on the first node")
+    python, previous = find_safe_python(), _load_previous_settings()
+    installed_criu = previous.installed_criu
+    try:
+        runner.find()
+    except MigrationError:
+        criu_install.install(say=echo)
+        installed_criu = True
+    _require_root_only(Path(runner.find()).resolve())
+    _copy_modules()
+    settings = ServiceSettings(
+        key or previous.key or secrets.token_hex(32), assign_task_uids(previous.task_uids, uids), installed_criu
+    )
+    _create_directories(settings.task_uids)
+    write_private(settings_path(), msgspec.json.encode(settings))
+    echo("Installed the migration service. Restart the agent to use it, and run `mesh doctor` to test it.")
+    if not key:
+        echo(
+            "Tasks migrate only between nodes with the same key. On the other nodes, run:\n"
+            f"  sudo mesh doctor --enable-migration --key {settings.key}"
+        )
+    if execute(("systemctl", "show-environment"))[0]:
+        echo(
+            "systemd is not running. Start the service as root before the agent. It stays in the foreground:\n"
+            f"  {python} -I {INSTALL_DIRECTORY}"
+        )
+        return
+    (unit_directory / UNIT_NAME).write_text(render_unit(python), "utf-8")
+    for arguments in (("daemon-reload",), ("enable", UNIT_NAME), ("restart", UNIT_NAME)):
+        status, output = execute(("systemctl", *arguments))
+        if status:
+            raise MigrationError(f"`systemctl {' '.join(arguments)}` failed: {output or f'exit status {status}'}")
+
+
+def uninstall_service(execute: services.Run = services.run, unit_directory: Path = services.SYSTEM_UNITS) -> None:
+    """Stop the service and remove everything that `install_service` created."""
+    if (unit_directory / UNIT_NAME).exists():
+        execute(("systemctl", "disable", "--now", UNIT_NAME))
+        (unit_directory / UNIT_NAME).unlink()
+        execute(("systemctl", "daemon-reload"))
+    if _load_previous_settings().installed_criu:
+        shutil.rmtree(criu_install.place(), ignore_errors=True)
+    for directory in (INSTALL_DIRECTORY, TASKS_DIRECTORY):
+        shutil.rmtree(directory, ignore_errors=True)
+    for mount_point in (CONTAINER_MOUNT_POINT, BINDS_MOUNT_POINT):
+        if mount_point.exists():
+            mount_point.rmdir()
+    settings_path().unlink(missing_ok=True)
+
+
+def render_unit(python: str) -> str:
+    """Return the systemd unit.
+
+    No option may install a seccomp filter: the kernel does not let a filtered process read the filters of tasks.
+    Agents look for the service only at startup, so the unit delays the system agent until the socket exists.
     """
     return f"""\
 [Unit]
-Description=ComputeMesh: moves running tasks for agents that are not root
+Description=ComputeMesh migration service
+Before={services.UNIT}
 
 [Service]
-ExecStart={python} -I {enabled.PROGRAM}
-RuntimeDirectory={enabled.SOCKET.parent.name}
+ExecStart={python} -I {INSTALL_DIRECTORY}
+ExecStartPost=/bin/sh -c 'until [ -S {socket_path()} ]; do sleep 0.1; done'
+TimeoutStartSec=30
+RuntimeDirectory={RUNTIME_DIRECTORY.name}
 CapabilityBoundingSet={" ".join(f"CAP_{name}" for name in CAPABILITIES)}
 ProtectSystem=full
 UMask=0022
@@ -81,154 +176,84 @@ WantedBy=multi-user.target
 """
 
 
-def enable(
-    names: Iterable[str], key: str, say: Callable[[str], None], execute: Run = run, units: Path = SYSTEM_UNITS
-) -> None:
-    """Let the agents of these users move tasks to and from this machine; `key` empty: that of before, or a new one.
+def assign_task_uids(existing: Mapping[int, int], uids: Iterable[int]) -> dict[int, int]:
+    """Extend `existing` with a distinct task user ID for each new user, or raise `MigrationError` if none is left."""
+    task_uids = dict(existing)
+    for uid in uids:
+        if uid not in task_uids:
+            available = set(TASK_UIDS) - set(task_uids.values())
+            if not available:
+                raise MigrationError(f"migration can be enabled for {len(TASK_UIDS)} users at most")
+            task_uids[uid] = min(available)
+    return task_uids
 
-    Raises:
-        MigrationError: this machine cannot, or a name or the key is none.
-    """
-    os.umask(0o022)
-    users = {name: _number_of(name) for name in names}
-    before = _before()
-    if key and (len(key) != 64 or not set(key) <= set("0123456789abcdef")):
-        raise MigrationError("the key is none: copy the 64 digits that the first machine printed")
-    program, brought = python(), before.brought
+
+def find_safe_python() -> str:
+    """Return a Python of the running version whose executable and standard library only root can modify."""
+    name = f"python{sys.version_info.major}.{sys.version_info.minor}"
+    for python in (os.path.realpath(sys.executable), f"/usr/bin/{name}", f"/usr/local/bin/{name}"):
+        if Path(python).exists() and not find_unsafe_component(Path(python).resolve()):
+            command = [python, "-I", "-c", "import os; print(os.__file__)"]
+            library = subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+            if library and not find_unsafe_component(Path(library).resolve()):
+                return python
+    raise MigrationError(f"the service needs a {name} that only root can modify. Install your distribution's package")
+
+
+def _resolve_user(name: str) -> int:
     try:
-        criu.find()
-    except MigrationError:
-        installing.install(say=say)
-        brought = True
-    if whose := owned.changeable(Path(criu.find()).resolve()):
-        raise MigrationError(f"{whose} can be changed by others than root, and CRIU runs as root")
-    _copy_program()
-    settings = enabled.Settings(
-        key or before.key or secrets.token_hex(32), numbered(before.users, users.values()), brought
-    )
-    _make_folders(settings.users)
-    write_private(enabled.SETTINGS, msgspec.json.encode(settings))
-    for name in users:
-        say(f"Agents of {name} can move running tasks from their next start on: `mesh doctor`, as {name}, proves it.")
-    if not key:
-        say(
-            "Machines exchange tasks if they have the same key. On the others:\n"
-            f"  sudo mesh doctor --enable-migration --key {settings.key}"
-        )
-    if execute(("systemctl", "show-environment"))[0]:
-        say(f"No systemd runs here. Have your system start this, as root: {program} -I {enabled.PROGRAM}")
-        return
-    (units / UNIT).write_text(unit(program), "utf-8")
-    for command in (("daemon-reload",), ("enable", UNIT), ("restart", UNIT)):
-        code, said = execute(("systemctl", *command))
-        if code:
-            raise MigrationError(f"`systemctl {' '.join(command)}` failed: {said or f'code {code}'}")
-
-
-def disable(execute: Run = run, units: Path = SYSTEM_UNITS) -> None:
-    """End the service, and remove all that `enable` has made."""
-    brought = _before().brought
-    if (units / UNIT).exists():
-        execute(("systemctl", "disable", "--now", UNIT))
-        (units / UNIT).unlink()
-        execute(("systemctl", "daemon-reload"))
-    for place in (enabled.PROGRAM, enabled.CAPSULES, *([installing.place()] if brought else [])):
-        shutil.rmtree(place, ignore_errors=True)
-    for place in (enabled.PLACE, enabled.SHOWN):
-        # Never what may be mounted there.
-        if place.exists():
-            place.rmdir()
-    enabled.SETTINGS.unlink(missing_ok=True)
-
-
-def numbered(before: Mapping[int, int], users: Iterable[int]) -> dict[int, int]:
-    """Return who the capsules of each user's agents are: those of two users are never the same.
-
-    Raises:
-        MigrationError: there are more users than numbers.
-    """
-    numbers = dict(before)
-    for user in users:
-        free = [number for number in NUMBERS if number not in numbers.values()]
-        if user not in numbers and not free:
-            raise MigrationError(f"it can be enabled for {len(NUMBERS)} users")
-        numbers.setdefault(user, free[0] if free else 0)
-    return numbers
-
-
-def python() -> str:
-    """Return a Python like this one that is root's alone to change, with its library.
-
-    Raises:
-        MigrationError: there is none.
-    """
-    version = f"python{sys.version_info[0]}.{sys.version_info[1]}"
-    for place in (os.path.realpath(sys.executable), f"/usr/bin/{version}", f"/usr/local/bin/{version}"):
-        if Path(place).exists() and not owned.changeable(Path(place).resolve()):
-            asked = [place, "-I", "-c", "import os; print(os.__file__)"]
-            library = subprocess.run(asked, capture_output=True, text=True, check=False).stdout.strip()
-            if library and not owned.changeable(Path(library).resolve()):
-                return place
-    raise MigrationError(
-        f"what runs as root must be root's, and there is no {version} here that nobody else can change: install your "
-        "system's package of it"
-    )
-
-
-def _number_of(name: str) -> int:
-    try:
-        number = int(name) if name.isdigit() else pwd.getpwnam(name).pw_uid
+        return int(name) if name.isdigit() else pwd.getpwnam(name).pw_uid
     except KeyError:
-        raise MigrationError(f"there is no user {name!r} here") from None
-    if number == 0:
-        raise MigrationError("an agent that is root needs no service: it moves tasks by itself")
-    return number
+        raise MigrationError(f"user {name!r} does not exist") from None
 
 
-def _before() -> enabled.Settings:
+def _load_previous_settings() -> ServiceSettings:
     try:
-        return enabled.settings()
+        return load_settings()
     except MigrationError:
-        return enabled.Settings("", {})
+        return ServiceSettings("", {})
 
 
-def _parts() -> Iterator[tuple[Path, str]]:
-    """Yield the files that the service consists of, each with its place there."""
-    done = subprocess.run([sys.executable, "-c", LOOK], capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise MigrationError(f"this installation is broken: {done.stderr.strip().splitlines()[-1]}")
-    for name, file in json.loads(done.stdout).items():
-        folder = name.replace(".", "/")
-        yield Path(file), f"{folder}/__init__.py" if file.endswith("__init__.py") else f"{folder}.py"
-    library = Path(msgspec.__file__).parent
-    for part in library.rglob("*"):
-        if part.is_file() and part.parent.name != "__pycache__":
-            yield part, f"msgspec/{part.relative_to(library)}"
+def _require_root_only(path: Path) -> None:
+    if unsafe := find_unsafe_component(path):
+        raise MigrationError(f"{unsafe} holds code that runs as root. Make it writable only by root")
 
 
-def _copy_program() -> None:
-    """Copy the service, whole or not at all."""
-    enabled.PROGRAM.parent.mkdir(parents=True, exist_ok=True)
-    if whose := owned.changeable(enabled.PROGRAM.parent):
-        raise MigrationError(f"{whose} can be changed by others than root, and the service would lie there")
-    with tempfile.TemporaryDirectory(prefix=".computemesh-", dir=enabled.PROGRAM.parent) as folder:
-        draft = Path(folder, "draft")
-        for source, place in _parts():
-            (draft / place).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(source, draft / place)
-        (draft / "__main__.py").write_text(STARTER, "utf-8")
-        shutil.rmtree(enabled.PROGRAM, ignore_errors=True)
-        draft.rename(enabled.PROGRAM)
+def _list_files() -> Iterator[tuple[Path, str]]:
+    """Yield the source and the relative destination of each file that the service needs."""
+    process = subprocess.run([sys.executable, "-c", _LIST_MODULES_SCRIPT], capture_output=True, text=True, check=False)
+    if process.returncode:
+        raise MigrationError(f"cannot import the migration service: {process.stderr.strip().splitlines()[-1]}")
+    for module, file in json.loads(process.stdout).items():
+        stem = module.replace(".", "/")
+        yield Path(file), f"{stem}/__init__.py" if file.endswith("__init__.py") else f"{stem}.py"
+    package = Path(msgspec.__file__).parent
+    for path in package.rglob("*"):
+        if path.is_file() and path.parent.name != "__pycache__":
+            yield path, f"msgspec/{path.relative_to(package)}"
 
 
-def _make_folders(users: Iterable[int]) -> None:
-    enabled.CAPSULES.mkdir(mode=0o711, parents=True, exist_ok=True)
-    for place in (enabled.PLACE, enabled.SHOWN):
-        place.mkdir(mode=0o700, exist_ok=True)
-    for user in users:
-        folder = enabled.folder_of(user)
-        folder.mkdir(mode=0o700, exist_ok=True)
+def _copy_modules() -> None:
+    INSTALL_DIRECTORY.parent.mkdir(parents=True, exist_ok=True)
+    _require_root_only(INSTALL_DIRECTORY.parent)
+    with tempfile.TemporaryDirectory(prefix=".computemesh-", dir=INSTALL_DIRECTORY.parent) as temporary:
+        staging = Path(temporary, "staging")
+        for source, destination in _list_files():
+            (staging / destination).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(source, staging / destination)
+        (staging / "__main__.py").write_text(_MAIN_SCRIPT, "utf-8")
+        shutil.rmtree(INSTALL_DIRECTORY, ignore_errors=True)
+        staging.rename(INSTALL_DIRECTORY)
+
+
+def _create_directories(uids: Iterable[int]) -> None:
+    TASKS_DIRECTORY.mkdir(mode=0o711, parents=True, exist_ok=True)
+    for mount_point in (CONTAINER_MOUNT_POINT, BINDS_MOUNT_POINT):
+        mount_point.mkdir(mode=0o700, exist_ok=True)
+    for uid in uids:
+        directory = user_directory(uid)
+        directory.mkdir(mode=0o700, exist_ok=True)
         try:
-            owned.open_for(folder, user, owned.PASS)
+            grant_access(directory, uid, os.X_OK)
         except OSError as error:
-            raise MigrationError(f"{folder} cannot be opened for one user alone: {error.strerror}") from None
+            raise MigrationError(f"cannot set an ACL on {directory}: {error.strerror}") from None

@@ -1,122 +1,107 @@
-"""What an agent and its mover say to one another: each packet of their Unix socket one JSON document."""
+"""Messages between an agent and its migration helper."""
 
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Any
 
 import msgspec
 
 from computemesh import __version__
-from computemesh.node_agent.migration.container.mounts import House
+from computemesh.protocol.base import Message
 
-LONGEST = 1 << 17
-"""Bytes of a packet; what can be longer lies in a file."""
-
-
-class Verb(StrEnum):
-    """What a mover does for one capsule, by the name of its folder."""
-
-    LAUNCH = "launch"
-    """Start one. Answer: ``pid``."""
-    RENAME = "rename"
-    """Call one that waits `to` from now on, and its folder too."""
-    EXAMINE = "examine"
-    """Write its manifest. Answer: its ``memory`` in bytes, whether it has something on GPUs (``graphics``), and whether
-    its memory can follow it (``follows``). Descriptor: the folder of its images; to an agent that is not root the
-    manifest alone."""
-    ROOM = "room"
-    """Make an empty folder for one that comes. Descriptor: likewise."""
-    CHECK = "check"
-    """Compare the manifest there with this machine."""
-    PAGES = "pages"
-    """Let its memory follow it: the next `DUMP` or `RESTORE` does without. Descriptor: where CRIU here speaks of it."""
-    DUMP = "dump"
-    """Save it into its images, and leave it stopped."""
-    RESTORE = "restore"
-    """Make it anew from them, stopped. Answer: ``pid``."""
-    ALIVE = "alive"
-    """Answer: ``alive``."""
-    CLEAR = "clear"
-    """Remove the images, once it has all of its memory; its copy on the machine that it left is let go of. Answer:
-    ``whole``, whether it is here with all of it."""
-    END = "end"
-    """End it, and remove all that is left of it."""
-    GRAPHICS = "graphics"
-    """Give it back what it had on GPUs: it was saved, and goes on here all the same."""
-
-    # What an agent of root's does itself, and others ask for.
-    SEND = "send"
-    """Save it, and write images and folder to the descriptor that comes along, sealed with the number `to`, if any."""
-    FILE = "file"
-    """Save it as the image `to`, and write folder and images to the descriptor that comes along, sealed for a disk.
-    There both say a word first: the mover when it has room, the agent when the capsule may be stopped. A word behind
-    the folder says that it may go on."""
-    TAKE = "take"
-    """Read images and folder of one that was checked from the descriptor that comes along."""
-    FREEZE = "freeze"
-    THAW = "thaw"
-    INTERRUPT = "interrupt"
-    KILL = "kill"
-    """End its processes; its files and images stay."""
+MAX_MESSAGE_SIZE = 2**17
+"""Limit in bytes. Manifests and snapshots are passed as file descriptors."""
 
 
-class Said(msgspec.Struct, frozen=True):
-    """What every agent's first word says, whatever its version."""
+class OpenSession(Message, frozen=True, tag="open-session"):
+    """First message of an agent that runs tasks. The helper replies with `HelperReady` or rejects the connection."""
 
-    version: str = ""
-
-
-class Start(msgspec.Struct, frozen=True):
-    """The agent's first word."""
-
-    house: House
-    criu: str
+    container: msgspec.Raw
+    """The container configuration. It is decoded after the version check, because its fields may change."""
     version: str = __version__
 
 
-class Revival(msgspec.Struct, frozen=True):
-    """The agent's first word instead: make a move of an image, for the machine where its task goes on.
+class ReplaySnapshot(Message, frozen=True, tag="replay-snapshot"):
+    """Request to verify a stored snapshot and sign it for a target node. Uses a connection of its own.
 
-    A descriptor comes along, from which the image's records are read, and to which those of the move are written.
+    The helper reads the stored records from the attached stream and writes the signed records back to it.
     """
 
     name: str
-    """The capsule's."""
-    image: str
+    """Name of the task process."""
+    snapshot_id: str
     transfer_id: str
-    """The move's."""
-    seal: str
-    """The number with which its target wants it sealed."""
+    nonce: str
+    """The value that the target's helper chose for this migration."""
     version: str = __version__
 
 
-class Order(msgspec.Struct, frozen=True):
-    """Agent → mover."""
+class Operation(StrEnum):
+    """An operation on a task process. The `HelperClient` method of the same name documents each."""
 
-    number: int
-    verb: Verb
+    LAUNCH = "launch"
+    RENAME = "rename"
+    IS_ALIVE = "is-alive"
+    REMOVE = "remove"
+    SUSPEND = "suspend"
+    RESUME = "resume"
+    INTERRUPT = "interrupt"
+    KILL = "kill"
+    INSPECT = "inspect"
+    DUMP = "dump"
+    SEND = "send"
+    SNAPSHOT = "snapshot"
+    PREPARE = "prepare"
+    CHECK = "check"
+    RECEIVE = "receive"
+    RESTORE = "restore"
+    RESTORE_GPU = "restore-gpu"
+    RELEASE = "release"
+
+
+class TaskRequest(Message, frozen=True, tag="task-request"):
+    """Request for an operation on the task process `name`."""
+
+    operation: Operation
     name: str
-    to: str = ""
-    follows: bool = False
-    """With `SEND` and `TAKE`: its memory comes behind it, by the same stream."""
+    argument: str = ""
+    """The new name for RENAME, the target's nonce for SEND, or the snapshot ID for SNAPSHOT."""
+    post_copy: bool = False
 
 
-class Answer(msgspec.Struct, frozen=True):
-    """Mover → agent: what came of the order with this number; `error` says in words why nothing did."""
+class Inspection(msgspec.Struct, frozen=True):
+    """Result of INSPECT."""
 
-    number: int
-    error: str = ""
-    data: dict[str, Any] = {}
+    memory: int
+    """Size of the process memory in bytes."""
+    uses_gpu: bool
+    supports_post_copy: bool
 
 
-class Ended(msgspec.Struct, frozen=True, tag="ended"):
-    """Mover → agent: a capsule has ended, with an exit code as in `subprocess`, after so many seconds of CPU."""
+class RestoredProcess(msgspec.Struct, frozen=True):
+    """Result of RESTORE."""
+
+    pid: int
+    fault_handler_pid: int
+
+
+class HelperReady(Message, frozen=True, tag="helper-ready"):
+    """Notification that the session is open."""
+
+    pid: int
+    task_uid: int
+    criu_version: str
+    gpu_support: str
+    """A sentence for ``mesh doctor`` on whether GPU tasks can migrate."""
+
+
+class TaskExited(Message, frozen=True, tag="task-exited"):
+    """Notification that a task process has exited."""
 
     name: str
-    code: int
-    cpu: float
-    why: str = ""
-    """If somebody ended it, and no task is to blame for that."""
-    disk: int = 0
-    """If it was ended for that: the bytes that all capsules had on the disk."""
+    returncode: int
+    cpu_seconds: float
+    reason: str = ""
+    """Set if the migration caused the exit, so that it does not count as a failure of the task."""
+    disk_usage: int = 0
+    """Bytes used by all tasks, if the process was killed for exceeding the disk limit."""

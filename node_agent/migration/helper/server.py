@@ -1,352 +1,468 @@
-"""The mover: the one program of an agent that needs root. It starts movable capsules, saves them, and makes them anew.
+"""Start, dump and restore the task processes of one agent, as root.
 
-``python -m computemesh.node_agent.migration.helper.server FD``:
-the descriptor is its end of a Unix socket, on which it does
-what `mover_orders` lists and nothing else. All capsules are its children; they end with it, and it with its agent.
+The agent is treated as an attacker. Its requests contain validated task names, never paths or process IDs, and it has
+no access to the CRIU images. `HelperClient` documents the operations.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
+import secrets
 import shutil
 import signal
 import socket
 import subprocess
-import sys
 import threading
-from collections.abc import Callable
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import cast
 
 import msgspec
 
-from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration import compatibility as preflight
-from computemesh.node_agent.migration.container import launcher
-from computemesh.node_agent.migration.container import mounts as capsule_folder
-from computemesh.node_agent.migration.container import verify as inspection
-from computemesh.node_agent.migration.container.mounts import House, build, externals, refresh_network
-from computemesh.node_agent.migration.criu import cuda as graphics
-from computemesh.node_agent.migration.criu import runner as criu
-from computemesh.node_agent.migration.helper.protocol import LONGEST, Answer, Ended, Order, Start, Verb
-from computemesh.node_agent.migration.postcopy import fault_handler as pager
-from computemesh.node_agent.migration.postcopy import hugepages as large_pages
-from computemesh.node_agent.migration.postcopy import session as pipes
-from computemesh.node_agent.migration.postcopy.session import MemoryKept, MemoryLater
-from computemesh.node_agent.migration.transfer.archive import MANIFEST
-from computemesh.node_agent.platforms import processes as reins
-from computemesh.node_agent.platforms.processes import KILL, adopt_orphans, end_child, end_children, kill_tree, tree_of
+from computemesh.node_agent.migration import MigrationError, compatibility
+from computemesh.node_agent.migration.compatibility import Manifest
+from computemesh.node_agent.migration.container import launcher, mounts, verify
+from computemesh.node_agent.migration.container.mounts import House
+from computemesh.node_agent.migration.criu import cuda, runner
+from computemesh.node_agent.migration.helper.protocol import (
+    Inspection,
+    Operation,
+    ReplaySnapshot,
+    RestoredProcess,
+    TaskExited,
+    TaskRequest,
+)
+from computemesh.node_agent.migration.postcopy import fault_handler, hugepages
+from computemesh.node_agent.migration.postcopy.session import MemoryKept, MemoryLater, can_hold
+from computemesh.node_agent.migration.postcopy.transport import Pages, follow
+from computemesh.node_agent.migration.snapshots import store
+from computemesh.node_agent.migration.transfer import archive, protocol
+from computemesh.node_agent.migration.transfer.hmac import Kept, Seal, Sealed, key_for, key_for_image
+from computemesh.node_agent.migration.transfer.stream import Wire
+from computemesh.node_agent.platforms import processes
+from computemesh.protocol.channel import Channel, Incoming, close_fd
+from computemesh.sandbox import scratch
+from computemesh.security.certificates import Peer, Role
+from computemesh.utils.errors import log_and_suppress
 
-MODULE = (sys.executable, "-m")
-START_SECONDS = 60.0
-SWEEP_SECONDS = 10.0
-STEPPED_BACK = "19"
-DAMAGED = "it was damaged as it was to be saved"
+LAUNCH_TIMEOUT = 60.0
+CLEANUP_TIMEOUT = 10.0
+MAX_CONCURRENT_REQUESTS = 64
+MAX_POST_COPY_TRANSFERS = 64
+MAX_TASKS = 1024
+MAX_MANIFEST_SIZE = 16 * 2**20
+MAX_NICE = 19
+
+_AGENT = Peer(Role.NODE, "the local agent", 0)
+_SIGNAL_OPERATIONS: dict[Operation, Callable[[int], object]] = {
+    Operation.SUSPEND: lambda pid: processes.freeze([pid]),
+    Operation.RESUME: processes.thaw,
+    Operation.INTERRUPT: processes.interrupt,
+    Operation.KILL: processes.kill_tree,
+}
 
 
-Done = tuple[dict[str, Any], int | None]
-"""What is answered, and a descriptor that goes along."""
+class HelperServer:
+    """Handles the requests of one session.
 
+    Parameters
+    ----------
+    channel
+        Connection to the agent.
+    container
+        Validated container configuration. Its mounts must exist already.
+    criu
+        Path of the CRIU executable.
+    key
+        The HMAC key.
+    module_command
+        Command that runs a module of this package when the module's name is appended.
+    """
 
-class Mover:
-    """Does what its agent says, each order in a thread of its own."""
+    def __init__(self, channel: Channel, container: House, criu: str, key: str, module_command: Sequence[str]) -> None:
+        self._channel, self._container, self._criu = channel, container, criu
+        self._key, self._module_command = key, module_command
+        # The agent compares Python packages, because the service runs in a different environment than tasks.
+        self._inspector = compatibility.Surveyor(container, criu, packages=dict)
+        self._lower_priority = container.lower_priority and not container.dedicated
+        self._request_slots = threading.BoundedSemaphore(MAX_CONCURRENT_REQUESTS)
+        self._post_copy_slots = threading.BoundedSemaphore(MAX_POST_COPY_TRANSFERS)
 
-    module: tuple[str, ...] = MODULE
-    """The command that runs a module of ours."""
-    early = True
-    """The program that gives memory starts before anybody stands still for it."""
+        # By task name.
+        self._pids: dict[str, int] = {}
+        self._pids_changed = threading.Condition()
+        self._image_locks: defaultdict[str, threading.RLock] = defaultdict(threading.RLock)
+        self._authenticated: set[str] = set()
+        """Tasks whose images this helper has written or verified. Only these may be restored."""
+        self._checked: dict[str, tuple[Manifest, str]] = {}
+        """Manifest and nonce of incoming tasks."""
+        self._received: dict[str, MemoryLater] = {}
+        """Page fault handlers of incoming tasks that are not restored yet."""
+        self._page_servers: dict[str, MemoryKept] = {}
 
-    def __init__(self, wire: socket.socket, house: House, program: str) -> None:
-        self._wire, self._house, self._program = wire, house, program
-        self._root = f"{house.place}/root"
-        self._capsules: dict[str, int] = {}
-        self._later: dict[int, MemoryLater] = {}
-        """By process: those who may not have all of their memory yet."""
-        self._pages: dict[str, socket.socket] = {}
-        """By name: where CRIU is to speak of memory that will follow who leaves."""
-        self._awaited: dict[str, MemoryLater] = {}
-        """By name: the memory of those who come."""
-        self._kept: dict[str, MemoryKept] = {}
-        """By name: the memory of those who have left without it."""
-        self._reasons: dict[int, str] = {}
-        """By process: why it was ended here."""
-        self._too_full: dict[int, int] = {}
-        """By process that was ended for it: what all had on the disk."""
-        self._names = threading.Condition()
-        self._saying = threading.Lock()
-        self._surveyor = preflight.Surveyor(house, program)
-        self._verbs: dict[Verb, Callable[[Order], Done]] = {
-            Verb.LAUNCH: self._launch,
-            Verb.RENAME: self._rename,
-            Verb.EXAMINE: self._examine,
-            Verb.ROOM: self._room,
-            Verb.CHECK: self._check,
-            Verb.PAGES: self._follow_later,
-            Verb.DUMP: self._dump,
-            Verb.RESTORE: self._restore,
-            Verb.ALIVE: lambda order: ({"alive": order.name in self._capsules}, None),
-            Verb.CLEAR: self._clear,
-            Verb.END: self._end,
-            Verb.GRAPHICS: self._give_back_graphics,
-        }
+        # By process ID.
+        self._fault_handlers: dict[int, MemoryLater] = {}
+        self._exit_reasons: dict[int, str] = {}
+        self._disk_usage_at_kill: dict[int, int] = {}
 
     def serve(self) -> None:
-        """Obey until the agent is gone."""
-        while packet := self._wire.recv(LONGEST):
-            order = msgspec.json.decode(packet, type=Order)
-            threading.Thread(target=self._obey, args=(order,), daemon=True).start()
+        """Handle requests until the agent disconnects."""
+        for incoming in self._channel:
+            request = incoming.message
+            if not isinstance(request, TaskRequest):
+                raise MigrationError("the session is already open")
+            if request.operation in _SIGNAL_OPERATIONS:
+                # Signals must keep their order, so they do not get a thread.
+                close_fd(incoming.fd)
+                if pid := self._pids.get(request.name):
+                    _SIGNAL_OPERATIONS[request.operation](pid)
+            else:
+                self._request_slots.acquire()
+                threading.Thread(target=self._handle_request, args=(incoming,), daemon=True).start()
 
-    def _obey(self, order: Order) -> None:
-        try:
-            for name in (order.name, *([order.to] if order.verb is Verb.RENAME else [])):
-                capsule_folder.check(name)
-            data, given = self._verbs.get(order.verb, _refuse)(order)
-        except MigrationError as error:
-            self._say(Answer(order.number, str(error)))
-        except Exception as error:  # the agent waits for an answer, whatever it is
-            self._say(Answer(order.number, f"{type(error).__name__}: {error}"))
-        else:
-            self._say(Answer(order.number, data=data), given)
+    def enforce_disk_limit(self) -> None:
+        """Kill the largest task whenever all tasks together exceed the disk limit. Never returns."""
+        while True:
+            start = time.monotonic()
+            usage = scratch.usage(Path(self._container.tasks).parent)
+            largest = scratch.largest_over_limit(usage, self._container.largest_file)
+            if largest is not None and (pid := self._pids.get(Path(largest).name)):
+                self._disk_usage_at_kill[pid] = sum(usage.values())
+                processes.kill_tree(pid)
+            # Scanning uses at most 5% of a core.
+            time.sleep(max(1.0, 20 * (time.monotonic() - start)))
 
-    def _say(self, what: Answer | Ended, given: int | None = None) -> None:
-        with self._saying, contextlib.suppress(OSError):  # the agent may be gone; then all ends
-            socket.send_fds(self._wire, [msgspec.json.encode(what)], [] if given is None else [given])
-        if given is not None:
-            os.close(given)
+    def _handle_request(self, incoming: Incoming) -> None:
+        request = cast(TaskRequest, incoming.message)
+        name, argument, fd = request.name, request.argument, incoming.fd
+        handlers: dict[Operation, Callable[[], object]] = {
+            Operation.LAUNCH: lambda: self._launch(name),
+            Operation.RENAME: lambda: self._rename(name, argument),
+            Operation.IS_ALIVE: lambda: name in self._pids,
+            Operation.REMOVE: lambda: self._remove(name),
+            Operation.INSPECT: lambda: self._inspect(name),
+            Operation.DUMP: lambda: self._dump(name),
+            Operation.SEND: lambda: self._send(name, argument, request.post_copy, fd),
+            Operation.SNAPSHOT: lambda: self._snapshot(name, argument, fd),
+            Operation.PREPARE: lambda: self._prepare(name),
+            Operation.CHECK: lambda: self._check(name),
+            Operation.RECEIVE: lambda: self._receive(name, request.post_copy, fd),
+            Operation.RESTORE: lambda: self._restore(name),
+            Operation.RESTORE_GPU: lambda: cuda.give_back(processes.tree_of(self._get_pid(name))),
+            Operation.RELEASE: lambda: self._release(name),
+        }
+        with self._channel.reporting_errors(incoming):
+            mounts.check(name)
+            result = handlers[request.operation]()
+            if mode := {Operation.INSPECT: "rb", Operation.PREPARE: "wb"}.get(request.operation):
+                with self._manifest_path(name).open(mode) as manifest:
+                    self._channel.respond(incoming, result, manifest.fileno())
+            else:
+                self._channel.respond(incoming, result)
+        close_fd(fd)
+        self._request_slots.release()
 
-    def _folder(self, name: str) -> Path:
-        return Path(self._house.tasks, name)
+    # Process lifecycle
 
-    def _images(self, name: str) -> Path:
-        return Path(self._house.place, "images", name)
-
-    def _opened(self, name: str) -> int:
-        return os.open(self._images(name), os.O_RDONLY | os.O_DIRECTORY)
-
-    def _process(self, name: str) -> int:
-        with self._names:
-            if name not in self._capsules:
-                raise MigrationError(f"the capsule {name} has ended")
-            return self._capsules[name]
-
-    def _follow(self, name: str, process: int) -> dict[str, Any]:
-        with self._names:
-            self._capsules[name] = process
-        threading.Thread(target=self._wait, args=(process,), daemon=True).start()
-        return {"pid": process}
-
-    def _wait(self, process: int) -> None:
-        """Tell the agent how a capsule ended; its name may have changed meanwhile."""
-        with contextlib.suppress(ChildProcessError):  # all end at once, and the sweep was quicker
-            _, status, used = os.wait4(process, 0)
-            code = os.waitstatus_to_exitcode(status)
-            if (later := self._later.pop(process, None)) is not None:
-                later.give_up()
-            with self._names:
-                name = next(name for name, each in self._capsules.items() if each == process)
-                del self._capsules[name]
-                self._names.notify_all()
-            # Its first process cannot end by a signal of its own, and says 128 and the signal instead.
-            code, why = 128 - code if code > 128 else code, self._reasons.pop(process, "")
-            self._say(Ended(name, code, used.ru_utime + used.ru_stime, why, self._too_full.pop(process, 0)))
-
-    # ------------------------------------------------------------ the verbs
-
-    def _launch(self, order: Order) -> tuple[dict[str, Any], None]:
-        refresh_network(self._house)
-        folder = capsule_folder.make(self._house, order.name)
-        done = subprocess.run(
-            [*self.module, launcher.__name__, order.name],
-            input=msgspec.json.encode(self._house),
+    def _launch(self, name: str) -> int:
+        self._check_task_limit()
+        mounts.refresh_network(self._container)
+        directory = mounts.make(self._container, name)
+        process = subprocess.run(
+            [*self._module_command, launcher.__name__, name],
+            input=msgspec.json.encode(self._container),
             capture_output=True,
-            timeout=START_SECONDS,
+            timeout=LAUNCH_TIMEOUT,
             check=False,
         )
-        said: dict[str, Any] = {"error": done.stderr.decode(errors="replace").strip()[-300:]}
-        if done.returncode == 0:
-            said = json.loads(done.stdout)
-        if said.get("error"):
-            shutil.rmtree(folder, ignore_errors=True)
-            raise MigrationError(f"a movable capsule cannot be started: {said['error']}")
-        return self._follow(order.name, said["pid"]), None
+        result = json.loads(process.stdout) if process.returncode == 0 else {}
+        if "pid" not in result:
+            shutil.rmtree(directory, ignore_errors=True)
+            reason = result.get("error") or process.stderr.decode(errors="replace").strip()[-300:]
+            raise MigrationError(f"cannot start a migratable task process: {reason}")
+        self._register(name, result["pid"])
+        return int(result["pid"])
 
-    def _rename(self, order: Order) -> tuple[dict[str, Any], None]:
-        with self._names:
-            if order.name not in self._capsules:
-                raise MigrationError(f"the capsule {order.name} has ended")
-            self._folder(order.name).rename(self._folder(order.to))
-            self._capsules[order.to] = self._capsules.pop(order.name)
-        return {}, None
+    def _check_task_limit(self) -> None:
+        if len(self._pids) + len(self._received) >= MAX_TASKS:
+            raise MigrationError(f"the agent has reached the limit of {MAX_TASKS} migratable task processes")
 
-    def _examine(self, order: Order) -> Done:
-        self._wait_for_memory(order.name)
-        process, images = self._process(order.name), self._empty_images(order.name)
-        found = self._surveyor.of_capsule(process, self._folder(order.name))
-        (images / MANIFEST).write_bytes(msgspec.json.encode(found))
-        about = {"memory": found.memory, "graphics": bool(found.graphics), "post_copy": pipes.can_hold(found.memory)}
-        return about, self._opened(order.name)
+    def _get_pid(self, name: str) -> int:
+        with self._pids_changed:
+            if name not in self._pids:
+                raise MigrationError(f"task process {name} has exited")
+            return self._pids[name]
 
-    def _room(self, order: Order) -> Done:
-        self._folder(order.name).mkdir(mode=0o700)
-        images = self._empty_images(order.name)
-        if self.early:
-            self._awaited[order.name] = self._memory_in(images)
-        return {}, self._opened(order.name)
+    def _register(self, name: str, pid: int) -> None:
+        with self._pids_changed:
+            self._pids[name] = pid
+        threading.Thread(target=self._report_exit, args=(pid,), daemon=True).start()
 
-    def _memory_in(self, images: Path) -> MemoryLater:
-        return MemoryLater((*self.module, pager.__name__), images)
-
-    def _empty_images(self, name: str) -> Path:
-        images = self._images(name)
-        shutil.rmtree(images, ignore_errors=True)
-        images.mkdir(mode=0o700)
-        return images
-
-    def _check(self, order: Order) -> tuple[dict[str, Any], None]:
-        wanted = msgspec.json.decode((self._images(order.name) / MANIFEST).read_bytes(), type=preflight.Manifest)
-        if why := preflight.why_not(wanted, self._surveyor.as_here(wanted)):
-            raise MigrationError(why)
-        return {}, None
-
-    def _follow_later(self, order: Order) -> Done:
-        if order.name in self._awaited:
-            return {}, self._awaited[order.name].asks()
-        self._pages[order.name], agents = socket.socketpair()
-        return {}, agents.detach()
-
-    def _dump(self, order: Order) -> tuple[dict[str, Any], None]:
-        self._save(order.name, self._pages.pop(order.name, None))
-        return {}, None
-
-    def _save(self, name: str, pages: socket.socket | None = None) -> None:
-        """Save a capsule, but for the memory of which CRIU is to speak by `pages`."""
-        process, images = self._process(name), self._images(name)
-        command = criu.dumping(self._program, process, images, externals(self._house, str(self._folder(name))))
-        # Should CRIU end in the middle of changing it, it crashes.
-        self._reasons[process] = DAMAGED
-        if pages is None:
-            criu.dump(command, images)
-        else:
-            self._kept[name] = MemoryKept(command, images, pages)
-            # Else CRIU would let it go on should the other machine fail, and only the scheduler may.
-            reins.freeze([process])
-        del self._reasons[process]
-
-    def _restore(self, order: Order) -> tuple[dict[str, Any], None]:
-        refresh_network(self._house)
-        folder, images = self._folder(order.name), self._images(order.name)
-        capsule_folder.give(self._house, folder)
-        later, process = self._awaited.pop(order.name, None) or self._memory_in(images), 0
+    def _report_exit(self, pid: int) -> None:
         try:
-            later.wait()
-            seen = externals(self._house, str(folder))
-            process = criu.restore(self._program, images, self._root, seen, later.gives)
-            later.hold()
-            self._inspect(process, folder)
+            _, status, usage = os.wait4(pid, 0)
+        except ChildProcessError:
+            return  # The cleanup at the end of the session reaped the process.
+        if (handler := self._fault_handlers.pop(pid, None)) is not None:
+            handler.give_up()
+        with self._pids_changed:
+            # The process may have been renamed since its start.
+            name = next(name for name, task_pid in self._pids.items() if task_pid == pid)
+            del self._pids[name]
+            self._pids_changed.notify_all()
+        returncode = os.waitstatus_to_exitcode(status)
+        if returncode > 128:
+            # The init process of a PID namespace cannot kill itself, so it reports signal N as 128 + N.
+            returncode = 128 - returncode
+        reason, disk_usage = self._exit_reasons.pop(pid, ""), self._disk_usage_at_kill.pop(pid, 0)
+        self._channel.notify(TaskExited(name, returncode, usage.ru_utime + usage.ru_stime, reason, disk_usage))
+
+    def _rename(self, name: str, new_name: str) -> None:
+        mounts.check(new_name)
+        with self._pids_changed:
+            self._get_pid(name)
+            self._task_directory(name).rename(self._task_directory(new_name))
+            self._pids[new_name] = self._pids.pop(name)
+
+    def _release(self, name: str) -> bool:
+        complete = self._wait_for_pages(name) and name in self._pids
+        self._stop_post_copy(name)
+        shutil.rmtree(self._image_directory(name), ignore_errors=True)
+        return complete
+
+    def _remove(self, name: str) -> None:
+        self._stop_post_copy(name)
+        with self._pids_changed:
+            if pid := self._pids.get(name):
+                processes.kill_tree(pid)
+                self._pids_changed.wait_for(lambda: name not in self._pids, CLEANUP_TIMEOUT)
+        shutil.rmtree(self._image_directory(name), ignore_errors=True)
+        shutil.rmtree(self._task_directory(name), ignore_errors=True)
+
+    # Outgoing tasks
+
+    def _inspect(self, name: str) -> Inspection:
+        with self._image_locks[name]:
+            self._wait_for_pages(name)
+            pid = self._get_pid(name)
+            self._reset_images(name)
+            manifest = self._inspector.of_capsule(pid, self._task_directory(name))
+            self._manifest_path(name).write_bytes(msgspec.json.encode(manifest))
+        return Inspection(manifest.memory, bool(manifest.graphics), can_hold(manifest.memory))
+
+    def _dump(self, name: str) -> None:
+        with self._image_locks[name]:
+            self._run_dump(name)
+            self._authenticated.add(name)
+
+    def _run_dump(self, name: str, page_socket: socket.socket | None = None) -> None:
+        """Run ``criu dump``. With `page_socket`, CRIU serves the memory there instead of writing it to the images."""
+        pid, images = self._get_pid(name), self._image_directory(name)
+        externals = mounts.externals(self._container, str(self._task_directory(name)))
+        command = runner.dumping(self._criu, pid, images, externals)
+        # CRIU injects code into the process, which crashes if CRIU dies before removing it.
+        self._exit_reasons[pid] = "the process was damaged by an interrupted snapshot"
+        if page_socket is None:
+            runner.dump(command, images)
+        else:
+            self._page_servers[name] = MemoryKept(command, images, page_socket)
+            # CRIU would resume the process if the target fails, but only the scheduler may decide that.
+            processes.freeze([pid])
+        del self._exit_reasons[pid]
+
+    def _send(self, name: str, nonce: str, post_copy: bool, fd: int | None) -> dict[str, object]:
+        with ExitStack() as stack:
+            stream = Sealed(stack.enter_context(_open_stream(fd)), key_for(self._key, nonce, name))
+            relay_socket = page_socket = None
+            if post_copy:
+                self._reserve_post_copy_slot(stack)
+                relay_socket, page_socket = map(stack.enter_context, socket.socketpair())
+            with self._lock_images(name) as images:
+                statistics = protocol.send(
+                    stream, images, self._task_directory(name), lambda: self._run_dump(name, page_socket), post_copy
+                )
+            if relay_socket is not None:
+                _start_page_relay(stack.pop_all(), stream.behind(leaves=True), Pages(relay_socket.detach()))
+        return statistics
+
+    def _snapshot(self, name: str, snapshot_id: str, fd: int | None) -> None:
+        with _open_stream(fd) as stream, self._lock_images(name) as images:
+            signed = Kept(stream, key_for_image(self._key, store.checked(snapshot_id), name))
+            archive.make_room(images, self._read_manifest(name).memory)
+            stream.say()
+            stream.hear()
+            self._run_dump(name)
+            archive.send_files(signed, self._task_directory(name))
+            stream.say()
+            if self._lower_priority:
+                # The task runs again, so the rest is not urgent. On Linux this affects only the calling thread.
+                os.setpriority(os.PRIO_PROCESS, 0, MAX_NICE)
+            archive.send_images(signed, images)
+            signed.send(archive.END)
+
+    # Incoming tasks
+
+    def _prepare(self, name: str) -> None:
+        with self._image_locks[name]:
+            self._task_directory(name).mkdir(mode=0o700)
+            self._reset_images(name)
+
+    def _check(self, name: str) -> str:
+        manifest = self._read_manifest(name)
+        if reason := compatibility.why_not(manifest, self._inspector.as_here(manifest)):
+            raise MigrationError(reason)
+        nonce = secrets.token_hex(16)
+        self._checked[name] = manifest, nonce
+        return nonce
+
+    def _receive(self, name: str, post_copy: bool, fd: int | None) -> None:
+        if name not in self._checked:
+            raise MigrationError(f"the manifest of {name} has not been checked")
+        manifest, nonce = self._checked.pop(name)
+        with ExitStack() as stack:
+            stream = Sealed(stack.enter_context(_open_stream(fd)), key_for(self._key, nonce, name))
+            if post_copy:
+                self._reserve_post_copy_slot(stack)
+            with self._lock_images(name) as images:
+                self._authenticated.discard(name)
+                self._check_task_limit()
+                if name in self._received or name in self._pids:
+                    raise MigrationError(f"task process {name} is already on this node")
+                handler = self._received[name] = self._start_fault_handler(name)
+                try:
+                    archive.receive(stream, images, self._task_directory(name), manifest.disk + protocol.SLACK)
+                except BaseException:
+                    self._stop_post_copy(name)
+                    # A later request must not sign or restore these unverified images.
+                    self._reset_images(name)
+                    raise
+                self._authenticated.add(name)
+            if post_copy:
+                _start_page_relay(stack.pop_all(), stream.behind(leaves=False), Pages(handler.asks()))
+
+    def _restore(self, name: str) -> RestoredProcess:
+        with self._image_locks[name]:
+            if name not in self._authenticated or name in self._pids:
+                raise MigrationError(f"there is no authenticated snapshot of {name} to restore")
+            self._authenticated.discard(name)
+            mounts.refresh_network(self._container)
+            mounts.give(self._container, self._task_directory(name))
+            handler = self._received.pop(name, None) or self._start_fault_handler(name)
+            pid = self._run_restore(name, handler)
+            self._fault_handlers[pid] = handler
+            threading.Thread(target=self._finish_restore, args=(pid, handler), daemon=True).start()
+            if self._lower_priority:
+                # The restored process has a new session, and thus a new autogroup with the default priority.
+                with log_and_suppress(OSError):
+                    Path(f"/proc/{pid}/autogroup").write_text(str(MAX_NICE), "ascii")
+            self._register(name, pid)
+            return RestoredProcess(pid, handler.pid)
+
+    def _run_restore(self, name: str, handler: MemoryLater) -> int:
+        """Run ``criu restore`` and return the process ID."""
+        directory, root, pid = str(self._task_directory(name)), f"{self._container.place}/root", 0
+        try:
+            handler.wait()
+            externals = mounts.externals(self._container, directory)
+            pid = runner.restore(self._criu, self._image_directory(name), root, externals, handler.gives)
+            handler.hold()
+            self._verify_sandbox(pid, directory)
         except BaseException as error:
-            if process:
-                end_child(process)
-            lacked = not later.gives() and not later.done()
-            later.give_up()
-            if lacked:  # CRIU says only that nobody answers it
-                raise MigrationError(later.why) from error
+            if pid:
+                processes.end_child(pid)
+            pages_missing = not handler.gives() and not handler.done()
+            handler.give_up()
+            if pages_missing:  # CRIU reports only a closed connection.
+                raise MigrationError(handler.why) from error
             raise
-        self._later[process] = later
-        threading.Thread(target=self._complete, args=(process, later), daemon=True).start()
-        if self._house.lower_priority and not self._house.dedicated:
-            # Of its own session's making, and so without the low priority of the one before.
-            with contextlib.suppress(OSError):
-                Path(f"/proc/{process}/autogroup").write_text(STEPPED_BACK, "ascii")
-        return self._follow(order.name, process) | {"giver": later.pid}, None
+        return pid
 
-    def _inspect(self, process: int, folder: Path) -> None:
-        if what := inspection.strange(process, self._house, str(folder)):
-            raise MigrationError(f"what came is no capsule as they are here: it has {what}")
+    def _verify_sandbox(self, pid: int, directory: str) -> None:
+        if violation := verify.strange(pid, self._container, directory):
+            raise MigrationError(f"the restored process violates this node's sandbox: it has {violation}")
 
-    def _complete(self, process: int, later: MemoryLater) -> None:
-        """See to it that a capsule gets all of its memory, or ends."""
-        if later.done():
-            later.let_go()
-            # Of this thread alone: nobody waits for the rest.
-            os.setpriority(os.PRIO_PROCESS, 0, 19)
-            large_pages.give_back(process)
-        elif process in self._later:
-            self._reasons[process] = later.why
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(process, KILL)
+    def _finish_restore(self, pid: int, handler: MemoryLater) -> None:
+        """Wait until a restored process has all its pages, and kill it if the transfer fails."""
+        if handler.done():
+            handler.let_go()
+            os.setpriority(os.PRIO_PROCESS, 0, MAX_NICE)  # This thread only.
+            hugepages.give_back(pid)
+        elif pid in self._fault_handlers:
+            self._exit_reasons[pid] = handler.why
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
-    def _wait_for_memory(self, name: str) -> bool:
-        later = self._later.get(self._capsules.get(name, 0))
-        return later is None or later.done()
+    # Post-copy
 
-    def _let_go(self, name: str) -> None:
-        """Have CRIU be done with a copy whose memory was to follow it, from here or to here."""
-        if (pages := self._pages.pop(name, None)) is not None:
-            pages.close()
-        if (kept := self._kept.pop(name, None)) is not None:
-            kept.end()
-        if (later := self._awaited.pop(name, None)) is not None:
-            later.give_up()
+    def _reserve_post_copy_slot(self, stack: ExitStack) -> None:
+        if not self._post_copy_slots.acquire(blocking=False):
+            raise MigrationError(f"the agent has reached the limit of {MAX_POST_COPY_TRANSFERS} post-copy migrations")
+        stack.callback(self._post_copy_slots.release)
 
-    def _give_back_graphics(self, order: Order) -> tuple[dict[str, Any], None]:
-        graphics.give_back(tree_of(self._process(order.name)))
-        return {}, None
+    def _start_fault_handler(self, name: str) -> MemoryLater:
+        return MemoryLater((*self._module_command, fault_handler.__name__), self._image_directory(name))
 
-    def _clear(self, order: Order) -> tuple[dict[str, Any], None]:
-        whole = self._wait_for_memory(order.name) and order.name in self._capsules
-        self._let_go(order.name)
-        shutil.rmtree(self._images(order.name), ignore_errors=True)
-        return {"whole": whole}, None
+    def _wait_for_pages(self, name: str) -> bool:
+        handler = self._fault_handlers.get(self._pids.get(name, 0))
+        return handler is None or handler.done()
 
-    def _end(self, order: Order) -> tuple[dict[str, Any], None]:
-        self._let_go(order.name)
-        with self._names:
-            process = self._capsules.get(order.name)
-            if process is not None:
-                kill_tree(process)
-                self._names.wait_for(lambda: order.name not in self._capsules, SWEEP_SECONDS)
-        shutil.rmtree(self._images(order.name), ignore_errors=True)
-        shutil.rmtree(self._folder(order.name), ignore_errors=True)
-        return {}, None
+    def _stop_post_copy(self, name: str) -> None:
+        if (page_server := self._page_servers.pop(name, None)) is not None:
+            page_server.end()
+        if (handler := self._received.pop(name, None)) is not None:
+            handler.give_up()
 
+    # Files
 
-def _refuse(order: Order) -> Done:
-    raise MigrationError(f"only an agent that is root can order {order.verb}")
+    def _task_directory(self, name: str) -> Path:
+        return Path(self._container.tasks, name)
 
+    def _image_directory(self, name: str) -> Path:
+        return Path(self._container.place, "images", name)
 
-def ready(house: House, program: str) -> Answer:
-    """Return a mover's first word: who it is, and what it has."""
-    about = {"pid": os.getpid(), "user": house.user, "version": criu.version_of(program)}
-    return Answer(0, data=about | {"graphics": graphics.look(program).about})
+    def _manifest_path(self, name: str) -> Path:
+        return self._image_directory(name) / archive.MANIFEST
+
+    def _read_manifest(self, name: str) -> Manifest:
+        with self._manifest_path(name).open("rb") as file:
+            return msgspec.json.decode(file.read(MAX_MANIFEST_SIZE), type=Manifest)
+
+    def _reset_images(self, name: str) -> None:
+        self._authenticated.discard(name)
+        shutil.rmtree(self._image_directory(name), ignore_errors=True)
+        self._image_directory(name).mkdir(mode=0o700)
+
+    @contextmanager
+    def _lock_images(self, name: str) -> Iterator[int]:
+        """Lock a task's image directory and yield its descriptor."""
+        with self._image_locks[name], protocol.closing_fd(os.open(self._image_directory(name), os.O_DIRECTORY)) as fd:
+            yield fd
 
 
-def main() -> None:
-    """Serve one agent."""
-    # sudo and login give root supplementary groups. CRIU would pass them on to a restored task that had none.
-    os.setgroups([])
-    adopt_orphans()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        # The agent's end is ours, and comes over the socket. Not ignored: what CRIU starts would ignore it too, and
-        # it ends a helper of its own by SIGTERM.
-        signal.signal(number, lambda *_: None)
-    wire = socket.socket(fileno=int(sys.argv[1]))
-    wire.set_inheritable(False)
-    start = msgspec.json.decode(wire.recv(LONGEST), type=Start)
-    if start.house.lower_priority and not start.house.dedicated:
-        # What it does for those who leave is in the way of the owner who came.
-        os.setpriority(os.PRIO_PROCESS, 0, 10)
-    try:
-        build(start.house)
-    except OSError as error:
-        wire.send(msgspec.json.encode(Answer(0, f"this machine's kernel refuses what capsules need: {error}")))
-        return
-    wire.send(msgspec.json.encode(ready(start.house, start.criu)))
-    with contextlib.suppress(OSError):
-        Mover(wire, start.house, criu.able(start.criu, start.house.place, start.house.user)).serve()
-    end_children(SWEEP_SECONDS)
+def handle_replay(request: ReplaySnapshot, fd: int | None, key: str) -> None:
+    """Copy a stored snapshot back to its stream, and sign it for the target only if its stored signature is valid."""
+    mounts.check(request.name)
+    stored_hmac = Seal(key_for_image(key, store.checked(request.snapshot_id), request.name))
+    with _open_stream(fd) as stream:
+        signed = Sealed(stream, key_for(key, request.nonce, request.name))
+        store.play(store.pieces_of(stream), signed, store.checked(request.transfer_id), stored_hmac)
 
 
-if __name__ == "__main__":
-    main()
+def _open_stream(fd: int | None) -> closing[Wire]:
+    if fd is None:
+        raise MigrationError("the request has no stream attached")
+    return closing(Wire(socket.fromfd(fd, socket.AF_UNIX, socket.SOCK_STREAM), _AGENT))
+
+
+def _start_page_relay(resources: ExitStack, stream: Wire, pages: Wire) -> None:
+    """Relay pages between the agent and CRIU in a thread, then close `resources`."""
+
+    def relay() -> None:
+        with resources:
+            follow(stream, pages)
+
+    threading.Thread(target=relay, daemon=True).start()

@@ -1,4 +1,4 @@
-"""What root has enabled on this machine, so that agents of ordinary users can move running tasks too: where it lies."""
+"""Paths, settings and file permissions of the migration service."""
 
 from __future__ import annotations
 
@@ -12,88 +12,99 @@ import msgspec
 
 from computemesh.node_agent.migration import MigrationError
 
-SOCKET = Path("/run/computemesh-mover/socket")
-"""On which the mover's service listens."""
-SETTINGS = Path("/var/lib/computemesh/migration.json")
-CAPSULES = Path("/var/lib/computemesh/capsules")
-"""Where such agents' capsules have their folders: one a user, and in it one an agent."""
-PLACE, SHOWN = Path("/var/lib/computemesh/place"), Path("/var/lib/computemesh/shown")
-"""Over which each mover has mounts of its own. Nothing is ever removed there: another's files may be mounted."""
-PROGRAM = Path("/usr/local/lib/computemesh-mover")
-"""Root's own copy of the service."""
+PRIVATE_DIRECTORY_VARIABLE = "COMPUTEMESH_MIGRATION_SERVICE"
+"""Environment variable with the directory of a private service, which tests use instead of the installed one."""
+INSTALL_DIRECTORY = Path("/usr/local/lib/computemesh-migration")
+RUNTIME_DIRECTORY = Path("/run/computemesh-migration")
+STATE_DIRECTORY = Path("/var/lib/computemesh")
+TASKS_DIRECTORY = STATE_DIRECTORY / "tasks"
+"""Holds the task directories of unprivileged agents, as ``UID/AGENT/tasks``."""
+# Each helper mounts over these two directories in its own mount namespace. Never remove them recursively, because a
+# user's files may be mounted there.
+CONTAINER_MOUNT_POINT = STATE_DIRECTORY / "container"
+BINDS_MOUNT_POINT = STATE_DIRECTORY / "binds"
+
+# From <linux/posix_acl.h> and <linux/posix_acl_xattr.h>.
+_ACL_VERSION = 2
+_ACL_USER_OBJ, _ACL_USER, _ACL_GROUP_OBJ, _ACL_MASK, _ACL_OTHER = 1, 2, 4, 16, 32
+_ACL_UNDEFINED_ID = 0xFFFFFFFF
 
 
-class Settings(msgspec.Struct, frozen=True):
-    """Root's alone to read."""
+class ServiceSettings(msgspec.Struct, frozen=True):
+    """Contents of the settings file, which only root can read."""
 
     key: str
-    """In hex, the same on all machines that exchange tasks: proves that root's own program made an image."""
-    users: dict[int, int]
-    """Whose agents may ask, and who their capsules are."""
-    brought: bool = False
-    """CRIU was brought with it."""
+    """The HMAC key in hexadecimal. Nodes exchange tasks only if they have the same key."""
+    task_uids: dict[int, int]
+    """Maps each unprivileged user who may use the service to the user ID of their tasks."""
+    installed_criu: bool = False
+    """Whether CRIU was installed with the service, and is therefore removed with it."""
 
 
-def settings() -> Settings:
-    """Return what was enabled.
+def private_directory() -> Path | None:
+    """Return the directory of the private service, or None to use the installed service."""
+    directory = os.environ.get(PRIVATE_DIRECTORY_VARIABLE)
+    return Path(directory) if directory else None
 
-    Raises:
-        MigrationError: nothing, or not for this user to know.
-    """
+
+def socket_path() -> Path:
+    """Return the path of the service's Unix socket."""
+    return (private_directory() or RUNTIME_DIRECTORY) / "socket"
+
+
+def settings_path() -> Path:
+    """Return the path of the settings file."""
+    return (private_directory() or STATE_DIRECTORY) / "migration.json"
+
+
+def load_settings() -> ServiceSettings:
+    """Read the settings file, or raise `MigrationError`."""
     try:
-        return msgspec.json.decode(SETTINGS.read_bytes(), type=Settings)
+        return msgspec.json.decode(settings_path().read_bytes(), type=ServiceSettings)
     except (OSError, msgspec.DecodeError) as error:
-        raise MigrationError(f"{SETTINGS} cannot be read: {error}") from None
+        raise MigrationError(f"cannot read {settings_path()}: {error}") from None
 
 
-def is_service(program: str) -> bool:
-    """Return whether capsules are moved by the service, and not by a child of the agent that runs CRIU's `program`."""
-    return program == str(SOCKET)
+def user_directory(uid: int) -> Path:
+    """Return the directory that holds the migratable tasks of a user's agents."""
+    return TASKS_DIRECTORY / str(uid)
 
 
-def folder_of(user: int) -> Path:
-    """Return where a user's capsules are, which that user's workers must see."""
-    return CAPSULES / str(user)
+def agent_tasks_directory(agent_path: str) -> str:
+    """Return the task directory of this user's agent. `agent_path` is any path that is unique to the agent."""
+    return str(user_directory(os.getuid()) / f"{zlib.crc32(agent_path.encode()):08x}" / "tasks")
 
 
-def tasks_of(place: str) -> str:
-    """Return where the capsules of this user's agent with the folder `place` are."""
-    return str(folder_of(os.getuid()) / f"{zlib.crc32(place.encode()):08x}" / "tasks")
+def find_user_directory() -> str:
+    """Return this user's `user_directory`, or an empty string if migration is not enabled for the user."""
+    directory = user_directory(os.getuid()) if hasattr(os, "getuid") else None
+    return str(directory) if directory is not None and directory.exists() else ""
 
 
-def seen() -> str:
-    """Return the folder that workers of this user's must see for it; empty where it is not enabled for them."""
-    own = folder_of(os.getuid()) if hasattr(os, "getuid") else None
-    return str(own) if own is not None and own.exists() else ""
+def find_unsafe_component(path: Path) -> Path | None:
+    """Return `path` or its nearest parent that a user other than root can modify, if any."""
+    for component in (path, *path.parents):
+        status = component.lstat()
+        writable = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not status.st_mode & stat.S_ISVTX
+        if status.st_uid != 0 or (writable and not stat.S_ISLNK(status.st_mode)):
+            return component
+    return None
 
 
-# What root runs must be root's alone to change; some folders are open for one certain user.
+def grant_access(directory: Path, uid: int, permissions: int) -> None:
+    """Restrict a directory to its owner and to `uid`, who gets `permissions` such as ``os.R_OK | os.X_OK``.
 
-
-_ACCESS = "system.posix_acl_access"
-_VERSION = 2
-_OWNER, _USER, _GROUP, _MASK, _OTHERS = 1, 2, 4, 16, 32
-_NOBODY = 0xFFFFFFFF
-PASS, READ, _ALL = 1, 5, 7
-
-
-def changeable(place: Path) -> str:
-    """Return which part of the way to `place` somebody else than root can change; empty when there is none."""
-    for part in (place, *place.parents):
-        about = part.lstat()
-        open_to_others = about.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not about.st_mode & stat.S_ISVTX
-        if about.st_uid != 0 or (open_to_others and not stat.S_ISLNK(about.st_mode)):
-            return str(part)
-    return ""
-
-
-def open_for(folder: Path, user: int, rights: int) -> None:
-    """Let `user`, beside its owner, read `folder` or only `PASS` through it to what is in it; nobody else may.
-
-    Raises:
-        OSError: its file system has no lists of users.
+    Raises
+    ------
+    OSError
+        If the file system does not support POSIX ACLs.
     """
-    rows = [(_OWNER, _ALL, _NOBODY), (_USER, rights, user)]
-    rows += [(_GROUP, 0, _NOBODY), (_MASK, rights, _NOBODY), (_OTHERS, 0, _NOBODY)]
-    listed = b"".join(struct.pack("<HHI", *row) for row in rows)
-    os.setxattr(folder, _ACCESS, struct.pack("<I", _VERSION) + listed)
+    entries = [
+        (_ACL_USER_OBJ, 0o7, _ACL_UNDEFINED_ID),
+        (_ACL_USER, permissions, uid),
+        (_ACL_GROUP_OBJ, 0, _ACL_UNDEFINED_ID),
+        (_ACL_MASK, permissions, _ACL_UNDEFINED_ID),
+        (_ACL_OTHER, 0, _ACL_UNDEFINED_ID),
+    ]
+    acl = struct.pack("<I", _ACL_VERSION) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    os.setxattr(directory, "system.posix_acl_access", acl)

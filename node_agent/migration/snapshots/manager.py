@@ -18,116 +18,70 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from socket import socketpair
-from typing import IO, Any, cast
+from typing import Any, BinaryIO, cast
 from weakref import WeakValueDictionary
 
 import msgspec
 
 from computemesh import config
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.compatibility import Manifest
 from computemesh.node_agent.migration.container import mounts as capsule_folder
-from computemesh.node_agent.migration.helper import settings as enabled
-from computemesh.node_agent.migration.helper.client import MoverLink
-from computemesh.node_agent.migration.helper.protocol import Verb
 from computemesh.node_agent.migration.registry import Capsule, Stock, Surroundings
 from computemesh.node_agent.migration.snapshots import replication as images_travel
 from computemesh.node_agent.migration.snapshots.store import Shelf, checked
-from computemesh.node_agent.migration.snapshots.writer import Step, Task
+from computemesh.node_agent.migration.snapshots.writer import BeginSnapshot, StoreFiles, StoreMemory
 from computemesh.node_agent.migration.transfer import protocol as crossing
 from computemesh.node_agent.migration.transfer import relay as courier
 from computemesh.node_agent.migration.transfer.protocol import Offer
 from computemesh.node_agent.migration.transfer.stream import Wire
 from computemesh.protocol.agent import MigrationStatus, PruneSnapshots, StartMigration, TakeSnapshot
+from computemesh.protocol.channel import Channel, ChannelError, PipeTransport
 from computemesh.sandbox.scratch import directory_size
 
 logger = logging.getLogger("computemesh.node_agent")
 
-# The agent's end of the program that takes an image (`saving_program`).
 
+class WriterProcess:
+    """A snapshot writer subprocess. `produce` makes the helper write the snapshot to a file descriptor."""
 
-class Saver:
-    """The program for one image of a capsule that `mover` saves; what it reads is open in this process."""
-
-    def __init__(self, task: Task, mover: MoverLink) -> None:
-        self._name, self._mover = task.name, mover
-        self._process = subprocess.Popen(
-            [sys.executable, "-m", "computemesh.node_agent.migration.snapshots.writer"],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            pass_fds=[task.images],
-        )
+    def __init__(self, produce: Callable[[int], None]) -> None:
+        writer_end, helper_end = socketpair()
+        self.stream_fd = writer_end.fileno()
+        with writer_end:
+            self._process = subprocess.Popen(
+                [sys.executable, "-m", "computemesh.node_agent.migration.snapshots.writer"],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                pass_fds=[self.stream_fd],
+            )
         self.pid = self._process.pid
-        self._orders, self._answers = cast(IO[bytes], self._process.stdin), cast(IO[bytes], self._process.stdout)
-        self._order = msgspec.json.encode(task)
-        """What it is told next: after its task only that it may go on."""
+        transport = PipeTransport(cast(BinaryIO, self._process.stdout), cast(BinaryIO, self._process.stdin))
+        self._channel = Channel(transport, None, "snapshot writer")
+        self._threads = ThreadPoolExecutor(2, "snapshot")
+        self._threads.submit(self._channel.read_responses)
+        self._producer = self._threads.submit(courier.done, produce, helper_end)
 
-    def next(self, step: Step) -> dict[str, Any]:
-        """Have it go on, and wait until it has done that `step`; return its figures.
-
-        Raises:
-            MigrationError: it could not, or was ended.
-        """
+    def request(self, message: BeginSnapshot | StoreFiles | StoreMemory) -> dict[str, Any]:
+        """Run one step and return its statistics. On failure, wait for the helper and raise `MigrationError`."""
         try:
-            order, self._order = self._order, b""
-            self._orders.write(order + b"\n")
-            self._orders.flush()
-            said = msgspec.json.decode(self._answers.readline(), type=dict[str, Any])
-        except (OSError, ValueError):
-            raise MigrationError("the program that saves it was ended") from None
-        if said.get("done") != step:
-            raise MigrationError(str(said.get("error")))
-        return said
+            return self._channel.request(message).decode(dict[str, Any])
+        except ChannelError as error:
+            self.kill()
+            helper_error = self._producer.exception()
+            # If the helper failed first, the writer saw only a closed stream.
+            if helper_error is not None and courier.SERVICE.name in str(error):
+                raise helper_error from None
+            raise MigrationError(str(error)) from None
 
-    def save(self) -> None:
-        """Stop the capsule, and have saved what must be of one moment.
-
-        Raises:
-            MigrationError: it cannot be saved, or not now. Nothing stops it any more, then too.
-        """
-        self._mover.ask(Verb.DUMP, self._name)
-        self.next(Step.FOLDER)
-
-    def end(self) -> None:
-        """End it, wherever it is."""
+    def kill(self) -> None:
+        """Cancel the snapshot."""
         self._process.kill()
 
     def close(self) -> None:
-        """End it, and let go of all that it had; blocks."""
-        self.end()
-        with contextlib.suppress(OSError), self._process:
-            pass  # leaving it closes the pipes and waits
-
-
-class SaverBeside(Saver):
-    """One for an agent that is not root: the machine's service saves, and the program keeps what that writes."""
-
-    def __init__(self, task: Task, mover: MoverLink, manifest: Manifest) -> None:
-        ours, theirs = socketpair()
-        with ours:
-            needs = msgspec.json.encode(manifest).decode()
-            super().__init__(msgspec.structs.replace(task, images=ours.fileno(), manifest=needs), mover)
-        self._service = ThreadPoolExecutor(1, "image")
-        work = partial(mover.ask, Verb.FILE, task.name, task.image)
-        self._saving = self._service.submit(courier.done, work, theirs)
-
-    def next(self, step: Step) -> dict[str, Any]:
-        """Have it go on, as above; the service's reason is the better one where that gave up."""
-        try:
-            return super().next(step)
-        except MigrationError as error:
-            self.end()
-            why = self._saving.exception()
-            raise (why if why is not None and courier.SERVICE.name in str(error) else error) from None
-
-    def save(self) -> None:
-        """Have the service do both."""
-        self.next(Step.FOLDER)
-
-    def close(self) -> None:
-        """End it, and wait for the service, which has lost its reader then."""
-        super().close()
-        self._service.shutdown()
+        """Kill the writer, and wait for it and for the helper's request."""
+        with contextlib.suppress(BrokenPipeError), self._process:
+            self.kill()
+            self._threads.shutdown()
 
 
 SPARE_DISK = 0.5
@@ -156,7 +110,7 @@ class Saving:
         """By capsule: one thing at a time happens to its images."""
         self._own: dict[str, Shelf] = {}
         """Where images lie that were taken here, by capsule."""
-        self._savers: dict[str, Saver] = {}
+        self._savers: dict[str, WriterProcess] = {}
         self._copies: dict[Wire, str] = {}
         """Conversations about copies, and of which capsule they are."""
 
@@ -188,7 +142,7 @@ class Saving:
     def give_way(self, name: str) -> None:
         """Give up the image that is being taken of a capsule, if one is: it is to move."""
         if name in self._savers:
-            self._savers[name].end()
+            self._savers[name].kill()
 
     def close(self) -> None:
         """Leave nothing behind."""
@@ -241,40 +195,41 @@ class Saving:
         if capsule is None or house is None or capsule.transfer_id:
             raise MigrationError("it has ended, or is on its way to another machine")
         async with capsule.images:
-            mover = stock.mover()
-            said, given = await stock.ask(mover, Verb.EXAMINE, order.name)
-            with crossing.opened(given) as images:
+            helper = stock.helper()
+            inspection, manifest_fd = await stock.in_thread(helper.inspect, order.name)
+            with crossing.closing_fd(manifest_fd):
                 try:
-                    if said["memory"] > (room := await stock.in_thread(self._around.room)):
+                    if inspection.memory > (room := await stock.in_thread(self._around.room)):
                         raise MigrationError(
-                            f"for a moment it needs its memory twice, {said['memory'] >> 20} MB more, and {room >> 20} "
-                            "MB are left of what its machine lends"
+                            f"a snapshot needs {inspection.memory >> 20} MB of memory, but {room >> 20} MB are free"
                         )
                     most = await stock.in_thread(self._room)
-                    manifest = await stock.in_thread(courier.needs_in, images) if mover.apart else None
+                    manifest = await stock.in_thread(courier.needs_in, manifest_fd)
                     if stock.held or capsule.transfer_id:
                         raise MigrationError(OWNER)
-                    capsule.graphics = bool(said["graphics"])
-                    folder, place = str(Path(house.tasks, order.name)), str(shelf.folder)
-                    task = Task(
-                        order.transfer_id, place, order.name, folder, images, said["memory"], most, house.dedicated
+                    capsule.graphics = inspection.uses_gpu
+                    saver = WriterProcess(partial(helper.snapshot, order.name, order.transfer_id))
+                    encoded = msgspec.json.encode(manifest).decode()
+                    begin = BeginSnapshot(
+                        order.transfer_id, str(shelf.folder), saver.stream_fd, most, house.dedicated, encoded
                     )
-                    saver = Saver(task, mover) if manifest is None else SaverBeside(task, mover, manifest)
-                    return await self._taken_by(saver, capsule, shelf)
+                    return await self._taken_by(saver, begin, capsule, shelf)
                 finally:
                     with contextlib.suppress(MigrationError):
-                        await stock.ask(mover, Verb.CLEAR, order.name)
+                        await stock.in_thread(helper.release, order.name)
 
-    async def _taken_by(self, saver: Saver, capsule: Capsule, shelf: Shelf) -> dict[str, Any]:
+    async def _taken_by(
+        self, saver: WriterProcess, begin: BeginSnapshot, capsule: Capsule, shelf: Shelf
+    ) -> dict[str, Any]:
         stock = self._stock
         self._savers[capsule.name] = saver
         self._around.follow(saver.pid)
         self._around.joins(saver.pid)
         whole = False
         try:
-            await stock.in_thread(saver.next, Step.READY)
+            await stock.in_thread(saver.request, begin)
             frozen = await self._stand_still(saver, capsule)
-            figures = await stock.in_thread(saver.next, Step.MEMORY)
+            figures = await stock.in_thread(saver.request, StoreMemory())
             whole = True
         finally:
             del self._savers[capsule.name]
@@ -282,15 +237,14 @@ class Saving:
             self._around.forget(saver.pid)
             if not whole:
                 await stock.in_thread(shelf.trim)
-        del figures["done"]
         return {**figures, "frozen": frozen}
 
-    async def _stand_still(self, saver: Saver, capsule: Capsule) -> float:
+    async def _stand_still(self, saver: WriterProcess, capsule: Capsule) -> float:
         """Save what must be of one moment; return for how many seconds the task stood still for it."""
         began = time.monotonic()
         capsule.still = True
         try:
-            await self._stock.in_thread(saver.save)
+            await self._stock.in_thread(saver.request, StoreFiles())
             if not capsule.still:
                 raise MigrationError("a move let it go on while it was saved")
         finally:
@@ -347,7 +301,7 @@ class Saving:
 
     async def _revive(self, order: StartMigration) -> None:
         """Send a task to another agent, or to this one, from the first of its images here that is whole."""
-        in_thread, apart = self._stock.in_thread, enabled.is_service(self._stock.program)
+        in_thread = self._stock.in_thread
         try:
             capsule_folder.check(order.name)
             async with self._turn(order.name):
@@ -355,7 +309,7 @@ class Saving:
                 wire = await in_thread(self._connect, order.destination)
                 try:
                     offered = Offer(order.name, order.transfer_id)
-                    await in_thread(images_travel.revive, wire, offered, shelf, image, apart)
+                    await in_thread(images_travel.revive, wire, offered, shelf, image)
                 finally:
                     wire.close()
         except Exception as error:  # somebody waits for it

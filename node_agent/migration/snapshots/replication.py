@@ -16,11 +16,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.helper.protocol import Revival
-from computemesh.node_agent.migration.snapshots import store as reviving
+from computemesh.node_agent.migration.compatibility import Manifest
+from computemesh.node_agent.migration.helper.protocol import ReplaySnapshot
 from computemesh.node_agent.migration.snapshots.store import BLOCK, INDEX, Piece, Shelf, checked, without, write
-from computemesh.node_agent.migration.transfer import hmac as seal
 from computemesh.node_agent.migration.transfer import protocol as crossing
 from computemesh.node_agent.migration.transfer import relay as courier
 from computemesh.node_agent.migration.transfer.archive import END, MANIFEST, PIECE
@@ -99,26 +100,16 @@ def keep_copy(wire: Wire, images: Path, image: str, room: int) -> dict[str, Any]
     return {"bytes": taken}
 
 
-def revive(wire: Wire, offered: Offer, shelf: Shelf, image: str, apart: bool) -> None:
+def revive(wire: Wire, offered: Offer, shelf: Shelf, image: str) -> None:
     """Have another agent make a task anew from its image, as though it came from here.
 
-    A target that wants what comes sealed gets only what root's own program has saved; `apart`: the machine's service
-    sees to that. When this returns its copy there stands still and waits for a worker.
+    The helper verifies the stored signature. When this returns its copy there stands still and waits for a worker.
     """
-    manifest = os.open(shelf.folder / image, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        welcome = crossing.offer(wire, offered, manifest)
-    finally:
-        os.close(manifest)
-    pieces, asked, way = _pieces(shelf, image), welcome.get("seal"), wire
-    if apart and asked is not None:
-        courier.revive(wire, Revival(offered.name, image, offered.transfer_id, str(asked)), pieces)
-    else:
-        way = seal.over(wire, welcome, offered.name)
-        own = seal.of_image(image, offered.name) if asked is not None else None
-        reviving.play(pieces, way, offered.transfer_id, own)
+    manifest = msgspec.json.decode((shelf.folder / image / MANIFEST).read_bytes(), type=Manifest)
+    nonce = str(crossing.offer(wire, offered, manifest)["seal"])
+    courier.revive(wire, ReplaySnapshot(offered.name, image, offered.transfer_id, nonce), _pieces(shelf, image))
     wire.hear()
-    crossing.let_speak(wire, {"bytes": way.sent, "image": image})
+    crossing.let_speak(wire, {"bytes": wire.sent, "image": image})
 
 
 def _pieces(shelf: Shelf, image: str) -> Iterator[Piece]:

@@ -21,10 +21,8 @@ import msgspec
 
 from computemesh.node_agent.executors.process.channel import OUT, life_file
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.container.mounts import check
-from computemesh.node_agent.migration.helper.protocol import Revival
 from computemesh.node_agent.migration.transfer.archive import END, FILE, IMAGE_PIECE, MANIFEST, PIECE, Packing
-from computemesh.node_agent.migration.transfer.hmac import Seal, Sealed, key_for, key_for_image
+from computemesh.node_agent.migration.transfer.hmac import Seal
 from computemesh.node_agent.migration.transfer.stream import Wire
 from computemesh.node_agent.platforms.linux.namespaces import punch_hole
 
@@ -246,19 +244,14 @@ def packed(records: Sequence[Record]) -> bytes:
     return sha256(found).digest() + found
 
 
-# Makes a move of an image's records, for the machine on which its task goes on.  An agent that is root does it
-# itself, for others the machine's service does: who seals what the target makes anew must have seen that the image is
-# root's own work. That shows only at its end, and until then the target makes nothing of it.
-
-
 Piece = tuple[bytes, bytes, int, bytes | memoryview]
 """A record: kind, name, number and data."""
 EMPTY = bytes(16)
 """What `baggage` says of a file without contents: its size and when it changed."""
 
 
-def play(pieces: Iterable[Piece], target: Wire, transfer_id: str, own: Seal | None) -> None:
-    """Send an image's records as the move `transfer_id`; their end only if they carry the image's `own` seal, if any.
+def play(pieces: Iterable[Piece], target: Wire, transfer_id: str, own: Seal) -> None:
+    """Send an image's records as the move `transfer_id`; their end only if they carry the image's `own` seal.
 
     Raises:
         MigrationError: they do not, or the target is gone.
@@ -268,8 +261,7 @@ def play(pieces: Iterable[Piece], target: Wire, transfer_id: str, own: Seal | No
         if kind == END:
             given = bytes(data)
             break
-        if own is not None:
-            own.add(kind, name, number, data)
+        own.add(kind, name, number, data)
         if (kind, name) == (FILE, OUT.encode()):
             # Another copy may have said something else after that.
             said = int.from_bytes(data[:8], "big")
@@ -277,7 +269,7 @@ def play(pieces: Iterable[Piece], target: Wire, transfer_id: str, own: Seal | No
         if kind == IMAGE_PIECE:
             kind, data = packing.packed(memoryview(data), target.speed)
         target.send(kind, name, number, data)
-    if own is not None and not own.is_right(given):
+    if not own.is_right(given):
         raise MigrationError("its image is not what a machine with this one's key has saved, or was changed since")
     target.send(END)
 
@@ -293,15 +285,3 @@ def pieces_of(wire: Wire) -> Iterator[Piece]:
         record = wire.take(piece)
         kind = record[0]
         yield record
-
-
-def serve(wanted: Revival, agent: Wire, secret: str) -> None:
-    """Do it for an agent that is not root.
-
-    Raises:
-        MigrationError: what it sends is no image that root's own program has made.
-    """
-    check(wanted.name)
-    own = Seal(key_for_image(secret, checked(wanted.image), wanted.name))
-    sealed = Sealed(agent, key_for(secret, wanted.seal, wanted.name))
-    play(pieces_of(agent), sealed, checked(wanted.transfer_id), own)

@@ -1,8 +1,7 @@
-"""Takes one image of a capsule for its agent: ``python -m computemesh.node_agent.migration.snapshots.writer``.
+"""Subprocess that stores one snapshot from the migration helper.
 
-A program of its own, so that neither the memory that it needs for a moment nor the work stands in the way of an agent
-that watches for the machine's owner; and it can be ended at once. It takes orders on stdin, a line each, and answers
-each on stdout. The capsule stands still only between the first order and the second.
+Hashing runs outside the agent, so that the agent stays responsive to the owner and can cancel the snapshot at once.
+The agent sends `BeginSnapshot`, `StoreFiles` and `StoreMemory` over the standard streams, in this order.
 """
 
 from __future__ import annotations
@@ -12,55 +11,40 @@ import socket
 import sys
 import time
 from contextlib import suppress
-from enum import StrEnum
 from math import inf
 from pathlib import Path
-from typing import Any, cast
-
-import msgspec
 
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.snapshots.store import BLOCK, HASH, Record, Shelf, packed, write
-from computemesh.node_agent.migration.transfer import hmac as seal
-from computemesh.node_agent.migration.transfer.archive import END, MANIFEST, make_room, send_files, send_images
-from computemesh.node_agent.migration.transfer.hmac import Seal
+from computemesh.node_agent.migration.snapshots.store import BLOCK, HASH, Record, Shelf, packed, pieces_of, write
+from computemesh.node_agent.migration.transfer.relay import SERVICE
 from computemesh.node_agent.migration.transfer.stream import WORD, Wire
 from computemesh.node_agent.platforms.processes import step_back
+from computemesh.protocol.channel import Channel, PipeTransport
+from computemesh.protocol.base import Message
 
 SHORT = 256
 """Bytes of data that stand in the image's index."""
 
 
-class Task(msgspec.Struct, frozen=True):
-    """The first line."""
+class BeginSnapshot(Message, frozen=True, tag="begin"):
+    """Request to load the previous snapshot's index and wait until the helper is ready."""
 
-    image: str
-    """Its name."""
-    shelf: str
-    """Where it is put."""
-    name: str
-    """The capsule's, and its folder."""
-    folder: str
-    images: int
-    """Descriptor of the folder with what CRIU has written; of a stream, where the machine's service writes it."""
-    memory: int
-    """Bytes that CRIU will write there."""
-    room: int
-    """Bytes that it may take."""
+    snapshot_id: str
+    directory: str
+    stream_fd: int
+    """Inherited socket that the helper writes to."""
+    quota: int
+    """Maximum number of new bytes to store."""
     dedicated: bool
-    manifest: str = ""
-    """What the capsule needs elsewhere, where the machine's service saves it; else that lies with the images."""
+    manifest: str
 
 
-class Step(StrEnum):
-    """What has been done when the program answers; it waits for a line before the next."""
+class StoreFiles(Message, frozen=True, tag="store-files"):
+    """Request to suspend and dump the task and to store its files. Afterwards the task may be resumed."""
 
-    READY = "ready"
-    """All is known of the image before, and the capsule may be stopped."""
-    FOLDER = "folder"
-    """The capsule stood still and its folder is saved: it may go on."""
-    MEMORY = "memory"
-    """All is saved. Answer: figures."""
+
+class StoreMemory(Message, frozen=True, tag="store-memory"):
+    """Request to store the CRIU images and commit the snapshot. The result has statistics."""
 
 
 class Tape:
@@ -69,8 +53,8 @@ class Tape:
     speed = inf
     """What is kept here is not compressed for a slow way."""
 
-    def __init__(self, shelf: Shelf, room: int, own: Seal | None = None) -> None:
-        self._room, self._own = room, own
+    def __init__(self, shelf: Shelf, room: int) -> None:
+        self._room = room
         self.records: list[Record] = []
         self._known: dict[bytes, int] = {}
         self._hash_of = shelf.hashing()
@@ -88,16 +72,11 @@ class Tape:
         """Bytes of all records, and how many of them were new."""
 
     def send(self, kind: bytes, name: bytes = b"", number: int = 0, data: bytes | memoryview = b"") -> None:
-        """Take one record. The last has the image's seal: as it comes, or made here.
+        """Take one record. The last has the image's seal.
 
         Raises:
             MigrationError: there is no room for it.
         """
-        if self._own is not None:
-            if kind == END:
-                data = self._own.hash.digest()
-            else:
-                self._own.add(kind, name, number, data)
         size = len(data)
         if size <= SHORT:
             self.records.append(Record(kind, name, number, size, bytes(data)))
@@ -131,69 +110,46 @@ class Tape:
         self._next += blocks
 
 
-def save(task: Task, tape: Tape) -> bytes:
-    """Have an image saved by the agent's mover, whose files are read here; return the manifest."""
-    # To the functions that send a move it is where they send it to.
-    wire = cast(Wire, tape)
-    make_room(task.images, task.memory)
-    _say(done=Step.READY)
-    _wait()
-    send_files(wire, Path(task.folder))
-    _waits_no_more(task)
-    send_images(wire, task.images)
-    tape.send(END)
-    with os.fdopen(os.open(MANIFEST, os.O_RDONLY, dir_fd=task.images), "rb") as manifest:
-        return manifest.read()
+class _SnapshotWriter:
+    def __init__(self, request: BeginSnapshot) -> None:
+        self._request = request
+        self._store = Shelf(Path(request.directory))
+        self._recorder = Tape(self._store, request.quota)
+        self._helper = Wire(socket.socket(fileno=request.stream_fd), SERVICE)
+        self._helper.hear()
 
+    def store_files(self) -> None:
+        self._helper.say()
+        self._store_records()
 
-def take(task: Task, tape: Tape) -> bytes:
-    """Take what the machine's service saves; return the manifest."""
-    # With all that carries capsules; an agent that is root has no use for it here.
-    from computemesh.node_agent.migration.snapshots.store import pieces_of
-    from computemesh.node_agent.migration.transfer.relay import SERVICE
+    def store_memory(self) -> dict[str, float]:
+        step_back(self._request.dedicated)
+        self._store_records()
+        self._store.add(self._request.snapshot_id, packed(self._recorder.records), self._request.manifest.encode())
+        return {"bytes": self._recorder.size, "kept": self._recorder.kept, "busy": time.process_time()}
 
-    service = Wire(socket.socket(fileno=task.images), SERVICE)
-    service.hear()
-    _say(done=Step.READY)
-    _wait()
-    service.say()
-    for piece in pieces_of(service):
-        if piece[0] == WORD:
-            _waits_no_more(task)
-        else:
-            tape.send(*piece)
-    return task.manifest.encode()
-
-
-def _waits_no_more(task: Task) -> None:
-    _say(done=Step.FOLDER)
-    # The rest is in nobody's way.
-    step_back(task.dedicated)
-    _wait()
+    def _store_records(self) -> None:
+        for record in pieces_of(self._helper):
+            if record[0] == WORD:
+                return
+            self._recorder.send(*record)
 
 
 def main() -> None:
-    """Do it, and say so."""
-    task = msgspec.json.decode(sys.stdin.buffer.readline(), type=Task)
-    try:
-        shelf = Shelf(Path(task.shelf))
-        tape = Tape(shelf, task.room, None if task.manifest else seal.of_image(task.image, task.name))
-        manifest = (take if task.manifest else save)(task, tape)
-        shelf.add(task.image, packed(tape.records), manifest)
-        _say(done=Step.MEMORY, bytes=tape.size, kept=tape.kept, busy=time.process_time())
-    except (MigrationError, OSError) as error:
-        _say(error=str(error))
-
-
-def _say(**said: Any) -> None:
-    sys.stdout.buffer.write(msgspec.json.encode(said) + b"\n")
-    sys.stdout.flush()
-
-
-def _wait() -> None:
-    """Wait for the next order; without one the agent is gone."""
-    if not sys.stdin.buffer.readline():
-        sys.exit(1)
+    """Handle requests until the agent disconnects."""
+    transport = PipeTransport(sys.stdin.buffer, sys.stdout.buffer)
+    channel = Channel(transport, BeginSnapshot | StoreFiles | StoreMemory, "agent")
+    for incoming in channel:
+        with channel.reporting_errors(incoming):
+            statistics: dict[str, float] = {}
+            match incoming.message:
+                case BeginSnapshot() as request:
+                    writer = _SnapshotWriter(request)
+                case StoreFiles():
+                    writer.store_files()
+                case StoreMemory():
+                    statistics = writer.store_memory()
+            channel.respond(incoming, statistics)
 
 
 if __name__ == "__main__":

@@ -10,13 +10,10 @@ alone gives the target's for it, having read all of the image (`reviving`).
 from __future__ import annotations
 
 import hmac
-import secrets
 from copy import copy
 from math import inf
-from typing import Any
 
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.helper import settings as enabled
 from computemesh.node_agent.migration.transfer.archive import END
 from computemesh.node_agent.migration.transfer.stream import _HEAD, Wire
 
@@ -33,38 +30,6 @@ def key_for(secret: str, asked: str, name: str) -> bytes:
 def key_for_image(secret: str, image: str, name: str) -> bytes:
     """Return the key for one image of a capsule. No way of a capsule has the same one, whatever number is asked for."""
     return key_for(hmac.digest(bytes.fromhex(secret), b"images", HASH).hex(), image, name)
-
-
-def demanded(wire: Wire, name: str) -> tuple[Wire, dict[str, Any]]:
-    """Return the connection on which an agent that is root takes a capsule, and what its source must be told.
-
-    On a machine that has the key only what is sealed counts: whoever else has a node of the mesh is not root here.
-
-    Raises:
-        MigrationError: the key cannot be read.
-    """
-    if not enabled.SETTINGS.exists():
-        return wire, {}
-    asked = secrets.token_hex(16)
-    return Sealed(wire, key_for(enabled.settings().key, asked, name)), {"seal": asked}
-
-
-def over(wire: Wire, welcome: dict[str, Any], name: str) -> Wire:
-    """Return the connection on which an agent that is root sends a capsule: a sealed one if its target asks for that.
-
-    Raises:
-        MigrationError: this machine has no key for it.
-    """
-    if "seal" not in welcome:
-        return wire
-    try:
-        secret = enabled.settings().key
-    except MigrationError:
-        raise MigrationError(
-            f"{wire.peer.name} takes only what a machine with its key has sealed: `sudo mesh doctor --enable-migration "
-            "--key …` gives it to this one"
-        ) from None
-    return Sealed(wire, key_for(secret, str(welcome["seal"]), name))
 
 
 class Seal:
@@ -88,15 +53,6 @@ class Seal:
     def is_right(self, given: bytes) -> bool:
         """Return whether somebody with the key has `given` this seal for the same records."""
         return hmac.compare_digest(given, self.hash.digest())
-
-
-def of_image(image: str, name: str) -> Seal | None:
-    """Return the seal that an image gets, or must have, where the agent is root; None on a machine without a key.
-
-    Raises:
-        MigrationError: the key cannot be read.
-    """
-    return Seal(key_for_image(enabled.settings().key, image, name)) if enabled.SETTINGS.exists() else None
 
 
 class Sealed(Wire):

@@ -33,11 +33,8 @@ import msgspec
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.compatibility import Manifest
 from computemesh.node_agent.migration.container.mounts import check
-from computemesh.node_agent.migration.helper import settings as enabled
-from computemesh.node_agent.migration.helper.client import close_all
 from computemesh.node_agent.migration.postcopy.transport import follow
-from computemesh.node_agent.migration.transfer import hmac as seal
-from computemesh.node_agent.migration.transfer.archive import MANIFEST, receive, send_folder, send_images
+from computemesh.node_agent.migration.transfer.archive import send_folder, send_images
 from computemesh.node_agent.migration.transfer.stream import Wire
 
 SHORT_WORD = 1024
@@ -57,26 +54,25 @@ class Offer:
 
 
 @contextmanager
-def opened(given: list[int]) -> Iterator[int]:
-    """Return the folder of a capsule's images, which came as a descriptor, and close it at the end."""
+def closing_fd(fd: int) -> Iterator[int]:
+    """Close a file descriptor at the end of the block."""
     try:
-        yield given[0]
+        yield fd
     finally:
-        close_all(given)
+        os.close(fd)
 
 
 # ---------------------------------------------------------------- the source
 
 
-def offer(wire: Wire, offered: Offer, images: int) -> dict[str, Any]:
-    """Ask the target whether it can take the capsule whose manifest lies in `images`; return its welcome.
+def offer(wire: Wire, offered: Offer, manifest: Manifest) -> dict[str, Any]:
+    """Ask the target whether it can take the capsule that `manifest` describes; return its welcome.
 
     Raises:
         MigrationError: it cannot, with its reason; as all functions here, also when the connection breaks.
     """
-    with os.fdopen(os.open(MANIFEST, os.O_RDONLY, dir_fd=images), "rb") as file:
-        wire.say(name=offered.name, transfer_id=offered.transfer_id, post_copy=offered.follows)
-        wire.say(manifest=msgspec.json.decode(file.read()))
+    wire.say(name=offered.name, transfer_id=offered.transfer_id, post_copy=offered.follows)
+    wire.say(manifest=msgspec.to_builtins(manifest))
     return wire.hear()
 
 
@@ -129,14 +125,14 @@ def let_speak(wire: Wire, figures: dict[str, Any]) -> None:
         raise MigrationError(f"{wire.peer.name}: {said['error']}")
 
 
-def let_follow(wire: Wire, figures: dict[str, Any], behind: Wire, pages: Wire) -> None:
+def let_follow(wire: Wire, figures: dict[str, Any], pages: Wire) -> None:
     """Have the target make the capsule and speak, and give it its memory until it has all, or one of us has ended.
 
     Whatever breaks: the scheduler will say what becomes of the copy here.
     """
     with suppress(MigrationError):
         wire.say(**figures)
-        follow(behind, pages)
+        follow(wire, pages)
 
 
 # ---------------------------------------------------------------- the target
@@ -145,9 +141,7 @@ def let_follow(wire: Wire, figures: dict[str, Any], behind: Wire, pages: Wire) -
 def hear_offer(wire: Wire) -> Offer:
     """Return which capsule another agent offers; no more is read of one that nobody has announced."""
     said = wire.answer(SHORT_WORD)
-    # An agent that is not root lets it follow only sealed.
-    follows = said.get("post_copy") is True and (said.get("sealed") is not True or enabled.SETTINGS.exists())
-    offered = Offer(str(said.get("name")), str(said.get("transfer_id")), follows)
+    offered = Offer(str(said.get("name")), str(said.get("transfer_id")), said.get("post_copy") is True)
     check(offered.name)
     return offered
 
@@ -158,20 +152,6 @@ def hear_needs(wire: Wire) -> Manifest:
         return msgspec.convert(wire.hear().get("manifest"), Manifest)
     except msgspec.ValidationError as error:
         raise MigrationError(f"{wire.peer.name} says what it needs in words that are not known here: {error}") from None
-
-
-def keep_manifest(images: int, manifest: Manifest) -> None:
-    """Lay it where the mover looks for it."""
-    with os.fdopen(os.open(MANIFEST, os.O_WRONLY | os.O_CREAT, 0o600, dir_fd=images), "wb") as file:
-        file.write(msgspec.json.encode(manifest))
-
-
-def take(wire: Wire, name: str, images: int, folder: Path, manifest: Manifest, follows: bool) -> Wire:
-    """Welcome the capsule, and write down what comes of it; return the connection on which its memory `follows`."""
-    sealed, asked = seal.demanded(wire, name)
-    wire.say(post_copy=follows, **asked)
-    receive(sealed, images, folder, manifest.disk + SLACK)
-    return sealed.behind(leaves=False)
 
 
 def wait_for_word(wire: Wire) -> dict[str, Any]:

@@ -1,7 +1,4 @@
-"""Carries capsules for an agent that is not root: what root's own program writes and reads goes through unread.
-
-Each function does what its namesake in `crossing` does for an agent that is root.
-"""
+"""Relay signed snapshots between the local migration helper and another agent, without interpreting them."""
 
 from __future__ import annotations
 
@@ -11,35 +8,24 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration import compatibility as preflight
 from computemesh.node_agent.migration.compatibility import Manifest
-from computemesh.node_agent.migration.helper import client as mover_link
-from computemesh.node_agent.migration.helper.protocol import Revival
+from computemesh.node_agent.migration.helper.client import replay_snapshot
+from computemesh.node_agent.migration.helper.protocol import ReplaySnapshot
 from computemesh.node_agent.migration.snapshots.store import Piece, pieces_of
 from computemesh.node_agent.migration.transfer.archive import END
-from computemesh.node_agent.migration.transfer.protocol import Offer
 from computemesh.node_agent.migration.transfer.stream import Wire
 from computemesh.security.certificates import Peer, Role
 
 SERVICE = Peer(Role.NODE, "this machine's service for moving", 0)
-Work = Callable[[int], tuple[dict[str, Any], list[int]]]
+T = TypeVar("T")
+Work = Callable[[int], T]
 """Has the service write to, or read from, a descriptor, and returns when it is done."""
-
-
-def offer(wire: Wire, offered: Offer, manifest: int) -> dict[str, Any]:
-    """Ask the target whether it can take the capsule that the open file `manifest` describes; return its welcome.
-
-    Raises:
-        MigrationError: it cannot, with its reason; as all functions here, also when the connection breaks.
-    """
-    wire.say(name=offered.name, transfer_id=offered.transfer_id, post_copy=offered.follows, sealed=True)
-    wire.say(manifest=msgspec.to_builtins(needs_in(manifest)))
-    return wire.hear()
 
 
 def needs_in(manifest: int) -> Manifest:
@@ -64,7 +50,7 @@ def keep_manifest(manifest: int, wanted: Manifest) -> None:
         file.write(msgspec.json.encode(replace(wanted, packages={})))
 
 
-def send(wire: Wire, save: Work, follows: bool) -> tuple[dict[str, Any], Wire]:
+def send(wire: Wire, save: Work[dict[str, Any]], follows: bool) -> tuple[dict[str, Any], Wire]:
     """Have the service save a capsule, and pass on what it writes.
 
     Return figures of it, and the stream by which its memory `follows`, closed if it does not.
@@ -72,13 +58,13 @@ def send(wire: Wire, save: Work, follows: bool) -> tuple[dict[str, Any], Wire]:
     return _beside(save, lambda local: _pass_on(local, wire, wait=not follows), follows)
 
 
-def take(wire: Wire, seal: str, read: Work, follows: bool) -> Wire:
+def take(wire: Wire, seal: str, read: Work[None], follows: bool) -> Wire:
     """Welcome a capsule, and pass on what comes of it, which must carry that `seal`; return such a stream."""
     wire.say(seal=seal, post_copy=follows)
     return _beside(read, lambda local: _pass_on(wire, local, wait=False), follows)[1]
 
 
-def revive(wire: Wire, wanted: Revival, pieces: Iterable[Piece]) -> None:
+def revive(wire: Wire, wanted: ReplaySnapshot, pieces: Iterable[Piece]) -> None:
     """Have the service make a move of an image, whose `pieces` it reads, and pass on what it writes."""
 
     def feed(local: Wire) -> None:
@@ -100,10 +86,10 @@ def revive(wire: Wire, wanted: Revival, pieces: Iterable[Piece]) -> None:
             finally:
                 local.hang_up()
 
-    _beside(partial(mover_link.revive, wanted), carry)
+    _beside(partial(replay_snapshot, wanted), carry)
 
 
-def _beside(work: Work, carry: Callable[[Wire], None], stays: bool = False) -> tuple[dict[str, Any], Wire]:
+def _beside(work: Work[T], carry: Callable[[Wire], None], stays: bool = False) -> tuple[T, Wire]:
     """Have the service work at one end of a stream, and carry at the other, which `stays` open if all goes well."""
     ours, theirs = socket.socketpair()
     local = Wire(ours, SERVICE)
@@ -124,10 +110,10 @@ def _beside(work: Work, carry: Callable[[Wire], None], stays: bool = False) -> t
         return figures, local
 
 
-def done(work: Work, theirs: socket.socket) -> dict[str, Any]:
+def done(work: Work[T], theirs: socket.socket) -> T:
     """Have the service work at its end of a stream, close that, and return figures."""
     with theirs:
-        return work(theirs.fileno())[0]
+        return work(theirs.fileno())
 
 
 def _pass_on(source: Wire, target: Wire, wait: bool) -> None:

@@ -106,10 +106,6 @@ class Wire:
         self.read_into(piece[:size])
         return kind, name, number, piece[:size]
 
-    def behind(self, leaves: bool) -> Wire:
-        """Return the connection for the memory that follows a capsule which has gone this way; `leaves`: from here."""
-        return self
-
     def read(self, length: int) -> bytearray:
         """Return so many bytes of data."""
         data = bytearray(length)

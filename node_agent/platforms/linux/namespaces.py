@@ -41,6 +41,12 @@ def unshare(namespaces: int) -> None:
     _check(_libc().unshare(namespaces), "unshare")
 
 
+def join_network(pid: int) -> None:
+    """Move this thread to the network namespace of process `pid`."""
+    with open(f"/proc/{pid}/ns/net", "rb") as namespace:  # noqa: PTH123
+        _check(_libc().setns(namespace.fileno(), 0), "setns")
+
+
 def mount(source: str, target: str, kind: str = "", flags: int = 0, options: str = "") -> None:
     """Mount `source` at `target`."""
     words = [word.encode() or None for word in (source, target, kind)]

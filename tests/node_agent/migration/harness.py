@@ -18,6 +18,7 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from computemesh.node_agent.executors.process.channel import Kind, pack, unpack
@@ -244,9 +245,16 @@ async def in_thread(act: Any, *arguments: Any) -> Any:
         return await asyncio.to_thread(act, *arguments)
 
 
-def kill_mover(node: Node) -> Callable[[], object]:
+def helper_process(node: Node) -> psutil.Process:
+    """Return a node's migration helper, starting it if necessary."""
+    helper = node.carrier.stock.helper()
+    helper.is_alive("m-00000000")  # The process ID arrives before the first response.
+    return psutil.Process(helper.pid)
+
+
+def kill_helper(node: Node) -> Callable[[], object]:
     """Return what ends a node's capsules, as though its machine were lost."""
-    return lambda: node.carrier.stock.mover().process.kill()
+    return lambda: helper_process(node).kill()
 
 
 # ---------------------------------------------------------------- what runs there

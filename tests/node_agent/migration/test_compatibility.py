@@ -157,17 +157,17 @@ def test_a_task_that_uses_a_gpu_moves_where_both_machines_can_and_have_the_same(
 
 
 def test_how_a_trial_went_is_remembered_until_somebody_asks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    trials: list[Ability | str] = ["no sockets", Ability("criu", "4.2.1", 65519, 0.1, 0.1), "not reached"]
+    trials: list[Ability | str] = ["no sockets", Ability("4.2.1", 65519, 0.1, 0.1), "not reached"]
 
-    def tried(_sandbox: Sandbox, _program: str) -> Ability:
+    def tried(_sandbox: Sandbox) -> Ability:
         if isinstance(went := trials.pop(0), str):
             raise MigrationError(went)
         return went
 
     for name, instead in {"_hopeless": str, "place": lambda: tmp_path / "criu", "_tried": tried}.items():
         monkeypatch.setattr(proving, name, instead)
-    monkeypatch.setattr(criu, "find", lambda: "/bin/sh")
-    monkeypatch.setattr(proving.enabled, "SOCKET", Path("/bin/sh"))  # used instead of CRIU without root
+    monkeypatch.setenv("COMPUTEMESH_MIGRATION_SERVICE", str(tmp_path))
+    (tmp_path / "socket").touch()
     sandbox = Sandbox(Layer.SECCOMP, tmp_path, SandboxLimits(1, 1, 1, 1))
     for anew, why in ((False, "no sockets$"), (False, r"no sockets \(found earlier"), (True, "")):
         if why:

@@ -26,7 +26,7 @@ from computemesh.node_agent.executors.process.channel import Kind, unpack
 from computemesh.node_agent.migration import self_test as proving
 from computemesh.node_agent.migration.container import mounts as house
 from computemesh.node_agent.migration.container.mounts import end_leftovers
-from computemesh.node_agent.migration.helper.protocol import Verb
+from computemesh.node_agent.migration.helper.protocol import Operation
 from computemesh.node_agent.platforms.linux.namespaces import mount
 from computemesh.node_agent.platforms.processes import state_of
 from computemesh.protocol.agent import MigrationResolved, PrepareMigration, StartMigration
@@ -41,8 +41,9 @@ from tests.node_agent.migration.harness import (
     cable,
     counts,
     departs,
+    helper_process,
     in_thread,
-    kill_mover,
+    kill_helper,
     right,
     two_nodes,
 )
@@ -136,9 +137,9 @@ FAULTS = {
     "restore fails": "bind",
     "cable cut": "broke",
     "disk full": "No space left",
-    "target killed": "has ended",
-    Verb.CHECK: "has ended",
-    Verb.RESTORE: "has ended",
+    "target killed": "has exited",
+    Operation.CHECK: "has exited",
+    Operation.RESTORE: "has exited",
     "owner there": "its owner is there",
 }
 """What the source hears of each; with a verb the target is killed as it obeys that."""
@@ -149,18 +150,19 @@ def fill(disk: Path) -> None:
         os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(disk).free)
 
 
-def kill_at(node: Node, verb: str, patch: pytest.MonkeyPatch) -> None:
-    """Have a node be lost as soon as its mover has heard an order."""
-    mover = node.carrier.stock.mover()
-    tell = mover._tell
+def kill_at(node: Node, operation: str, patch: pytest.MonkeyPatch) -> None:
+    """Kill a node's helper right after the agent has requested `operation`."""
+    process, channel = helper_process(node), node.carrier.stock.helper()._channel
+    start_request = channel._start_request
 
-    def told(what: Verb, *others: Any) -> Any:
-        answer = tell(what, *others)
-        if what == verb:
-            mover.process.kill()
-        return answer
+    @contextmanager
+    def start_and_kill(message, fd):
+        with start_request(message, fd) as future:
+            if message.operation == operation:
+                process.kill()
+            yield future
 
-    patch.setattr(mover, "_tell", told)
+    patch.setattr(channel, "_start_request", start_and_kill)
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -170,7 +172,7 @@ async def test_whatever_fails_on_the_way_it_goes_on_where_it_was(
     (here, there), disk = nodes, tasks_of(nodes[1])
     # The port is taken by the one that waits here: CRIU cannot make the other, after all of it has come.
     capsule = await here.runs(*((listens,) if fault == "restore fails" else (counts, 40)))
-    strikes = {"cable cut": lambda: CUT, "disk full": partial(fill, disk), "target killed": kill_mover(there)}
+    strikes = {"cable cut": lambda: CUT, "disk full": partial(fill, disk), "target killed": kill_helper(there)}
     kill_at(there, fault, monkeypatch)
     async with cable(there.carrier.address, 20 * MB, strikes.get(fault, lambda: None)) as by:
         there.carrier.stock.held = fault == "owner there"
@@ -201,14 +203,14 @@ async def test_without_a_driver_no_move_ends_and_the_task_goes_on_where_it_was(n
     assert "no connection to the driver" in (await here.says("failed")).text
 
 
-@pytest.mark.parametrize("moment", [Verb.DUMP, "on the way"])
+@pytest.mark.parametrize("moment", [Operation.SEND, "on the way"])
 async def test_a_source_that_dies_before_its_task_is_elsewhere_leaves_no_copy(
     nodes: Pair, moment: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     here, there = nodes
     capsule = await here.runs(counts, 40)
     kill_at(here, moment, monkeypatch)
-    async with cable(there.carrier.address, 20 * MB, kill_mover(here)) as by:
+    async with cable(there.carrier.address, 20 * MB, kill_helper(here)) as by:
         departs(here, there, capsule.name, by)
         with pytest.raises(EOFError):  # by which its worker knows: the task begins anew
             await in_thread(lambda: [capsule.read() for _ in iter(int, 1)])
@@ -221,7 +223,7 @@ async def test_a_source_that_dies_later_leaves_one(nodes: Pair) -> None:
     capsule = await here.runs(counts, 40)
     departs(here, there, capsule.name)
     await there.says("arrived")
-    kill_mover(here)()
+    kill_helper(here)()
     await here.has_nothing_of(capsule.name)
     right(await there.result(await adopts(here, there, capsule.name)))
 
@@ -375,6 +377,6 @@ def tracer_of(process: int) -> int:
 
 
 async def test_restore_drops_groups_of_root() -> None:
-    command = [sys.executable, "-m", "computemesh", "doctor"]
+    command = [sys.executable, "-m", "computemesh.testing.migration_service", "doctor"]
     result = await asyncio.to_thread(subprocess.run, command, extra_groups=[0], capture_output=True, text=True)
     assert "Running tasks can move" in result.stdout, result

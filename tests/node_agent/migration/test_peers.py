@@ -22,7 +22,7 @@ async def nodes(tmp_path):
     authority = Authority()
     own, other = (authority.identity(tmp_path / name, Role.NODE, name, "") for name in ("desk", "rack"))
     carrier = Carrier(own, Mock(host=lambda: "127.0.0.1", rate=lambda: float("inf")), random.Random(0))
-    await carrier.open(lambda: Mock(program="criu"))
+    await carrier.open(Mock)
     carrier.update_allowlist(AllowlistUpdate(valid=authority.issued))
     yield carrier, other
     await carrier.close()

@@ -29,8 +29,9 @@ from tests.node_agent.migration.harness import (
     cable,
     counts,
     departs,
+    helper_process,
     in_thread,
-    kill_mover,
+    kill_helper,
     right,
     two_nodes,
 )
@@ -68,7 +69,7 @@ async def follows(here: Node, there: Node, name: str, by: str = "") -> None:
 
 def memory_below(node: Node) -> list[psutil.Process]:
     """Return what gives memory to those who have left a node without it, or come."""
-    below = psutil.Process(node.carrier.stock.mover().process.pid).children()
+    below = helper_process(node).children()
     alive = [each for each in below if each.status() != psutil.STATUS_ZOMBIE]
     return [each for each in alive if {"--lazy-pages", pager.__name__} & set(each.cmdline())]
 
@@ -182,7 +183,7 @@ async def test_without_its_memory_a_task_ends_and_goes_on_where_that_is(nodes: P
         async with cable(there.carrier.address, cut=cut) as by:
             await follows(here, there, capsule.name, by)
             if fault == "target killed":
-                kill_mover(there)()
+                kill_helper(there)()
             elif fault == "cable cut":
                 cut.set()
             else:
@@ -207,14 +208,14 @@ async def test_a_copy_that_cannot_be_made_without_its_memory_is_given_up_at_once
 ) -> None:
     here, there = nodes
     capsule = await here.runs(counts, 150)
-    before = psutil.Process(there.carrier.stock.mover().process.pid).children(recursive=True)
+    before = helper_process(there).children(recursive=True)
     # Its source dies at the first question.
     monkeypatch.setattr(crossing, "let_follow", lambda wire, figures, *_: (wire.say(**figures), wire.next()))
     departs(here, there, capsule.name, follows=True)
     said = await there.says("failed")
     assert said.text == memory_later.NO_MEMORY
     await there.has_nothing_of(capsule.name)
-    after = psutil.Process(there.carrier.stock.mover().process.pid).children(recursive=True)
+    after = helper_process(there).children(recursive=True)
     assert after == before
     here.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=True))
     right(await here.result(capsule))

@@ -15,6 +15,7 @@ from computemesh.node_agent.platforms.processes import stands_still
 from computemesh.protocol.agent import Heartbeat
 from computemesh.protocol.dask_extensions import PROCESS_STARTED_OP
 from computemesh.testing import async_wait_for
+from computemesh.testing.processes import helper_processes
 from tests.node_agent.availability.test_owner import said
 from tests.node_agent.real_agent import Joined, Mesh
 
@@ -31,9 +32,9 @@ def waits(folder: str) -> tuple[int, str]:
 
 
 def capsules(agent: Joined) -> list[psutil.Process]:
-    """Return the processes of movable capsules below the agent: the one that runs the task, and what is ready."""
+    """Return the processes of movable capsules of the agent: the one that runs the task, and what is ready."""
     found = []
-    for process in agent.see():
+    for process in helper_processes(agent.process.pid):
         with suppress(psutil.Error):  # it has just ended
             if "computemesh.node_agent.migration.container.init" in process.cmdline():
                 found.append(process)

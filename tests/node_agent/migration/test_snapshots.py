@@ -25,6 +25,7 @@ from tests.node_agent.migration.harness import (
     ENOUGH,
     TICKETS,
     Node,
+    helper_process,
     in_thread,
     interrupted,
     revived,
@@ -147,7 +148,7 @@ async def test_a_task_goes_on_from_its_newest_whole_image_when_its_machine_is_go
     with (shelf.folder / BLOCKS).open("r+b") as file:
         file.seek(place * BLOCK)
         file.write(b"damage")
-    here.carrier.stock.mover().process.kill()
+    helper_process(here).kill()
     await here.has_nothing_of(name)
     said = await revived(there, name, (third, second, first))
     assert (said.phase, said.data["image"]) == ("arrived", second)

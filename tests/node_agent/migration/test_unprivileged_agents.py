@@ -17,8 +17,13 @@ import pytest
 
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import NOBODYS
-from computemesh.node_agent.migration.helper import install as enabling
-from computemesh.node_agent.migration.helper.daemon import MOST, Caller, covers, may_show, turned_away
+from computemesh.node_agent.migration.helper import install
+from computemesh.node_agent.migration.helper.access import (
+    MAX_CONNECTIONS_PER_USER,
+    has_submounts,
+    is_allowed_target,
+    rejection_reason,
+)
 from computemesh.node_agent.migration.postcopy import session as memory_later
 from computemesh.node_agent.migration.postcopy import session as pipes
 from computemesh.node_agent.migration.snapshots.store import Shelf, play
@@ -88,25 +93,25 @@ def test_a_task_is_saved_and_goes_on_unless_somebody_has_changed_its_image(as_us
 @pytest.mark.criu
 def test_agents_that_are_root_and_others_exchange_tasks(as_user: As) -> None:
     said = as_user(0, "mixes")
-    assert said == {"same": [True, True], "refused": CHANGED, "why": "the program that moves capsules has ended"}
+    assert said == {"same": [True, True], "refused": CHANGED, "why": "the migration helper has exited"}
 
 
 @pytest.mark.criu
 def test_a_user_gains_nothing_by_asking(as_user: As) -> None:
     refused = as_user(USER, "wants-more")
     for what, why in {
-        "a folder": "'..' is no name of an agent's folder",
+        "a folder": "invalid agent directory name '..'",
         "user": str(NOBODYS),
         "a name": "is no capsule's name",
         "a link": "Permission denied",
         "disk": "-9 above 8 MB: True",
-        "memory of its own": "only an agent that is root can order pages",
-        "images": "no images of m-00000001 that root's own program made",
+        "memory of its own": "Invalid enum value 'pages'",
+        "images": "no authenticated snapshot of m-00000001",
         "forged images": "not sealed by a machine that has this one's key",
-        "programs": "cannot be shown anything of yours at /usr/bin",
-        "a closed folder": f"user {USER} has no right to what is at /var/lib/computemesh/migration.json",
-        "a way round": "cannot be shown anything of yours at /home/../etc",
-        "a task": "system calls are filtered",
+        "programs": "/usr/bin is not allowed as a mount point",
+        "a closed folder": f"user {USER} has no access to /var/lib/computemesh/migration.json",
+        "a way round": "/home/../etc is not allowed as a mount point",
+        "a task": "sandboxed processes may not",
     }.items():
         assert why in refused.pop(what)
     assert refused == {}
@@ -116,7 +121,7 @@ def test_a_user_gains_nothing_by_asking(as_user: As) -> None:
 def test_nobody_else_reaches_the_service_or_anothers_capsules(as_user: As) -> None:
     said = as_user(STRANGER, "stranger", str(USER))
     assert "Permission denied" in said["refused"]
-    assert f"root has not enabled it for user {STRANGER}" in said["answer"]
+    assert f"migration is not enabled for user {STRANGER}" in said["answer"]
 
 
 @pytest.mark.criu
@@ -127,23 +132,23 @@ def test_root_can_enable_it_for_others_too_and_remove_all_of_it(as_user: As) -> 
         "unit": True,
         "left": [],
         "commands": [
-            "show-environment", "daemon-reload", f"enable {enabling.UNIT}", f"restart {enabling.UNIT}",
-            f"disable --now {enabling.UNIT}", "daemon-reload",
+            "show-environment", "daemon-reload", f"enable {install.UNIT_NAME}", f"restart {install.UNIT_NAME}",
+            f"disable --now {install.UNIT_NAME}", "daemon-reload",
         ],
     }  # fmt: skip
 
 
 def test_who_may_ask_and_what_it_may_show() -> None:
-    caller, users = Caller(7, 1000, 1000), {1000: NOBODYS}
-    assert turned_away(caller, users, 0, 0, 0) == ""
-    assert "not enabled" in turned_away(Caller(7, 1001, 1000), users, 0, 0, 0)
-    assert "not enabled" in turned_away(Caller(7, 0, 0), users, 0, 0, 0)
-    assert "filtered" in turned_away(caller, users, 2, 1, 0)
-    assert "16 agents" in turned_away(caller, users, 0, 0, MOST)
-    assert [place for place in ("/home/ada/env", "/srv/data", "/worker") if not may_show(place)] == []
+    assert rejection_reason(1000, {1000}, False, 0) == ""
+    assert "not enabled" in rejection_reason(1001, {1000}, False, 0)
+    assert "not enabled" in rejection_reason(0, {1000}, False, 0)
+    assert "sandboxed" in rejection_reason(1000, {1000}, True, 0)
+    assert "16 agents" in rejection_reason(1000, {1000}, False, MAX_CONNECTIONS_PER_USER)
+    assert [place for place in ("/home/ada/env", "/srv/data", "/worker") if not is_allowed_target(place)] == []
     hidden = (
         "/",
         "/usr",
+        "//usr",
         "/usr/lib",
         "/var",
         "/etc/ssl",
@@ -154,20 +159,20 @@ def test_who_may_ask_and_what_it_may_show() -> None:
         "/a/../usr",
         "/task/in",
     )
-    assert [place for place in hidden if may_show(place)] == []
+    assert [place for place in hidden if is_allowed_target(place)] == []
 
 
 def test_what_others_have_mounted_below_a_folder_is_not_uncovered() -> None:
     table = "91 69 0:41 / / rw - ext4 /dev/vda rw\n92 91 0:42 / /home/ada\\040b/disk rw - ext4 /dev/vdb rw\n"
-    assert [place for place in ("/", "/home", "/home/ada b") if not covers(place, table)] == []
-    assert [place for place in ("/home/ada", "/home/ada b/disk", "/srv") if covers(place, table)] == []
+    assert [place for place in ("/", "/home", "/home/ada b") if not has_submounts(place, table)] == []
+    assert [place for place in ("/home/ada", "/home/ada b/disk", "/srv") if has_submounts(place, table)] == []
 
 
 def test_two_users_capsules_are_never_the_same_user() -> None:
-    numbers = enabling.numbered({1000: NOBODYS}, [1001, 1000, 1002])
+    numbers = install.assign_task_uids({1000: NOBODYS}, [1001, 1000, 1002])
     assert numbers == {1000: NOBODYS, 1001: NOBODYS + 1, 1002: NOBODYS + 2}
     with pytest.raises(MigrationError, match="enabled for 15 users"):
-        enabling.numbered(numbers, range(2000, 2020))
+        install.assign_task_uids(numbers, range(2000, 2020))
 
 
 @pytest.mark.parametrize("meddling", ["", "data", "name", "key", "no seal"])
@@ -232,11 +237,11 @@ def test_memory_that_follows_counts_only_in_its_place(meddling: str) -> None:
 def test_an_image_becomes_a_move_only_if_its_own_seal_is_right(tmp_path: Path, other: str) -> None:
     secret, image, capsule = "ab" * 32, "0" * 16, "m-00000001"
     shelf = Shelf(tmp_path)
-    kept = Tape(shelf, 1 << 20, Seal(key_for_image(secret, image, capsule)))
-    for name in (b"pages-1.img", b"core-1.img"):
-        kept.send(baggage.IMAGE_PIECE, name, 0, b"memory")
-    kept.send(baggage.END)
-    pieces = [(each.kind, each.name, each.number, each.data) for each in kept.records]
+    signature = Seal(key_for_image(secret, image, capsule))
+    pieces = [(baggage.IMAGE_PIECE, name, 0, b"memory") for name in (b"pages-1.img", b"core-1.img")]
+    for record in pieces:
+        signature.add(*record)
+    pieces.append((baggage.END, b"", 0, signature.hash.digest()))
     if other == "order":
         pieces[:2] = reversed(pieces[:2])
     elif "seal" in other:
@@ -259,7 +264,7 @@ def test_an_image_becomes_a_move_only_if_its_own_seal_is_right(tmp_path: Path, o
 def test_systemd_understands_the_unit(tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not installed")
-    unit = tmp_path / enabling.UNIT
-    unit.write_text(enabling.unit(sys.executable))
+    unit = tmp_path / install.UNIT_NAME
+    unit.write_text(install.render_unit(sys.executable))
     done = subprocess.run(["systemd-analyze", "verify", str(unit)], capture_output=True, text=True, check=False)
-    assert enabling.UNIT not in done.stderr, done.stderr
+    assert install.UNIT_NAME not in done.stderr, done.stderr

@@ -23,10 +23,9 @@ from computemesh.node_agent.executors.process.channel import Kind, pack, unpack
 from computemesh.node_agent.executors.process.migratable import MovableCapsule
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import NOBODYS, Bind, House
-from computemesh.node_agent.migration.helper import install as enabling
-from computemesh.node_agent.migration.helper import settings as enabled
-from computemesh.node_agent.migration.helper.client import ServiceLink, close_all
-from computemesh.node_agent.migration.helper.protocol import Ended, Verb
+from computemesh.node_agent.migration.helper import install, settings
+from computemesh.node_agent.migration.helper.client import HelperClient
+from computemesh.node_agent.migration.helper.protocol import TaskExited
 from computemesh.node_agent.migration.snapshots.store import BLOCK, Record, Shelf, packed
 from computemesh.node_agent.migration.transfer import archive as baggage
 from computemesh.node_agent.migration.transfer import protocol as crossing
@@ -231,13 +230,15 @@ async def mixes(home: Path) -> dict[str, Any]:
 
     Each of the two goes on from an image that the other has taken; no agent of either kind does from an altered one.
     """
-    known = enabled.settings()
-    enabled.SETTINGS.write_bytes(msgspec.json.encode(msgspec.structs.replace(known, users={0: NOBODYS, **known.users})))
-    enabled.folder_of(0).mkdir()
-    authority, tasks = Authority(), enabled.tasks_of(str(home))
+    known = settings.load_settings()
+    settings.settings_path().write_bytes(
+        msgspec.json.encode(msgspec.structs.replace(known, task_uids={0: NOBODYS, **known.task_uids}))
+    )
+    settings.user_directory(0).mkdir()
+    authority, tasks = Authority(), settings.agent_tasks_directory(str(home))
     here = await Node(home, authority, "roots").open(SHARED)
     there = await Node(home, authority, "others").open(SHARED, tasks=tasks)
-    there.carrier.stock.program = str(enabled.SOCKET)
+    there.carrier.stock.privileged = False
     capsule = await begins(here, computes)
     name = capsule.name
     roots, _ = await saved(here, there, name)
@@ -250,7 +251,7 @@ async def mixes(home: Path) -> dict[str, Any]:
         await source.has_nothing_of(name)
     others, _ = await saved(there, here, name)
     process = there.process_of(name)
-    os.kill(there.carrier.stock.mover().pid, signal.SIGKILL)
+    os.kill(there.carrier.stock.helper().pid, signal.SIGKILL)
     await async_wait_for(lambda: state_of(process) in "ZX", "the end of what a killed mover left")
     await in_thread(capsule.ended.wait)
     shelf = next(each for each in shelves_of(here, name) if others in each.images())
@@ -262,7 +263,7 @@ async def mixes(home: Path) -> dict[str, Any]:
         said["same"].append((await ends(await in_thread(node.movables.adopt, name)))["same"])
     for node in (here, there):
         await node.carrier.close()
-    enabled.SETTINGS.write_bytes(msgspec.json.encode(known))
+    settings.settings_path().write_bytes(msgspec.json.encode(known))
     return said
 
 
@@ -285,54 +286,50 @@ def asked(act: Callable[[], object]) -> str:
         return str(error)
 
 
-def mover(house: House, ended: Callable[[Ended], None] = lambda _end: None) -> ServiceLink:
-    """Ask the service for one."""
-    return ServiceLink(house, "/bin/sh", ended, gone=lambda: None)
-
-
 def fills(house: House) -> str:
     """Have a capsule write more than this agent's may have, in files that are small; return why it ended."""
-    ends: Queue[Ended] = Queue()
+    ends: Queue[TaskExited] = Queue()
     code = "n = 0\nwhile True: n += 1; open(str(n), 'wb').write(bytes(1 << 20))"
     program = (house.program[0], "-I", "-S", "-c", code)
-    link = mover(replace(house, program=program, largest_file=8 << 20), ends.put)
-    link.ask(Verb.LAUNCH, "m-00000005")
+    link = HelperClient(replace(house, program=program, largest_file=8 << 20), on_task_exit=ends.put)
+    link.launch("m-00000005")
     end = ends.get(timeout=20)
     link.close()
-    return f"{end.code} above 8 MB: {end.disk > 8 << 20}"
+    return f"{end.returncode} above 8 MB: {end.disk_usage > 8 << 20}"
 
 
-def forges(link: ServiceLink, name: str) -> str:
+def forges(link: HelperClient, name: str) -> str:
     """Have root's program take images that this user wrote."""
-    _, given = link.ask(Verb.ROOM, name)
-    os.write(given[0], (Path.home() / baggage.MANIFEST).read_bytes())
-    close_all(given)
-    link.ask(Verb.CHECK, name)
+    manifest_fd = link.prepare(name)
+    os.write(manifest_fd, (Path.home() / baggage.MANIFEST).read_bytes())
+    os.close(manifest_fd)
+    link.check(name)
     ours, theirs = socket.socketpair()
     wire = Wire(ours, SERVICE)
     wire.send(baggage.IMAGE_PIECE, b"core-1.img", 0, b"anything")
     wire.send(baggage.END, data=bytes(32))
-    taken = asked(lambda: link.ask(Verb.TAKE, name, given=theirs.fileno()))
-    return f"{taken}; {asked(lambda: link.ask(Verb.RESTORE, name))}"
+    taken = asked(lambda: link.receive(name, post_copy=False, stream=theirs.fileno()))
+    return f"{taken}; {asked(lambda: link.restore(name))}"
 
 
 def wants_more(home: Path) -> dict[str, str]:
     """Ask for what would give this user more than it has."""
     house, name = asyncio.run(house_of_node(home)), "m-00000001"
-    link = mover(replace(house, user=0, place="/", tasks=house.tasks.replace("tasks", "x/../tasks")))
+    link = HelperClient(replace(house, user=0, place="/", tasks=house.tasks.replace("tasks", "x/../tasks")))
     tasks = Path(house.tasks)
-    refused = {"a folder": asked(lambda: link.ask(Verb.ALIVE, name))}
-    link = mover(replace(house, user=0, place="/", guests=0, tasks=f"{tasks.parent.with_name('0' * 8)}/tasks"))
-    _, given = (link.ask(Verb.LAUNCH, name), link.ask(Verb.EXAMINE, name)[1])
-    (home / baggage.MANIFEST).write_bytes(os.read(given[0], 1 << 20))
-    about = Path(f"/proc/{link.ask(Verb.LAUNCH, 'm-00000002')[0]['pid']}/status").read_text()
+    refused = {"a folder": asked(lambda: link.is_alive(name))}
+    link = HelperClient(replace(house, user=0, place="/", guests=0, tasks=f"{tasks.parent.with_name('0' * 8)}/tasks"))
+    link.launch(name)
+    _, manifest_fd = link.inspect(name)
+    (home / baggage.MANIFEST).write_bytes(os.read(manifest_fd, 1 << 20))
+    about = Path(f"/proc/{link.launch('m-00000002')}/status").read_text()
     refused |= {
         "user": about.partition("Uid:")[2].split()[0],
-        "a name": asked(lambda: link.ask(Verb.END, "../../../etc")),
+        "a name": asked(lambda: link.remove("../../../etc")),
         "a link": asked(lambda: (tasks.parent.with_name("0" * 8) / "tasks" / "m-00000003").symlink_to("/etc")),
         "disk": fills(house),
-        "memory of its own": asked(lambda: link.ask(Verb.PAGES, name)),
-        "images": asked(lambda: link.ask(Verb.RESTORE, name)),
+        "memory of its own": asked(lambda: link._request("pages", name)),
+        "images": asked(lambda: link.restore(name)),
         "forged images": forges(link, "m-00000004"),
     }
     for what, bind in {
@@ -340,19 +337,19 @@ def wants_more(home: Path) -> dict[str, str]:
         "a closed folder": Bind("/var/lib/computemesh/migration.json", "/shown"),
         "a way round": Bind(str(home), "/home/../etc"),
     }.items():
-        refused[what] = asked(lambda bind=bind: mover(replace(house, binds=(bind,))).ask(Verb.ALIVE, name))
+        refused[what] = asked(lambda bind=bind: HelperClient(replace(house, binds=(bind,))).is_alive(name))
     link.close()
     drop_privileges()
     seccomp.deny()
-    return refused | {"a task": asked(lambda: mover(house).ask(Verb.ALIVE, name))}
+    return refused | {"a task": asked(lambda: HelperClient(house).is_alive(name))}
 
 
 def is_somebody_else(user: str) -> dict[str, str]:
     """Look at another user's capsules, and ask for some."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as wire:
-        wire.connect(str(enabled.SOCKET))
+    with socket.socket(socket.AF_UNIX) as wire:
+        wire.connect(str(settings.socket_path()))
         answer = wire.recv(1 << 16).decode()
-    return {"refused": asked((enabled.CAPSULES / user / "00000000").stat), "answer": answer}
+    return {"refused": asked((settings.TASKS_DIRECTORY / user / "00000000").stat), "answer": answer}
 
 
 def changes_its_mind(user: str) -> dict[str, Any]:
@@ -364,15 +361,21 @@ def changes_its_mind(user: str) -> dict[str, Any]:
         commands.append(" ".join(command[1:]))
         return 0, ""
 
-    before = enabled.settings()
-    enabling.enable([user, "54399"], "", lambda _text: None, execute, units)
-    now, unit = enabled.settings(), (units / enabling.UNIT).exists()
-    enabling.disable(execute, units)
-    places = (enabled.SETTINGS, enabled.PROGRAM, enabled.CAPSULES, enabled.PLACE, units / enabling.UNIT)
+    before = settings.load_settings()
+    install.install_service([user, "54399"], "", lambda _text: None, execute, units)
+    now, unit = settings.load_settings(), (units / install.UNIT_NAME).exists()
+    install.uninstall_service(execute, units)
+    places = (
+        settings.settings_path(),
+        settings.INSTALL_DIRECTORY,
+        settings.TASKS_DIRECTORY,
+        settings.CONTAINER_MOUNT_POINT,
+        units / install.UNIT_NAME,
+    )
     left = [str(place) for place in places if place.exists()]
     return {
         "same key": now.key == before.key,
-        "users": len(now.users),
+        "users": len(now.task_uids),
         "unit": unit,
         "left": left,
         "commands": commands,

@@ -23,8 +23,7 @@ import pytest
 
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.criu import runner as criu
-from computemesh.node_agent.migration.helper import install as enabling
-from computemesh.node_agent.migration.helper import settings as enabled
+from computemesh.node_agent.migration.helper import install, settings
 from computemesh.node_agent.platforms.linux.namespaces import BIND, READ_ONLY, RECURSIVE, REMOUNT, mount
 from computemesh.testing import wait_for
 from computemesh.testing.network import unavailable_reason, unshare_mounts
@@ -50,7 +49,13 @@ class Machine:
     def python(self, user: int) -> list[str]:
         """Return the command that runs this machine's Python as `user`."""
         become = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", "--inh-caps=-all"]
-        python = ["env", f"PYTHONPATH={SOURCE}:{PACKAGES}", os.path.realpath(sys.executable)]
+        python = [
+            "env",
+            "-u",
+            settings.PRIVATE_DIRECTORY_VARIABLE,
+            f"PYTHONPATH={SOURCE}:{PACKAGES}",
+            os.path.realpath(sys.executable),
+        ]
         return ["nsenter", f"--mount=/proc/{self.process.pid}/ns/mnt", "--wd=/", *become, *python]
 
 
@@ -71,7 +76,7 @@ def started(folder: Path, user: int, *key: str) -> Iterator[Machine]:
         process = subprocess.Popen(program, stdout=log, stderr=log, cwd=REPOSITORY)
     machine = Machine(process, folder / "log")
     try:
-        service = Path(f"/proc/{process.pid}/root{enabled.SOCKET}")
+        service = Path(f"/proc/{process.pid}/root{settings.RUNTIME_DIRECTORY}/socket")
         wait_for(lambda: process.poll() is not None or service.exists(), "the migration service's socket")
         assert process.poll() is None, machine.log.read_text()
         yield machine
@@ -103,6 +108,7 @@ def expose(descriptor: int, place: Path) -> None:
 def main() -> None:
     """Become the service."""
     folder, user, key = Path(sys.argv[1]), sys.argv[2], "".join(sys.argv[3:])
+    os.environ.pop(settings.PRIVATE_DIRECTORY_VARIABLE, None)
     unshare_mounts()
     copy_source(folder / SOURCE.relative_to("/"))
     base = Path(sys.base_prefix).resolve()
@@ -120,16 +126,16 @@ def main() -> None:
     os.chown(home, int(user), int(user))
     SHARED.mkdir()
     SHARED.chmod(0o777)
-    enabling.enable([user], key, lambda text: print(text, file=sys.stderr), lambda _command: (1, "no systemd"))
+    install.install_service([user], key, lambda text: print(text, file=sys.stderr), lambda _command: (1, "no systemd"))
     for place in ("/tmp", "/var/tmp"):
         mount("tmpfs", place, "tmpfs")
     # As its unit has systemd run it.
     for place in ("/usr", "/etc"):
         mount(place, place, flags=BIND | RECURSIVE)
         mount("", place, flags=BIND | REMOUNT | READ_ONLY)
-    rights = ",".join(["-all", *(f"+{name.lower()}" for name in enabling.CAPABILITIES if name != "SYS_RESOURCE")])
-    python = enabling.python()
-    os.execvp("setpriv", ["setpriv", f"--bounding-set={rights}", python, "-I", str(enabled.PROGRAM)])
+    rights = ",".join(["-all", *(f"+{name.lower()}" for name in install.CAPABILITIES if name != "SYS_RESOURCE")])
+    python = install.find_safe_python()
+    os.execvp("setpriv", ["setpriv", f"--bounding-set={rights}", python, "-I", str(settings.INSTALL_DIRECTORY)])
 
 
 if __name__ == "__main__":
