@@ -94,9 +94,9 @@ class Mesh(Cluster):
         return self.dask_client()
 
     def _ask(self, name: str, what: str) -> None:
-        from computemesh.node_agent.control_server import ask_agent
+        from computemesh.node_agent.control_server import send_command
 
-        ask_agent(self.get_home(name) / "node", what)
+        send_command(self.get_home(name) / "node", what)
 
 
 class Stock(Cluster):

@@ -24,7 +24,7 @@ from computemesh.net.wake_on_lan import send
 from computemesh.node_agent.availability.controller import BY_MESH, Lending, Surface, clock
 from computemesh.node_agent.connection.client import Link, Outbox, hello_of, measure_throughput, smoothed
 from computemesh.node_agent.connection.reconnect import Reaching, Roaming, Wakefulness
-from computemesh.node_agent.control_server import Control, OwnersDesk, door_here
+from computemesh.node_agent.control_server import ControlHandler, ControlServer, find_shared_socket
 from computemesh.node_agent.deploy.upgrade import Upgrading
 from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.monitor.accounting import Accounting
@@ -126,8 +126,8 @@ class Agent:
         self._roaming = Roaming()
         self._cards = cards()
         self._leave_for_good = False
-        desk = OwnersDesk(self._lending, self._decide_now, self._take_back, self._about)
-        self._control = Control(plan.home / "node", desk.answer, door_here())
+        desk = ControlHandler(self._lending, self._decide_now, self._take_back, self._about)
+        self._control = ControlServer(plan.home / "node", desk.handle, find_shared_socket())
         self._network = NetworkStats()
         self._newest: Sample | None = None
         self._output = OutputLog(plan.home / "logs" / "worker.log")

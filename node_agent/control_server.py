@@ -1,253 +1,231 @@
-"""The owner's wire to the agent on this machine: one JSON document a line each way, over a socket in the home.
+"""The local control socket, through which commands such as ``mesh pause`` reach the agent without the driver.
 
-On POSIX a Unix socket that only its user (and root) can open; elsewhere a loopback port and a secret that only the
-user can read. An agent that is the machine's own has a second one beside it, for the people who use the machine. It
-works whether the driver can be reached or not.
+On POSIX it is a Unix socket that only the agent's user and root can open. On Windows it is a loopback port, protected
+by a secret that only the user can read. A system-wide agent also has a shared socket for all users of the machine.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 import hmac
-import json
 import os
 import secrets
 import socket
 import struct
 import sys
 import tempfile
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from computemesh.exceptions import AgentNotRunningError, ComputeMeshError, ConfigurationError
-from computemesh.node_agent.availability.controller import Lending
-from computemesh.security.credentials import write_private
+import msgspec
 
-LONGEST_PATH = 100
-"""Of a Unix socket; the system's bound is a little above."""
-PATIENCE_SECONDS = 10.0
+from computemesh.exceptions import AgentNotRunningError, ConfigurationError
+from computemesh.node_agent.availability.controller import Lending
+from computemesh.protocol.base import Message
+from computemesh.protocol.channel import AsyncChannel, ChannelClosedError, PeerError, request_once
+from computemesh.security.credentials import write_private
+from computemesh.utils.errors import log_and_suppress
+
+SHARED_SOCKET = Path("/run/computemesh/agent.sock")
+SHARED_COMMANDS = ("status", "pause", "resume")
+"""Commands that any user of the machine may send to a system-wide agent."""
+ENDPOINT_FILE = "control.json"
+REQUEST_TIMEOUT = 10.0
+MAX_REQUEST_SIZE = 2**16
+MAX_SOCKET_PATH_LENGTH = 100
+MIN_LOGIN_UID = 1000
+TASK_UIDS = range(61184, 65536)
+"""User IDs that tasks may have and login accounts do not. See "Users, Groups, UIDs and GIDs" in the systemd docs."""
 POSIX = sys.platform != "win32"
 
-DOOR = Path("/run/computemesh/agent.sock")
-"""Where the machine's own agent listens to everybody who uses the machine."""
-FIRST_PERSON = 1000
-NOBODYS = range(61184, 65536)
-"""Numbers of users that are no people's accounts, as tasks have them (systemd's "Users, Groups, UIDs and GIDs")."""
 
-Answer = Callable[[dict[str, Any], int | None], Awaitable[dict[str, Any]]]
-"""Answers what is asked; the number is that of a person who is not the agent's owner."""
+class ControlRequest(Message, frozen=True, tag="control"):
+    """A command for the agent: ``status``, ``pause``, ``resume``, ``leave``, or ``policy`` to reload the policy."""
 
-
-def is_person(user: int) -> bool:
-    """Return whether a user's number is that of a person's account, on this machine or of a directory's."""
-    return user >= FIRST_PERSON and user not in NOBODYS
+    command: str
+    seconds: float | None = None
+    """Duration of a pause. None pauses until ``resume``."""
+    secret: str = ""
 
 
-def door_here() -> Path | None:
-    """Return where this agent is to listen to everybody; systemd tells the machine's own (``RuntimeDirectory=``)."""
-    folder = os.environ.get("RUNTIME_DIRECTORY", "")
-    return Path(folder, DOOR.name) if folder and POSIX and os.geteuid() == 0 else None
+class ControlEndpoint(msgspec.Struct, frozen=True):
+    """Contents of `ENDPOINT_FILE`: either a socket path, or a port and a secret."""
+
+    path: str = ""
+    port: int = 0
+    secret: str = ""
 
 
-def _place(folder: Path) -> Path:
-    return folder / "control.json"
+class ControlHandler:
+    """Executes control commands.
 
-
-def _socket_path(folder: Path) -> Path:
-    path = folder / "control.sock"
-    if len(str(path)) < LONGEST_PATH:
-        return path
-    # The file beside it says where it is; the folder is the user's own.
-    own = Path(tempfile.gettempdir(), f"computemesh-{os.getuid() if POSIX else 0}")
-    own.mkdir(mode=0o700, exist_ok=True)
-    if POSIX and (own.stat().st_uid != os.getuid() or own.stat().st_mode & 0o077):
-        raise ConfigurationError(f"{own} is not this user's alone: remove it, or choose a shorter --home")
-    return own / f"{hashlib.sha256(str(folder).encode()).hexdigest()[:16]}.sock"
-
-
-class Control:
-    """The agent's end."""
-
-    def __init__(self, folder: Path, answer: Answer, door: Path | None = None) -> None:
-        """`door` is the socket for everybody on the machine, if there is to be one."""
-        self._folder, self._answer, self._door = folder, answer, door
-        self._server: asyncio.Server | None = None
-        self._at_door: asyncio.Server | None = None
-        self._secret = ""
-
-    async def start(self) -> None:
-        """Listen."""
-        if POSIX:
-            path = _socket_path(self._folder)
-            path.unlink(missing_ok=True)
-            before = os.umask(0o177)
-            try:
-                self._server = await asyncio.start_unix_server(self._serve, str(path))
-            finally:
-                os.umask(before)
-            place: dict[str, Any] = {"socket": str(path)}
-        else:
-            self._secret = secrets.token_hex(16)
-            self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
-            place = {"port": self._server.sockets[0].getsockname()[1], "secret": self._secret}
-        write_private(_place(self._folder), json.dumps(place).encode())
-        if self._door is not None:
-            self._door.unlink(missing_ok=True)
-            self._at_door = await asyncio.start_unix_server(self._serve_person, str(self._door))
-            self._door.chmod(0o666)
-
-    async def stop(self) -> None:
-        """Listen no more."""
-        if self._server is not None:
-            self._server.close()
-            _place(self._folder).unlink(missing_ok=True)
-            if POSIX:
-                _socket_path(self._folder).unlink(missing_ok=True)
-        if self._door is not None and self._at_door is not None:
-            self._at_door.close()
-            self._door.unlink(missing_ok=True)
-
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await self._speak(
-            reader, writer, None, lambda asked: hmac.compare_digest(str(asked.get("secret", "")), self._secret)
-        )
-
-    async def _serve_person(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        about = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-        _, user, _ = struct.unpack("3i", about)
-        await self._speak(reader, writer, user or None, lambda asked: is_person(user) or user == 0)
-
-    async def _speak(
-        self,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        person: int | None,
-        knows: Callable[[dict[str, Any]], bool],
-    ) -> None:
-        with contextlib.suppress(OSError, asyncio.TimeoutError, ValueError):
-            line = await asyncio.wait_for(reader.readline(), PATIENCE_SECONDS)
-            asked = json.loads(line)
-            if not isinstance(asked, dict) or not knows(asked):
-                said: dict[str, Any] = {"error": "The agent does not know you"}
-            else:
-                try:
-                    said = await self._answer(asked, person)
-                except ComputeMeshError as error:
-                    said = {"error": str(error)}
-            writer.write(json.dumps(said).encode() + b"\n")
-            await writer.drain()
-        writer.close()
-
-
-def ask_agent(folder: Path, what: str, **about: Any) -> dict[str, Any]:
-    """Ask the agent whose node folder this is, and return what it says.
-
-    Raises:
-        AgentNotRunningError: none runs there.
-        ConfigurationError: it refuses, with its reason.
+    Parameters
+    ----------
+    availability
+        Holds the owner's policy and pauses.
+    reconcile
+        Applies a change of availability at once.
+    leave
+        Stops the agent.
+    get_status
+        Returns the agent's part of the response.
     """
-    try:
-        return _asked(json.loads(_place(folder).read_text("utf-8")), what, about)
-    except (OSError, ValueError, KeyError):
-        raise AgentNotRunningError(
-            f"No agent runs here (home {folder.parent}): start it with `mesh join`, or give the --home of the one you "
-            "mean"
-        ) from None
-
-
-def ask_machines_agent(what: str, **about: Any) -> dict[str, Any]:
-    """Ask the machine's own agent as one of the people who use the machine, and return what it says.
-
-    Raises:
-        AgentNotRunningError: it does not run.
-        ConfigurationError: it refuses, with its reason.
-    """
-    try:
-        return _asked({"socket": str(DOOR)}, what, about)
-    except (OSError, ValueError):
-        raise AgentNotRunningError(
-            "This machine is lent by an agent of the system's, which does not answer you: put `sudo` before the "
-            "command, or see `sudo mesh service status`"
-        ) from None
-
-
-def _asked(place: dict[str, Any], what: str, about: dict[str, Any]) -> dict[str, Any]:
-    with _connected(place) as connection:
-        asked = {"what": what, "secret": place.get("secret", ""), **about}
-        connection.sendall(json.dumps(asked).encode() + b"\n")
-        with connection.makefile("rb") as stream:
-            line = stream.readline()
-    said: dict[str, Any] = json.loads(line)
-    if "error" in said:
-        raise ConfigurationError(said["error"])
-    return said
-
-
-def _connected(place: dict[str, Any]) -> socket.socket:
-    if "socket" in place:
-        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        connection.settimeout(PATIENCE_SECONDS)
-        try:
-            connection.connect(place["socket"])
-        except BaseException:
-            connection.close()
-            raise
-        return connection
-    return socket.create_connection(("127.0.0.1", place["port"]), PATIENCE_SECONDS)
-
-
-# Answers what the owner of the machine asks or orders at it, and who else uses it.
-
-
-FOR_EVERYBODY = ("status", "pause", "resume")
-"""What whoever uses a machine may ask and order whose agent is the system's."""
-
-
-class OwnersDesk:
-    """`decide` lets a changed word count at once, `leave` ends the agent, `about` tells what it does."""
 
     def __init__(
         self,
-        lending: Lending,
-        decide: Callable[[], None],
+        availability: Lending,
+        reconcile: Callable[[], None],
         leave: Callable[[], None],
-        about: Callable[[], dict[str, Any]],
+        get_status: Callable[[], Mapping[str, object]],
     ) -> None:
-        self._lending, self._decide, self._leave, self._about = lending, decide, leave, about
+        self._availability, self._reconcile, self._leave, self._get_status = availability, reconcile, leave, get_status
 
-    async def answer(self, asked: dict[str, Any], person: int | None = None) -> dict[str, Any]:
-        """Do what is asked, and say how the machine stands then.
+    def handle(self, request: ControlRequest, uid: int | None = None) -> dict[str, object]:
+        """Execute a command and return the node's status. `uid` is None for the agent's own user and for root.
 
-        `person` is the number of one who uses the machine and is not the agent's own user.
-
-        Raises:
-            ConfigurationError: it is not that person's to order.
+        Raises
+        ------
+        ConfigurationError
+            If the user may not send this command.
         """
-        said: dict[str, Any] = {}
-        if person is not None and asked.get("what") not in FOR_EVERYBODY:
-            raise ConfigurationError("This machine is lent by an agent of the system's: put `sudo` before the command")
-        match asked.get("what"):
+        if uid is not None and request.command not in SHARED_COMMANDS:
+            raise ConfigurationError("This machine runs a system-wide agent. Run the command with `sudo`.")
+        result: dict[str, object] = {}
+        match request.command:
             case "pause":
-                seconds = asked.get("seconds")
-                self._lending.pause(float(seconds) if isinstance(seconds, int | float) else None, person)
-                self._decide()
+                self._availability.pause(request.seconds, uid)
+                self._reconcile()
             case "resume":
-                said["was_paused"] = self._lending.resume(by=person)
-                self._decide()
+                result["was_paused"] = self._availability.resume(by=uid)
+                self._reconcile()
             case "leave":
                 self._leave()
             case "policy":
-                self._lending.read_file()
-        return {**said, **self._about(), **self._standing()}
-
-    def _standing(self) -> dict[str, Any]:
+                self._availability.read_file()
         return {
-            "state": str(self._lending.state),
-            "message": self._lending.explain(),
-            "policy_file": str(self._lending.file),
-            "policy_error": self._lending.error,
-            "settings": self._lending.shown(),
+            **result,
+            **self._get_status(),
+            "state": str(self._availability.state),
+            "message": self._availability.explain(),
+            "policy_file": str(self._availability.file),
+            "policy_error": self._availability.error,
+            "settings": self._availability.shown(),
         }
+
+
+class ControlServer:
+    """Listens on the control socket in the node's `directory`, and on `shared_socket` if one is given."""
+
+    def __init__(
+        self, directory: Path, handle: Callable[[ControlRequest, int | None], object], shared_socket: Path | None = None
+    ) -> None:
+        self._directory, self._handle, self._shared_socket = directory, handle, shared_socket
+        self._secret = "" if POSIX else secrets.token_hex(16)
+        self._cleanup = ExitStack()
+
+    async def start(self) -> None:
+        """Start listening and write the endpoint file."""
+        if POSIX:
+            path = _choose_socket_path(self._directory)
+            server = await asyncio.start_unix_server(self._serve, sock=self._bind(path, 0o600))
+            endpoint = ControlEndpoint(str(path))
+        else:
+            server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
+            endpoint = ControlEndpoint(port=server.sockets[0].getsockname()[1], secret=self._secret)
+        self._cleanup.callback(server.close)
+        write_private(self._directory / ENDPOINT_FILE, msgspec.json.encode(endpoint))
+        self._cleanup.callback((self._directory / ENDPOINT_FILE).unlink, missing_ok=True)
+        if self._shared_socket is not None:
+            shared = await asyncio.start_unix_server(self._serve_shared, sock=self._bind(self._shared_socket, 0o666))
+            self._cleanup.callback(shared.close)
+
+    async def stop(self) -> None:
+        """Stop listening and remove the files."""
+        self._cleanup.close()
+
+    def _bind(self, path: Path, mode: int) -> socket.socket:
+        path.unlink(missing_ok=True)
+        sock = socket.socket(socket.AF_UNIX)
+        sock.bind(str(path))
+        self._cleanup.callback(path.unlink, missing_ok=True)
+        path.chmod(mode)  # No client can connect before the socket listens.
+        return sock
+
+    async def _serve_shared(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+        _, uid, _ = struct.unpack("iII", credentials)
+        await self._serve(reader, writer, uid or None)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, uid: int | None = None) -> None:
+        def handle(request: ControlRequest) -> object:
+            is_service_account = uid is not None and (uid < MIN_LOGIN_UID or uid in TASK_UIDS)
+            if is_service_account or not hmac.compare_digest(request.secret.encode(), self._secret.encode()):
+                raise ConfigurationError("This user is not allowed to control the agent.")
+            return self._handle(request, uid)
+
+        with log_and_suppress(TimeoutError):
+            async with asyncio.timeout(REQUEST_TIMEOUT):
+                await AsyncChannel(reader, writer, ControlRequest, "control client", MAX_REQUEST_SIZE).serve(handle)
+        if writer.transport.get_write_buffer_size():
+            writer.transport.abort()  # Unread responses must not keep the connection open.
+
+
+def find_shared_socket() -> Path | None:
+    """Return where to create the shared socket, or None unless systemd runs this process as the system-wide agent."""
+    directory = os.environ.get("RUNTIME_DIRECTORY", "")
+    return Path(directory, SHARED_SOCKET.name) if directory and POSIX and os.geteuid() == 0 else None
+
+
+def send_command(directory: Path, command: str, seconds: float | None = None) -> dict[str, Any]:
+    """Send a `ControlRequest` to the agent with this node directory, and return the node's status.
+
+    Raises
+    ------
+    AgentNotRunningError
+        If no agent responds.
+    ConfigurationError
+        If the agent rejects the command.
+    """
+    try:
+        endpoint = msgspec.json.decode((directory / ENDPOINT_FILE).read_bytes(), type=ControlEndpoint)
+        return _request(endpoint, command, seconds)
+    except (OSError, msgspec.DecodeError, ChannelClosedError):
+        raise AgentNotRunningError(
+            f"No agent is running with the home {directory.parent}. Start one with `mesh join`, or pass another --home."
+        ) from None
+
+
+def send_shared_command(command: str, seconds: float | None = None) -> dict[str, Any]:
+    """Like `send_command`, but through the shared socket of the system-wide agent."""
+    try:
+        return _request(ControlEndpoint(str(SHARED_SOCKET)), command, seconds)
+    except (OSError, ChannelClosedError):
+        raise AgentNotRunningError(
+            "The system-wide agent does not respond. Run the command with `sudo`, or check `sudo mesh service status`."
+        ) from None
+
+
+def _request(endpoint: ControlEndpoint, command: str, seconds: float | None) -> dict[str, Any]:
+    request = ControlRequest(command, seconds, endpoint.secret)
+    with socket.socket(socket.AF_UNIX if endpoint.path else socket.AF_INET) as sock:
+        sock.settimeout(REQUEST_TIMEOUT)
+        sock.connect(endpoint.path or ("127.0.0.1", endpoint.port))
+        try:
+            return request_once(sock, request, "agent", REQUEST_TIMEOUT).decode(dict[str, Any])
+        except PeerError as error:
+            raise ConfigurationError(str(error)) from None
+
+
+def _choose_socket_path(directory: Path) -> Path:
+    """Return a path in `directory`, or in a private temporary directory if that path is too long for a socket."""
+    path = directory / "control.sock"
+    if len(str(path)) < MAX_SOCKET_PATH_LENGTH:
+        return path
+    fallback = Path(tempfile.gettempdir(), f"computemesh-{os.getuid()}")
+    fallback.mkdir(mode=0o700, exist_ok=True)
+    if fallback.stat().st_uid != os.getuid() or fallback.stat().st_mode & 0o077:
+        raise ConfigurationError(f"Other users have access to {fallback}. Remove it, or choose a shorter --home.")
+    return fallback / f"{hashlib.sha256(str(directory).encode()).hexdigest()[:16]}.sock"

@@ -20,13 +20,13 @@ with_agent_home = home_option(f"Home of the agent.  {DEFAULT_HOME_HELP}")
 
 
 def _ask(home: Path | None, what: str, **about: Any) -> dict[str, Any]:
-    from computemesh.node_agent.control_server import FOR_EVERYBODY, ask_agent, ask_machines_agent
+    from computemesh.node_agent.control_server import SHARED_COMMANDS, send_command, send_shared_command
     from computemesh.node_agent.platforms.services import lent_by_system
     from computemesh.security.credentials import home_directory
 
-    if what in FOR_EVERYBODY and lent_by_system(home_directory(home)):
-        return ask_machines_agent(what, **about)
-    return ask_agent(_home(home) / "node", what, **about)
+    if what in SHARED_COMMANDS and lent_by_system(home_directory(home)):
+        return send_shared_command(what, **about)
+    return send_command(_home(home) / "node", what, **about)
 
 
 def _home(home: Path | None) -> Path:

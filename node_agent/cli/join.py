@@ -30,7 +30,7 @@ from computemesh.net.address import parse_address
 from computemesh.net.api_client import enroll, with_driver_address
 from computemesh.net.discovery import mdns_drivers, tailscale_drivers, tailscale_status, try_candidates
 from computemesh.node_agent.agent import Agent, AgentPlan
-from computemesh.node_agent.control_server import ask_agent
+from computemesh.node_agent.control_server import send_command
 from computemesh.node_agent.deploy.install import is_root, own_installation, places
 from computemesh.node_agent.deploy.upgrade import change_to, news_of
 from computemesh.node_agent.logs import configure_agent_logging
@@ -314,7 +314,7 @@ def leave(home: Path, *, forget: bool) -> str:
     """
     folder = home / "node"
     try:
-        name = str(ask_agent(folder, "leave")["name"])
+        name = str(send_command(folder, "leave")["name"])
     except AgentNotRunningError:
         if not forget or not (folder / "identity.json").exists():
             raise

@@ -63,7 +63,7 @@ def run(command: Sequence[str]) -> tuple[int, str]:
 
 def systemd_unit(service: Service) -> str:
     """Return the unit; with ``Delegate`` the agent may make control groups below its own."""
-    # The folder is where everybody who uses the machine finds the agent (`control.DOOR`).
+    # The folder is where everybody who uses the machine finds the agent (`control_server.SHARED_SOCKET`).
     user = f"User={service.user}\nRuntimeDirectory=computemesh\n" if service.system else ""
     target = "multi-user.target" if service.system else "default.target"
     command = " ".join(_quoted(word) for word in service.command)

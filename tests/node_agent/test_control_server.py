@@ -1,11 +1,10 @@
-"""A machine that the system's agent lends obeys whoever uses it, as far as that is theirs to say."""
+"""Tests of the local control socket and its authorization."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import os
-import socket
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,67 +12,85 @@ from typing import Any
 
 import pytest
 
+from computemesh.exceptions import AgentNotRunningError, ConfigurationError
+from computemesh.node_agent import control_server
 from computemesh.node_agent.availability.controller import Lending, Surface, clock
-from computemesh.node_agent.control_server import Control, OwnersDesk
+from computemesh.node_agent.control_server import ControlHandler, ControlServer
 from computemesh.node_agent.monitor.network import Networks
 
-ADA, GRACE, A_TASK = 1000, 1001, 61200
+ADA, GRACE, TASK_UID = 1000, 1001, 61200
 
 
 @pytest.fixture
-def door() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory() as folder:
-        Path(folder).chmod(0o755)
-        yield Path(folder, "agent.sock")
-        assert not os.listdir(folder), "a closed door stays on no disk"  # noqa: PTH208
+def shared_socket() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)
+        yield Path(directory, "agent.sock")
+        assert not os.listdir(directory), "the socket was not removed"  # noqa: PTH208
 
 
-def asked_by(user: int, door: Path, what: str, **about: Any) -> dict[str, Any]:
-    """Ask in a process of that user's."""
-    ours, theirs = os.pipe()
+def send_as(uid: int, shared_socket: Path, command: str, **options: float) -> dict[str, Any]:
+    """Send a command from a process of another user, and return the status or the error."""
+    read_fd, write_fd = os.pipe()
     child = os.fork()
     if child == 0:
         try:
-            os.setuid(user)
-            with socket.socket(socket.AF_UNIX) as connection:
-                connection.connect(str(door))
-                connection.sendall(json.dumps({"what": what, **about}).encode() + b"\n")
-                os.write(theirs, connection.makefile("rb").readline())
+            os.setuid(uid)
+            control_server.SHARED_SOCKET = shared_socket
+            os.write(write_fd, json.dumps(control_server.send_shared_command(command, **options)).encode())
+        except ConfigurationError as error:
+            os.write(write_fd, json.dumps({"error": str(error)}).encode())
         finally:
             os._exit(0)
-    os.close(theirs)
-    with os.fdopen(ours, "rb") as answer:
-        said: dict[str, Any] = json.loads(answer.read())
+    os.close(write_fd)
+    with os.fdopen(read_fd, "rb") as pipe:
+        response = json.load(pipe)
     os.waitpid(child, 0)
-    return said
+    return response
+
+
+async def test_loopback_port_requires_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(control_server, "POSIX", False)
+    server = ControlServer(tmp_path, lambda request, uid: {"seconds": request.seconds})
+    await server.start()
+    try:
+        assert await asyncio.to_thread(control_server.send_command, tmp_path, "pause", 5) == {"seconds": 5}
+        endpoint = tmp_path / control_server.ENDPOINT_FILE
+        endpoint.write_text(json.dumps(json.loads(endpoint.read_text()) | {"secret": "é"}))
+        with pytest.raises(ConfigurationError, match="not allowed"):
+            await asyncio.to_thread(control_server.send_command, tmp_path, "pause")
+    finally:
+        await server.stop()
+    with pytest.raises(AgentNotRunningError):
+        control_server.send_command(tmp_path, "status")
 
 
 @pytest.mark.netns
-async def test_who_uses_the_machine_takes_it_back_and_nobody_else_ends_that(tmp_path: Path, door: Path) -> None:
-    lending = Lending(Surface(tmp_path / "node", False, lambda: False), clock, lambda _kind, _text: None, Networks)
-    left: list[str] = []
-    desk = OwnersDesk(lending, lambda: None, lambda: left.append("left"), lambda: {"name": "desk"})
-    control = Control(tmp_path / "node", desk.answer, door)
-    await control.start()
+async def test_shared_socket_authorization(tmp_path: Path, shared_socket: Path) -> None:
+    availability = Lending(Surface(tmp_path / "node", False, lambda: False), clock, lambda _kind, _text: None, Networks)
+    leave_calls: list[str] = []
+    handler = ControlHandler(availability, lambda: None, lambda: leave_calls.append("left"), lambda: {"name": "desk"})
+    server = ControlServer(tmp_path / "node", handler.handle, shared_socket)
+    await server.start()
     try:
-        for person, what, about, said in (
-            (A_TASK, "pause", {}, "does not know you"),
-            (ADA, "leave", {}, "put `sudo` before the command"),
+        for uid, command, options, error in (
+            (TASK_UID, "pause", {}, "not allowed"),
+            (ADA, "leave", {}, "Run the command with `sudo`"),
             (ADA, "pause", {"seconds": 3600}, None),
             (GRACE, "resume", {}, "Somebody else has paused this machine"),
             (GRACE, "pause", {"seconds": 10**7}, None),
             (GRACE, "resume", {}, None),
         ):
-            answer = await asyncio.to_thread(asked_by, person, door, what, **about)
-            assert (said is None) == ("error" not in answer), answer
-            assert said is None or said in answer["error"]
-        assert not left
-        assert lending.paused
-        assert lending.paused_until is not None
-        assert 3000 < (lending.paused_until - clock().wall).total_seconds() <= 3600, "Ada's own, as she said"
-        kept = Lending(Surface(tmp_path / "node", False, lambda: False), clock, lambda _kind, _text: None, Networks)
-        assert kept.paused
-        assert (await asyncio.to_thread(asked_by, ADA, door, "resume"))["was_paused"]
-        assert not lending.paused
+            response = await asyncio.to_thread(send_as, uid, shared_socket, command, **options)
+            assert (error is None) == ("error" not in response), response
+            assert error is None or error in response["error"]
+        assert not leave_calls
+        assert availability.paused
+        assert availability.paused_until is not None
+        assert 3000 < (availability.paused_until - clock().wall).total_seconds() <= 3600, "only Ada's pause remains"
+        reloaded = Lending(Surface(tmp_path / "node", False, lambda: False), clock, lambda _kind, _text: None, Networks)
+        assert reloaded.paused
+        assert (await asyncio.to_thread(send_as, ADA, shared_socket, "resume"))["was_paused"]
+        assert not availability.paused
     finally:
-        await control.stop()
+        await server.stop()

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from computemesh.node_agent.control_server import ask_agent
+from computemesh.node_agent.control_server import send_command
 from computemesh.testing import MeshHarness, wait_for
 from tests.directories import REPOSITORY, make_accessible
 
@@ -49,7 +49,7 @@ def restore_nodes(cluster: MeshHarness, *names: str) -> None:
         if node["cordoned"]:
             cluster.api.post(f"/v1/nodes/{name}/uncordon")
         if name in cluster.processes:
-            ask_agent(cluster.get_home(name) / "node", "resume")
+            send_command(cluster.get_home(name) / "node", "resume")
         else:
             previous[name] = node["worker"]
             cluster.start_node(name)

@@ -19,8 +19,8 @@ from computemesh.node_agent.migration.snapshots.store import BLOCK, HASH, Record
 from computemesh.node_agent.migration.transfer.relay import SERVICE
 from computemesh.node_agent.migration.transfer.stream import WORD, Wire
 from computemesh.node_agent.platforms.processes import step_back
-from computemesh.protocol.channel import Channel, PipeTransport
 from computemesh.protocol.base import Message
+from computemesh.protocol.channel import Channel, PipeTransport
 
 SHORT = 256
 """Bytes of data that stand in the image's index."""

@@ -289,7 +289,7 @@ async def test_a_pause_is_obeyed_at_once_kept_over_a_restart_and_ended_by_the_ow
     assert [leaving.reason for leaving in mesh.driver.of(Leaving)][-1] == "its owner took it back"
     code, text = await asyncio.to_thread(mesh_command, agent.home, "status")
     assert code == 1
-    assert text.startswith("Error: No agent runs here")
+    assert text.startswith("Error: No agent is running")
 
 
 async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mesh: Mesh) -> None:

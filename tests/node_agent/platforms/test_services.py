@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from computemesh.exceptions import ConfigurationError, NotConnectedError
-from computemesh.node_agent.control_server import DOOR
+from computemesh.node_agent.control_server import SHARED_SOCKET
 from computemesh.node_agent.platforms.services import (
     Manager,
     Service,
@@ -57,7 +57,7 @@ def test_a_systemd_unit_starts_this_home_and_is_delegated_its_group():
     ]  # fmt: skip
     assert unit["Service"]["Delegate"] == "yes"
     assert unit["Service"]["User"] == "ada"
-    assert f"/run/{unit['Service']['RuntimeDirectory']}" == str(DOOR.parent)
+    assert f"/run/{unit['Service']['RuntimeDirectory']}" == str(SHARED_SOCKET.parent)
     assert unit["Install"]["WantedBy"] == "multi-user.target"
     own = parsed(systemd_unit(Service("python", Path("/h"))))
     assert "User" not in own["Service"]
