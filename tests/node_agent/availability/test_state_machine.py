@@ -194,7 +194,7 @@ def test_a_metered_network_is_like_a_closed_calendar():
     machine = lending()
     assert machine.now(metered=True) is HarvestState.EVICTING
     assert machine.standing.grace == 60
-    assert lending(replace(POLICY, allow_metered=True)).now(allow_metered=True) is HarvestState.AVAILABLE
+    assert lending(replace(POLICY, allow_metered=True)).now(metered=True) is HarvestState.AVAILABLE
     assert lending().now(network_allowed=False) is HarvestState.EVICTING
     assert lending().now(metered=None) is HarvestState.AVAILABLE
 
