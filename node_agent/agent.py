@@ -1,15 +1,12 @@
-"""The daemon behind `mesh join`: watches the machine, beats to the driver, and owns the worker and all below it."""
+"""The daemon behind ``mesh join``. `create_agent` assembles its components, and `Agent` runs them."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import signal
-import socket
 import sys
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -17,437 +14,302 @@ from pathlib import Path
 from random import Random
 
 from computemesh import __version__
-from computemesh.exceptions import DriverError
-from computemesh.models.node import HarvestState, NetworkStats, NodeInfo, Sample, WakeOnLanInfo
-from computemesh.net.address import parse_address
-from computemesh.net.wake_on_lan import send
-from computemesh.node_agent.availability.controller import BY_MESH, Lending, Surface, clock
-from computemesh.node_agent.connection.client import Link, Outbox, hello_of, measure_throughput, smoothed
-from computemesh.node_agent.connection.reconnect import Reaching, Roaming, Wakefulness
+from computemesh.models.node import NodeInfo, Sample
+from computemesh.net import wake_on_lan
+from computemesh.node_agent.availability.controller import Lending, Surface, clock
+from computemesh.node_agent.availability.enforcer import PolicyEnforcer
+from computemesh.node_agent.connection.client import Outbox
+from computemesh.node_agent.connection.reconnect import Roaming, Wakefulness
+from computemesh.node_agent.connection.session import DriverSession
 from computemesh.node_agent.control_server import ControlHandler, ControlServer, find_shared_socket
 from computemesh.node_agent.deploy.upgrade import Upgrading
 from computemesh.node_agent.logs import OutputLog
+from computemesh.node_agent.migration.integration import MigrationIntegration
 from computemesh.node_agent.monitor.accounting import Accounting
 from computemesh.node_agent.monitor.activity import Signs, find_signs, find_sources, has_desktop, least_age
 from computemesh.node_agent.monitor.gpu import Gpus
 from computemesh.node_agent.monitor.inventory import cards, waking_of
 from computemesh.node_agent.monitor.processes import Explorer
 from computemesh.node_agent.monitor.sampler import Sampler
+from computemesh.node_agent.platforms.linux.cgroups import group_name
 from computemesh.node_agent.platforms.processes import KILL, adopt_orphans, children_of, end_children
-from computemesh.node_agent.resources.allocation import Lent, Share, held_to
-from computemesh.node_agent.resources.bandwidth import BandwidthLimiter
-from computemesh.node_agent.status import View
-from computemesh.node_agent.worker.supervisor import Supervisor, WorkerPlan
-from computemesh.protocol.agent import (
-    WORKER_DIED,
-    ApplyUpgrade,
-    Heartbeat,
-    MigrationCommand,
-    PolicyUpdate,
-    PrepareUpgrade,
-    ProcessCommand,
-    WakePeer,
-    Welcome,
-)
+from computemesh.node_agent.resources.allocation import Allocation, apply_policy
+from computemesh.node_agent.resources.manager import ResourceManager
+from computemesh.node_agent.status import StatusSnapshot
+from computemesh.node_agent.worker.supervisor import WorkerSupervisor
+from computemesh.protocol import agent as messages
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.sandbox.layers import Sandbox
 from computemesh.security.allowlist import AllowlistUpdate
-from computemesh.security.credentials import Identity, write_private
+from computemesh.security.credentials import Identity
+from computemesh.utils.errors import log_and_suppress
 
-logger = logging.getLogger("computemesh.node_agent")
+logger = logging.getLogger(__name__)
 
-# What an agent is told at its start, by the command line and the machine.
+PRESENCE_TIMEOUT = 60.0
+"""Seconds after the last input during which the owner counts as present, regardless of the policy."""
+KILL_TIMEOUT = 5.0
+"""Seconds to wait for the remaining child processes at shutdown."""
 
 
 @dataclass(frozen=True, slots=True)
-class AgentPlan:
-    """What an agent was told at its start."""
+class AgentConfig:
+    """The settings that are fixed when the agent starts. Durations are in seconds."""
 
     home: Path
     identity: Identity
-    facts: NodeInfo
-    share: Share
-    memory: int
+    info: NodeInfo
+    allocation: Allocation
+    """The maximum, which the owner's policy can reduce."""
     total_memory: int
     sandbox: Sandbox
     dedicated: bool
-    sample_seconds: float
+    sample_interval: float
     idle_after: float
-    """Seconds without input before an owner's machine is lent."""
+    """Default time without input after which the node becomes available."""
     displays: tuple[str, ...] | None = None
-    """The only X servers whose input counts; None: all of this machine."""
-    news: tuple[NodeEvent, ...] = ()
-    """What is to be reported first."""
-    trial: bool = False
-    """Lend nothing, and end when the driver has welcomed it."""
+    """The X displays to watch for input, or None for all."""
+    initial_events: tuple[NodeEvent, ...] = ()
+    self_test: bool = False
+    """Whether to start no worker and exit as soon as the driver accepts the node."""
 
 
-PRESENT_SECONDS = 60.0
-"""Since the last input, for which the owner counts as sitting there, whatever the policy makes of it."""
-GLANCE_SECONDS = 0.05
-"""How often the owner's input is looked at while tasks run."""
-GLANCE_AGE = 1.0
-"""Input younger than that may be new since the last sample."""
-TOLD_SECONDS = 0.5
-"""How long an eviction, or a goodbye, waits for the driver to know of it."""
-SWEEP_SECONDS = 5.0
-"""How long the end of everything below may take when the agent ends."""
-
-
-def is_present(input_age: float | None) -> bool:
-    """Return whether somebody sits at the machine, from the seconds since the last input."""
-    return input_age is not None and input_age < PRESENT_SECONDS
-
-
+@dataclass(kw_only=True)
 class Agent:
-    """One agent. `run` returns when it is told to stop, and raises when the mesh wants nothing of it."""
+    """Samples the machine, routes the driver's messages to the components, and shuts them down in order."""
 
-    def __init__(self, plan: AgentPlan, gpus: Gpus, random: Random, show: Callable[[View], None]) -> None:
-        self._plan = plan
-        self._show = show
+    config: AgentConfig
+    session: DriverSession
+    controller: Lending
+    enforcer: PolicyEnforcer
+    resources: ResourceManager
+    supervisor: WorkerSupervisor
+    migration: MigrationIntegration
+    accounting: Accounting
+    sampler: Sampler
+    explorer: Explorer
+    network_monitor: Roaming
+    upgrader: Upgrading
+    worker_log: OutputLog
+    get_input_age: Callable[[], float | None]
+    show_status: Callable[[StatusSnapshot], None]
+
+    def __post_init__(self) -> None:
         self._stop = asyncio.Event()
-        self._accounting = Accounting()
-        self._sources = find_sources(plan.displays)
-        self._traffic = BandwidthLimiter()
-        self._signs = Signs([] if plan.dedicated else [*find_signs(self._sources), self._traffic.detect_owner_traffic])
-        self._sampler = Sampler(self._accounting, gpus, self._sources, plan.home)
-        self._outbox = Outbox(plan.news)
-        self.upgrading = Upgrading(plan.identity, plan.dedicated, self._accounting, self._note)
-        self._lending = Lending(
-            Surface(
-                plan.home / "node", plan.dedicated, partial(has_desktop, plan.displays), {"idle_after": plan.idle_after}
-            ),
-            clock,
-            self._note,
-        )
-        self._harvest = self._lending.state
-        self._terms = self._lending.terms
-        self._turned = asyncio.Event()
-        self._roaming = Roaming()
-        self._cards = cards()
-        self._leave_for_good = False
-        desk = ControlHandler(self._lending, self._decide_now, self._take_back, self._about)
-        self._control = ControlServer(plan.home / "node", desk.handle, find_shared_socket())
-        self._network = NetworkStats()
-        self._newest: Sample | None = None
-        self._output = OutputLog(plan.home / "logs" / "worker.log")
-        worker = WorkerPlan(
-            name=plan.identity.name,
-            identity=str(plan.identity.directory),
-            share=plan.share,
-            memory=plan.memory,
-            sandbox=plan.sandbox,
-            dedicated=plan.dedicated,
-        )
-        self._supervisor = Supervisor(
-            worker, self._accounting, self._output, self._report, own_address, random, self._traffic,
-            lambda message: self._link.say(message),
-        )  # fmt: skip
-        self._explorer = Explorer(self._supervisor, lambda message: self._link.say(message), self._owner_says)
-        lent = self._lent()
-        hello = hello_of(lent.facts, next_incarnation(plan.identity.directory / "incarnation"))
-        self._link = Link(plan.identity, hello, self._next_beat, self._obey, self._note_round_trip, self._outbox.kept)
-        self._reaching = Reaching(plan.identity, self._link, self._outbox.say_again, random)
+        self._leaving = False
 
     async def run(self) -> None:
-        """Serve until SIGTERM or SIGINT.
+        """Run until SIGTERM, SIGINT, an upgrade or ``mesh leave``.
 
-        Raises:
-            DriverError: the driver turned this node away for good.
+        Raises
+        ------
+        DriverError
+            If the driver rejects this node permanently.
         """
         adopt_orphans()
-        self._catch_signals()
-        await self._control.start()
-        speaking = asyncio.create_task(self._reaching.stay_connected(), name="driver")
-        serving = [
-            speaking,
-            asyncio.create_task(self._supervisor.run(), name="worker"),
-            asyncio.create_task(self._watch(), name="watch"),
-            asyncio.create_task(self._glance(), name="glance"),
-            *([] if self._plan.trial else [asyncio.create_task(self._follow(), name="reins")]),
-            asyncio.create_task(self._reaching.stay_certified(self._supervisor.certified), name="certificate"),
-            asyncio.create_task(self._roaming.follow(self._moved, self._supervisor.look_at_address), name="roaming"),
+        self._install_signal_handlers()
+        handler = ControlHandler(self.controller, self.enforcer.update, self._leave, self._describe)
+        control = ControlServer(self.config.home / "node", handler.handle, find_shared_socket())
+        await control.start()
+        connection = asyncio.create_task(self.session.run(self._make_heartbeat, self._handle_message))
+        loops = [
+            self._supervise(),
+            self._monitor(),
+            self.session.reconnector.stay_certified(self.supervisor.update_certificate),
+            self.network_monitor.follow(self._handle_network_change, self.supervisor.check_address),
         ]
-        stopped = asyncio.create_task(self._stop.wait(), name="stop")
+        if not self.config.dedicated:
+            loops.append(self.enforcer.poll_input(self.get_input_age))
+        if not self.config.self_test:
+            loops.append(self.enforcer.run())
+        stopped = asyncio.create_task(self._stop.wait())
+        tasks: list[asyncio.Task[object]] = [connection, *(asyncio.create_task(loop) for loop in loops), stopped]
         try:
-            done, _ = await asyncio.wait({*serving, stopped}, return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if stopped in done:
-                logger.info("leaves by plan")
-                await self._link.told(TOLD_SECONDS)
-                await self._link.leave(self._why_it_ends(), lasting=self._leave_for_good)
-                speaking.cancel()
-            await self._supervisor.stop()
+                logger.info("Shutting down")
+                await self.session.sync()
+                await self.session.connection.leave(self._get_stop_reason(), lasting=self._leaving)
+                connection.cancel()
+            await self.supervisor.stop()
         finally:
-            for task in (*serving, stopped):
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(*serving, stopped, return_exceptions=True)
-            await self._control.stop()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await control.stop()
             if sys.platform != "win32":
-                end_children(SWEEP_SECONDS)
-            self._output.close()
+                end_children(KILL_TIMEOUT)
+            self.worker_log.close()
         for task in done:
             if not task.cancelled():
                 task.result()
 
-    def _why_it_ends(self) -> str:
-        if self._plan.trial:
-            return f"version {__version__} was tried out"
-        if self.upgrading.successor is not None:
-            return "it changes its version"
-        return "its owner took it back" if self._leave_for_good else "the agent was stopped"
-
-    def _catch_signals(self) -> None:
+    def _install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGINT, signal.SIGTERM):
+        for signum in (signal.SIGINT, signal.SIGTERM):
             if sys.platform == "win32":
-                signal.signal(number, lambda *_: loop.call_soon_threadsafe(self._stop.set))
+                signal.signal(signum, lambda *_: loop.call_soon_threadsafe(self._stop.set))
             else:
-                loop.add_signal_handler(number, self._stop.set)
+                loop.add_signal_handler(signum, self._stop.set)
 
-    # ------------------------------------------------------------ the machine
-
-    async def _watch(self) -> None:
-        """Take a sample each second, and decide from it."""
-        loop = asyncio.get_running_loop()
-        due = loop.time()
-        wakefulness = Wakefulness(self._plan.sample_seconds)
-        while True:
-            if asleep := wakefulness.look():
-                self._woke(asleep)
-            sample = self._newest = self._as_lent(self._sampler.sample())
-            self._outbox.add(sample)
-            self._supervisor.stay_frozen()
-            self._supervisor.hold_memory(self._sampler.members)
-            self._supervisor.owner_is(not self._plan.dedicated and is_present(sample.input_age))
-            self._end_strangers()
-            self._explorer.look(self._sampler.members)
-            self._enter(self._decided(sample))
-            self._show(self._view(sample))
-            due = max(due + self._plan.sample_seconds, loop.time())
-            await asyncio.sleep(due - loop.time())
-
-    def _as_lent(self, sample: Sample) -> Sample:
-        """Note in a sample whether the machine was lent while it was taken."""
-        return replace(sample, available=self._harvest is HarvestState.AVAILABLE and bool(self._supervisor.address))
-
-    def _decided(self, sample: Sample) -> HarvestState:
-        return self._lending.decide(sample, self._signs(), self._supervisor.pid is None)
-
-    async def _glance(self) -> None:
-        """Between two samples, see whether the owner has come back while tasks run."""
-        while True:
-            await asyncio.sleep(GLANCE_SECONDS)
-            if self._harvest is HarvestState.AVAILABLE and not self._plan.dedicated:
-                age = least_age(self._sources)
-                if age is not None and age < GLANCE_AGE:
-                    self._enter(self._lending.glance(age, self._signs.seen, self._supervisor.pid is None))
-
-    def _enter(self, state: HarvestState) -> None:
-        """Act on what was decided: what the owner would feel at once, all else in `_follow`."""
-        if self._lending.terms != self._terms:
-            self._terms = self._lending.terms
-            self._link.beat_now()
-        self._link.says(replace(self._link.facts, wake_on_lan=self._waking()))
-        self._supervisor.hold_traffic(self._lending.policy.network_rate)
-        self._supervisor.keep_movable(self._lending.policy.migratable)
-        if state is self._harvest:
-            return
-        before, self._harvest = self._harvest, state
-        if state in (HarvestState.SUSPENDED, HarvestState.EVICTING) and not self._lending.standing.grace:
-            self._supervisor.freeze()
-        elif state is HarvestState.AVAILABLE and before is HarvestState.SUSPENDED:
-            self._supervisor.go_on()
-        logger.info("harvest state: %s. %s", state, self._lending.explain())
-        self._turned.set()
-        self._link.beat_now()
-
-    async def _follow(self) -> None:
-        """Bring the worker to where the state wants it."""
-        while True:
-            await self._turned.wait()
-            self._turned.clear()
-            if self._harvest is HarvestState.AVAILABLE:
-                self._hold_to_policy()
-                self._supervisor.lend()
-            elif self._harvest is HarvestState.SUSPENDED:
-                await self._supervisor.finish_freezing()
-            elif self._supervisor.pid is not None:
-                await self._give_back()
-
-    def _hold_to_policy(self) -> None:
-        """Let the next worker have what the policy lends now, and tell the mesh so."""
-        lent = self._lent()
-        some = lent.gpus < len(self._plan.facts.gpus)
-        self._supervisor.lends(lent.share, lent.memory, lent.gpus if some else None)
-        self._link.says(lent.facts)
-
-    def _lent(self) -> Lent:
-        plan = self._plan
-        facts = replace(plan.facts, wake_on_lan=self._waking())
-        return held_to(Lent(plan.share, plan.memory, facts), self._lending.policy, plan.total_memory)
-
-    def _waking(self) -> WakeOnLanInfo | None:
-        return waking_of(self._lending.policy, self._lending.paused, self._cards)
-
-    async def _give_back(self) -> None:
-        """Let what runs end within its grace, tell the driver, and end all of it."""
-        while self._supervisor.tasks and self._grace_left() > 0:  # noqa: ASYNC110 - it may be taken back meanwhile
-            await asyncio.sleep(0.1)
-        self._supervisor.freeze()
-        # As long as it has a worker for the mesh: one that is gone has no tasks that could move.
-        await self._supervisor.depart()
-        self._supervisor.address = ""
-        await self._link.told(TOLD_SECONDS)
-        await self._supervisor.evict()
-        logger.info("all is given back")
-
-    def _grace_left(self) -> float:
-        standing = self._lending.standing
-        return standing.since + standing.grace - time.monotonic() if self._harvest is HarvestState.EVICTING else 0.0
-
-    # ------------------------------------------------------------ the owner
-
-    def _decide_now(self) -> None:
-        if self._newest is not None:
-            self._enter(self._decided(self._newest))
-
-    def _owner_says(self, pause: bool) -> None:
-        """Take the word of an owner who is elsewhere; it ends no pause that was made here."""
-        if pause:
-            self._lending.pause(None, BY_MESH)
-        else:
-            self._lending.resume("its owner said so, from elsewhere", BY_MESH)
-        self._decide_now()
-
-    def _take_back(self) -> None:
-        self._leave_for_good = True
+    def _leave(self) -> None:
+        self._leaving = True
         self._stop.set()
 
-    def _about(self) -> dict[str, object]:
-        """Return what the owner is told beside the policy."""
-        lending = self._harvest is HarvestState.AVAILABLE and bool(self._supervisor.address)
+    def _get_stop_reason(self) -> str:
+        if self.config.self_test:
+            return f"version {__version__} passed its self-test"
+        if self.upgrader.successor is not None:
+            return "the agent is upgrading"
+        return "the owner removed it from the mesh" if self._leaving else "the agent was stopped"
+
+    async def _supervise(self) -> None:
+        async with self.migration.serve():
+            disk_limit = asyncio.create_task(self.resources.enforce_disk_limit())
+            try:
+                await self.supervisor.run(self.migration.prepare)
+            finally:
+                disk_limit.cancel()
+
+    async def _monitor(self) -> None:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time()
+        sleep_detector = Wakefulness(self.config.sample_interval)
+        while True:
+            if slept := sleep_detector.look():
+                logger.info("The machine slept for %.0f s. Reconnecting.", slept)
+                self.session.reconnector.woke()
+                self.network_monitor.doubt()
+            sample = replace(self.sampler.sample(), available=self.enforcer.accepting_tasks)
+            self.session.outbox.add(sample)
+            recent_input = sample.input_age is not None and sample.input_age < PRESENCE_TIMEOUT
+            self.resources.enforce(self.sampler.members, owner_present=recent_input and not self.config.dedicated)
+            self._kill_orphans()
+            self.explorer.look(self.sampler.members)
+            self.enforcer.update(sample)
+            self.show_status(self._make_status(sample))
+            deadline = max(deadline + self.config.sample_interval, loop.time())
+            await asyncio.sleep(deadline - loop.time())
+
+    def _kill_orphans(self) -> None:
+        """Kill the processes that tasks left behind. The agent is a subreaper, so they have become its children."""
+        # A starting worker and the migration self-test are untracked children too.
+        if sys.platform == "win32" or self.resources.starting or not self.migration.manager.opened:
+            return
+        for pid in children_of(os.getpid()):
+            if not self.accounting.follows(pid):
+                with log_and_suppress(OSError):
+                    os.kill(pid, KILL)
+                    os.waitpid(pid, os.WNOHANG)
+
+    def _handle_network_change(self) -> None:
+        self.session.reconnector.moved()
+        self.enforcer.refresh_interfaces()
+
+    def _handle_message(self, message: Message) -> None:
+        if isinstance(message, messages.Welcome):
+            self.supervisor.set_scheduler(message.scheduler)
+            self._handle_message(message.allowlist)
+            self.controller.rules_are(message.rules)
+            self.migration.manager.say_again()
+            if self.config.self_test:
+                self._stop.set()
+        elif isinstance(message, messages.PolicyUpdate):
+            self.controller.rules_are(message.rules)
+        elif isinstance(message, AllowlistUpdate):
+            self.migration.manager.update_allowlist(message)
+            self.supervisor.update_allowlist(message)
+        elif isinstance(message, messages.MigrationCommand):
+            self.migration.manager.hear(message)
+        elif isinstance(message, messages.ProcessCommand):
+            self.explorer.obey(message)
+        elif isinstance(message, messages.PrepareUpgrade):
+            self._upgrade = asyncio.create_task(self.upgrader.prepare(message))
+        elif isinstance(message, messages.ApplyUpgrade) and self.upgrader.change():
+            self._stop.set()
+        elif isinstance(message, messages.WakePeer):
+            with log_and_suppress(OSError, ValueError):
+                wake_on_lan.send(message.interface)
+
+    def _make_heartbeat(self, sequence: int) -> messages.Heartbeat:
+        return messages.Heartbeat(
+            sequence=sequence,
+            samples=self.session.outbox.samples_for(sequence),
+            harvest=self.enforcer.state,
+            reason=self.controller.explain(),
+            task_allowlist=self.enforcer.task_allowlist,
+            network=self.session.network,
+            worker=self.supervisor.address,
+            migration_address=self.migration.manager.address,
+        )
+
+    def _make_status(self, sample: Sample) -> StatusSnapshot:
+        return StatusSnapshot(
+            name=self.config.identity.name,
+            driver=self.session.reconnector.identity.driver,
+            connected=self.session.reconnector.connected,
+            worker_ready=bool(self.supervisor.address),
+            state=self.enforcer.state,
+            tasks=self.supervisor.running_tasks,
+            cpu_mesh=sample.cpu_mesh,
+            round_trip=self.session.network.round_trip,
+            unschedulable_reasons=self.session.connection.gates,
+        )
+
+    def _describe(self) -> dict[str, object]:
+        """Return the agent's part of the response to a local control request."""
+        expects_migration = self.controller.policy.migratable and self.enforcer.accepting_tasks
         return {
-            "name": self._plan.identity.name,
-            "driver": self._reaching.identity.driver,
-            "connected": self._reaching.connected,
-            "tasks": self._supervisor.tasks,
+            "name": self.config.identity.name,
+            "driver": self.session.reconnector.identity.driver,
+            "connected": self.session.reconnector.connected,
+            "tasks": self.supervisor.running_tasks,
             "pid": os.getpid(),
-            "none_can_leave": self._lending.policy.migratable and lending and not self._supervisor.carrier.address,
+            "migration_unavailable": expects_migration and not self.migration.manager.address,
         }
 
-    def _note(self, kind: str, text: str) -> None:
-        """Report something to the journal, now or when the driver is there again."""
-        self._outbox.report(NodeEvent(kind=kind, text=text))
 
-    def _report(self, report: NodeEvent) -> None:
-        """Take a report of the worker's, or on it; somebody may wait for the word on how it ended."""
-        self._outbox.report(report)
-        if report.kind == WORKER_DIED:
-            self._link.beat_now()
+def create_agent(
+    config: AgentConfig, gpus: Gpus, random: Random, show_status: Callable[[StatusSnapshot], None]
+) -> Agent:
+    """Create an agent and its components. `show_status` is called after each sample."""
+    identity, dedicated = config.identity, config.dedicated
+    outbox, accounting, input_sources = Outbox(config.initial_events), Accounting(), find_sources(config.displays)
 
-    def _woke(self, asleep: float) -> None:
-        """Trust no connection after a sleep: speak with the driver anew, and look at the worker's own address."""
-        logger.info("slept for %.0f s; connects anew", asleep)
-        self._reaching.woke()
-        self._roaming.doubt()
+    def report(kind: str, text: str) -> None:
+        outbox.report(NodeEvent(kind=kind, text=text))
 
-    def _moved(self) -> None:
-        """This machine has another address, or a cable is back."""
-        self._reaching.moved()
-        self._cards = cards()
+    defaults = {"idle_after": config.idle_after}
+    machine = Surface(config.home / "node", dedicated, partial(has_desktop, config.displays), defaults)
+    controller = Lending(machine, clock, report)
+    allocate = partial(apply_policy, config.allocation, config.info, total_memory=config.total_memory)
+    allocation, info = allocate(controller.policy)
+    info = replace(info, wake_on_lan=waking_of(controller.policy, controller.paused, cards()))
+    session = DriverSession(identity, info, outbox, random)
+    send = session.connection.say
 
-    def _view(self, sample: Sample) -> View:
-        return View(
-            name=self._plan.identity.name,
-            driver=self._reaching.identity.driver,
-            connected=self._reaching.connected,
-            ready=bool(self._supervisor.address),
-            harvest=self._harvest,
-            tasks=self._supervisor.tasks,
-            cpu_mesh=sample.cpu_mesh,
-            round_trip=self._network.round_trip,
-            gates=self._link.gates,
-        )
-
-    def _end_strangers(self) -> None:
-        """End what a task left behind when all its parents had ended: it has become our child."""
-        if sys.platform == "win32" or self._supervisor.starting or not self._supervisor.carrier.opened:
-            return
-        for process in children_of(os.getpid()):
-            if not self._accounting.follows(process):
-                with contextlib.suppress(OSError):
-                    os.kill(process, KILL)
-                    os.waitpid(process, os.WNOHANG)
-
-    # ------------------------------------------------------------ the driver
-
-    def _next_beat(self, sequence: int) -> Heartbeat:
-        self._outbox.tell(self._link.say)
-        return Heartbeat(
-            sequence=sequence,
-            samples=self._outbox.samples_for(sequence),
-            harvest=self._harvest,
-            reason=self._lending.explain(),
-            task_allowlist=self._terms,
-            network=self._network,
-            worker=self._supervisor.address,
-            migration_address=self._supervisor.carrier.address,
-        )
-
-    def _obey(self, order: Message) -> None:
-        if isinstance(order, Welcome):
-            if self._reaching.welcomed():
-                self._probing = asyncio.create_task(self._probe_network(), name="throughput")
-            self._supervisor.scheduler_is(order.scheduler)
-            self._supervisor.update_allowlist(order.allowlist)
-            self._lending.rules_are(order.rules)
-            self._supervisor.carrier.say_again()
-            if self._plan.trial:
-                self._stop.set()
-        elif isinstance(order, PolicyUpdate):
-            self._lending.rules_are(order.rules)
-        elif isinstance(order, AllowlistUpdate):
-            self._supervisor.update_allowlist(order)
-        elif isinstance(order, MigrationCommand):
-            self._supervisor.carrier.hear(order)
-        elif isinstance(order, ProcessCommand):
-            self._explorer.obey(order)
-        elif isinstance(order, PrepareUpgrade):
-            self._preparing = asyncio.create_task(self.upgrading.prepare(order), name="upgrade")
-        elif isinstance(order, ApplyUpgrade) and self.upgrading.change():
-            self._stop.set()
-        elif isinstance(order, WakePeer):
-            with contextlib.suppress(OSError, ValueError):
-                send(order.interface)
-
-    def _note_round_trip(self, seconds: float) -> None:
-        mean = smoothed(self._network.round_trip, seconds)
-        self._network = replace(self._network, round_trip=mean)
-
-    async def _probe_network(self) -> None:
-        try:
-            found = await asyncio.to_thread(measure_throughput, self._reaching.identity)
-        except DriverError as error:
-            logger.warning("%s", error)
-            return
-        self._network = replace(self._network, throughput=found)
-        logger.info("throughput to the driver: %.0f Mbit/s", found / 1e6)
-
-
-def own_address(scheduler: str) -> str:
-    """Return this machine's address as the scheduler at ``tls://host:port`` sees it; nothing is sent for it."""
-    host, port = parse_address(scheduler.removeprefix("tls://"))
-    family, kind, number, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(family, kind, number) as probe:
-        probe.connect(address)
-        return str(probe.getsockname()[0])
-
-
-def next_incarnation(file: Path) -> int:
-    """Return a number higher than at every earlier start of this node's agent."""
-    try:
-        last = int(file.read_text("ascii"))
-    except (OSError, ValueError):
-        last = 0
-    write_private(file, str(last + 1).encode())
-    return last + 1
+    resources = ResourceManager(
+        identity.name, group_name(os.getpid()), config.sandbox, allocation, dedicated, accounting, session.report
+    )
+    worker_log = OutputLog(config.home / "logs" / "worker.log")
+    supervisor = WorkerSupervisor(identity, resources, worker_log, session.report, random)
+    migration = resources.external = MigrationIntegration(identity, resources, supervisor, accounting, send, random)
+    activity = Signs([] if dedicated else [*find_signs(input_sources), resources.bandwidth.detect_owner_traffic])
+    enforcer = PolicyEnforcer(controller, activity, allocate, resources, supervisor, migration.manager, session)
+    return Agent(
+        config=config,
+        session=session,
+        controller=controller,
+        enforcer=enforcer,
+        resources=resources,
+        supervisor=supervisor,
+        migration=migration,
+        accounting=accounting,
+        sampler=Sampler(accounting, gpus, input_sources, config.home),
+        explorer=Explorer(supervisor, resources, migration.manager, send, enforcer.set_remote_pause),
+        network_monitor=Roaming(),
+        upgrader=Upgrading(identity, dedicated, accounting, report),
+        worker_log=worker_log,
+        get_input_age=partial(least_age, input_sources),
+        show_status=show_status,
+    )

@@ -98,7 +98,7 @@ def status(as_json: bool, home: Path | None) -> None:
     click.echo(f"{said['name']}, {known} the driver at {said['driver']}, {tasks}. {said['message']}")
     if said["policy_error"]:
         click.secho(f"The policy file is wrong, and the last good one counts: {said['policy_error']}", fg="yellow")
-    if said.get("none_can_leave"):
+    if said.get("migration_unavailable"):
         click.secho(
             "The policy wants tasks that can leave, and from here none can: `mesh doctor` says why", fg="yellow"
         )

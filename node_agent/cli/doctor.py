@@ -67,10 +67,10 @@ def _prove(wanted: bool) -> None:
     from computemesh.node_agent.migration import self_test as proving
     from computemesh.node_agent.migration.criu import install as installing
     from computemesh.node_agent.migration.postcopy import session as pipes
-    from computemesh.node_agent.resources.sandbox import choose
+    from computemesh.node_agent.resources.sandbox import select_sandbox
 
     with tempfile.TemporaryDirectory(prefix="computemesh-doctor-") as home:
-        sandbox = choose(Path(home), psutil.virtual_memory().total // 2)
+        sandbox = select_sandbox(Path(home), psutil.virtual_memory().total // 2)
         try:
             found = proving.find(sandbox, anew=True)
         except MigrationError:

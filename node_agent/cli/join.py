@@ -29,19 +29,20 @@ from computemesh.models.requirements import parse_requirement
 from computemesh.net.address import parse_address
 from computemesh.net.api_client import enroll, with_driver_address
 from computemesh.net.discovery import mdns_drivers, tailscale_drivers, tailscale_status, try_candidates
-from computemesh.node_agent.agent import Agent, AgentPlan
+from computemesh.node_agent.agent import AgentConfig, create_agent
 from computemesh.node_agent.control_server import send_command
 from computemesh.node_agent.deploy.install import is_root, own_installation, places
 from computemesh.node_agent.deploy.upgrade import change_to, news_of
 from computemesh.node_agent.logs import configure_agent_logging
+from computemesh.node_agent.migration.helper.settings import find_user_directory
 from computemesh.node_agent.monitor.gpu import find_gpus
 from computemesh.node_agent.monitor.inventory import core_speed, cpu_model, node_facts
 from computemesh.node_agent.platforms.linux.cgroups import Wanted, lowers_priority, mechanism
 from computemesh.node_agent.platforms.processes import die_with_parent
 from computemesh.node_agent.platforms.services import every_service, install, uninstall, usual_service
-from computemesh.node_agent.resources.allocation import Share, memory_of, share_of
-from computemesh.node_agent.resources.sandbox import choose
-from computemesh.node_agent.status import StatusLine
+from computemesh.node_agent.resources.allocation import Allocation, CpuShare, parse_cpu_share, parse_memory_limit
+from computemesh.node_agent.resources.sandbox import select_sandbox
+from computemesh.node_agent.status import open_status_line
 from computemesh.sandbox.layers import Layer, work_directory
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import (
@@ -84,7 +85,7 @@ class Asked:
 class Portion:
     """What the owner lends, read from the words."""
 
-    share: Share
+    share: CpuShare
     memory: int
     """Bytes."""
     pools: tuple[str, ...]
@@ -99,8 +100,8 @@ def portion_of(asked: Asked) -> Portion:
     import psutil
 
     return Portion(
-        share_of(psutil.cpu_count() or 1, asked.cpu, asked.threads),
-        memory_of(psutil.virtual_memory().total, asked.memory),
+        parse_cpu_share(psutil.cpu_count() or 1, asked.cpu, asked.threads),
+        parse_memory_limit(psutil.virtual_memory().total, asked.memory),
         tuple(parse_requirement({"pool": pool}).pool for pool in asked.pools),
     )
 
@@ -197,35 +198,34 @@ def _run(given: Asked, folder: Path) -> Path | None:
     speed = core_speed(folder / "node" / "benchmark.json", cpu_model())
     gpus = find_gpus()
     dedicated = bool(asked.dedicated)
-    house = choose(folder, memory)
-    quota = share.lent if share.paced else None
+    house = select_sandbox(folder, memory, migratable_tasks=find_user_directory())
+    quota = share.quota if share.throttled else None
     priority = mechanism(Wanted(dedicated, quota, memory, house.limits.processes, lower_priority))
     logger.info("kept from the owner's way by %s", priority)
     facts = node_facts(
         identity.name, share, memory, speed, gpus, asked.site, portion.pools, dedicated, str(priority), str(house)
     )
-    plan = AgentPlan(
+    plan = AgentConfig(
         home=folder,
         identity=identity,
-        facts=facts,
-        share=share,
-        memory=memory,
+        info=facts,
+        allocation=Allocation(share, memory),
         total_memory=psutil.virtual_memory().total,
         sandbox=house,
         dedicated=dedicated,
-        sample_seconds=config.get_seconds("agent.sample-interval"),
+        sample_interval=config.get_seconds("agent.sample-interval"),
         idle_after=config.get_seconds("agent.idle-after"),
         displays=None if config.get("agent.displays") is None else config.get_list("agent.displays"),
-        news=() if given.trial else news_of(folder),
-        trial=given.trial,
+        initial_events=() if given.trial else news_of(folder),
+        self_test=given.trial,
     )
     logger.info("node %s: %d threads at %.2f of %s", identity.name, share.threads, share.thread_speed, facts.cpu_model)
 
     async def serve() -> Path | None:
-        with nullcontext() if asked.service else StatusLine() as status:
-            agent = Agent(plan, gpus, Random(), status.show if status is not None else lambda _view: None)
+        with nullcontext(lambda _status: None) if asked.service else open_status_line() as show_status:
+            agent = create_agent(plan, gpus, Random(), show_status)
             await agent.run()
-            return agent.upgrading.successor
+            return agent.upgrader.successor
 
     return asyncio.run(serve())
 

@@ -295,7 +295,7 @@ class Surveyor:
         memory = sum(own_share(member) or 0 for member in members)
         uses = any(each.link.startswith(GRAPHICS) for each in opened)
         if uses:
-            memory += graphics.memory_of(members)
+            memory += graphics.parse_memory_limit(members)
         if free_memory() < memory // 2 + SPARE_MEMORY:
             raise MigrationError(f"its machine has too little memory left to save {memory >> 20} MB")
         with kernel.files_as(self.house.user):

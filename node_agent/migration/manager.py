@@ -192,10 +192,6 @@ class Carrier:
         """Let them go on."""
         self.stock.thaw()
 
-    def pids(self) -> list[int]:
-        """Return the first process of each capsule."""
-        return [capsule.pid for capsule in self.stock.everyone()]
-
     def process_of(self, name: str) -> int | None:
         """Return the first process of the capsule with this folder."""
         return next((capsule.pid for capsule in self.stock.everyone() if capsule.name == name), None)

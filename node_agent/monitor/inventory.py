@@ -23,7 +23,7 @@ from computemesh import config
 from computemesh.models.node import NetworkInterface, NodeInfo, WakeOnLanInfo
 from computemesh.net.api_client import local_versions
 from computemesh.node_agent.monitor.gpu import Gpus
-from computemesh.node_agent.resources.allocation import Share
+from computemesh.node_agent.resources.allocation import CpuShare
 from computemesh.policy.model import Policy
 from computemesh.policy.schedule import Calendar, validate_timezone
 from computemesh.security.credentials import write_private
@@ -97,7 +97,7 @@ def owner() -> str:
 
 def node_facts(
     name: str,
-    share: Share,
+    share: CpuShare,
     ram: int,
     speed: float,
     gpus: Gpus,
@@ -120,7 +120,7 @@ def node_facts(
         computemesh=versions.computemesh,
         distributed=versions.distributed,
         cores=float(share.threads),
-        cpus=share.cores,
+        cpus=share.total_cores,
         ram=ram,
         cpu_model=cpu_model(),
         core_speed=speed * share.thread_speed,

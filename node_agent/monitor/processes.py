@@ -13,9 +13,11 @@ from pathlib import Path
 import psutil
 
 from computemesh.exceptions import ComputeMeshError, ConfigurationError
+from computemesh.node_agent.migration.manager import Carrier
 from computemesh.node_agent.monitor.accounting import Member
 from computemesh.node_agent.platforms.processes import LINUX, tree_of
-from computemesh.node_agent.worker.supervisor import Supervisor
+from computemesh.node_agent.resources.manager import ResourceManager
+from computemesh.node_agent.worker.supervisor import WorkerSupervisor
 from computemesh.protocol.agent import (
     CommandAck,
     OwnerCommand,
@@ -26,7 +28,7 @@ from computemesh.protocol.agent import (
     WatchProcesses,
 )
 from computemesh.protocol.base import Message
-from computemesh.protocol.worker import TaskProcessList, TaskProcessRef
+from computemesh.protocol.worker import ListTaskProcesses, TaskProcessList, TaskProcessRef
 
 MOST = 100
 """Processes that are told of."""
@@ -122,12 +124,15 @@ class Explorer:
 
     def __init__(
         self,
-        supervisor: Supervisor,
+        supervisor: WorkerSupervisor,
+        resources: ResourceManager,
+        migration: Carrier,
         say: Callable[[Message], bool],
         owner: Callable[[bool], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._supervisor, self._say, self._owner, self._clock = supervisor, say, owner, clock
+        self._resources, self._migration = resources, migration
         self._until = float("-inf")
         self._places: tuple[TaskProcessRef, ...] = ()
         self._orders: list[ThrottleTask] = []
@@ -136,7 +141,7 @@ class Explorer:
         """First processes of the tasks that are slowed or paused, by key."""
         self._before: dict[int, float] = {}
         self._looked = 0.0
-        supervisor.hear_places = self._hear
+        supervisor.subscribe(TaskProcessList, self._hear)
 
     def obey(self, order: ProcessCommand) -> None:
         """Do what the driver says."""
@@ -145,12 +150,12 @@ class Explorer:
                 self._until = self._clock() + seconds
             case OwnerCommand(request_id=number, pause=pause):
                 self._answer(number, lambda: self._owner(pause))
-            case ThrottleTask() if self._supervisor.pid is None or self._supervisor.held:
+            case ThrottleTask() if self._resources.pid is None or self._resources.suspended:
                 error = "All of the mesh stands still on this machine: its owner is there"
                 self._say(CommandAck(request_id=order.request_id, error=error))
             case ThrottleTask():
                 self._orders.append(order)
-                self._supervisor.ask_places()
+                self._supervisor.send(ListTaskProcesses())
 
     def _answer(self, number: int, act: Callable[[], None]) -> None:
         error = ""
@@ -166,7 +171,7 @@ class Explorer:
         """Called once a second with the mesh's processes on this machine."""
         watched = self._clock() < self._until
         if watched or self._slowed:
-            self._supervisor.ask_places()
+            self._supervisor.send(ListTaskProcesses())
         if watched:
             self._tell(members)
         else:
@@ -182,22 +187,22 @@ class Explorer:
             now - self._looked if self._before else 0.0,
             time.time(),
             {process: key for key, process in here},
-            self._supervisor.own,
+            self._supervisor.main_pids,
             self._parts(),
         )
         self._before, self._looked = {process: look.cpu for process, look in looks.items()}, now
         self._say(ProcessList(processes=tuple(found[:MOST]), omitted=max(0, len(found) - MOST)))
 
     def _parts(self) -> dict[int, float]:
-        capsules = self._supervisor.carrier.stock.everyone()
-        return {**self._supervisor.pacer.task_fractions, **{each.pid: 0.0 for each in capsules if each.paused}}
+        capsules = self._migration.stock.everyone()
+        return {**self._resources.throttle.task_fractions, **{each.pid: 0.0 for each in capsules if each.paused}}
 
     def _by_process(self) -> list[tuple[str, int]]:
         """Return each task's key and its first process as this machine counts, without those that have ended."""
-        supervisor = self._supervisor
-        inside = numbered_inside(tree_of(supervisor.pid)) if supervisor.pid is not None else {}
+        root = self._resources.pid
+        inside = numbered_inside(tree_of(root)) if root is not None else {}
         found = [
-            (place.key, supervisor.carrier.process_of(place.name) if place.name else inside.get(place.pid))
+            (place.key, self._migration.process_of(place.name) if place.name else inside.get(place.pid))
             for place in self._places
         ]
         return [(key, process) for key, process in found if process is not None]
@@ -213,7 +218,7 @@ class Explorer:
         here = {place.key for place in told.processes}
         for key in self._slowed.keys() - here:
             # The process may have another task by now.
-            self._supervisor.pacer.throttle_task(self._slowed.pop(key), 1.0)
+            self._resources.throttle.throttle_task(self._slowed.pop(key), 1.0)
 
     def _pace(self, key: str, part: float) -> None:
         name = next((place.name for place in self._places if place.key == key), "")
@@ -225,11 +230,11 @@ class Explorer:
                 raise ConfigurationError(
                     f"{key} may move to another machine, and so cannot be slowed: pause it, or move it away"
                 )
-            self._supervisor.carrier.stock.pause(name, part == 0)
+            self._migration.stock.pause(name, part == 0)
             return
         if sys.platform == "win32":
             raise ConfigurationError("Tasks on Windows cannot be slowed or paused yet: stop it, or run it elsewhere")
-        self._supervisor.pacer.throttle_task(process, part)
+        self._resources.throttle.throttle_task(process, part)
         self._slowed.pop(key, None)
         if part < 1:
             self._slowed[key] = process

@@ -1,4 +1,4 @@
-"""How much of the machine is lent: what ``--cpu``, ``--threads`` and ``--memory`` mean together."""
+"""Computes the resources that a node shares, from the ``mesh join`` options and the owner's policy."""
 
 from __future__ import annotations
 
@@ -11,108 +11,92 @@ from computemesh.models.node import NodeInfo
 from computemesh.models.requirements import parse_requirement
 from computemesh.policy.model import Policy
 
+MIN_CPU_FRACTION = 0.01
 _PERCENT = re.compile(r"^\s*(\d+(?:\.\d+)?)\s*%\s*$")
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
-    """A share of a machine's cores, worked on by a number of threads.
+class CpuShare:
+    """A fraction of a machine's cores, divided among a number of threads.
 
-    With the share *s* of *C* cores and *n* threads, all threads together get at most *s·C* cores, so each runs at
-    min(1, s·C/n) of a core's speed. The node then says it has *n* cores of that speed: its total and the speed of one
-    task on it are both right.
+    The node advertises one core per thread, scaled by `thread_speed`. The scheduler thus estimates both the node's
+    throughput and the duration of a single task correctly.
     """
 
-    cores: int
-    """Cores of the machine."""
-    share: float
-    """Part of their speed that is lent, above 0 up to 1."""
+    total_cores: int
+    fraction: float
     threads: int
 
     @property
-    def lent(self) -> float:
-        """Cores that our processes may use together."""
-        return self.share * self.cores
+    def quota(self) -> float:
+        """The number of cores that all threads may use together."""
+        return self.fraction * self.total_cores
 
     @property
     def thread_speed(self) -> float:
-        """Speed of one of `threads` busy threads, relative to a whole core."""
-        return min(1.0, self.lent / self.threads)
+        """The speed of one thread when all are busy, relative to a full core."""
+        return min(1.0, self.quota / self.threads)
 
     @property
-    def paced(self) -> bool:
-        """Whether our processes must be held back for it."""
-        return self.share < 1.0
+    def throttled(self) -> bool:
+        """Whether the share is less than the whole machine."""
+        return self.fraction < 1.0
 
 
-def share_of(cores: int, cpu: str, threads: int | None) -> Share:
-    """Read ``--cpu`` such as ``25%`` (empty: all of it) and ``--threads`` (None: as many as the share fills).
+@dataclass(frozen=True, slots=True)
+class Allocation:
+    """The resources that one process tree may use."""
 
-    Raises:
-        ConfigurationError: a value makes no sense.
-    """
-    share = 1.0
+    cpu: CpuShare
+    memory: int
+    """Bytes."""
+    gpus: int | None = None
+    """The number of visible GPUs, or None for all."""
+
+
+def parse_cpu_share(total_cores: int, cpu: str, threads: int | None) -> CpuShare:
+    """Parse ``--cpu`` (default: 100%) and ``--threads`` (default: one per shared core)."""
+    fraction = 1.0
     if cpu:
         match = _PERCENT.match(cpu)
-        share = float(match[1]) / 100 if match else 0.0
-        if not 0 < share <= 1:
-            raise ConfigurationError(f"--cpu {cpu!r} is not usable: give a share of the machine from 1% to 100%")
+        fraction = float(match[1]) / 100 if match else 0.0
+        if not 0 < fraction <= 1:
+            raise ConfigurationError(f"Invalid --cpu {cpu!r}. Use a percentage from 1% to 100%.")
     if threads is None:
-        threads = max(1, math.ceil(share * cores))
+        threads = max(1, math.ceil(fraction * total_cores))
     if threads < 1:
-        raise ConfigurationError(f"--threads {threads} is not usable: give 1 or more")
-    return Share(cores, share, threads)
+        raise ConfigurationError(f"Invalid --threads {threads}. Use 1 or more.")
+    return CpuShare(total_cores, fraction, threads)
 
 
-def memory_of(total: int, memory: str) -> int:
-    """Read ``--memory`` such as ``8GB`` or ``50%``; empty lends three quarters of the machine's.
-
-    Raises:
-        ConfigurationError: the value makes no sense, or the machine has less.
-    """
+def parse_memory_limit(total: int, memory: str) -> int:
+    """Parse ``--memory``, such as ``8GB`` or ``50%``, into bytes. The default is 75% of `total`."""
     if not memory:
         return total * 3 // 4
     match = _PERCENT.match(memory)
     try:
-        lent = int(total * float(match[1]) / 100) if match else parse_requirement({"ram": memory}).ram
+        limit = int(total * float(match[1]) / 100) if match else parse_requirement({"ram": memory}).ram
     except ValueError:
-        raise ConfigurationError(f"--memory {memory!r} is not usable: give a size such as 8GB, or 50%") from None
-    if not 0 < lent <= total:
-        raise ConfigurationError(f"--memory {memory!r} is not usable: this machine has {total / 1e9:.1f} GB")
-    return lent
+        raise ConfigurationError(f"Invalid --memory {memory!r}. Use a value such as 8GB or 50%.") from None
+    if not 0 < limit <= total:
+        raise ConfigurationError(
+            f"Invalid --memory {memory!r}. This machine has {total / 1e9:.1f} GB. Use a positive size up to that."
+        )
+    return limit
 
 
-# What of the machine is lent under a policy: the shares that the owner said at the join, held to the policy's.
-
-
-LEAST_SHARE = 0.01
-
-
-@dataclass(frozen=True, slots=True)
-class Lent:
-    """What a worker gets, and what the mesh is told of it."""
-
-    share: Share
-    memory: int
-    """Bytes."""
-    facts: NodeInfo
-
-    @property
-    def gpus(self) -> int:
-        """How many GPUs are lent."""
-        return len(self.facts.gpus)
-
-
-def held_to(lent: Lent, policy: Policy, total_memory: int) -> Lent:
-    """Return `lent` as far as `policy` allows it; a GPU is lent whole or not at all."""
-    part = max(LEAST_SHARE, min(lent.share.share, policy.cpu / 100))
-    threads = lent.share.threads
-    if part < lent.share.share:
-        # An owner may have asked for more threads than there are cores, for tasks that wait: a lesser share ends that.
-        threads = min(threads, max(1, math.ceil(part * lent.share.cores)))
-    share = replace(lent.share, share=part, threads=threads)
-    memory = min(lent.memory, int(total_memory * policy.memory / 100))
-    gpus = lent.facts.gpus[: math.floor(len(lent.facts.gpus) * policy.gpu / 100)]
-    core_speed = lent.facts.core_speed * share.thread_speed / lent.share.thread_speed
-    facts = replace(lent.facts, cores=float(threads), ram=memory, core_speed=core_speed, gpus=gpus)
-    return Lent(share, memory, facts)
+def apply_policy(maximum: Allocation, info: NodeInfo, policy: Policy, total_memory: int) -> tuple[Allocation, NodeInfo]:
+    """Reduce an allocation, and the node information that advertises it, to the limits of `policy`."""
+    fraction = max(MIN_CPU_FRACTION, min(maximum.cpu.fraction, policy.cpu / 100))
+    threads = maximum.cpu.threads
+    if fraction < maximum.cpu.fraction:
+        # Otherwise the thread count stays: it may exceed the cores on purpose, for I/O-bound tasks.
+        threads = min(threads, max(1, math.ceil(fraction * maximum.cpu.total_cores)))
+    cpu = replace(maximum.cpu, fraction=fraction, threads=threads)
+    memory = min(maximum.memory, int(total_memory * policy.memory / 100))
+    gpus = math.floor(len(info.gpus) * policy.gpu / 100)
+    core_speed = info.core_speed * cpu.thread_speed / maximum.cpu.thread_speed
+    return (
+        Allocation(cpu, memory, gpus if gpus < len(info.gpus) else None),
+        replace(info, cores=float(threads), ram=memory, core_speed=core_speed, gpus=info.gpus[:gpus]),
+    )

@@ -62,13 +62,14 @@ def intercept_close(worker: Worker) -> asyncio.Event:
 
     After a lost connection the worker stays open. Dask would cancel its tasks and wait up to 30 s for their threads.
     """
-    original, closing = worker.close, asyncio.Event()
+    original: Callable[..., Coroutine[Any, Any, object]] = worker.close
+    closing = asyncio.Event()
 
     async def close(*args: Any, reason: str = "", **kwargs: Any) -> object:
         closing.set()
         return None if reason in CONNECTION_LOST_REASONS else await original(*args, reason=reason, **kwargs)
 
-    worker.close = close  # type: ignore[method-assign]
+    worker.close = close  # type: ignore[assignment, method-assign]
     return closing
 
 

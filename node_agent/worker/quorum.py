@@ -13,7 +13,7 @@ from distributed import Worker, WorkerPlugin
 from distributed.worker import get_data_from_worker
 
 from computemesh.node_agent.executors.process.executor import NAME, CapsuleExecutor
-from computemesh.node_agent.worker.dask_compat import make_task
+from computemesh.node_agent.worker.dask_compat import execute_task, make_task
 from computemesh.utils.errors import log_and_suppress
 
 BUSY_RETRY_DELAY = 0.1
@@ -79,7 +79,7 @@ class ComparisonPlugin(WorkerPlugin):
             return await asyncio.to_thread(compare_results, function, local, remote)
         name = f"agree-{key}-{id(remote)}"
         arguments = {"function": function, "local": local, "remote": remote}
-        future = executor.submit(None, make_task(name, compare_results, arguments), arguments, 0.0)
+        future = executor.submit(execute_task, make_task(name, compare_results, arguments), arguments, 0.0)
         try:
             message = await asyncio.wrap_future(future)
         finally:

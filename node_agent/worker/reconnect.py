@@ -179,7 +179,7 @@ def _update_run_id(worker: Worker, key: Key, attempt: DetachedAttempt) -> None:
     """Label the attempt's output with its new run ID and role, so that a duplicate's output is not shown twice."""
     ts = worker.state.tasks[key]
     executor = cast(CapsuleExecutor | None, worker.executors.get(NAME))
-    if executor is not None and (run := executor.running.get(key)) is not None:
+    if executor is not None and (run := executor.running.get(cast(str, key))) is not None:
         run.number, run.shadow = ts.run_id, bool((ts.annotations or {}).get(DUPLICATE_ANNOTATION))
     if isinstance(logs := worker.plugins.get(TaskLogPlugin.name), TaskLogPlugin):
         logs.reattach(key, attempt.run_id, ts.run_id)

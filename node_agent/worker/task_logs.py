@@ -75,7 +75,7 @@ def _capture(stream: TextIO | None) -> None:
         return written
 
     write.captures_task_logs = True  # type: ignore[attr-defined]
-    stream.write = write  # type: ignore[assignment, method-assign]
+    stream.write = write  # type: ignore[method-assign]
 
 
 def select_evictions(

@@ -214,7 +214,7 @@ async def test_too_much_memory_ends_the_capsule_and_not_the_worker(mesh: Mesh) -
         await mesh.submit(_hoard)
     reports = await async_wait_for(lambda: mesh.driver.of(NodeEvent))
     assert reports[0].kind == "memory-exceeded"
-    assert "the largest task was ended" in reports[0].text
+    assert "Killed the largest task" in reports[0].text
     assert worker.is_running()
     assert await mesh.submit(square, 3) == 9
 
@@ -250,13 +250,12 @@ if "join" in sys.orig_argv:
 
 
 WITHOUT_CGROUP = """
-from computemesh.node_agent.resources import cpu as pacing
-from computemesh.node_agent.worker import supervisor
-supervisor.make_group = lambda name, wanted: (None, None)
-def logged(root, part, *arguments, duty_cycle=pacing.duty_cycle):
-    pacing.logger.info("duty cycle %.2f", part)
+from computemesh.node_agent.resources import cpu, manager
+manager.make_group = lambda name, wanted: (None, None)
+def logged(root, part, *arguments, duty_cycle=cpu.duty_cycle):
+    cpu.logger.info("duty cycle %.2f", part)
     return duty_cycle(root, part, *arguments)
-pacing.duty_cycle = logged
+cpu.duty_cycle = logged
 """
 
 
@@ -295,7 +294,7 @@ async def test_share_of_the_cpu_is_kept(mesh: Mesh, by: str) -> None:
     agent.process.send_signal(signal.SIGTERM)
     code, _ = await agent.ends()
     assert code == 0
-    assert ("turns of running" in agent.log()) == (by == "turns")
+    assert ("duty cycling" in agent.log()) == (by == "turns")
 
 
 def _burn(seconds: float) -> tuple[float, float]:
@@ -413,10 +412,10 @@ async def test_lower_priority_disabled(mesh: Mesh) -> None:
         (["{driver}", "--token", "a.b", "--ca", "sha256:" + 64 * "0"], "does not match --ca"),
         (["{driver}", "--token", "a.b", "--ca", "md5:1"], "--ca 'md5:1' is not usable"),
         (["127.0.0.1:1", "--token", "a.b", "--ca", "{pin}"], "Connection refused by 127.0.0.1:1"),
-        (["--cpu", "300%"], "--cpu '300%' is not usable"),
-        (["--cpu", "half"], "--cpu 'half' is not usable"),
-        (["--memory", "9999TB"], "--memory '9999TB' is not usable: this machine has"),
-        (["--memory", "lots"], "--memory 'lots' is not usable"),
+        (["--cpu", "300%"], "Invalid --cpu '300%'"),
+        (["--cpu", "half"], "Invalid --cpu 'half'"),
+        (["--memory", "9999TB"], "Invalid --memory '9999TB'. This machine has"),
+        (["--memory", "lots"], "Invalid --memory 'lots'"),
         (["--pool", "A B"], "Invalid value pool='A B'"),
         (["--name", "No Name"], "--name 'No Name' is not usable"),
     ],
@@ -475,5 +474,5 @@ async def test_foreground_shows_its_state_without_a_terminal(mesh: Mesh) -> None
     await mesh.worker_of(agent)
     assert agent.process.stdout is not None
     async with asyncio.timeout(BOUND):
-        while f"n1 · lending to {mesh.driver.address}" not in (await agent.process.stdout.readline()).decode():
+        while f"n1 · available · driver {mesh.driver.address}" not in (await agent.process.stdout.readline()).decode():
             pass

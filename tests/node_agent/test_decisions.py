@@ -34,8 +34,8 @@ from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.monitor.accounting import Accounting, Member, too_large
 from computemesh.node_agent.monitor.sampler import cpu_percent
 from computemesh.node_agent.platforms.processes import ProcessTimes
-from computemesh.node_agent.resources.allocation import memory_of, share_of
-from computemesh.node_agent.status import View, line
+from computemesh.node_agent.resources.allocation import parse_cpu_share, parse_memory_limit
+from computemesh.node_agent.status import StatusSnapshot, format_status
 
 ENDS = st.one_of(
     st.just(Returned()),
@@ -94,37 +94,37 @@ def test_every_signal_has_words() -> None:
 
 @given(st.integers(1, 256), st.integers(1, 100), st.one_of(st.none(), st.integers(1, 512)))
 def test_share_says_no_more_than_it_lends(cores: int, percent: int, threads: int | None) -> None:
-    share = share_of(cores, f"{percent}%", threads)
+    share = parse_cpu_share(cores, f"{percent}%", threads)
     told = share.threads * share.thread_speed
-    assert told == pytest.approx(min(share.lent, share.threads))
+    assert told == pytest.approx(min(share.quota, share.threads))
     assert 0 < share.thread_speed <= 1
     if threads is None:
-        assert told == pytest.approx(share.lent) or share.threads < 2
+        assert told == pytest.approx(share.quota) or share.threads < 2
 
 
 @pytest.mark.parametrize("cpu", ["0%", "101%", "half", "-5%", "25", "1e2%"])
 def test_nonsense_shares_are_refused_by_name(cpu: str) -> None:
     with pytest.raises(ConfigurationError, match="--cpu"):
-        share_of(4, cpu, None)
+        parse_cpu_share(4, cpu, None)
 
 
 def test_all_of_the_machine_is_not_paced() -> None:
-    assert not share_of(4, "", None).paced
-    assert not share_of(4, "100%", None).paced
-    assert share_of(4, "99%", None).paced
+    assert not parse_cpu_share(4, "", None).throttled
+    assert not parse_cpu_share(4, "100%", None).throttled
+    assert parse_cpu_share(4, "99%", None).throttled
 
 
 @pytest.mark.parametrize(
     ("text", "lent"), [("", 12 * GB), ("50%", 8 * GB), ("4GB", 4 * GB), ("16000MB", 16 * GB), ("100%", 16 * GB)]
 )
 def test_memory(text: str, lent: int) -> None:
-    assert memory_of(16 * GB, text) == lent
+    assert parse_memory_limit(16 * GB, text) == lent
 
 
 @pytest.mark.parametrize("text", ["0%", "101%", "17GB", "much", "-1GB"])
 def test_nonsense_memory_is_refused_by_name(text: str) -> None:
     with pytest.raises(ConfigurationError, match="--memory"):
-        memory_of(16 * GB, text)
+        parse_memory_limit(16 * GB, text)
 
 
 @given(st.floats(0.01, 10), st.floats(10, 100), st.integers(1, 5000), st.integers())
@@ -197,29 +197,31 @@ def test_round_trip_stays_within_what_was_measured(first: float, more: list[floa
     ("view", "text"),
     [
         (
-            View("laptop-7", "10.0.0.1:8790", True, True, HarvestState.AVAILABLE, 2, 12.2, 0.0031),
-            "laptop-7 · lending to 10.0.0.1:8790 · 2 tasks · ours 12 % · rtt 3 ms",
+            StatusSnapshot("laptop-7", "10.0.0.1:8790", True, True, HarvestState.AVAILABLE, 2, 12.2, 0.0031),
+            "laptop-7 · available · driver 10.0.0.1:8790 · 2 tasks · CPU 12 % · rtt 3 ms",
         ),
         (
-            View("laptop-7", "10.0.0.1:8790", True, True, HarvestState.IN_USE, 1, 0.0, 0.0002),
-            "laptop-7 · in use by its owner, known to 10.0.0.1:8790 · 1 task · ours 0 % · rtt <1 ms",
+            StatusSnapshot("laptop-7", "10.0.0.1:8790", True, True, HarvestState.IN_USE, 1, 0.0, 0.0002),
+            "laptop-7 · in-use · driver 10.0.0.1:8790 · 1 task · CPU 0 % · rtt <1 ms",
         ),
         (
-            View("laptop-7", "10.0.0.1:8790", True, False, HarvestState.AVAILABLE, 0, 0.0, 0.0),
-            "laptop-7 · starting its worker for 10.0.0.1:8790 · 0 tasks · ours 0 % · rtt –",
+            StatusSnapshot("laptop-7", "10.0.0.1:8790", True, False, HarvestState.AVAILABLE, 0, 0.0, 0.0),
+            "laptop-7 · starting worker · driver 10.0.0.1:8790 · 0 tasks · CPU 0 % · rtt –",
         ),
         (
-            View("laptop-7", "10.0.0.1:8790", True, True, HarvestState.AVAILABLE, 0, 0.0, 0.003, ("is cordoned",)),
-            "laptop-7 · gets no tasks (is cordoned), known to 10.0.0.1:8790 · 0 tasks · ours 0 % · rtt 3 ms",
+            StatusSnapshot(
+                "laptop-7", "10.0.0.1:8790", True, True, HarvestState.AVAILABLE, 0, 0.0, 0.003, ("is cordoned",)
+            ),
+            "laptop-7 · unschedulable (is cordoned) · driver 10.0.0.1:8790 · 0 tasks · CPU 0 % · rtt 3 ms",
         ),
         (
-            View("laptop-7", "10.0.0.1:8790", False, True, HarvestState.AVAILABLE, 2, 12.0, 0.003),
-            "laptop-7 · looking for the driver at 10.0.0.1:8790",
+            StatusSnapshot("laptop-7", "10.0.0.1:8790", False, True, HarvestState.AVAILABLE, 2, 12.0, 0.003),
+            "laptop-7 · connecting to the driver at 10.0.0.1:8790",
         ),
     ],
 )
-def test_status_line(view: View, text: str) -> None:
-    assert line(view) == text
+def test_status_line(view: StatusSnapshot, text: str) -> None:
+    assert format_status(view) == text
 
 
 @given(st.text(max_size=80))

@@ -95,7 +95,7 @@ def look(criu: str, driver: Path = DRIVER) -> Graphics:
     return Graphics(version, tuple(sorted(models)), shutil.which(PROGRAM) is not None, plugin)
 
 
-def memory_of(processes: Iterable[int]) -> int:
+def parse_memory_limit(processes: Iterable[int]) -> int:
     """Return the bytes that `processes` have on GPUs, for which there must be room in the machine's own memory."""
     asked = ["nvidia-smi", "--query-compute-apps=pid,used_memory", "--format=csv,noheader,nounits"]
     try:

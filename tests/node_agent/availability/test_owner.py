@@ -133,7 +133,7 @@ async def test_what_had_not_begun_runs_elsewhere_at_once_and_once(mesh: Mesh, di
     mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="10 min")
     mesh.scheduler.WORKER_SATURATION = math.inf
     # On a busy machine, the worker may need more than the usual 0.1 s to return its queue.
-    setup = "from computemesh.node_agent.worker import supervisor; supervisor.HOLD_SECONDS = 3600"
+    setup = "from computemesh.node_agent.worker import supervisor; supervisor.REQUEUE_TIMEOUT = 3600"
     agent = await mesh.join("n1", "--plain-logs", "--threads", "1", setup=setup, DISPLAY=display)
     await mesh.worker_of(agent)
     first = mesh.submit(waits, str(tmp_path))
@@ -216,7 +216,7 @@ async def test_a_core_stays_free_while_the_owner_is_present_for_each_worker_anew
     mesh.policy("n1", idle_after="1 s")
     press(display)
     # The owner must count as present however long two workers take to start.
-    setup = "from computemesh.node_agent import agent; agent.PRESENT_SECONDS = 3600"
+    setup = "from computemesh.node_agent import agent; agent.PRESENCE_TIMEOUT = 3600"
     agent = await mesh.join("n1", "--plain-logs", "--threads", "2", setup=setup, DISPLAY=display)
     process = await mesh.worker_of(agent)
     (worker,) = mesh.scheduler.workers
@@ -286,7 +286,7 @@ async def test_a_pause_is_obeyed_at_once_kept_over_a_restart_and_ended_by_the_ow
     assert "paused by its owner until" in text
     assert "has left the mesh" in await said(agent.home, "leave", "--forget")
     assert again.process.returncode is not None or await again.ends()
-    assert [leaving.reason for leaving in mesh.driver.of(Leaving)][-1] == "its owner took it back"
+    assert [leaving.reason for leaving in mesh.driver.of(Leaving)][-1] == "the owner removed it from the mesh"
     code, text = await asyncio.to_thread(mesh_command, agent.home, "status")
     assert code == 1
     assert text.startswith("Error: No agent is running")

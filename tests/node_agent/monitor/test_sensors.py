@@ -33,7 +33,7 @@ from computemesh.node_agent.monitor.inventory import (
 from computemesh.node_agent.monitor.sampler import Battery, Sampler, hottest, read_battery
 from computemesh.node_agent.platforms.linux.x11 import X11Source
 from computemesh.node_agent.platforms.processes import children_of, kill_tree, peak_memory, times_of
-from computemesh.node_agent.resources.allocation import share_of
+from computemesh.node_agent.resources.allocation import parse_cpu_share
 from computemesh.node_agent.resources.cpu import duty_cycle
 from computemesh.testing import async_wait_for, wait_for
 from tests.node_agent.waiting import BOUND, needed
@@ -373,7 +373,7 @@ def test_benchmark_measures() -> None:
 
 
 def test_facts_of_a_share() -> None:
-    facts = node_facts("n1", share_of(8, "25%", 4), 1000, 20.0, Gpus(RecordedNvml()), "lab", ("gpu",), False)
+    facts = node_facts("n1", parse_cpu_share(8, "25%", 4), 1000, 20.0, Gpus(RecordedNvml()), "lab", ("gpu",), False)
     assert (facts.cores, facts.core_speed, facts.ram) == (4.0, 10.0, 1000)
     assert (facts.cuda, len(facts.gpus), facts.site, facts.pools) == ((12, 4), 2, "lab", ("gpu",))
     assert facts.python == f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -416,7 +416,7 @@ def test_containers_tell_what_they_are(tmp_path: Path, file: str, text: str, kin
 async def test_turns_leave_everybody_running() -> None:
     child = await asyncio.create_subprocess_exec(sys.executable, "-c", "while True: pass")
     try:
-        turns = asyncio.create_task(duty_cycle(child.pid, share_of(4, "5%", 1).thread_speed))
+        turns = asyncio.create_task(duty_cycle(child.pid, parse_cpu_share(4, "5%", 1).thread_speed))
         process = psutil.Process(child.pid)
         await async_wait_for(lambda: process.status() == psutil.STATUS_STOPPED)
         turns.cancel()

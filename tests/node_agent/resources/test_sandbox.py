@@ -18,7 +18,7 @@ import pytest_asyncio
 
 from computemesh.exceptions import ConfigurationError
 from computemesh.node_agent.resources import sandbox as sandbox_choice
-from computemesh.node_agent.resources.sandbox import choose
+from computemesh.node_agent.resources.sandbox import select_sandbox
 from computemesh.protocol.base import NodeEvent
 from computemesh.sandbox import landlock, scratch
 from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits, python_directories, work_directory
@@ -99,7 +99,7 @@ async def test_a_hostile_task_gets_nothing_of_the_owners(confined: Confined, exe
         got: dict[str, Any] = await mesh.submit(
             hostile.tries, str(agent.home), str(owners), SECRET, *addresses, executor=executor
         )
-    assert f"tasks are confined by {layer}" in agent.log()
+    assert f"Sandboxing tasks with {layer}" in agent.log()
     rights = got.pop("rights")
     assert rights["NoNewPrivs"] == "1"
     assert int(rights["CapEff"], 16) == int(rights["CapPrm"], 16) == 0
@@ -229,7 +229,7 @@ async def test_the_task_that_fills_the_disk_is_ended(mesh: Mesh) -> None:
     reports = await async_wait_for(
         lambda: [each for each in mesh.driver.of(NodeEvent) if each.kind == "disk-exceeded"], "it is told"
     )
-    assert "the one with most was ended" in reports[0].text
+    assert "Killed the largest task" in reports[0].text
     assert worker.is_running()
     await async_wait_for(
         lambda: sum(scratch.usage(agent.home / "work").values()) < 50_000_000, "the room is free again"
@@ -240,7 +240,7 @@ async def test_a_certain_sandbox_that_is_not_there_is_no_lesser_one(mesh: Mesh) 
     agent = await mesh.join("n1", "--plain-logs", PATH="/nowhere", DASK_COMPUTEMESH__AGENT__SANDBOX="bubblewrap")
     code, errors = await agent.ends()
     assert code != 0
-    assert "asks for bubblewrap, and this machine cannot: bubblewrap is not installed" in errors
+    assert "is bubblewrap, which is unavailable: bubblewrap is not installed" in errors
     assert "Traceback" not in errors
 
 
@@ -292,14 +292,14 @@ def test_what_does_not_work_is_said_and_the_next_is_taken(tmp_path: Path, monkey
         seen.append(made.layer)
         return "no permission to make namespaces" if made.layer is Layer.BUBBLEWRAP else ""
 
-    chosen = choose(tmp_path, 1 << 30, attempt, FULL)
+    chosen = select_sandbox(tmp_path, 1 << 30, attempt, FULL)
     assert chosen.layer is Layer.LANDLOCK
-    assert str(chosen) == "landlock (bubblewrap does not work here: no permission to make namespaces)"
-    choose(tmp_path, 1 << 30, attempt, FULL)
+    assert str(chosen) == "landlock (bubblewrap failed: no permission to make namespaces)"
+    select_sandbox(tmp_path, 1 << 30, attempt, FULL)
     assert seen == [Layer.BUBBLEWRAP, Layer.LANDLOCK, Layer.BUBBLEWRAP], "a success is not tried again"
-    nothing = choose(tmp_path, 1 << 30, lambda _made: "no", FULL)
+    nothing = select_sandbox(tmp_path, 1 << 30, lambda _made: "no", FULL)
     assert nothing.layer is Layer.LANDLOCK, "it is known to work since this machine started"
-    assert choose(tmp_path / "other", 1 << 30, lambda _made: "no", FULL).layer is Layer.OFF
+    assert select_sandbox(tmp_path / "other", 1 << 30, lambda _made: "no", FULL).layer is Layer.OFF
 
 
 def test_no_folder_that_holds_a_home_is_shown_to_guests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -337,7 +337,7 @@ def test_mesh_homes_are_hidden(exposed_by: str, tmp_path: Path, monkeypatch: pyt
     elif exposed_by == "python":
         monkeypatch.setenv("PYTHONPATH", str(tree))
     with dask.config.set({"computemesh.agent.task-limits.read": [str(tree)] if exposed_by == "configuration" else []}):
-        sandbox = choose(tree / "homes/n1", 1 << 30)
+        sandbox = select_sandbox(tree / "homes/n1", 1 << 30)
     assert sandbox.layer is available_sandboxes()[0]
     for readable in (sandbox.confinement.readable, [bind.source for bind in house.binds_of(sandbox)]):
         assert [name for name in public + private if any(map((tree / name).is_relative_to, readable))] == public
@@ -349,13 +349,13 @@ def test_writable_home_is_rejected(folder: str, tmp_path: Path) -> None:
         dask.config.set({"computemesh.agent.task-limits.write": [str(tmp_path / folder)]}),
         pytest.raises(ConfigurationError, match="could change the mesh's keys"),
     ):
-        choose(tmp_path / "home", 1 << 30, lambda _made: "", FULL)
+        select_sandbox(tmp_path / "home", 1 << 30, lambda _made: "", FULL)
 
 
 @pytest.mark.parametrize(("version", "warns"), [(8, True), (9, False)])
 def test_old_landlock_warns(version: int, warns: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    choose(tmp_path, 1 << 30, lambda _made: "", SandboxSupport(True, False, "", version, True))
-    assert ("Unix sockets: install bubblewrap" in caplog.text) is warns
+    select_sandbox(tmp_path, 1 << 30, lambda _made: "", SandboxSupport(True, False, "", version, True))
+    assert ("Unix sockets. Install bubblewrap" in caplog.text) is warns
 
 
 def test_work_lies_where_sockets_fit_and_the_worker_gets(tmp_path: Path) -> None:

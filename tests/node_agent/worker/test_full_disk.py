@@ -11,7 +11,7 @@ import pytest
 from distributed.shuffle._disk import DiskShardsBuffer
 from distributed.shuffle._exceptions import ShuffleClosedError
 
-from computemesh.node_agent.resources.memory_disk import MIN_FREE_DISK, is_full
+from computemesh.node_agent.resources.manager import MIN_FREE_DISK, is_disk_full
 from computemesh.node_agent.worker import dask_compat
 
 
@@ -33,7 +33,7 @@ def test_a_shuffle_that_finds_the_disk_full_says_so(tmp_path: Path, monkeypatch:
 
 
 def test_when_there_is_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert not is_full(tmp_path / "nowhere")
+    assert not is_disk_full(tmp_path / "nowhere")
     for free, full in ((0, True), (MIN_FREE_DISK, False)):
         monkeypatch.setattr(shutil, "disk_usage", lambda folder, free=free: SimpleNamespace(free=free))
-        assert is_full(tmp_path) is full
+        assert is_disk_full(tmp_path) is full

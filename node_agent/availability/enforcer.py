@@ -1,0 +1,138 @@
+"""Carries out the availability controller's decisions: starts, suspends, resumes and evicts the worker."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+from computemesh.models.node import HarvestState, NodeInfo, Sample
+from computemesh.node_agent.availability.controller import BY_MESH, Lending
+from computemesh.node_agent.connection.session import DriverSession
+from computemesh.node_agent.migration.manager import Carrier
+from computemesh.node_agent.monitor.activity import Signs
+from computemesh.node_agent.monitor.inventory import cards, waking_of
+from computemesh.node_agent.resources.allocation import Allocation
+from computemesh.node_agent.resources.manager import ResourceManager
+from computemesh.node_agent.worker.supervisor import WorkerSupervisor
+from computemesh.policy.model import Policy
+
+logger = logging.getLogger(__name__)
+
+INPUT_POLL_INTERVAL = 0.05
+"""Seconds. Tasks must be suspended within 250 ms of the owner's input."""
+RECENT_INPUT_AGE = 1.0
+"""Seconds. The last sample may have missed input that is more recent."""
+MIGRATION_START_TIMEOUT = 3.0
+"""Seconds that an eviction waits for the scheduler to start a migration."""
+MIGRATION_TIMEOUT = 30.0
+"""Seconds that an eviction waits for all migrations."""
+
+
+class PolicyEnforcer:
+    """Applies the owner's policy. `allocate` returns the resources to use and to advertise under a policy.
+
+    Task processes are suspended synchronously, so that nothing can delay it. Steps that have to wait happen in `run`.
+    """
+
+    def __init__(
+        self,
+        controller: Lending,
+        activity: Signs,
+        allocate: Callable[[Policy], tuple[Allocation, NodeInfo]],
+        resources: ResourceManager,
+        supervisor: WorkerSupervisor,
+        migration: Carrier,
+        session: DriverSession,
+    ) -> None:
+        self._controller, self._activity, self._allocate = controller, activity, allocate
+        self._resources, self._supervisor, self._migration, self._session = resources, supervisor, migration, session
+        self.state = controller.state
+        self.task_allowlist = controller.terms
+        self._state_changed = asyncio.Event()
+        self._sample: Sample | None = None
+        self._interfaces = cards()
+
+    @property
+    def accepting_tasks(self) -> bool:
+        """Whether the node is available and its worker is registered."""
+        return self.state is HarvestState.AVAILABLE and bool(self._supervisor.address)
+
+    def update(self, sample: Sample | None = None) -> None:
+        """Evaluate and apply the policy for `sample`, or for the previous sample."""
+        self._sample = sample or self._sample
+        if self._sample is not None:
+            self._apply(self._controller.decide(self._sample, self._activity(), self._resources.pid is None))
+
+    def set_remote_pause(self, paused: bool) -> None:
+        """Pause or resume at the owner's request through the driver. This cannot end a local pause."""
+        if paused:
+            self._controller.pause(None, BY_MESH)
+        else:
+            self._controller.resume("the owner resumed it remotely", BY_MESH)
+        self.update()
+
+    def refresh_interfaces(self) -> None:
+        """Reread the network interfaces that are advertised for Wake-on-LAN."""
+        self._interfaces = cards()
+
+    async def poll_input(self, get_input_age: Callable[[], float | None]) -> None:
+        """Detect the owner's return between two samples. Runs until cancelled."""
+        while True:
+            await asyncio.sleep(INPUT_POLL_INTERVAL)
+            if self.state is HarvestState.AVAILABLE and (age := get_input_age()) is not None and age < RECENT_INPUT_AGE:
+                self._apply(self._controller.glance(age, self._activity.seen, self._resources.pid is None))
+
+    async def run(self) -> None:
+        """Complete each state transition. Runs until cancelled."""
+        while True:
+            await self._state_changed.wait()
+            self._state_changed.clear()
+            if self.state is HarvestState.AVAILABLE:
+                self._resources.allocation, info = self._allocate(self._controller.policy)
+                self._advertise(info)
+                self._supervisor.enable()
+            elif self.state is HarvestState.SUSPENDED:
+                await self._supervisor.finish_suspend()
+            elif self._resources.pid is not None:
+                await self._evict()
+
+    def _apply(self, state: HarvestState) -> None:
+        controller, connection = self._controller, self._session.connection
+        if controller.terms != self.task_allowlist:
+            self.task_allowlist = controller.terms
+            connection.beat_now()
+        self._advertise(connection.facts)
+        self._resources.set_bandwidth_limit(controller.policy.network_rate)
+        self._supervisor.set_migratable_default(controller.policy.migratable)
+        if state is self.state:
+            return
+        previous, self.state = self.state, state
+        if state in (HarvestState.SUSPENDED, HarvestState.EVICTING) and not controller.standing.grace:
+            self._supervisor.suspend()
+        elif state is HarvestState.AVAILABLE and previous is HarvestState.SUSPENDED:
+            self._supervisor.resume()
+        logger.info("Node state: %s. %s", state, controller.explain())
+        self._state_changed.set()
+        connection.beat_now()
+
+    def _advertise(self, info: NodeInfo) -> None:
+        wake_on_lan = waking_of(self._controller.policy, self._controller.paused, self._interfaces)
+        self._session.connection.says(replace(info, wake_on_lan=wake_on_lan))
+
+    async def _evict(self) -> None:
+        while self._supervisor.running_tasks and self._in_grace_period():  # noqa: ASYNC110 - the period can shrink
+            await asyncio.sleep(0.1)
+        self._supervisor.suspend()
+        # The scheduler migrates tasks only while heartbeats still list their worker.
+        await self._migration.departed(MIGRATION_START_TIMEOUT, MIGRATION_TIMEOUT)
+        self._supervisor.address = ""
+        await self._session.sync()
+        await self._supervisor.evict()
+        logger.info("Evicted the worker")
+
+    def _in_grace_period(self) -> bool:
+        status = self._controller.standing
+        return self.state is HarvestState.EVICTING and time.monotonic() < status.since + status.grace

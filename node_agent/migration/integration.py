@@ -1,0 +1,117 @@
+"""Connects the migration manager to the worker and to the resource manager."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from random import Random
+
+from computemesh.node_agent.migration import self_test
+from computemesh.node_agent.migration.container.mounts import CAPSULE, House, end_leftovers, house_of, seen_by_worker
+from computemesh.node_agent.migration.manager import Carrier
+from computemesh.node_agent.migration.registry import Surroundings
+from computemesh.node_agent.monitor.accounting import Accounting
+from computemesh.node_agent.platforms.linux.cgroups import lowers_priority
+from computemesh.node_agent.resources.manager import ExternalProcesses, ResourceManager
+from computemesh.node_agent.worker.supervisor import WorkerSupervisor
+from computemesh.protocol.base import Message
+from computemesh.protocol.worker import ProcessRequest
+from computemesh.security.credentials import Identity
+from computemesh.utils.errors import log_and_suppress
+
+logger = logging.getLogger(__name__)
+
+SELF_TEST_TIMEOUT = 60.0
+"""Seconds after which the worker starts without migration."""
+
+
+class MigrationIntegration(ExternalProcesses):
+    """Gives migratable task processes, which the privileged helper starts, the limits and lifetime of the worker."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        resources: ResourceManager,
+        supervisor: WorkerSupervisor,
+        accounting: Accounting,
+        send_to_driver: Callable[[Message], bool],
+        random: Random,
+    ) -> None:
+        self._identity, self._resources = identity, resources
+        self._container: House | None = None
+        context = Surroundings(
+            house=lambda: self._container,
+            host=lambda: supervisor.host,
+            to_driver=send_to_driver,
+            to_worker=supervisor.send,
+            follow=accounting.follow,
+            forget=accounting.forget,
+            joins=lambda pid: resources.adopt(pid, join_cgroup=not self.manager.apart),
+            room=resources.get_free_memory,
+            rate=lambda: resources.bandwidth.rate,
+        )
+        self.manager: Carrier = Carrier(identity, context, random)
+        supervisor.subscribe(ProcessRequest, self.manager.hear)
+
+    @asynccontextmanager
+    async def serve(self) -> AsyncIterator[None]:
+        """Run the self-test in the background, and accept migrations if it passes."""
+        startup = asyncio.create_task(self.manager.open(partial(self_test.find, self._resources.sandbox)))
+        try:
+            yield
+        finally:
+            startup.cancel()
+            await self.manager.close()
+
+    async def prepare(self) -> str:
+        """Configure the container for the next worker. Return its task directory, or ``""`` without migration."""
+        resources = self._resources
+        if await self._is_available():
+            directory, user = self._identity.directory / "carrier", self.manager.user
+            container = house_of(
+                resources.sandbox, directory, user, os.environ, resources.dedicated, CAPSULE, lowers_priority()
+            )
+            self._container = replace(container, environment={**container.environment, **resources.environment})
+        return seen_by_worker(self._container, resources.sandbox)
+
+    async def _is_available(self) -> bool:
+        supported, resources = False, self._resources
+        with log_and_suppress(TimeoutError):
+            async with asyncio.timeout(SELF_TEST_TIMEOUT):
+                supported = await self.manager.can()
+        escapes_quota = self.manager.apart and resources.allocation.cpu.throttled
+        if supported and (escapes_quota or resources.cpu_duty_cycling or resources.bandwidth.duty_cycling):
+            # A duty cycle's SIGCONT could resume a process that already runs on another node.
+            logger.info("Migration is disabled because the CPU or bandwidth limit needs duty cycling")
+            return False
+        return supported
+
+    def get_roots(self) -> dict[str, int]:
+        """Return the PID of each migratable process, by name."""
+        return {process.name: process.pid for process in self.manager.stock.everyone()}
+
+    def suspend(self) -> None:
+        """Suspend the migratable processes and abort running snapshots."""
+        self.manager.freeze()
+
+    def resume(self) -> None:
+        """Resume the migratable processes."""
+        self.manager.thaw()
+
+    def kill(self, pid: int) -> None:
+        """Kill a process tree, through the privileged helper if it belongs to another user."""
+        self.manager.kill(pid)
+
+    def kill_stale(self) -> None:
+        """Kill the migratable processes of a crashed agent."""
+        end_leftovers(self._resources.sandbox.work / "tasks")
+
+    async def kill_all(self) -> None:
+        """Kill the migratable processes and abort their migrations."""
+        self._container = None
+        await self.manager.end()

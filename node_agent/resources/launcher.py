@@ -1,0 +1,53 @@
+"""Restricts this process and then runs a command: ``python -m computemesh.node_agent.resources.launcher COMMAND``.
+
+The launcher waits for one line of `LaunchConfig` on stdin, which gives the agent time to move it into its cgroup. The
+rest of stdin belongs to the command.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import signal
+import subprocess
+import sys
+
+import msgspec
+
+from computemesh.node_agent.platforms.processes import die_with_parent, step_back
+from computemesh.sandbox.confinement import Confinement, confine
+
+
+class LaunchConfig(msgspec.Struct, frozen=True):
+    """The restrictions that a process must apply to itself. `parent_pid` is the PID inside the sandbox."""
+
+    parent_pid: int
+    lower_priority: bool
+    dedicated: bool
+    confinement: Confinement | None
+
+
+def _main(command: list[str]) -> None:
+    with open(0, "rb", buffering=0, closefd=False) as stdin:
+        config = msgspec.json.decode(stdin.readline(), type=LaunchConfig)
+    if config.lower_priority:
+        step_back(config.dedicated)
+    if config.confinement is not None:
+        confine(config.confinement)
+        os.chdir(os.environ["HOME"])
+    # This comes last because changing the user clears the parent death signal.
+    die_with_parent(config.parent_pid)
+    if command[0] == "-m":
+        # exec would make the process dumpable again, so that its children could read its memory.
+        sys.argv = command[1:]
+        runpy.run_module(command[1], run_name="__main__", alter_sys=True)
+    elif sys.platform == "win32":
+        sys.exit(subprocess.call(command))
+    else:
+        for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and exec would preserve that
+            signal.signal(signum, signal.SIG_DFL)
+        os.execvp(command[0], command)  # noqa: S606
+
+
+if __name__ == "__main__":
+    _main(sys.argv[1:])
