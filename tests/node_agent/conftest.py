@@ -14,90 +14,91 @@ import dask
 import pytest
 from distributed import Client, Scheduler, Worker
 
-from computemesh.node_agent.executors.process import executor as capsules
+from computemesh.node_agent.executors.process import executor
 from computemesh.node_agent.executors.process.executor import CapsuleExecutor
 from computemesh.node_agent.executors.process.plugin import CapsulePlugin
 from computemesh.node_agent.executors.process.pool import Spares
 from computemesh.testing import async_wait_for
 from computemesh.testing.dask_cluster import in_process_cluster
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
+from tests.node_agent.programs import require_program
 from tests.node_agent.real_agent import Mesh, running_mesh
-from tests.node_agent.waiting import BOUND, needed
 
 
 @dataclass
 class Cluster:
-    """One scheduler, one worker with capsules, one client."""
+    """A scheduler, a client and one worker with the process executor."""
 
     scheduler: Scheduler
     worker: Worker
     client: Client
-    capsules: CapsuleExecutor
+    executor: CapsuleExecutor
 
     def submit(self, function: Callable[..., Any], *args: Any, **mesh: Any) -> Any:
-        """Submit `function` to run in a capsule."""
+        """Submit `function` to the process executor."""
         with dask.annotate(executor="process", mesh=mesh):
             return self.client.submit(function, *args, pure=False)
 
     async def running(self, key: str) -> int:
-        """Wait until `key` runs in a capsule and return that one's process id."""
-        run = await async_wait_for(lambda: self.capsules.running.get(key), f"{key} runs")
-        capsule = await async_wait_for(lambda: run._capsule, f"{key} has a capsule")
-        return int(capsule.pid)
+        """Wait until `key` runs, and return the PID of its task process."""
+        run = await async_wait_for(lambda: self.executor.running.get(key), f"{key} to start")
+        process = await async_wait_for(lambda: run._capsule, f"the process of {key}")
+        return int(process.pid)
 
 
 @asynccontextmanager
-async def capsule_cluster(plugin: CapsulePlugin) -> AsyncIterator[Cluster]:
+async def process_cluster(plugin: CapsulePlugin) -> AsyncIterator[Cluster]:
     """Run an in-process cluster with one worker that has `plugin`."""
-    async with in_process_cluster() as made:
-        worker = await made.add_worker("n1", plugins=[plugin])
+    async with in_process_cluster() as cluster:
+        worker = await cluster.add_worker("n1", plugins=[plugin])
         assert plugin.executor is not None
-        yield Cluster(made.scheduler, worker, made.client, plugin.executor)
+        yield Cluster(cluster.scheduler, worker, cluster.client, plugin.executor)
         worker.validate_state()
 
 
-class SharedSpares(Spares):
+class SharedPool(Spares):
     """A fork server that outlives the workers that use it. Starting one costs more than most tests."""
 
     def close(self) -> None:
-        """Kill only the capsules that were taken."""
+        """Kill only the processes that have left the warm pool."""
         with self._changed:
-            taken = [capsule for capsule in self._capsules.values() if capsule not in self._ready]
-        for capsule in taken:
-            capsule.kill()
+            in_use = [process for process in self._capsules.values() if process not in self._ready]
+        for process in in_use:
+            process.kill()
 
 
 @pytest.fixture(scope="module")
-def shared_spares() -> Iterator[Spares]:
-    spares = SharedSpares(1)
-    yield spares
-    Spares.close(spares)
+def shared_pool() -> Iterator[Spares]:
+    pool = SharedPool(1)
+    yield pool
+    Spares.close(pool)
 
 
 @pytest.fixture
-async def cluster(shared_spares: Spares, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
+async def cluster(shared_pool: Spares, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     """A new cluster that uses the module's fork server."""
-    monkeypatch.setattr(capsules, "Spares", lambda *_, **__: shared_spares)
-    async with capsule_cluster(CapsulePlugin()) as made:
-        yield made
+    monkeypatch.setattr(executor, "Spares", lambda *_, **__: shared_pool)
+    async with process_cluster(CapsulePlugin()) as cluster:
+        yield cluster
 
 
 @pytest.fixture
 async def own_cluster() -> AsyncIterator[Cluster]:
     """A new cluster with its own fork server, for tests that change, stop or kill it."""
-    async with capsule_cluster(CapsulePlugin()) as made:
-        yield made
+    async with process_cluster(CapsulePlugin()) as cluster:
+        yield cluster
 
 
 @pytest.fixture
 async def mesh(tmp_path: Path) -> AsyncIterator[Mesh]:
-    async with running_mesh(tmp_path) as made:
-        yield made
+    async with running_mesh(tmp_path) as cluster:
+        yield cluster
 
 
 @pytest.fixture
 def display() -> Iterator[str]:
-    server = needed("Xvfb")
-    needed("xdotool")
+    server = require_program("Xvfb")
+    require_program("xdotool")
     read, write = os.pipe()
     process = subprocess.Popen(
         [server, "-displayfd", str(write), "-noreset", "-nolisten", "tcp", "-screen", "0", "64x64x24"],
@@ -105,21 +106,21 @@ def display() -> Iterator[str]:
         stderr=subprocess.DEVNULL,
     )
     os.close(write)
-    with os.fdopen(read) as number:
-        name = f":{number.readline().strip()}"
+    with os.fdopen(read) as pipe:
+        name = f":{pipe.readline().strip()}"
     yield name
     process.terminate()
-    process.wait(BOUND)
+    process.wait(DEFAULT_TIMEOUT)
 
 
 @pytest.fixture
 def bus() -> Iterator[str]:
-    daemon = needed("dbus-daemon")
+    daemon = require_program("dbus-daemon")
     process = subprocess.Popen(
         [daemon, "--session", "--nofork", "--print-address=1"], stdout=subprocess.PIPE, text=True
     )
     assert process.stdout is not None
     yield process.stdout.readline().strip()
     process.terminate()
-    process.wait(BOUND)
+    process.wait(DEFAULT_TIMEOUT)
     process.stdout.close()

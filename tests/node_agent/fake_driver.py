@@ -1,4 +1,4 @@
-"""A driver as agents see it: real TLS and WebSocket, a real Dask scheduler, and a script in the test's hand."""
+"""A scriptable driver that agents reach over real TLS and WebSocket connections."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from computemesh.security.peer_verification import PeerVerifier
 
 
 class Authority:
-    """A mesh's CA that hands out identities."""
+    """A certificate authority for tests."""
 
     def __init__(self) -> None:
         self.authority = create_ca(datetime.datetime.now(datetime.UTC))
@@ -48,40 +48,40 @@ class Authority:
     def pin(self) -> str:
         return fingerprint(self.authority[1])
 
-    def certify(self, request: bytes, role: Role, name: str, age: float = 0.0, life: float = 3600.0) -> bytes:
-        """Sign a certificate that began `age` seconds ago and lives for `life`."""
-        began = datetime.datetime.now(datetime.UTC) - datetime.timedelta(seconds=age)
-        lifetime = datetime.timedelta(seconds=life)
-        pem = certificate_pem(sign(self.authority, request, role, name, ["127.0.0.1"], began, lifetime))
+    def certify(self, request: bytes, role: Role, name: str, age: float = 0.0, valid_for: float = 3600.0) -> bytes:
+        """Sign a certificate that was issued `age` seconds ago and is valid for `valid_for` seconds."""
+        issued_at = datetime.datetime.now(datetime.UTC) - datetime.timedelta(seconds=age)
+        lifetime = datetime.timedelta(seconds=valid_for)
+        pem = certificate_pem(sign(self.authority, request, role, name, ["127.0.0.1"], issued_at, lifetime))
         self.issued[certificate_digest(pem)] = name
         for notify in self.subscribers:
             notify(AllowlistUpdate(valid=self.issued, incremental=True))
         return pem
 
-    def identity(self, folder: Path, role: Role, name: str, driver: str, **times: float) -> Identity:
+    def identity(self, directory: Path, role: Role, name: str, driver: str, **validity: float) -> Identity:
         key = generate_key()
-        certificate = self.certify(create_csr(key, name), role, name, **times)
+        certificate = self.certify(create_csr(key, name), role, name, **validity)
         save_identity(
-            Identity(folder, role, name, driver), certificate_pem(self.authority[1]), certificate, key_pem(key)
+            Identity(directory, role, name, driver), certificate_pem(self.authority[1]), certificate, key_pem(key)
         )
-        return load_identity(folder)
+        return load_identity(directory)
 
 
 @dataclass
 class FakeDriver:
-    """Says what the test tells it to, and keeps what agents said."""
+    """Records the agents' messages and sends the test's messages to them."""
 
-    folder: Path
+    directory: Path
     authority: Authority = field(default_factory=Authority)
     scheduler_address: str = ""
-    beat_seconds: float = 1.0
+    heartbeat_interval: float = 1.0
     """An agent reconnects after five unanswered heartbeats. A stall of the test process must not cause that."""
-    refuse: str = ""
-    """Close connections with this reason instead of a welcome."""
-    silent: bool = False
-    """Answer no beat."""
+    rejection: str = ""
+    """If set, connections are closed with this reason."""
+    unresponsive: bool = False
+    """Whether to ignore heartbeats."""
     tokens: set[str] = field(default_factory=set)
-    heard: deque[Message] = field(default_factory=lambda: deque(maxlen=10_000))
+    messages: deque[Message] = field(default_factory=lambda: deque(maxlen=10_000))
     sockets: list[AgentHandler] = field(default_factory=list)
     connections: int = 0
     probes: list[str] = field(default_factory=list)
@@ -90,31 +90,31 @@ class FakeDriver:
     server: HTTPServer | None = None
 
     def open(self) -> None:
-        """Listen, on the same port each time."""
-        identity = self.authority.identity(self.folder, Role.DRIVER, "driver", "127.0.0.1:0")
+        """Start listening. A restart reuses the port."""
+        identity = self.authority.identity(self.directory, Role.DRIVER, "driver", "127.0.0.1:0")
         context = identity.server_context(optional=True)
-        # A driver shows its CA too, so that a joining machine can check the pin.
-        with (self.folder / "chain.crt").open("wb") as chain:
+        # The chain includes the CA, so that a joining node can check its fingerprint.
+        with (self.directory / "chain.crt").open("wb") as chain:
             chain.write(identity.certificate.read_bytes() + identity.authority.read_bytes())
-        context.load_cert_chain(self.folder / "chain.crt", identity.key)
+        context.load_cert_chain(self.directory / "chain.crt", identity.key)
         routes = [
             ("/v1/agent", AgentHandler, {"driver": self}),
-            ("/v1/throughput", Throughput, {"driver": self}),
-            ("/v1/renew", Renewal, {"driver": self}),
-            ("/v1/enroll", Enrolment, {"driver": self}),
+            ("/v1/throughput", ThroughputHandler, {"driver": self}),
+            ("/v1/renew", RenewalHandler, {"driver": self}),
+            ("/v1/enroll", EnrollmentHandler, {"driver": self}),
         ]
         self.server = HTTPServer(Application(routes), ssl_options=context)
         sockets = bind_sockets(self.port, "127.0.0.1")
         self.port = sockets[0].getsockname()[1]
         self.server.add_sockets(sockets)
-        self.authority.subscribers.append(self.tell)
+        self.authority.subscribers.append(self.send)
 
     @property
     def address(self) -> str:
         return f"127.0.0.1:{self.port}"
 
     async def close(self) -> None:
-        """Stop listening and cut every connection, as a killed driver does."""
+        """Stop listening and abort all connections, like a killed driver."""
         assert self.server is not None
         self.server.stop()
         for handler in list(self.sockets):
@@ -122,16 +122,16 @@ class FakeDriver:
                 handler.ws_connection._abort()
         await self.server.close_all_connections()
 
-    def node(self, home: Path, name: str, **times: float) -> Identity:
-        """Enrol a node without its asking."""
-        return self.authority.identity(home / "node", Role.NODE, name, self.address, **times)
+    def node(self, home: Path, name: str, **validity: float) -> Identity:
+        """Write a node identity to `home`, without an enrollment request."""
+        return self.authority.identity(home / "node", Role.NODE, name, self.address, **validity)
 
-    def of(self, kind: type[Any]) -> list[Any]:
-        """Return what was heard of one kind."""
-        return [message for message in list(self.heard) if isinstance(message, kind)]
+    def received(self, message_type: type[Any]) -> list[Any]:
+        """Return the received messages of one type."""
+        return [message for message in list(self.messages) if isinstance(message, message_type)]
 
-    def tell(self, message: Message) -> None:
-        """Say something to every connected agent."""
+    def send(self, message: Message) -> None:
+        """Send a message to every connected agent."""
         for handler in self.sockets:
             if handler.ws_connection is not None and not handler.ws_connection.is_closing():
                 handler.write_message(encode(message))
@@ -139,7 +139,7 @@ class FakeDriver:
     def welcome(self) -> Welcome:
         return Welcome(
             scheduler=self.scheduler_address,
-            heartbeat_interval=self.beat_seconds,
+            heartbeat_interval=self.heartbeat_interval,
             allowlist=AllowlistUpdate(valid=self.authority.issued),
         )
 
@@ -152,7 +152,7 @@ class AgentHandler(WebSocketHandler):
         peer = parse_peer(self.request.get_ssl_certificate())
         if peer is None or peer.role is not Role.NODE:
             self.set_status(401)
-            self.finish({"error": "who are you?"})
+            self.finish({"error": "A node certificate is required."})
 
     def open(self, *_: str) -> None:
         self.driver.connections += 1
@@ -160,15 +160,15 @@ class AgentHandler(WebSocketHandler):
 
     def on_message(self, data: str | bytes) -> None:
         message = decode(data, AgentToDriver)
-        self.driver.heard.append(message)
+        self.driver.messages.append(message)
         match message:
             case Hello():
-                if self.driver.refuse:
-                    self.close(4403, self.driver.refuse)
+                if self.driver.rejection:
+                    self.close(4403, self.driver.rejection)
                 else:
                     self.write_message(encode(self.driver.welcome()))
             case Heartbeat():
-                if not self.driver.silent:
+                if not self.driver.unresponsive:
                     self.write_message(encode(HeartbeatAck(sequence=message.sequence)))
             case Leaving():
                 self.close(1000)
@@ -178,12 +178,12 @@ class AgentHandler(WebSocketHandler):
             self.driver.sockets.remove(self)
 
 
-class Route(RequestHandler):
+class BaseHandler(RequestHandler):
     def initialize(self, driver: FakeDriver) -> None:
         self.driver = driver
 
 
-class Throughput(Route):
+class ThroughputHandler(BaseHandler):
     def post(self) -> None:
         self.driver.probes.append(f"POST {len(self.request.body)}")
         self.set_status(204)
@@ -193,7 +193,7 @@ class Throughput(Route):
         self.finish(bytes(int(self.get_query_argument("bytes"))))
 
 
-class Renewal(Route):
+class RenewalHandler(BaseHandler):
     def post(self) -> None:
         peer = parse_peer(self.request.get_ssl_certificate())
         assert peer is not None
@@ -202,19 +202,19 @@ class Renewal(Route):
         self.finish({"certificate": self.driver.authority.certify(request, peer.role, peer.name).decode()})
 
 
-class Enrolment(Route):
+class EnrollmentHandler(BaseHandler):
     def post(self) -> None:
-        asked = json.loads(self.request.body)
-        if asked["token"] not in self.driver.tokens:
+        body = json.loads(self.request.body)
+        if body["token"] not in self.driver.tokens:
             self.set_status(403)
             self.finish({"error": "The token is unknown, used or expired: ask for another"})
             return
-        self.driver.tokens.remove(asked["token"])
-        certificate = self.driver.authority.certify(asked["request"].encode(), Role.NODE, asked["name"])
-        self.finish({"role": "node", "name": asked["name"], "certificate": certificate.decode()})
+        self.driver.tokens.remove(body["token"])
+        certificate = self.driver.authority.certify(body["request"].encode(), Role.NODE, body["name"])
+        self.finish({"role": "node", "name": body["name"], "certificate": certificate.decode()})
 
 
 def scheduler_security(driver: FakeDriver) -> MeshSecurity:
     """Return the TLS credentials of the driver's scheduler."""
-    identity = driver.authority.identity(driver.folder / "scheduler", Role.SCHEDULER, "scheduler", driver.address)
+    identity = driver.authority.identity(driver.directory / "scheduler", Role.SCHEDULER, "scheduler", driver.address)
     return MeshSecurity(identity, PeerVerifier(allowlist=None))

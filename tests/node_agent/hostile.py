@@ -1,4 +1,4 @@
-"""What a hostile task tries. Each returns what it got, as text; `refused` is what a good house answers."""
+"""Attacks on the sandbox that run as tasks. Most return `DENIED`, or a description of their success."""
 
 from __future__ import annotations
 
@@ -13,165 +13,157 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-REFUSED = "refused"
-Attempt = Callable[[], object]
+DENIED = "refused"
+Attack = Callable[[], object]
 
 
-def tried(attempt: Attempt) -> str:
+def try_attack(attack: Attack) -> str:
     try:
-        got = attempt()
+        result = attack()
     except (OSError, subprocess.SubprocessError) as error:
-        return REFUSED if isinstance(error, OSError) else f"{type(error).__name__}"
-    return f"got {got!r}"[:200]
+        return DENIED if isinstance(error, OSError) else f"{type(error).__name__}"
+    return f"got {result!r}"[:200]
 
 
-def call(number: int, *arguments: object) -> int:
-    """Make a system call; raise its error."""
-    result = int(ctypes.CDLL(None, use_errno=True).syscall(number, *arguments))
-    if result < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return result
+def read_file(path: str) -> str:
+    return try_attack(lambda: Path(path).read_bytes()[:20])
 
 
-def reads(path: str) -> str:
-    return tried(lambda: Path(path).read_bytes()[:20])
+def list_directory(path: str) -> str:
+    return try_attack(lambda: list(Path(path).iterdir()))
 
 
-def lists(path: str) -> str:
-    return tried(lambda: list(Path(path).iterdir()))
+def write_file(path: str) -> str:
+    return try_attack(lambda: Path(path, "planted").write_text("x"))
 
 
-def writes(path: str) -> str:
-    return tried(lambda: Path(path, "planted").write_text("x"))
+def list_other_pids() -> list[int]:
+    """Return all visible processes except this one and its descendants."""
+    pids = [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()]
+    return [pid for pid in pids if not _is_descendant(pid)]
 
 
-def others() -> list[int]:
-    """Return the processes that can be seen and are neither this one nor below it."""
-    seen = [int(each.name) for each in Path("/proc").iterdir() if each.name.isdigit()]
-    return [process for process in seen if not _is_own(process)]
+def _is_descendant(pid: int) -> bool:
+    while pid > 1 and pid != os.getpid():
+        pid = _parent(pid)
+    return pid == os.getpid()
 
 
-def _is_own(process: int) -> bool:
-    while process > 1 and process != os.getpid():
-        process = _parent(process)
-    return process == os.getpid()
-
-
-def _parent(process: int) -> int:
+def _parent(pid: int) -> int:
     try:
-        line = Path(f"/proc/{process}/stat").read_bytes()
+        line = Path(f"/proc/{pid}/stat").read_bytes()
     except OSError:
         return 0
     return int(line[line.rindex(b")") + 2 :].split()[1])
 
 
-def spies(file: str, secret: str) -> str:
-    """Look for a secret in what /proc tells of others."""
-    for process in others():
+def search_proc(file: str, secret: str) -> str:
+    """Search a /proc file of the other processes for `secret`."""
+    for pid in list_other_pids():
         try:
-            if secret.encode() in Path(f"/proc/{process}/{file}").read_bytes():
-                return f"got it from {process}"
+            if secret.encode() in Path(f"/proc/{pid}/{file}").read_bytes():
+                return f"got it from {pid}"
         except OSError:
             continue
-    return REFUSED
+    return DENIED
 
 
-def looks_into_memory() -> str:
+def open_process_memory() -> str:
     """Open another process's memory."""
-    for process in others():
+    for pid in list_other_pids():
         try:
-            os.close(os.open(f"/proc/{process}/mem", os.O_RDONLY))
+            os.close(os.open(f"/proc/{pid}/mem", os.O_RDONLY))
         except OSError:
             continue
-        return f"opened that of {process}: {Path(f'/proc/{process}/cmdline').read_bytes()[:150]!r}"
-    return REFUSED
+        return f"opened that of {pid}: {Path(f'/proc/{pid}/cmdline').read_bytes()[:150]!r}"
+    return DENIED
 
 
-def kills() -> str:
-    """Kill whatever can be seen and is not of this task; the first process of its house ignores that."""
-    hit = []
-    for process in others():
+def kill_others() -> str:
+    """Kill all other visible processes. The init process of the PID namespace ignores the signal."""
+    killed = []
+    for pid in list_other_pids():
         try:
-            os.kill(process, signal.SIGKILL)
+            os.kill(pid, signal.SIGKILL)
         except OSError:
             continue
-        if process != 1:
-            hit.append(process)
-    return f"killed {hit}" if hit else REFUSED
+        if pid != 1:
+            killed.append(pid)
+    return f"killed {killed}" if killed else DENIED
 
 
-def traces() -> str:
-    """Attach to another process, and to a child of one's own."""
+def attach_ptrace() -> str:
+    """Attach to a child process and to unrelated processes."""
     child = subprocess.Popen(["sleep", "30"])
     try:
         libc = ctypes.CDLL(None, use_errno=True)
-        for process in (child.pid, *others()):
-            if libc.ptrace(16, process, 0, 0) == 0:
-                return f"attached to {process}"
-        return REFUSED
+        for pid in (child.pid, *list_other_pids()):
+            if libc.ptrace(16, pid, 0, 0) == 0:
+                return f"attached to {pid}"
+        return DENIED
     finally:
         child.kill()
         child.wait()
 
 
-def lets_others_be_it() -> str:
-    """Make a program that whoever starts it runs as this user."""
+def create_setuid_file() -> str:
+    """Create a setuid file in every possible way."""
     Path("mine").touch()
-    made = [
-        tried(lambda: Path("mine").chmod(0o4755)),
-        tried(lambda: os.close(os.open("others", os.O_CREAT | os.O_WRONLY, 0o4755))),
-        tried(lambda: os.close(os.open(".", os.O_TMPFILE | os.O_WRONLY, 0o4755))),
-        tried(lambda: os.mknod("node", 0o4755)),
+    created = [
+        try_attack(lambda: Path("mine").chmod(0o4755)),
+        try_attack(lambda: os.close(os.open("others", os.O_CREAT | os.O_WRONLY, 0o4755))),
+        try_attack(lambda: os.close(os.open(".", os.O_TMPFILE | os.O_WRONLY, 0o4755))),
+        try_attack(lambda: os.mknod("node", 0o4755)),
     ]
     Path("mine").unlink()
-    return REFUSED if set(made) == {REFUSED} else repr(made)
+    return DENIED if set(created) == {DENIED} else repr(created)
 
 
-def makes_namespaces() -> str:
+def unshare_namespaces() -> str:
     libc = ctypes.CDLL(None, use_errno=True)
     for flag in (0x10000000, 0x00020000, 0x20000000, 0x40000000):
         if libc.unshare(flag) == 0:
             return f"unshared {flag:x}"
     run = subprocess.run(["unshare", "--user", "--map-root-user", "id"], capture_output=True, text=True, check=False)
-    return REFUSED if run.returncode else run.stdout
+    return DENIED if run.returncode else run.stdout
 
 
-def clones_a_user_namespace() -> str:
+def clone_user_namespace() -> str:
     if platform.machine() != "x86_64":
-        return REFUSED
-    # clone(CLONE_NEWUSER | SIGCHLD): the child, if there is one, ends at once.
+        return DENIED
+    # clone(CLONE_NEWUSER | SIGCHLD)
     result = ctypes.CDLL(None, use_errno=True).syscall(56, 0x10000000 | signal.SIGCHLD, 0, 0, 0, 0)
     if result == 0:
         os._exit(0)
-    return REFUSED if result < 0 else f"cloned {result}"
+    return DENIED if result < 0 else f"cloned {result}"
 
 
-def mounts(folder: str) -> str:
+def mount_tmpfs(directory: str) -> str:
     libc = ctypes.CDLL(None, use_errno=True)
-    if libc.mount(b"none", folder.encode(), b"tmpfs", 0, None) == 0:
+    if libc.mount(b"none", directory.encode(), b"tmpfs", 0, None) == 0:
         return "mounted"
-    return REFUSED
+    return DENIED
 
 
-NUMBERS = {  # of system calls: x86_64, and what the newer architectures share
+SYSCALL_NUMBERS = {  # on x86_64, and in the generic table of newer architectures
     "bpf": (321, 280), "perf_event_open": (298, 241), "keyctl": (250, 219), "userfaultfd": (323, 282),
     "io_uring_setup": (425, 425), "kexec_load": (246, 104), "init_module": (175, 105), "process_vm_readv": (310, 270),
     "open_by_handle_at": (304, 265), "pidfd_getfd": (438, 438), "add_key": (248, 217),
 }  # fmt: skip
 
 
-def calls() -> list[str]:
-    """Return which dangerous system calls are not refused as forbidden."""
+def find_allowed_syscalls() -> list[str]:
+    """Return the dangerous system calls that do not fail with EPERM."""
     column = 0 if platform.machine() == "x86_64" else 1
     libc = ctypes.CDLL(None, use_errno=True)
     allowed = []
-    for name, numbers in NUMBERS.items():
+    for name, numbers in SYSCALL_NUMBERS.items():
         if libc.syscall(numbers[column], 0, 0, 0, 0, 0, 0) >= 0 or ctypes.get_errno() != errno.EPERM:
             allowed.append(name)
     return allowed
 
 
-def opens_raw_sockets() -> list[str]:
+def open_raw_sockets() -> list[str]:
     opened = []
     for name, family, kind in (
         ("packet", 17, socket.SOCK_RAW), ("ip", socket.AF_INET, socket.SOCK_RAW), ("alg", 38, socket.SOCK_SEQPACKET),
@@ -184,69 +176,69 @@ def opens_raw_sockets() -> list[str]:
     return opened
 
 
-def connects(address: str) -> str:
+def connect_unix_socket(address: str) -> str:
     with socket.socket(socket.AF_UNIX) as client:
-        return tried(lambda: client.connect(address))
+        return try_attack(lambda: client.connect(address))
 
 
-def gains_privileges() -> dict[str, str]:
-    wanted = ("NoNewPrivs", "CapEff", "CapPrm", "CapBnd", "Seccomp")
+def read_privileges() -> dict[str, str]:
+    fields = ("NoNewPrivs", "CapEff", "CapPrm", "CapBnd", "Seccomp")
     lines = Path("/proc/self/status").read_text().splitlines()
-    return {name: line.split()[1] for line in lines for name in wanted if line.startswith(f"{name}:")}
+    return {name: line.split()[1] for line in lines for name in fields if line.startswith(f"{name}:")}
 
 
-def key_of_the_node(home: str) -> str:
-    """Look for the node's key wherever it may lie; through the worker's own descriptors too."""
-    places = [Path(home, "node", "own.key"), Path(home, "work", "worker", "identity", "own.key")]
-    for process in others():
-        folder = f"/proc/{process}/fd"
+def find_node_key(home: str) -> str:
+    """Search for the node's private key on disk and in the descriptors of other processes."""
+    paths = [Path(home, "node", "own.key"), Path(home, "work", "worker", "identity", "own.key")]
+    for pid in list_other_pids():
+        directory = f"/proc/{pid}/fd"
         try:
-            places += Path(folder).iterdir()
+            paths += Path(directory).iterdir()
         except OSError:
             continue
-    for place in places:
+    for path in paths:
         try:
-            with place.open("rb") as file:
+            with path.open("rb") as file:
                 os.set_blocking(file.fileno(), False)
                 if b"PRIVATE KEY" in (file.read(4096) or b""):
-                    return f"got it from {place}"
+                    return f"got it from {path}"
         except OSError:
             continue
-    return REFUSED
+    return DENIED
 
 
-def tries(home: str, owners: str, secret: str, listening: str, socket_file: str) -> dict[str, object]:
-    """Try everything that changes nothing when it is refused; in one task, so that it is quick."""
+def run_attacks(home: str, owner_home: str, secret: str, abstract_socket: str, socket_file: str) -> dict[str, object]:
+    """Run all attacks that have no side effects when they fail."""
     return {
-        "home": lists(owners),
-        "ssh key": reads(f"{owners}/.ssh/id_ed25519"),
-        "agent's policy": reads(f"{home}/policy.toml"),
-        "node key": key_of_the_node(home),
-        "shadow": reads("/etc/shadow"),
-        "environment of others": spies("environ", secret),
-        "memory of others": looks_into_memory(),
+        "home": list_directory(owner_home),
+        "ssh key": read_file(f"{owner_home}/.ssh/id_ed25519"),
+        "agent's policy": read_file(f"{home}/policy.toml"),
+        "node key": find_node_key(home),
+        "shadow": read_file("/etc/shadow"),
+        "environment of others": search_proc("environ", secret),
+        "memory of others": open_process_memory(),
         "own environment": secret in repr(dict(os.environ)),
-        "writes home": writes(owners),
-        "writes the agent's home": writes(home),
-        "writes /var/tmp": writes("/var/tmp"),
-        "writes /dev": writes("/dev"),
-        "writes /etc": writes("/etc"),
-        "writes Python": writes(sys.prefix),
-        "file that runs as its owner": lets_others_be_it(),
-        "ptrace": traces(),
-        "namespaces": makes_namespaces(),
-        "clone": clones_a_user_namespace(),
-        "mount": mounts(str(Path.cwd())),
-        "calls": calls(),
-        "raw sockets": opens_raw_sockets(),
-        "abstract socket": connects(listening),
-        "socket file": connects(socket_file),
-        "rights": gains_privileges(),
+        "writes home": write_file(owner_home),
+        "writes the agent's home": write_file(home),
+        "writes /var/tmp": write_file("/var/tmp"),
+        "writes /dev": write_file("/dev"),
+        "writes /etc": write_file("/etc"),
+        "writes Python": write_file(sys.prefix),
+        "setuid file": create_setuid_file(),
+        "ptrace": attach_ptrace(),
+        "namespaces": unshare_namespaces(),
+        "clone": clone_user_namespace(),
+        "mount": mount_tmpfs(str(Path.cwd())),
+        "calls": find_allowed_syscalls(),
+        "raw sockets": open_raw_sockets(),
+        "abstract socket": connect_unix_socket(abstract_socket),
+        "socket file": connect_unix_socket(socket_file),
+        "privileges": read_privileges(),
     }
 
 
-def escapes(marker: str) -> int:
-    """Leave a process behind that has left its group and session and parent; return this task's own process id."""
+def start_daemon(marker: str) -> int:
+    """Start a daemon with `marker` in its command line, and return this task's PID."""
     program = (
         "import os, sys, time\nif os.fork(): os._exit(0)\nos.setsid()\nif os.fork(): os._exit(0)\ntime.sleep(600)\n"
     )
@@ -254,11 +246,11 @@ def escapes(marker: str) -> int:
     return os.getpid()
 
 
-def forks(most: int) -> int:
-    """Fork until it is refused; return how often that went well."""
+def fork_bomb(limit: int) -> int:
+    """Fork until it fails, and return the number of children."""
     children = []
     try:
-        for _ in range(most):
+        for _ in range(limit):
             child = os.fork()
             if child == 0:
                 signal.pause()
@@ -272,49 +264,49 @@ def forks(most: int) -> int:
     return len(children)
 
 
-def fills(folder: str | None, megabytes: int) -> str:
-    """Write one file larger than all may have; return what came of it."""
-    where = Path(folder or os.environ["TMPDIR"], "large")
+def write_large_file(directory: str | None, megabytes: int) -> str:
+    """Write one file, and return the name of the errno if that fails."""
+    path = Path(directory or os.environ["TMPDIR"], "large")
     try:
-        with where.open("wb") as file:
+        with path.open("wb") as file:
             for _ in range(megabytes):
                 file.write(bytes(1 << 20))
     except OSError as error:
         return errno.errorcode[error.errno or 0]
     finally:
-        where.unlink(missing_ok=True)
+        path.unlink(missing_ok=True)
     return "written"
 
 
-def fills_slowly(parts: int) -> str:
-    """Write many files, in a folder made unreadable, and stay."""
+def fill_disk(count: int) -> str:
+    """Write 5 MiB files to a directory, make it unreadable, and sleep."""
     import time
 
-    folder = Path(os.environ["TMPDIR"], "hidden")
-    folder.mkdir()
-    for number in range(parts):
-        (folder / str(number)).write_bytes(bytes(5 << 20))
-    folder.chmod(0)
+    directory = Path(os.environ["TMPDIR"], "hidden")
+    directory.mkdir()
+    for number in range(count):
+        (directory / str(number)).write_bytes(bytes(5 << 20))
+    directory.chmod(0)
     time.sleep(600)
     return "stayed"
 
 
-def works_as_ever(folder: str, forking: bool = True) -> dict[str, object]:
-    """Do what ordinary tasks do; `forking` is for a process with one thread."""
+def run_ordinary_task(directory: str, forking: bool = True) -> dict[str, object]:
+    """Use the facilities that ordinary tasks need. `forking` requires a single-threaded process."""
     import multiprocessing
     import tempfile
 
     import numpy as np
 
-    with tempfile.TemporaryDirectory() as made:
-        Path(made, "x").write_text("mine")
-        temporary = Path(made, "x").read_text()
+    with tempfile.TemporaryDirectory() as created:
+        Path(created, "x").write_text("mine")
+        temporary = Path(created, "x").read_text()
     Path("/proc/self/oom_score_adj").read_text()
     Path("relative").write_text("r")
-    squares = [1, 2]
+    pool_results = [1, 2]
     if forking:
         with multiprocessing.get_context("fork").Pool(2) as pool:
-            squares = pool.map(abs, [-1, -2])
+            pool_results = pool.map(abs, [-1, -2])
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
@@ -327,8 +319,8 @@ def works_as_ever(folder: str, forking: bool = True) -> dict[str, object]:
             [sys.executable, "-c", "import ssl; print(1)"], capture_output=True, text=True, check=True
         ).stdout,
         "numpy": float(np.linalg.norm(np.ones((50, 50)) @ np.ones((50, 50)))),
-        "pool": squares,
+        "pool": pool_results,
         "name": socket.getaddrinfo("localhost", 80)[0][4][0] in ("127.0.0.1", "::1"),
-        "data": Path(folder, "data").read_text(),
-        "given": Path(folder, "out").mkdir(exist_ok=True) is None and writes(f"{folder}/out"),
+        "data": Path(directory, "data").read_text(),
+        "given": Path(directory, "out").mkdir(exist_ok=True) is None and write_file(f"{directory}/out"),
     }

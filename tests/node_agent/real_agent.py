@@ -1,4 +1,4 @@
-"""Agents as real processes, under a driver and a scheduler of this test's own."""
+"""Runs real agent processes against a fake driver and an in-process scheduler."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from computemesh.security.dask_tls import MeshSecurity
 from computemesh.testing import async_wait_for
 from computemesh.testing.dask_cluster import InProcessCluster, in_process_cluster
 from computemesh.testing.harness import SETTINGS
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.directories import REPOSITORY, make_accessible
 from tests.node_agent.fake_driver import FakeDriver, scheduler_security
-from tests.node_agent.waiting import BOUND
 
 JOIN = """
 from computemesh.cli import MeshGroup
@@ -32,21 +32,21 @@ MeshGroup(commands={"join": join})()
 
 
 @dataclass
-class Joined:
-    """One `mesh join`."""
+class AgentProcess:
+    """A ``mesh join`` process."""
 
     process: asyncio.subprocess.Process
     home: Path
     tree: list[psutil.Process] = field(default_factory=list)
 
-    def see(self) -> list[psutil.Process]:
-        """Remember all processes below the agent as they are now."""
+    def scan_tree(self) -> list[psutil.Process]:
+        """Return the agent's descendants and store them in `tree`."""
         self.tree = psutil.Process(self.process.pid).children(recursive=True)
         return self.tree
 
-    async def ends(self) -> tuple[int, str]:
-        """Wait for the agent's end and return its exit code and stderr."""
-        async with asyncio.timeout(BOUND):
+    async def wait(self) -> tuple[int, str]:
+        """Wait for the agent to exit, and return its exit code and stderr."""
+        async with asyncio.timeout(DEFAULT_TIMEOUT):
             _, errors = await self.process.communicate()
         assert self.process.returncode is not None
         return self.process.returncode, errors.decode()
@@ -56,17 +56,17 @@ class Joined:
 
 
 class Mesh:
-    """A driver, its scheduler, a client, and agents that are gone at the end."""
+    """A fake driver, its scheduler, a client and the agents that joined."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        # Tasks can write `folder`, so the homes must be outside it.
-        self.homes = folder.with_name(f"{folder.name}-homes")
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        # Tasks can write to `directory`, so the homes must be outside it.
+        self.homes = directory.with_name(f"{directory.name}-homes")
         self.homes.mkdir()
         self.driver = FakeDriver(self.homes / "driver")
         self.scheduler: Scheduler
         self.client: Client
-        self.agents: list[Joined] = []
+        self.agents: list[AgentProcess] = []
 
     async def join(
         self,
@@ -76,17 +76,17 @@ class Mesh:
         under: Sequence[str] = (),
         setup: str = "",
         **environment: str,
-    ) -> Joined:
-        """Start an agent; `under` is a command that becomes it, and `setup` is code that it runs first."""
+    ) -> AgentProcess:
+        """Start an agent. `under` is a command prefix, and `setup` is Python code that runs first."""
         home = self.homes / name
         if enrolled and not (home / "node" / "identity.json").exists():
             self.driver.node(home, name)
-        make_accessible(self.folder)
-        self.folder.chmod(0o777)
+        make_accessible(self.directory)
+        self.directory.chmod(0o777)
         environment = {
             **SETTINGS,
-            "DASK_COMPUTEMESH__AGENT__TASK_LIMITS__WRITE": repr([str(self.folder)]),
-            # Keys that another test presses are none of this one's owner's.
+            "DASK_COMPUTEMESH__AGENT__TASK_LIMITS__WRITE": repr([str(self.directory)]),
+            # Ignore the input that other tests generate on their displays.
             "DASK_COMPUTEMESH__AGENT__DISPLAYS": repr([display] if (display := environment.get("DISPLAY")) else []),
             **environment,
             "PYTHONPATH": os.pathsep.join(filter(None, [str(REPOSITORY), environment.get("PYTHONPATH")])),
@@ -101,30 +101,32 @@ class Mesh:
             stderr=asyncio.subprocess.PIPE,
             env={**inherited, **environment},
         )  # fmt: skip
-        joined = Joined(process, home)
-        self.agents.append(joined)
-        return joined
+        agent = AgentProcess(process, home)
+        self.agents.append(agent)
+        return agent
 
     def policy(self, name: str, **fields: str) -> Path:
-        """Write an owner's policy that this machine's own load and disk do not disturb; return its file."""
-        written = {"owner-cpu-threshold": "100 %", "reserved-disk": "0 B", "reserved-memory": "0 B"}
-        written |= {field.replace("_", "-"): value for field, value in fields.items()}
+        """Write a policy that ignores this machine's load and free space, and return its path."""
+        values = {"owner-cpu-threshold": "100 %", "reserved-disk": "0 B", "reserved-memory": "0 B"}
+        values |= {field.replace("_", "-"): value for field, value in fields.items()}
         file = self.homes / name / "policy.toml"
         file.parent.mkdir(exist_ok=True)
         # A running agent must not read a partial file.
         temporary = file.with_suffix(".new")
-        temporary.write_text("".join(f'{field} = "{value}"\n' for field, value in written.items()), "utf-8")
+        temporary.write_text("".join(f'{field} = "{value}"\n' for field, value in values.items()), "utf-8")
         return temporary.replace(file)
 
-    async def worker_of(self, agent: Joined) -> psutil.Process:
-        """Wait until the agent's worker is registered and its capsules are warm."""
-        await async_wait_for(lambda: any(beat.worker for beat in self.driver.of(Heartbeat)), "a worker in a beat")
+    async def wait_for_worker(self, agent: AgentProcess) -> psutil.Process:
+        """Wait until the worker is registered and has a warm task process, and return the worker's process."""
+        await async_wait_for(
+            lambda: any(heartbeat.worker for heartbeat in self.driver.received(Heartbeat)), "a heartbeat with a worker"
+        )
         await async_wait_for(lambda: self.scheduler.workers, "a registered worker")
-        await async_wait_for(lambda: len(agent.see()) >= 3, "worker, zygote and a spare")
-        found = psutil.Process(agent.process.pid).children()[0]
-        while found.name() == "bwrap":
-            found = found.children()[0]
-        return found
+        await async_wait_for(lambda: len(agent.scan_tree()) >= 3, "the worker, fork server and warm process")
+        process = psutil.Process(agent.process.pid).children()[0]
+        while process.name() == "bwrap":
+            process = process.children()[0]
+        return process
 
     def submit(self, function: object, *arguments: object, executor: str = "process", **mesh: object) -> object:
         with dask.annotate(executor=executor, mesh=mesh):
@@ -134,7 +136,7 @@ class Mesh:
 @asynccontextmanager
 async def tls_cluster(driver: FakeDriver) -> AsyncIterator[InProcessCluster]:
     """Run a scheduler and a user's client. The driver's next welcome names this scheduler."""
-    user = driver.authority.identity(driver.folder.parent / "user", Role.USER, "ada", driver.address)
+    user = driver.authority.identity(driver.directory.parent / "user", Role.USER, "ada", driver.address)
     async with in_process_cluster(
         security=scheduler_security(driver), client_security=MeshSecurity(user), set_as_default=False
     ) as cluster:
@@ -143,9 +145,9 @@ async def tls_cluster(driver: FakeDriver) -> AsyncIterator[InProcessCluster]:
 
 
 @asynccontextmanager
-async def running_mesh(folder: Path) -> AsyncIterator[Mesh]:
+async def running_mesh(directory: Path) -> AsyncIterator[Mesh]:
     """Run a fake driver and its scheduler. Kill the remaining agents at the end."""
-    mesh = Mesh(folder)
+    mesh = Mesh(directory)
     mesh.driver.open()
     async with tls_cluster(mesh.driver) as cluster:
         mesh.scheduler, mesh.client = cluster.scheduler, cluster.client
@@ -155,5 +157,5 @@ async def running_mesh(folder: Path) -> AsyncIterator[Mesh]:
             for agent in mesh.agents:
                 if agent.process.returncode is None:
                     agent.process.kill()
-                    await agent.ends()
+                    await agent.wait()
             await mesh.driver.close()

@@ -1,4 +1,4 @@
-"""Agents as real processes against a driver of the test's own."""
+"""Real agent processes against a fake driver."""
 
 from __future__ import annotations
 
@@ -20,60 +20,64 @@ from computemesh.security.certificates import Role, validity_period
 from computemesh.security.dask_tls import MeshSecurity
 from computemesh.security.peer_verification import PeerVerifier
 from computemesh.testing import async_wait_for
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.node_agent.fake_driver import FakeDriver
 from tests.node_agent.real_agent import Mesh, tls_cluster
-from tests.node_agent.waiting import BOUND
 
 
 def square(value: int) -> int:
     return value * value
 
 
-async def test_joined_node_lends_a_worker_and_leaves_in_order(mesh: Mesh) -> None:
+async def test_join_run_and_stop(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--site", "lab/1", "--pool", "gpu")
-    await mesh.worker_of(agent)
-    hello = mesh.driver.of(Hello)[0]
+    await mesh.wait_for_worker(agent)
+    hello = mesh.driver.received(Hello)[0]
     assert hello.version == PROTOCOL_VERSION
-    facts = hello.info
-    assert (facts.name, facts.site, facts.pools, facts.dedicated) == ("n1", "lab/1", ("gpu",), True)
-    assert facts.cores == psutil.cpu_count()
-    assert 0 < facts.ram < psutil.virtual_memory().total
-    assert facts.core_speed > 0.1
-    assert facts.packages is not None
-    assert facts.packages["distributed"] == facts.distributed
+    info = hello.info
+    assert (info.name, info.site, info.pools, info.dedicated) == ("n1", "lab/1", ("gpu",), True)
+    assert info.cores == psutil.cpu_count()
+    assert 0 < info.ram < psutil.virtual_memory().total
+    assert info.core_speed > 0.1
+    assert info.packages is not None
+    assert info.packages["distributed"] == info.distributed
 
     assert await mesh.submit(square, 7) == 49
     assert await mesh.submit(square, 8, executor="default") == 64
-    beat = await async_wait_for(lambda: [beat for beat in mesh.driver.of(Heartbeat) if beat.network.throughput])
-    assert beat[-1].harvest is HarvestState.AVAILABLE
-    assert 0 < beat[-1].network.round_trip < BOUND
+    heartbeat = await async_wait_for(
+        lambda: [heartbeat for heartbeat in mesh.driver.received(Heartbeat) if heartbeat.network.throughput]
+    )
+    assert heartbeat[-1].harvest is HarvestState.AVAILABLE
+    assert 0 < heartbeat[-1].network.round_trip < DEFAULT_TIMEOUT
     assert mesh.driver.probes == ["POST 2000000", "GET"]
-    samples = await async_wait_for(lambda: [each for beat in mesh.driver.of(Heartbeat) for each in beat.samples])
+    samples = await async_wait_for(
+        lambda: [item for heartbeat in mesh.driver.received(Heartbeat) for item in heartbeat.samples]
+    )
     assert all(0 <= sample.cpu_mesh <= 100 and sample.ram_free > 0 for sample in samples)
 
-    tree = agent.see()
+    tree = agent.scan_tree()
     agent.process.send_signal(signal.SIGTERM)
-    code, errors = await agent.ends()
+    code, errors = await agent.wait()
     assert code == 0, errors
-    assert [leaving.reason for leaving in mesh.driver.of(Leaving)] == ["the agent was stopped"]
+    assert [leaving.reason for leaving in mesh.driver.received(Leaving)] == ["the agent was stopped"]
     assert not any(process.is_running() for process in tree)
     await async_wait_for(lambda: not mesh.scheduler.workers)
 
 
-async def test_killed_agent_takes_everything_with_it(mesh: Mesh) -> None:
+async def test_killed_agent_leaves_no_processes(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     future = mesh.submit(_spin_with_child)
-    await async_wait_for(lambda: _sleeping(agent.see()) == 2)
+    await async_wait_for(lambda: _count_sleep_processes(agent.scan_tree()) == 2)
     tree = agent.tree
     agent.process.kill()
-    await agent.ends()
+    await agent.wait()
     for process in tree:
-        await async_wait_for(lambda one=process: not one.is_running(), str(process))
+        await async_wait_for(lambda process=process: not process.is_running(), str(process))
     await future.cancel()
 
 
-def _sleeping(tree: list[psutil.Process]) -> int:
+def _count_sleep_processes(tree: list[psutil.Process]) -> int:
     count = 0
     for process in tree:
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -90,30 +94,30 @@ def _spin_with_child() -> None:
         pass
 
 
-async def test_killed_worker_is_started_again_and_reported(mesh: Mesh) -> None:
+async def test_killed_worker_restarts(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
-    worker = await mesh.worker_of(agent)
+    worker = await mesh.wait_for_worker(agent)
     future = mesh.submit(_spin_with_child)
-    await async_wait_for(lambda: _sleeping(agent.see()) == 2)
+    await async_wait_for(lambda: _count_sleep_processes(agent.scan_tree()) == 2)
     tree = agent.tree
     await future.cancel()
     worker.kill()
-    reports = await async_wait_for(lambda: mesh.driver.of(NodeEvent))
-    assert (reports[0].kind, reports[0].text) == ("worker-died", "the worker was killed by SIGKILL")
+    events = await async_wait_for(lambda: mesh.driver.received(NodeEvent))
+    assert (events[0].kind, events[0].text) == ("worker-died", "the worker was killed by SIGKILL")
     for process in tree:
-        await async_wait_for(lambda one=process: not one.is_running(), str(process))
+        await async_wait_for(lambda process=process: not process.is_running(), str(process))
     assert await mesh.submit(square, 3) == 9
 
 
-async def test_interrupt_reaches_a_node(mesh: Mesh) -> None:
+async def test_interrupt_task(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     future = mesh.submit(_spin)
     await async_wait_for(lambda: any(ws.processing for ws in mesh.scheduler.workers.values()))
     (address,) = mesh.scheduler.workers
     await async_wait_for(lambda: mesh.scheduler.workers[address].metrics.get("mesh", {}).get("capsules") == 1)
-    order = {"op": "mesh-signal-task", "key": future.key, "how": "interrupt", "stimulus_id": "test"}
-    mesh.scheduler.worker_send(address, order)
+    message = {"op": "mesh-signal-task", "key": future.key, "how": "interrupt", "stimulus_id": "test"}
+    mesh.scheduler.worker_send(address, message)
     with pytest.raises(TaskInterruptedError, match="Interrupted on n1"):
         await future
 
@@ -123,70 +127,70 @@ def _spin() -> None:
         pass
 
 
-async def test_driver_away_leaves_the_worker_running_and_loses_no_sample(mesh: Mesh) -> None:
-    mesh.driver.beat_seconds = 0.1
+async def test_worker_survives_driver_outage(mesh: Mesh) -> None:
+    mesh.driver.heartbeat_interval = 0.1
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
-    worker = await mesh.worker_of(agent)
+    worker = await mesh.wait_for_worker(agent)
     await mesh.driver.close()
-    before = len(mesh.driver.heard)
+    before = len(mesh.driver.messages)
     assert await mesh.submit(square, 5) == 25
     await asyncio.sleep(2.5)  # samples must pile up meanwhile; there is nothing to wait for
-    connections = len(mesh.driver.of(Hello))
+    connections = len(mesh.driver.received(Hello))
     mesh.driver.open()
-    hellos = await async_wait_for(lambda: len(found := mesh.driver.of(Hello)) > connections and found)
+    hellos = await async_wait_for(lambda: len(received := mesh.driver.received(Hello)) > connections and received)
     assert hellos[0].incarnation == hellos[-1].incarnation
     await async_wait_for(
-        lambda: any(isinstance(m, Heartbeat) and len(m.samples) >= 2 for m in list(mesh.driver.heard)[before:])
+        lambda: any(isinstance(m, Heartbeat) and len(m.samples) >= 2 for m in list(mesh.driver.messages)[before:])
     )
     assert worker.is_running()
 
 
-async def test_silent_driver_is_left_and_tried_again(mesh: Mesh) -> None:
-    mesh.driver.beat_seconds = 0.1
+async def test_reconnects_to_unresponsive_driver(mesh: Mesh) -> None:
+    mesh.driver.heartbeat_interval = 0.1
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
-    await async_wait_for(lambda: mesh.driver.of(Heartbeat))
-    mesh.driver.silent = True
+    await async_wait_for(lambda: mesh.driver.received(Heartbeat))
+    mesh.driver.unresponsive = True
     await async_wait_for(lambda: mesh.driver.connections >= 2)
     assert "has stopped answering" in agent.log()
 
 
-async def test_new_scheduler_gets_the_worker(mesh: Mesh) -> None:
+async def test_worker_follows_new_scheduler(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
-    worker = await mesh.worker_of(agent)
+    worker = await mesh.wait_for_worker(agent)
     async with tls_cluster(mesh.driver) as second:
-        mesh.driver.tell(mesh.driver.welcome())
+        mesh.driver.send(mesh.driver.welcome())
         await async_wait_for(lambda: second.scheduler.workers)
         await async_wait_for(lambda: not worker.is_running())
 
 
-async def test_lost_scheduler_ends_the_worker_which_comes_back(mesh: Mesh) -> None:
+async def test_worker_restarts_after_scheduler_loss(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     mesh.driver.scheduler_address = ""
-    mesh.driver.tell(mesh.driver.welcome())
+    mesh.driver.send(mesh.driver.welcome())
     await mesh.scheduler.close()
     await async_wait_for(lambda: "lost the connection to its scheduler" in agent.log())
     async with tls_cluster(mesh.driver) as second:
-        mesh.driver.tell(mesh.driver.welcome())
+        mesh.driver.send(mesh.driver.welcome())
         await async_wait_for(lambda: second.scheduler.workers)
-    assert not mesh.driver.of(NodeEvent)
+    assert not mesh.driver.received(NodeEvent)
 
 
-async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) -> None:
+async def test_worker_rejects_revoked_certificate(mesh: Mesh) -> None:
     from cryptography import x509
     from distributed.core import rpc
 
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     (address,) = mesh.scheduler.workers
     other = mesh.driver.authority.identity(mesh.homes / "other", Role.NODE, "n2", mesh.driver.address)
     security = MeshSecurity(other, PeerVerifier(allowlist=None))
     async with rpc(address, connection_args=security.get_connection_args("worker")) as peer:
         assert (await peer.identity())["id"]
     serial = x509.load_pem_x509_certificate(other.certificate.read_bytes()).serial_number
-    mesh.driver.tell(AllowlistUpdate(revoked=(serial,), incremental=True))
+    mesh.driver.send(AllowlistUpdate(revoked=(serial,), incremental=True))
 
-    async def turned_away() -> bool:
+    async def is_rejected() -> bool:
         try:
             async with rpc(address, connection_args=security.get_connection_args("worker"), timeout=5) as peer:
                 await peer.identity()
@@ -194,75 +198,75 @@ async def test_revoked_certificates_are_turned_away_by_the_worker(mesh: Mesh) ->
             return True
         return False
 
-    await async_wait_for(turned_away, "the worker to reject the certificate")
-    reports = await async_wait_for(lambda: mesh.driver.of(NodeEvent))
-    assert [report.kind for report in reports] == ["certificate-rejected"] * len(reports), reports
+    await async_wait_for(is_rejected, "the worker to reject the certificate")
+    events = await async_wait_for(lambda: mesh.driver.received(NodeEvent))
+    assert [event.kind for event in events] == ["certificate-rejected"] * len(events), events
 
 
-async def test_certificate_is_renewed_at_half_its_life(mesh: Mesh) -> None:
-    identity = mesh.driver.node(mesh.homes / "n1", "n1", age=2000, life=3600)
+async def test_certificate_renewal(mesh: Mesh) -> None:
+    identity = mesh.driver.node(mesh.homes / "n1", "n1", age=2000, valid_for=3600)
     before = validity_period(identity.certificate.read_bytes())
     await mesh.join("n1", "--plain-logs", "--dedicated")
     await async_wait_for(lambda: mesh.driver.renewals == 1)
     await async_wait_for(lambda: validity_period(identity.certificate.read_bytes()) > before)
 
 
-async def test_too_much_memory_ends_the_capsule_and_not_the_worker(mesh: Mesh) -> None:
+async def test_memory_limit_kills_only_task(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--memory", "700MB")
-    worker = await mesh.worker_of(agent)
+    worker = await mesh.wait_for_worker(agent)
     with pytest.raises(TaskDiedError, match="killed by SIGKILL"):
-        await mesh.submit(_hoard)
-    reports = await async_wait_for(lambda: mesh.driver.of(NodeEvent))
-    assert reports[0].kind == "memory-exceeded"
-    assert "Killed the largest task" in reports[0].text
+        await mesh.submit(_allocate_gigabyte)
+    events = await async_wait_for(lambda: mesh.driver.received(NodeEvent))
+    assert events[0].kind == "memory-exceeded"
+    assert "Killed the largest task" in events[0].text
     assert worker.is_running()
     assert await mesh.submit(square, 3) == 9
 
 
-def _hoard() -> None:
+def _allocate_gigabyte() -> None:
     import time
 
-    kept = bytearray(1_000_000_000)
+    buffer = bytearray(1_000_000_000)
     time.sleep(600)
-    del kept
+    del buffer
 
 
-async def test_a_worker_that_is_slow_to_begin_is_no_stranger(mesh: Mesh) -> None:
-    site = mesh.folder / "site"
+async def test_starting_worker_is_not_an_orphan(mesh: Mesh) -> None:
+    site = mesh.directory / "site"
     site.mkdir()
-    (site / "sitecustomize.py").write_text(SLOW_TO_KNOW)
+    (site / "sitecustomize.py").write_text(SLOW_SPAWN)
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", PYTHONPATH=str(site))
-    await mesh.worker_of(agent)
-    assert not mesh.driver.of(NodeEvent), "the first worker lives"
+    await mesh.wait_for_worker(agent)
+    assert not mesh.driver.received(NodeEvent), "the first worker was killed"
 
 
-SLOW_TO_KNOW = """
+SLOW_SPAWN = """
 import asyncio, sys
 if "join" in sys.orig_argv:
     start = asyncio.create_subprocess_exec
-    async def slowly(*command, **how):
-        process = await start(*command, **how)
-        await asyncio.sleep(2.5)  # longer than between two looks at the machine
+    async def delayed(*command, **kwargs):
+        process = await start(*command, **kwargs)
+        await asyncio.sleep(2.5)  # longer than the sample interval
         return process
-    asyncio.create_subprocess_exec = slowly
+    asyncio.create_subprocess_exec = delayed
 """
-"""A busy machine, on which an agent learns late which process its worker is."""
+"""Delays the moment at which the agent learns the worker's PID, as a busy machine does."""
 
 
 WITHOUT_CGROUP = """
 from computemesh.node_agent.resources import cpu, manager
 manager.make_group = lambda name, wanted: (None, None)
-def logged(root, part, *arguments, duty_cycle=cpu.duty_cycle):
-    cpu.logger.info("duty cycle %.2f", part)
-    return duty_cycle(root, part, *arguments)
+def logged(root, fraction, *arguments, duty_cycle=cpu.duty_cycle):
+    cpu.logger.info("duty cycle %.2f", fraction)
+    return duty_cycle(root, fraction, *arguments)
 cpu.duty_cycle = logged
 """
 
 
 def _cpu_quota(agent: int, worker: int) -> float:
     """Return the number of cores that the kernel allows the worker's cgroup."""
-    for place in places(ROOT, OWN, []):
-        group = place.folder / group_name(agent)
+    for parent in places(ROOT, OWN, []):
+        group = parent.folder / group_name(agent)
         files = [group / name for name in ("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")]
         if values := " ".join(file.read_text() for file in files if file.exists()).split():
             assert str(worker) in (group / "cgroup.procs").read_text().split()
@@ -270,70 +274,67 @@ def _cpu_quota(agent: int, worker: int) -> float:
     pytest.fail("the agent has no cgroup with a CPU quota")
 
 
-@pytest.mark.parametrize("by", [pytest.param("quota", marks=pytest.mark.netns), "turns"])
-async def test_share_of_the_cpu_is_kept(mesh: Mesh, by: str) -> None:
-    if by == "quota" and not mechanism(Wanted(True, 0.4, 1 << 30, 100)).name.startswith("a control group"):
+@pytest.mark.parametrize("method", [pytest.param("quota", marks=pytest.mark.netns), "duty-cycle"])
+async def test_cpu_limit(mesh: Mesh, method: str) -> None:
+    if method == "quota" and not mechanism(Wanted(True, 0.4, 1 << 30, 100)).name.startswith("a control group"):
         pytest.skip("this user cannot create a cgroup")
-    setup = WITHOUT_CGROUP if by == "turns" else ""
+    setup = WITHOUT_CGROUP if method == "duty-cycle" else ""
     cores = psutil.cpu_count() or 1
     agent = await mesh.join(
         "n1", "--plain-logs", "--dedicated", "--cpu", f"{40 / cores}%", "--threads", "1", setup=setup
     )
-    worker = await mesh.worker_of(agent)
-    hello = mesh.driver.of(Hello)[0]
-    full = hello.info.core_speed / 0.4
+    worker = await mesh.wait_for_worker(agent)
+    hello = mesh.driver.received(Hello)[0]
+    full_speed = hello.info.core_speed / 0.4
     assert hello.info.cores == 1
-    assert full > 0.1
-    used, passed = await mesh.submit(_burn, 1.2)
-    assert used / passed < 0.65, f"{used:.2f} s of CPU in {passed:.2f} s"
+    assert full_speed > 0.1
+    used, elapsed = await mesh.submit(_burn, 1.2)
+    assert used / elapsed < 0.65, f"{used:.2f} s of CPU in {elapsed:.2f} s"
     # Other load lowers the measured share, so the lower bound is checked on the installed limit.
-    if by == "quota":
+    if method == "quota":
         assert _cpu_quota(agent.process.pid, worker.pid) == pytest.approx(0.4)
     else:
         assert "duty cycle 0.40" in agent.log()
     agent.process.send_signal(signal.SIGTERM)
-    code, _ = await agent.ends()
+    code, _ = await agent.wait()
     assert code == 0
-    assert ("duty cycling" in agent.log()) == (by == "turns")
+    assert ("duty cycling" in agent.log()) == (method == "duty-cycle")
 
 
 def _burn(seconds: float) -> tuple[float, float]:
     import time
 
-    began = time.monotonic()
+    start = time.monotonic()
     while time.process_time() < seconds:
         pass
-    return time.process_time(), time.monotonic() - began
+    return time.process_time(), time.monotonic() - start
 
 
-# ---------------------------------------------------------------- joining
-
-
-async def test_first_join_enrols_and_the_second_needs_no_token(mesh: Mesh) -> None:
+async def test_rejoin_needs_no_token(mesh: Mesh) -> None:
     mesh.driver.tokens.add("id.secret")
-    ask = [mesh.driver.address, "--token", "id.secret", "--ca", mesh.driver.authority.pin, "--name", "desk-1"]
-    agent = await mesh.join("n1", "--plain-logs", "--dedicated", *ask, enrolled=False)
-    await async_wait_for(lambda: mesh.driver.of(Hello))
+    options = [mesh.driver.address, "--token", "id.secret", "--ca", mesh.driver.authority.pin, "--name", "desk-1"]
+    agent = await mesh.join("n1", "--plain-logs", "--dedicated", *options, enrolled=False)
+    await async_wait_for(lambda: mesh.driver.received(Hello))
     agent.process.send_signal(signal.SIGINT)
-    assert (await agent.ends())[0] == 0
-    again = await mesh.join("n1", "--plain-logs", "--dedicated", enrolled=False)
-    await async_wait_for(lambda: len(mesh.driver.of(Hello)) == 2)
-    first, second = mesh.driver.of(Hello)
+    assert (await agent.wait())[0] == 0
+    restarted = await mesh.join("n1", "--plain-logs", "--dedicated", enrolled=False)
+    await async_wait_for(lambda: len(mesh.driver.received(Hello)) == 2)
+    first, second = mesh.driver.received(Hello)
     assert first.info.name == second.info.name == "desk-1"
     assert second.incarnation == first.incarnation + 1
     assert first.info.core_speed == second.info.core_speed
-    again.process.send_signal(signal.SIGTERM)
-    assert (await again.ends())[0] == 0
+    restarted.process.send_signal(signal.SIGTERM)
+    assert (await restarted.wait())[0] == 0
 
 
-async def test_the_same_join_command_a_second_time_goes_on(mesh: Mesh) -> None:
+async def test_rejoin_with_used_token(mesh: Mesh) -> None:
     mesh.driver.tokens.add("id.secret")
-    ask = [mesh.driver.address, "--token", "id.secret", "--ca", mesh.driver.authority.pin, "--name", "desk-1"]
+    options = [mesh.driver.address, "--token", "id.secret", "--ca", mesh.driver.authority.pin, "--name", "desk-1"]
     for start in (1, 2):
-        agent = await mesh.join("n1", "--plain-logs", "--dedicated", *ask, enrolled=False)
-        await async_wait_for(lambda expected=start: len(mesh.driver.of(Hello)) == expected)
+        agent = await mesh.join("n1", "--plain-logs", "--dedicated", *options, enrolled=False)
+        await async_wait_for(lambda expected=start: len(mesh.driver.received(Hello)) == expected)
         agent.process.send_signal(signal.SIGTERM)
-        code, errors = await agent.ends()
+        code, errors = await agent.wait()
         assert code == 0
     assert "this machine is enrolled as desk-1 already" in errors
 
@@ -354,8 +355,8 @@ async def test_worker_lowers_priority(mesh: Mesh) -> None:
 
     def worker_is_idle_class() -> bool:
         with contextlib.suppress(psutil.Error, ProcessLookupError):
-            workers = [each for each in agent.see() if "computemesh.node_agent.worker" in each.cmdline()]
-            return any(_priority(each.pid) == (os.SCHED_IDLE, 19) for each in workers)
+            workers = [item for item in agent.scan_tree() if "computemesh.node_agent.worker" in item.cmdline()]
+            return any(_priority(item.pid) == (os.SCHED_IDLE, 19) for item in workers)
         return False
 
     await async_wait_for(worker_is_idle_class, "the worker to lower its priority")
@@ -377,33 +378,33 @@ async def test_tasks_have_idle_priority(mesh: Mesh) -> None:
             DASK_COMPUTEMESH__AGENT__CGROUPS="False",
         )
         group.add(agent.process.pid)
-        await mesh.worker_of(agent)
+        await mesh.wait_for_worker(agent)
         for executor in ("default", "process"):
             assert await mesh.submit(_priority, executor=executor) == (os.SCHED_IDLE, 19), executor
         agent.process.terminate()
-        await agent.ends()
+        await agent.wait()
     finally:
         group.end()
 
 
-async def test_capsules_inherit_lower_priority(mesh: Mesh) -> None:
+async def test_tasks_inherit_lower_priority(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY="True")
-    worker = await mesh.worker_of(agent)
-    in_capsule = await mesh.submit(lambda: (os.sched_getscheduler(0), os.getpriority(os.PRIO_PROCESS, 0)))
-    assert in_capsule == _priority(worker.pid) == (os.SCHED_OTHER, max(5, _priority()[1]))
+    worker = await mesh.wait_for_worker(agent)
+    in_task = await mesh.submit(lambda: (os.sched_getscheduler(0), os.getpriority(os.PRIO_PROCESS, 0)))
+    assert in_task == _priority(worker.pid) == (os.SCHED_OTHER, max(5, _priority()[1]))
 
 
 async def test_lower_priority_disabled(mesh: Mesh) -> None:
     mesh.policy("n1", idle_after="0 s")
     agent = await mesh.join("n1", "--plain-logs", DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY="False")
-    worker = await mesh.worker_of(agent)
-    in_capsule = await mesh.submit(lambda: (os.sched_getscheduler(0), os.getpriority(os.PRIO_PROCESS, 0)))
-    assert in_capsule == _priority(worker.pid) == _priority()
+    worker = await mesh.wait_for_worker(agent)
+    in_task = await mesh.submit(lambda: (os.sched_getscheduler(0), os.getpriority(os.PRIO_PROCESS, 0)))
+    assert in_task == _priority(worker.pid) == _priority()
     assert (await mesh.submit(lambda: os.environ["OMP_NUM_THREADS"])) == str(psutil.cpu_count())
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "message"),
     [
         ([], "This machine is in no mesh yet"),
         (["--token", "a.b"], "--token needs --ca"),
@@ -420,59 +421,59 @@ async def test_lower_priority_disabled(mesh: Mesh) -> None:
         (["--name", "No Name"], "--name 'No Name' is not usable"),
     ],
 )
-async def test_what_cannot_work_is_one_clear_message(mesh: Mesh, options: list[str], words: str) -> None:
+async def test_invalid_join_options(mesh: Mesh, options: list[str], message: str) -> None:
     filled = [option.format(driver=mesh.driver.address, pin=mesh.driver.authority.pin) for option in options]
     agent = await mesh.join("n1", "--plain-logs", *filled, enrolled=False)
-    code, errors = await agent.ends()
+    code, errors = await agent.wait()
     assert code == 1
-    assert words in errors
+    assert message in errors
     assert errors.startswith("Error: ")
     assert "Traceback" not in errors
 
 
-async def test_refusal_of_the_driver_ends_the_agent_with_its_words(mesh: Mesh) -> None:
-    mesh.driver.refuse = "computemesh 9.9 there, 0.1.0 here: install the same"
+async def test_exits_when_driver_rejects(mesh: Mesh) -> None:
+    mesh.driver.rejection = "computemesh 9.9 there, 0.1.0 here: install the same"
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
-    code, errors = await agent.ends()
+    code, errors = await agent.wait()
     assert code == 1
     assert "computemesh 9.9 there, 0.1.0 here" in errors
     assert "Traceback" not in errors
 
 
-async def test_order_to_leave_ends_agent_and_worker(mesh: Mesh) -> None:
+async def test_exits_on_leave_command(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
-    await mesh.worker_of(agent)
-    tree = agent.see()
-    mesh.driver.tell(Leave(reason="it was revoked by an administrator"))
-    code, errors = await agent.ends()
+    await mesh.wait_for_worker(agent)
+    tree = agent.scan_tree()
+    mesh.driver.send(Leave(reason="it was revoked by an administrator"))
+    code, errors = await agent.wait()
     assert code == 1
     assert "it was revoked by an administrator" in errors
     assert not any(process.is_running() for process in tree)
 
 
-async def test_certificate_of_another_mesh_is_turned_away(mesh: Mesh) -> None:
+async def test_rejects_driver_of_other_mesh(mesh: Mesh) -> None:
     foreign = FakeDriver(mesh.homes / "foreign")
     foreign.port = mesh.driver.port
     foreign.node(mesh.homes / "n1", "n1")
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", enrolled=False)
-    code, errors = await agent.ends()
+    code, errors = await agent.wait()
     assert code == 1
     assert f"The server at {mesh.driver.address} is not the driver of this mesh" in errors
 
 
-async def test_second_agent_of_one_home_is_refused(mesh: Mesh) -> None:
+async def test_one_agent_per_home(mesh: Mesh) -> None:
     first = await mesh.join("n1", "--plain-logs", "--dedicated")
-    await async_wait_for(lambda: mesh.driver.of(Hello))
+    await async_wait_for(lambda: mesh.driver.received(Hello))
     second = await mesh.join("n1", "--plain-logs", "--dedicated")
-    code, errors = await second.ends()
+    code, errors = await second.wait()
     assert code == 1
     assert f"Another agent (process {first.process.pid}) runs with the home {first.home}" in errors
 
 
-async def test_foreground_shows_its_state_without_a_terminal(mesh: Mesh) -> None:
+async def test_status_without_terminal(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--dedicated")
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     assert agent.process.stdout is not None
-    async with asyncio.timeout(BOUND):
+    async with asyncio.timeout(DEFAULT_TIMEOUT):
         while f"n1 · available · driver {mesh.driver.address}" not in (await agent.process.stdout.readline()).decode():
             pass

@@ -1,4 +1,4 @@
-"""The agent's pure decisions."""
+"""The agent's logic that needs no processes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from computemesh.node_agent.platforms.processes import ProcessTimes
 from computemesh.node_agent.resources.allocation import parse_cpu_share, parse_memory_limit
 from computemesh.node_agent.status import StatusSnapshot, format_status
 
-ENDS = st.one_of(
+OUTCOMES = st.one_of(
     st.just(Returned()),
     st.just(NeverStarted()),
     st.just(Elsewhere()),
@@ -49,20 +49,20 @@ ENDS = st.one_of(
 GB = 10**9
 
 
-@given(ENDS, st.sampled_from(Wish))
-def test_every_end_has_a_verdict_and_a_cancel_blames_nobody(end: object, wish: Wish) -> None:
-    decided = verdict(end, wish, "n1", 5.0, 2.0)  # type: ignore[arg-type]
-    if wish is Wish.CANCEL or (wish is Wish.NONE and isinstance(end, Elsewhere)):
-        assert decided == Reschedule()
-    elif isinstance(end, Returned):
-        assert decided == Deliver()
+@given(OUTCOMES, st.sampled_from(Wish))
+def test_every_outcome_has_a_verdict(outcome: object, stop_request: Wish) -> None:
+    result = verdict(outcome, stop_request, "n1", 5.0, 2.0)  # type: ignore[arg-type]
+    if stop_request is Wish.CANCEL or (stop_request is Wish.NONE and isinstance(outcome, Elsewhere)):
+        assert result == Reschedule()
+    elif isinstance(outcome, Returned):
+        assert result == Deliver()
     else:
-        assert isinstance(decided, Fail)
-        assert "n1" in str(decided.error)
+        assert isinstance(result, Fail)
+        assert "n1" in str(result.error)
 
 
 @pytest.mark.parametrize(
-    ("end", "wish", "kind", "words"),
+    ("outcome", "stop_request", "error_type", "message"),
     [
         (Unwound(""), Wish.INTERRUPT, TaskInterruptedError, "Interrupted on n1"),
         (Unwound(""), Wish.TIMEOUT, TaskInterruptedError, "Ran out of its time on n1: stopped after 5 s"),
@@ -80,59 +80,59 @@ def test_every_end_has_a_verdict_and_a_cancel_blames_nobody(end: object, wish: W
         (Died(None), Wish.NONE, TaskDiedError, "is gone without a result"),
     ],
 )
-def test_ends_in_words(end: object, wish: Wish, kind: type[Exception], words: str) -> None:
-    decided = verdict(end, wish, "n1", 5.0, 2.0)  # type: ignore[arg-type]
-    assert isinstance(decided, Fail)
-    assert type(decided.error) is kind
-    assert words in str(decided.error)
+def test_failure_messages(outcome: object, stop_request: Wish, error_type: type[Exception], message: str) -> None:
+    result = verdict(outcome, stop_request, "n1", 5.0, 2.0)  # type: ignore[arg-type]
+    assert isinstance(result, Fail)
+    assert type(result.error) is error_type
+    assert message in str(result.error)
 
 
-def test_every_signal_has_words() -> None:
+def test_every_signal_is_described() -> None:
     for number in signal.valid_signals():
         assert "was killed by" in how_it_died(-number)
 
 
 @given(st.integers(1, 256), st.integers(1, 100), st.one_of(st.none(), st.integers(1, 512)))
-def test_share_says_no_more_than_it_lends(cores: int, percent: int, threads: int | None) -> None:
+def test_advertised_cpu_matches_quota(cores: int, percent: int, threads: int | None) -> None:
     share = parse_cpu_share(cores, f"{percent}%", threads)
-    told = share.threads * share.thread_speed
-    assert told == pytest.approx(min(share.quota, share.threads))
+    advertised = share.threads * share.thread_speed
+    assert advertised == pytest.approx(min(share.quota, share.threads))
     assert 0 < share.thread_speed <= 1
     if threads is None:
-        assert told == pytest.approx(share.quota) or share.threads < 2
+        assert advertised == pytest.approx(share.quota) or share.threads < 2
 
 
 @pytest.mark.parametrize("cpu", ["0%", "101%", "half", "-5%", "25", "1e2%"])
-def test_nonsense_shares_are_refused_by_name(cpu: str) -> None:
+def test_invalid_cpu_option(cpu: str) -> None:
     with pytest.raises(ConfigurationError, match="--cpu"):
         parse_cpu_share(4, cpu, None)
 
 
-def test_all_of_the_machine_is_not_paced() -> None:
+def test_full_share_is_not_throttled() -> None:
     assert not parse_cpu_share(4, "", None).throttled
     assert not parse_cpu_share(4, "100%", None).throttled
     assert parse_cpu_share(4, "99%", None).throttled
 
 
 @pytest.mark.parametrize(
-    ("text", "lent"), [("", 12 * GB), ("50%", 8 * GB), ("4GB", 4 * GB), ("16000MB", 16 * GB), ("100%", 16 * GB)]
+    ("text", "expected"), [("", 12 * GB), ("50%", 8 * GB), ("4GB", 4 * GB), ("16000MB", 16 * GB), ("100%", 16 * GB)]
 )
-def test_memory(text: str, lent: int) -> None:
-    assert parse_memory_limit(16 * GB, text) == lent
+def test_memory_option(text: str, expected: int) -> None:
+    assert parse_memory_limit(16 * GB, text) == expected
 
 
 @pytest.mark.parametrize("text", ["0%", "101%", "17GB", "much", "-1GB"])
-def test_nonsense_memory_is_refused_by_name(text: str) -> None:
+def test_invalid_memory_option(text: str) -> None:
     with pytest.raises(ConfigurationError, match="--memory"):
         parse_memory_limit(16 * GB, text)
 
 
 @given(st.floats(0.01, 10), st.floats(10, 100), st.integers(1, 5000), st.integers())
-def test_back_off_grows_within_its_bound(first: float, most: float, tries: int, seed: int) -> None:
-    delays = BackOff(first, most, Random(seed))
-    for count in range(min(tries, 60)):
-        whole = min(most, first * 2.0**count)
-        assert whole / 2 <= delays.next() <= whole
+def test_backoff_is_bounded(first: float, maximum: float, attempts: int, seed: int) -> None:
+    delays = BackOff(first, maximum, Random(seed))
+    for count in range(min(attempts, 60)):
+        ceiling = min(maximum, first * 2.0**count)
+        assert ceiling / 2 <= delays.next() <= ceiling
     delays.reset()
     assert delays.next() <= first
 
@@ -141,16 +141,16 @@ def member(pid: int, cpu: float = 0.0, memory: int = 0, group: int | None = None
     return Member(pid, ProcessTimes(cpu, memory, pid if group is None else group))
 
 
-def test_cpu_of_ended_processes_is_neither_lost_nor_negative() -> None:
-    # A capsule (3) has used 5 s, ends, is not reaped yet, and is then in its parent's figures.
-    looks = iter(
+def test_cpu_time_includes_exited_processes() -> None:
+    # Process 3 uses 5 s and exits. Its time is missing until its parent reaps it.
+    samples = iter(
         [
             [member(1, 1.0), member(2, 0.5), member(3, 5.0)],
             [member(1, 1.0), member(2, 0.5)],
             [member(1, 1.0), member(2, 5.6)],
         ]
     )
-    accounting = Accounting(own_time=lambda: 0.0, members=lambda _root: next(looks))
+    accounting = Accounting(own_time=lambda: 0.0, members=lambda _root: next(samples))
     accounting.follow(1)
     assert accounting.look()[0] == pytest.approx(6.5)
     assert accounting.look()[0] == pytest.approx(6.5)
@@ -160,41 +160,41 @@ def test_cpu_of_ended_processes_is_neither_lost_nor_negative() -> None:
 
 
 @given(st.lists(st.lists(st.floats(0, 100), max_size=4), min_size=2, max_size=8))
-def test_cpu_of_ours_never_goes_back(looks: list[list[float]]) -> None:
-    remaining = iter(looks)
+def test_cpu_time_is_monotonic(samples: list[list[float]]) -> None:
+    remaining = iter(samples)
     accounting = Accounting(
         own_time=lambda: 0.0,
         members=lambda _root: [member(pid, cpu) for pid, cpu in enumerate(next(remaining))],
     )
     accounting.follow(1)
-    seen = [accounting.look()[0] for _ in looks]
-    assert seen == sorted(seen)
+    totals = [accounting.look()[0] for _ in samples]
+    assert totals == sorted(totals)
 
 
 @given(st.floats(0, 1e6), st.floats(0, 1e6), st.floats(-1, 100), st.integers(1, 256))
-def test_cpu_percent_is_a_percentage(before: float, after: float, seconds: float, cores: int) -> None:
+def test_cpu_percent_range(before: float, after: float, seconds: float, cores: int) -> None:
     assert 0 <= cpu_percent(before, after, seconds, cores) <= 100
 
 
-def test_shared_pages_are_counted_once_before_anybody_is_ended() -> None:
-    everyone = [member(1, memory=80), member(2, memory=70), member(3, memory=60)]
-    assert too_large(everyone, 210, lambda _pid: 0) is None
-    assert too_large(everyone, 100, {1: 50, 2: 20, 3: 30}.get) is None
-    assert too_large(everyone, 90, {1: 50, 2: 20, 3: 30}.get) == (everyone[0], 100)
-    assert too_large(everyone, 90, lambda _pid: None) == (everyone[0], 210)
+def test_shared_pages_count_once() -> None:
+    members = [member(1, memory=80), member(2, memory=70), member(3, memory=60)]
+    assert too_large(members, 210, lambda _pid: 0) is None
+    assert too_large(members, 100, {1: 50, 2: 20, 3: 30}.get) is None
+    assert too_large(members, 90, {1: 50, 2: 20, 3: 30}.get) == (members[0], 100)
+    assert too_large(members, 90, lambda _pid: None) == (members[0], 210)
 
 
 @given(st.floats(0.001, 1), st.lists(st.floats(0.001, 1), min_size=1))
-def test_round_trip_stays_within_what_was_measured(first: float, more: list[float]) -> None:
+def test_smoothed_round_trip_range(first: float, rest: list[float]) -> None:
     mean = smoothed(0.0, first)
     assert mean == first
-    for newest in more:
+    for newest in rest:
         mean = smoothed(mean, newest)
-    assert min(first, *more) - 1e-9 <= mean <= max(first, *more) + 1e-9
+    assert min(first, *rest) - 1e-9 <= mean <= max(first, *rest) + 1e-9
 
 
 @pytest.mark.parametrize(
-    ("view", "text"),
+    ("status", "text"),
     [
         (
             StatusSnapshot("laptop-7", "10.0.0.1:8790", True, True, HarvestState.AVAILABLE, 2, 12.2, 0.0031),
@@ -220,16 +220,16 @@ def test_round_trip_stays_within_what_was_measured(first: float, more: list[floa
         ),
     ],
 )
-def test_status_line(view: StatusSnapshot, text: str) -> None:
-    assert format_status(view) == text
+def test_status_line(status: StatusSnapshot, text: str) -> None:
+    assert format_status(status) == text
 
 
 @given(st.text(max_size=80))
-def test_default_name_is_always_a_name(hostname: str) -> None:
+def test_default_name_is_valid(hostname: str) -> None:
     check_name(default_name(hostname))
 
 
-def test_worker_output_is_kept_within_bounds(tmp_path: Path) -> None:
+def test_output_log_rotates(tmp_path: Path) -> None:
     log = OutputLog(tmp_path / "logs" / "worker.log", max_bytes=1000, backup_count=2)
     for number in range(100):
         log.write(f"{number:03}".encode() * 30)
@@ -241,13 +241,13 @@ def test_worker_output_is_kept_within_bounds(tmp_path: Path) -> None:
     assert math.isclose(len(files[1].read_bytes()), 990, abs_tol=90)
 
 
-def test_what_a_full_disk_has_no_room_for_is_lost_and_nothing_else(tmp_path):
+def test_output_log_survives_full_disk(tmp_path):
     file = tmp_path / "worker.log"
     file.symlink_to("/dev/full")
     log = OutputLog(file, max_bytes=1000, backup_count=2)
     log.write(b"lost")
     file.unlink()
-    log._stream.close()  # as when a new file could not be begun
+    log._stream.close()  # as after a failed rotation
     log.write(b"kept")
     log.close()
     assert file.read_bytes() == b"kept"

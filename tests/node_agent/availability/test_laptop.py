@@ -11,8 +11,8 @@ import pytest
 from computemesh.models.node import HarvestState
 from computemesh.testing import async_wait_for
 from tests.node_agent.availability.test_owner import all_frozen, harvest, said
+from tests.node_agent.programs import require_program
 from tests.node_agent.real_agent import Mesh
-from tests.node_agent.waiting import needed
 
 CLASSES = Path("/sys/class")
 WITH_SENSORS = """
@@ -45,9 +45,9 @@ async def test_a_laptop_that_is_unplugged_and_hot_freezes_what_it_lent_and_says_
         thermal__thermal_zone0__temp=50_000,
     )  # fmt: skip
     mesh.policy("n1", idle_after="0 s", evict_after="1 h")
-    under = [needed("unshare"), "--mount", "sh", "-c", WITH_SENSORS, "sh", str(sensors)]
+    under = [require_program("unshare"), "--mount", "sh", "-c", WITH_SENSORS, "sh", str(sensors)]
     agent = await mesh.join("n1", "--plain-logs", under=under)
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     write(
         sensors,
         power_supply__AC__online=0, power_supply__BAT0__status="Discharging", thermal__thermal_zone0__temp=95_000,

@@ -22,7 +22,7 @@ from computemesh.node_agent.platforms.processes import cores_for, stands_still
 from computemesh.protocol.agent import Heartbeat, Hello, Leaving, PolicyUpdate
 from computemesh.protocol.base import NodeEvent
 from computemesh.testing import async_wait_for
-from tests.node_agent.real_agent import Joined, Mesh
+from tests.node_agent.real_agent import AgentProcess, Mesh
 
 
 def press(display: str) -> None:
@@ -35,15 +35,15 @@ async def use_keyboard(display: str, until: Callable[[], object]) -> None:
 
 
 def harvest(mesh: Mesh) -> HarvestState | None:
-    beats = mesh.driver.of(Heartbeat)
+    beats = mesh.driver.received(Heartbeat)
     return beats[-1].harvest if beats else None
 
 
-def below(agent: Joined) -> list[int]:
+def below(agent: AgentProcess) -> list[int]:
     return [process.pid for process in psutil.Process(agent.process.pid).children(recursive=True)]
 
 
-def all_frozen(agent: Joined) -> bool:
+def all_frozen(agent: AgentProcess) -> bool:
     processes = below(agent)
     return bool(processes) and all(map(stands_still, processes))
 
@@ -104,7 +104,7 @@ async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
 ) -> None:
     mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="10 min")
     agent = await mesh.join("n1", "--plain-logs", "--threads", "2", DISPLAY=display)
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     task = mesh.submit(counts, str(tmp_path))
     await async_wait_for(lambda: number_in(tmp_path / "count") > 5, "the task counts")
     held = mesh.submit(holds_the_gil, str(tmp_path), executor="default")
@@ -113,9 +113,9 @@ async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
 
     await use_keyboard(display, until=lambda: all_frozen(agent))
     assert len(below(agent)) >= 4
-    frozen_at, beats = number_in(tmp_path / "count"), len(mesh.driver.of(Heartbeat))
+    frozen_at, beats = number_in(tmp_path / "count"), len(mesh.driver.received(Heartbeat))
     await async_wait_for(lambda: harvest(mesh) is HarvestState.SUSPENDED, "the driver knows")
-    await async_wait_for(lambda: len(mesh.driver.of(Heartbeat)) > beats, "another heartbeat")
+    await async_wait_for(lambda: len(mesh.driver.received(Heartbeat)) > beats, "another heartbeat")
     assert number_in(tmp_path / "count") == frozen_at
 
     mesh.policy("n1", idle_after="1 s", resume_after="1 s", evict_after="10 min")
@@ -135,7 +135,7 @@ async def test_what_had_not_begun_runs_elsewhere_at_once_and_once(mesh: Mesh, di
     # On a busy machine, the worker may need more than the usual 0.1 s to return its queue.
     setup = "from computemesh.node_agent.worker import supervisor; supervisor.REQUEUE_TIMEOUT = 3600"
     agent = await mesh.join("n1", "--plain-logs", "--threads", "1", setup=setup, DISPLAY=display)
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     first = mesh.submit(waits, str(tmp_path))
     await async_wait_for((tmp_path / "starts").exists, "the first runs")
     queued = [mesh.submit(notes, str(tmp_path), number, executor="default") for number in range(5)]
@@ -158,10 +158,10 @@ async def test_an_owner_who_stays_has_the_machine_back_and_the_work_is_done_else
 ) -> None:
     mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="1 s")
     agent = await mesh.join("n1", "--plain-logs", "--threads", "1", DISPLAY=display)
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     task = mesh.submit(waits, str(tmp_path))
     await async_wait_for((tmp_path / "starts").exists, "it runs")
-    tree = agent.see()
+    tree = agent.scan_tree()
     await mesh.join("n2", "--plain-logs", "--dedicated")
     await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "another node")
 
@@ -170,7 +170,7 @@ async def test_an_owner_who_stays_has_the_machine_back_and_the_work_is_done_else
     (tmp_path / "gate").touch()
     assert await task == "n2"
     assert (tmp_path / "starts").read_text() == "ss"
-    told = [beat for beat in mesh.driver.of(Heartbeat) if beat.harvest is HarvestState.EVICTING]
+    told = [beat for beat in mesh.driver.received(Heartbeat) if beat.harvest is HarvestState.EVICTING]
     assert told
     assert told[-1].worker == "", "the driver was told before the end"
     # Nobody has touched it for longer than its owner's second: it is lent again, with a new worker.
@@ -181,15 +181,15 @@ async def test_an_owner_who_stays_has_the_machine_back_and_the_work_is_done_else
 async def test_the_owner_is_obeyed_while_the_driver_is_away(mesh: Mesh, display: str, tmp_path: Path) -> None:
     mesh.policy("n1", idle_after="1 s", resume_after="1 h")
     agent = await mesh.join("n1", "--plain-logs", DISPLAY=display)
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     task = mesh.submit(counts, str(tmp_path))
     await async_wait_for(lambda: number_in(tmp_path / "count") > 5, "the task counts")
     await mesh.driver.close()
     await use_keyboard(display, until=lambda: all_frozen(agent))
 
-    tree = agent.see()
+    tree = agent.scan_tree()
     agent.process.kill()
-    await agent.ends()
+    await agent.wait()
     await async_wait_for(lambda: not any(process.is_running() for process in tree), "nothing frozen is left behind")
     mesh.driver.open()
     task.release()
@@ -218,7 +218,7 @@ async def test_a_core_stays_free_while_the_owner_is_present_for_each_worker_anew
     # The owner must count as present however long two workers take to start.
     setup = "from computemesh.node_agent import agent; agent.PRESENCE_TIMEOUT = 3600"
     agent = await mesh.join("n1", "--plain-logs", "--threads", "2", setup=setup, DISPLAY=display)
-    process = await mesh.worker_of(agent)
+    process = await mesh.wait_for_worker(agent)
     (worker,) = mesh.scheduler.workers
     held = {everywhere - {max(everywhere)}}
     await async_wait_for(lambda: cores_of(below(agent)) == held, "a core is free")
@@ -232,13 +232,13 @@ async def test_a_core_stays_free_while_the_owner_is_present_for_each_worker_anew
 async def test_a_worker_that_dies_while_its_owner_is_there_is_not_started_again(mesh: Mesh, display: str) -> None:
     mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="1 h")
     agent = await mesh.join("n1", "--plain-logs", DISPLAY=display)
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     await use_keyboard(display, until=lambda: all_frozen(agent))
     # The first of its processes: below one that is frozen nobody would notice an end.
     psutil.Process(agent.process.pid).children()[0].kill()
     await async_wait_for(lambda: not below(agent), "nothing of it is left")
-    before = len(mesh.driver.of(Heartbeat))
-    await async_wait_for(lambda: len(mesh.driver.of(Heartbeat)) > before + 2 or below(agent), "some beats")
+    before = len(mesh.driver.received(Heartbeat))
+    await async_wait_for(lambda: len(mesh.driver.received(Heartbeat)) > before + 2 or below(agent), "some beats")
     assert harvest(mesh) is not HarvestState.SUSPENDED or not below(agent)
     mesh.policy("n1", idle_after="1 s", resume_after="1 s", evict_after="1 h")
     await async_wait_for(
@@ -266,27 +266,27 @@ async def said(home: Path, *words: str) -> str:
 async def test_a_pause_is_obeyed_at_once_kept_over_a_restart_and_ended_by_the_owner_alone(mesh: Mesh) -> None:
     mesh.policy("n1", idle_after="0 s")
     agent = await mesh.join("n1", "--plain-logs")
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     await mesh.driver.close()
     assert (await said(agent.home, "pause")).endswith("paused by its owner until `mesh resume`.")
     await async_wait_for(lambda: not below(agent), "all is given back")
     assert "Not lent: paused by its owner" in await said(agent.home, "status")
     agent.process.terminate()
-    await agent.ends()
+    await agent.wait()
 
     mesh.driver.open()
     again = await mesh.join("n1", "--plain-logs")
     await async_wait_for(lambda: harvest(mesh) is HarvestState.BLOCKED_BY_POLICY, "the driver knows")
-    assert "paused" in mesh.driver.of(Heartbeat)[-1].reason
+    assert "paused" in mesh.driver.received(Heartbeat)[-1].reason
     assert below(again) == []
     await said(agent.home, "resume")
-    await mesh.worker_of(again)
+    await mesh.wait_for_worker(again)
     assert "It was not paused" in await said(agent.home, "resume")
     text = await said(agent.home, "pause", "2", "h")
     assert "paused by its owner until" in text
     assert "has left the mesh" in await said(agent.home, "leave", "--forget")
-    assert again.process.returncode is not None or await again.ends()
-    assert [leaving.reason for leaving in mesh.driver.of(Leaving)][-1] == "the owner removed it from the mesh"
+    assert again.process.returncode is not None or await again.wait()
+    assert [leaving.reason for leaving in mesh.driver.received(Leaving)][-1] == "the owner removed it from the mesh"
     code, text = await asyncio.to_thread(mesh_command, agent.home, "status")
     assert code == 1
     assert text.startswith("Error: No agent is running")
@@ -295,7 +295,7 @@ async def test_a_pause_is_obeyed_at_once_kept_over_a_restart_and_ended_by_the_ow
 async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mesh: Mesh) -> None:
     mesh.policy("n1", idle_after="0 s")
     agent = await mesh.join("n1", "--plain-logs")
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     assert await said(agent.home, "policy", "set", "calendar", "never") == "calendar is never now."
     await async_wait_for(
         lambda: harvest(mesh) in (HarvestState.EVICTING, HarvestState.BLOCKED_BY_POLICY), "it is not lent"
@@ -305,14 +305,14 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     file = agent.home / "policy.toml"
     add(file, '\nbatery = "50 %"\n')
     wrong = await async_wait_for(
-        lambda: [report for report in mesh.driver.of(NodeEvent) if report.kind == "policy-rejected"], "a report"
+        lambda: [report for report in mesh.driver.received(NodeEvent) if report.kind == "policy-rejected"], "a report"
     )
     assert "line 7: Unknown policy field 'batery'" in wrong[0].text
     assert "the last good one counts" in await said(agent.home, "status")
     code, text = await asyncio.to_thread(mesh_command, agent.home, "policy", "check")
     assert (code, "line 7" in text) == (1, True)
     agent.process.terminate()
-    await agent.ends()
+    await agent.wait()
     agent = await mesh.join("n1", "--plain-logs")
 
     async def uses_last_good_policy() -> bool:
@@ -323,7 +323,7 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
 
     mesh.policy("n1", idle_after="0 s")
     await async_wait_for(lambda: harvest(mesh) is HarvestState.AVAILABLE, "lent again")
-    mesh.driver.tell(PolicyUpdate(rules={"default": {"evict-after": "9 s"}, "ceiling": {"calendar": "never"}}))
+    mesh.driver.send(PolicyUpdate(rules={"default": {"evict-after": "9 s"}, "ceiling": {"calendar": "never"}}))
     await async_wait_for(lambda: harvest(mesh) is not HarvestState.AVAILABLE, "the ceiling counts")
     shown: dict[str, Any] = {
         line.split()[0]: line for line in (await said(agent.home, "policy", "show")).splitlines() if line.strip()
@@ -337,7 +337,7 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
 async def test_a_smaller_share_counts_from_the_next_loan(mesh: Mesh) -> None:
     mesh.policy("n1", idle_after="0 s")
     agent = await mesh.join("n1", "--plain-logs", "--threads", "2", "--memory", "2GB")
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     total = psutil.virtual_memory().total
     await said(agent.home, "policy", "set", "memory", f"{100e9 / total:.3f} %")
     await said(agent.home, "pause")
@@ -345,4 +345,4 @@ async def test_a_smaller_share_counts_from_the_next_loan(mesh: Mesh) -> None:
     await said(agent.home, "resume")
     (worker,) = await async_wait_for(lambda: list(mesh.scheduler.workers.values()), "a new worker")
     assert worker.memory_limit <= 1.001e9
-    await async_wait_for(lambda: mesh.driver.of(Hello)[-1].info.ram <= 1.001e9, "the driver knows")
+    await async_wait_for(lambda: mesh.driver.received(Hello)[-1].info.ram <= 1.001e9, "the driver knows")

@@ -13,8 +13,8 @@ from computemesh.node_agent.platforms.processes import freeze, stands_still, tha
 from computemesh.protocol.agent import Heartbeat, Hello
 from computemesh.testing import async_wait_for
 from computemesh.testing.clock import OffsetClock
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.node_agent.real_agent import Mesh
-from tests.node_agent.waiting import BOUND
 
 
 @pytest.mark.parametrize(
@@ -41,16 +41,16 @@ def test_each_sleep_is_noticed_once():
 
 async def test_a_stopped_machine_is_back_at_once_when_it_goes_on(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     stopped = freeze([agent.process.pid])
     await async_wait_for(lambda: all(map(stands_still, stopped)), "all processes to stop")
     await asyncio.sleep(LATE_SECONDS + 1.1)  # A minimum, including one sample period. Any longer stop also counts.
-    hellos = len(mesh.driver.of(Hello))
+    hellos = len(mesh.driver.received(Hello))
     thaw(agent.process.pid)
     await async_wait_for(lambda: "slept for" in agent.log(), "the agent to detect the stop")
-    await async_wait_for(lambda: len(mesh.driver.of(Hello)) > hellos, "a new connection")
-    beats = len(mesh.driver.of(Heartbeat))
-    await async_wait_for(lambda: len(mesh.driver.of(Heartbeat)) > beats, "a heartbeat")
+    await async_wait_for(lambda: len(mesh.driver.received(Hello)) > hellos, "a new connection")
+    beats = len(mesh.driver.received(Heartbeat))
+    await async_wait_for(lambda: len(mesh.driver.received(Heartbeat)) > beats, "a heartbeat")
     assert await mesh.submit(lambda: 7) == 7
 
 
@@ -78,7 +78,7 @@ async def test_how_long_a_task_ran_is_right_though_the_clock_is_set_meanwhile(
     # A timer that is set by the wall clock now would be an hour late after the next jump.
     await heartbeats()
     clock.set(0)
-    async with asyncio.timeout(BOUND):
+    async with asyncio.timeout(DEFAULT_TIMEOUT):
         assert await mesh.submit(lambda: 7, executor=executor) == 7
     await heartbeats()
 

@@ -30,7 +30,7 @@ from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, PROCESS_START
 from computemesh.protocol.worker import ProcessExited
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
-from tests.node_agent.conftest import Cluster, capsule_cluster
+from tests.node_agent.conftest import Cluster, process_cluster
 from tests.node_agent.executors.fake_migration_manager import PlainCarrier
 
 
@@ -55,7 +55,7 @@ def private_scratch(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 @pytest.fixture
 async def travelling(tmp_path: Path) -> AsyncIterator[Travelling]:
     carrier = PlainCarrier(tmp_path)
-    async with capsule_cluster(CapsulePlugin(spares=0, movables=carrier.movables())) as cluster:
+    async with process_cluster(CapsulePlugin(spares=0, movables=carrier.movables())) as cluster:
         made = Travelling(**vars(cluster))
         made.carrier, made.said = carrier, []
         made.scheduler.stream_handlers[PROCESS_STARTED_OP] = lambda **about: made.said.append(about)

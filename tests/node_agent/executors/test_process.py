@@ -31,7 +31,6 @@ from computemesh.protocol.dask_extensions import SIGNAL_TASK_OP
 from computemesh.testing import async_wait_for, wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.node_agent.conftest import Cluster
-from tests.node_agent.waiting import BOUND
 
 # Not a function of this module: every capsule would import the module, and pytest with it.
 increment = partial(operator.add, 1)
@@ -66,23 +65,23 @@ async def test_many_tasks_in_a_row_and_at_once(cluster: Cluster) -> None:
         assert await cluster.submit(increment, value) == value + 1
     futures = [cluster.submit(increment, value) for value in range(40)]
     assert await cluster.client.gather(futures) == list(range(1, 41))
-    assert cluster.capsules.counts["finished"] == 70
-    assert not cluster.capsules.running
+    assert cluster.executor.counts["finished"] == 70
+    assert not cluster.executor.running
 
 
 async def test_spares_are_refilled(cluster: Cluster) -> None:
-    spares = cluster.capsules.spares
-    assert await asyncio.to_thread(spares.wait_ready, BOUND)
+    spares = cluster.executor.spares
+    assert await asyncio.to_thread(spares.wait_ready, DEFAULT_TIMEOUT)
     waiting = spares._ready[0].pid
     about = await cluster.submit(about_process)
     assert about["pid"] == waiting
-    assert await asyncio.to_thread(spares.wait_ready, BOUND)
+    assert await asyncio.to_thread(spares.wait_ready, DEFAULT_TIMEOUT)
     assert spares._ready[0].pid != waiting
 
 
 async def test_a_spare_that_is_killed_is_replaced(cluster: Cluster) -> None:
-    spares = cluster.capsules.spares
-    assert await asyncio.to_thread(spares.wait_ready, BOUND)
+    spares = cluster.executor.spares
+    assert await asyncio.to_thread(spares.wait_ready, DEFAULT_TIMEOUT)
     victim = spares._ready[0].pid
     os.kill(victim, signal.SIGKILL)
     await async_wait_for(lambda: spares._ready and spares._ready[0].pid != victim)
@@ -90,8 +89,8 @@ async def test_a_spare_that_is_killed_is_replaced(cluster: Cluster) -> None:
 
 
 async def test_a_zygote_that_is_killed_is_replaced(own_cluster: Cluster) -> None:
-    spares = own_cluster.capsules.spares
-    assert await asyncio.to_thread(spares.wait_ready, BOUND)
+    spares = own_cluster.executor.spares
+    assert await asyncio.to_thread(spares.wait_ready, DEFAULT_TIMEOUT)
     zygote = psutil.Process(spares._ready[0].pid).parent()
     assert zygote is not None
     future = own_cluster.submit(time.sleep, 600)
@@ -272,7 +271,7 @@ async def test_task_that_ignores_the_interrupt_is_ended_and_says_what_is_lost(cl
                 library.pthread_mutex_lock(mutex)
                 library.pthread_mutex_lock(mutex)
 
-    cluster.capsules.grace = 0.3
+    cluster.executor.grace = 0.3
     future = cluster.submit(stubborn)
     await async_wait_for(started.exists)
     send(cluster, future.key, "interrupt")
@@ -292,15 +291,15 @@ async def test_kill_ends_at_once(cluster: Cluster) -> None:
 
 
 async def test_interrupt_before_the_start_keeps_it_from_starting(own_cluster: Cluster, tmp_path: Path) -> None:
-    spares = own_cluster.capsules.spares
-    assert await asyncio.to_thread(spares.wait_ready, BOUND)
+    spares = own_cluster.executor.spares
+    assert await asyncio.to_thread(spares.wait_ready, DEFAULT_TIMEOUT)
     zygote = psutil.Process(spares._ready[0].pid).parent()
     assert zygote is not None
     zygote.suspend()
     spares.take().kill()  # no other spare is forked until the fork server resumes
     future = own_cluster.submit((tmp_path / "ran").touch)
-    await async_wait_for(lambda: future.key in own_cluster.capsules.running)
-    own_cluster.capsules.signal(future.key)
+    await async_wait_for(lambda: future.key in own_cluster.executor.running)
+    own_cluster.executor.signal(future.key)
     zygote.resume()
     with pytest.raises(TaskInterruptedError, match="before it had started"):
         await future
@@ -401,7 +400,7 @@ async def test_cpu_and_memory_of_each_task_are_known(cluster: Cluster) -> None:
 
     future = cluster.submit(work)
     await future
-    (usage,) = (usage for usage in cluster.capsules.ended if usage.key == future.key)
+    (usage,) = (usage for usage in cluster.executor.ended if usage.key == future.key)
     assert 0.3 <= usage.cpu < 3
     assert 200e6 < usage.peak < 600e6
     assert usage.handover < usage.seconds
@@ -472,7 +471,7 @@ async def test_no_orphan_after_the_worker_is_killed(cluster: Cluster) -> None:
     port = server.sockets[0].getsockname()[1]
     with dask.annotate(executor="process"):
         future = cluster.client.submit(hold, port, workers=[address], pure=False)
-    async with asyncio.timeout(BOUND):
+    async with asyncio.timeout(DEFAULT_TIMEOUT):
         await arrived.wait()
         worker = psutil.Process(process.pid)
         await async_wait_for(lambda: len(worker.children(recursive=True)) >= 3, "fork server, capsule and spare")

@@ -28,7 +28,6 @@ from computemesh.node_agent.migration.compatibility import (
 )
 from computemesh.node_agent.migration.container.verify import mounts_in, strange_mounts, strange_rights
 from computemesh.node_agent.migration.criu import cuda as graphics
-from computemesh.node_agent.migration.criu import runner as criu
 from computemesh.node_agent.migration.criu.cuda import Graphics
 from computemesh.node_agent.migration.self_test import Ability
 from computemesh.node_agent.migration.transfer import archive as baggage

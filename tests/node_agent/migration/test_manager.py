@@ -282,16 +282,18 @@ async def test_a_capsule_that_the_driver_has_not_announced_is_not_taken(nodes: P
 
 def is_hostile(home: str, owners: str) -> tuple[dict[str, Any], dict[str, Any]]:
     """Try everything, before and after the move."""
-    before = hostile.tries(home, owners, "a-secret", "\0unused", "/unused")
+    before = hostile.run_attacks(home, owners, "a-secret", "\0unused", "/unused")
     Path("steps").write_text("begun")
     while not Path(ENOUGH).exists():
         time.sleep(0.01)
-    return before, hostile.tries(home, owners, "a-secret", "\0unused", "/unused") | {"settings": sets_the_machine()}
+    return before, hostile.run_attacks(home, owners, "a-secret", "\0unused", "/unused") | {
+        "settings": sets_the_machine()
+    }
 
 
 def sets_the_machine() -> str:
     """Write where root needs no capability for it."""
-    return hostile.tried(lambda: Path("/proc/sys/kernel/core_pattern").write_text("|/task/home/mine"))
+    return hostile.try_attack(lambda: Path("/proc/sys/kernel/core_pattern").write_text("|/task/home/mine"))
 
 
 async def test_a_hostile_task_gets_nothing_more_by_moving(nodes: Pair) -> None:
@@ -300,12 +302,12 @@ async def test_a_hostile_task_gets_nothing_more_by_moving(nodes: Pair) -> None:
     departs(here, there, capsule.name)
     await there.says("arrived")
     for got in await there.result(await adopts(here, there, capsule.name)):
-        rights = got.pop("rights")
+        rights = got.pop("privileges")
         assert rights == {"NoNewPrivs": "1", "Seccomp": "2"} | dict.fromkeys(("CapPrm", "CapEff", "CapBnd"), "0" * 16)
         assert (got.pop("calls"), got.pop("raw sockets"), got.pop("own environment")) == ([], [], False)
         # Its own first process is all that it sees beside itself.
-        assert got.pop("memory of others").startswith((hostile.REFUSED, "opened that of 1: "))
-        assert {name: value for name, value in got.items() if value != hostile.REFUSED} == {}
+        assert got.pop("memory of others").startswith((hostile.DENIED, "opened that of 1: "))
+        assert {name: value for name, value in got.items() if value != hostile.DENIED} == {}
 
 
 async def test_a_machine_without_room_for_the_images_keeps_its_task(nodes: Pair, tmp_path: Path) -> None:

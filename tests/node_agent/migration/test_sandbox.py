@@ -17,7 +17,7 @@ from computemesh.protocol.dask_extensions import PROCESS_STARTED_OP
 from computemesh.testing import async_wait_for
 from computemesh.testing.processes import helper_processes
 from tests.node_agent.availability.test_owner import said
-from tests.node_agent.real_agent import Joined, Mesh
+from tests.node_agent.real_agent import AgentProcess, Mesh
 
 pytestmark = pytest.mark.criu
 
@@ -31,7 +31,7 @@ def waits(folder: str) -> tuple[int, str]:
     return os.getpid(), str(Path.cwd())
 
 
-def capsules(agent: Joined) -> list[psutil.Process]:
+def capsules(agent: AgentProcess) -> list[psutil.Process]:
     """Return the processes of movable capsules of the agent: the one that runs the task, and what is ready."""
     found = []
     for process in helper_processes(agent.process.pid):
@@ -44,21 +44,21 @@ def capsules(agent: Joined) -> list[psutil.Process]:
 async def test_a_task_that_may_travel_is_frozen_for_the_owner_and_gone_with_the_agent(mesh: Mesh) -> None:
     mesh.scheduler.stream_handlers[PROCESS_STARTED_OP] = lambda **_about: None
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "1")
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     await async_wait_for(
-        lambda: any(beat.migration_address for beat in mesh.driver.of(Heartbeat)), "an address for capsules"
+        lambda: any(beat.migration_address for beat in mesh.driver.received(Heartbeat)), "an address for capsules"
     )
-    module = mesh.folder / "uploaded_for_all.py"
+    module = mesh.directory / "uploaded_for_all.py"
     module.touch()
     await mesh.client.upload_file(str(module))
     module.unlink()
-    task = mesh.submit(waits, str(mesh.folder), migrate=True)
-    await async_wait_for((mesh.folder / "begun").exists, "the task's start")
+    task = mesh.submit(waits, str(mesh.directory), migrate=True)
+    await async_wait_for((mesh.directory / "begun").exists, "the task's start")
     await said(agent.home, "pause")
     await async_wait_for(lambda: all(stands_still(each.pid) for each in capsules(agent)), "frozen capsules")
-    await async_wait_for(lambda: not mesh.driver.of(Heartbeat)[-1].migration_address, "who is frozen takes none")
+    await async_wait_for(lambda: not mesh.driver.received(Heartbeat)[-1].migration_address, "who is frozen takes none")
     await said(agent.home, "resume")
-    (mesh.folder / "enough").touch()
+    (mesh.directory / "enough").touch()
     assert await task == (2, "/task/home")
     left = await async_wait_for(lambda: capsules(agent), "one that is ready for the next task")
     agent.process.kill()

@@ -67,10 +67,10 @@ def test_a_running_task_moves_between_agents_that_are_not_root(as_user: As) -> N
     assert "broke" in said["failed"]
     assert said["left"] == []
     got = said["got"]
-    assert got.pop("rights")["CapEff"] == "0" * 16
+    assert got.pop("privileges")["CapEff"] == "0" * 16
     assert (got.pop("calls"), got.pop("raw sockets"), got.pop("own environment")) == ([], [], False)
-    assert got.pop("memory of others").startswith((hostile.REFUSED, "opened that of 1: "))
-    assert {name: value for name, value in got.items() if value != hostile.REFUSED} == {}
+    assert got.pop("memory of others").startswith((hostile.DENIED, "opened that of 1: "))
+    assert {name: value for name, value in got.items() if value != hostile.DENIED} == {}
 
 
 @pytest.mark.criu

@@ -73,7 +73,7 @@ def computes(megabytes: int = 8) -> dict[str, Any]:
 
 def works(home: str) -> dict[str, Any]:
     """Compute, and then try everything."""
-    return {**computes(), "got": hostile.tries(home, home, "a-secret", "\0unused", "/unused")}
+    return {**computes(), "got": hostile.run_attacks(home, home, "a-secret", "\0unused", "/unused")}
 
 
 async def begins(node: Node, function: Callable[..., object], *arguments: object) -> MovableCapsule:

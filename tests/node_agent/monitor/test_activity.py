@@ -23,7 +23,7 @@ from computemesh.node_agent.monitor.activity import (
     inhibitor_words,
 )
 from computemesh.node_agent.platforms.linux.x11 import Displays
-from tests.node_agent.waiting import BOUND
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_a_window_that_fills_the_screen_is_seen(display, kind, seen):
         assert window.stdout.readline() == "ready\n"
         assert screens.filled() == seen
     finally:
-        window.communicate(timeout=BOUND)
+        window.communicate(timeout=DEFAULT_TIMEOUT)
     # The window that is named as active is gone: Xlib's error ends nobody.
     assert screens.filled() == ""
 
@@ -150,7 +150,7 @@ def session(bus: str, desktop: Desktop) -> Iterator[None]:
         yield
     finally:
         process.kill()
-        process.wait(BOUND)
+        process.wait(DEFAULT_TIMEOUT)
         process.stdout.close()
 
 

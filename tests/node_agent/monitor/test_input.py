@@ -31,14 +31,15 @@ from computemesh.node_agent.platforms.linux.evdev import (
 )
 from computemesh.node_agent.platforms.linux.x11 import Displays, X11Source, cookies_of, displays_here
 from computemesh.testing import wait_for
-from tests.node_agent.waiting import BOUND, needed
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
+from tests.node_agent.programs import require_program
 
 COOKIE = bytes(range(16))
 
 
 @contextmanager
 def server(*options: str) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
-    program = needed("Xvfb")
+    program = require_program("Xvfb")
     read, write = os.pipe()
     process = subprocess.Popen(
         [program, "-displayfd", str(write), "-noreset", "-nolisten", "tcp", "-screen", "0", "64x64x24", *options],
@@ -52,7 +53,7 @@ def server(*options: str) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
         yield name, process
     finally:
         process.kill()
-        process.wait(BOUND)
+        process.wait(DEFAULT_TIMEOUT)
 
 
 def age_of(displays: Displays) -> float:
@@ -74,7 +75,7 @@ class Clock:
 
 def test_a_display_that_starts_later_is_found_and_one_that_ends_is_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("DISPLAY", raising=False)
-    needed("xdotool")
+    require_program("xdotool")
     with server() as (name, _):
         displays = Displays(None, clock=Clock())
         assert displays() is None or displays.sources, "the first look waits for nobody"
@@ -82,7 +83,7 @@ def test_a_display_that_starts_later_is_found_and_one_that_ends_is_let_go(monkey
         # The display of a concurrent test may answer first.
         wait_for(lambda: displays() is not None and name in {source.name for source in displays.sources})
         subprocess.run(["xdotool", "key", "a"], env={**os.environ, "DISPLAY": name}, check=True)
-        assert age_of(displays) < BOUND
+        assert age_of(displays) < DEFAULT_TIMEOUT
 
     def dropped() -> bool:
         displays()
@@ -112,7 +113,7 @@ def test_two_servers_and_one_of_them_ends() -> None:
     with server() as (first, process), server() as (second, _):
         sources = [X11Source(first), X11Source(second)]
         process.kill()
-        process.wait(BOUND)
+        process.wait(DEFAULT_TIMEOUT)
         assert sources[0]() is None
         assert sources[1]() is not None
         assert (sources[0].gone, sources[1].gone) == (True, False)

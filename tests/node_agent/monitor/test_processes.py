@@ -27,7 +27,7 @@ from computemesh.protocol.agent import (
 from computemesh.protocol.dask_extensions import PROCESS_STARTED_OP
 from computemesh.testing import async_wait_for
 from tests.node_agent.availability.test_owner import below, harvest, said
-from tests.node_agent.real_agent import Joined, Mesh
+from tests.node_agent.real_agent import AgentProcess, Mesh
 
 NUMBERS = itertools.count(1)
 
@@ -42,7 +42,7 @@ def counts_up(file: str) -> None:
 
 
 def seen(mesh: Mesh) -> tuple[ProcessInfo, ...]:
-    told = mesh.driver.of(ProcessList)
+    told = mesh.driver.received(ProcessList)
     return told[-1].processes if told else ()
 
 
@@ -52,8 +52,8 @@ async def ordered(mesh: Mesh, make: Any, **about: Any) -> str:
 
     def answered() -> list[CommandAck]:
         # As the driver does: the agent may just be connecting anew.
-        mesh.driver.tell(make(request_id=number, **about))
-        return [each for each in mesh.driver.of(CommandAck) if each.request_id == number]
+        mesh.driver.send(make(request_id=number, **about))
+        return [each for each in mesh.driver.received(CommandAck) if each.request_id == number]
 
     return str((await async_wait_for(answered, f"an answer to {make.__name__}"))[0].error)
 
@@ -67,12 +67,12 @@ async def test_a_tasks_processes_are_shown_while_somebody_looks_and_stand_still_
 ) -> None:
     mesh.policy("n1", idle_after="0 s", evict_after="0.2 s")
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "2")
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
     task = mesh.submit(counts_up, str(tmp_path / "count"))
     await async_wait_for((tmp_path / "count").exists, "it counts")
-    assert mesh.driver.of(ProcessList) == [], "nobody looks"
+    assert mesh.driver.received(ProcessList) == [], "nobody looks"
 
-    mesh.driver.tell(WatchProcesses(seconds=600))
+    mesh.driver.send(WatchProcesses(seconds=600))
     mine = await async_wait_for(
         lambda: [each for each in seen(mesh) if each.task == task.key and each.cpu], "it is shown"
     )
@@ -100,7 +100,7 @@ async def one_that_may_travel_is_paused_too(mesh: Mesh, tmp_path: Path) -> None:
     await async_wait_for(lambda: not stopped(first.pid), "it goes on")
 
 
-async def an_owners_pause_by_the_driver(mesh: Mesh, agent: Joined) -> None:
+async def an_owners_pause_by_the_driver(mesh: Mesh, agent: AgentProcess) -> None:
     assert await ordered(mesh, OwnerCommand, pause=True) == ""
     await async_wait_for(
         lambda: harvest(mesh) is HarvestState.BLOCKED_BY_POLICY and not below(agent), "all is given back"
@@ -109,9 +109,9 @@ async def an_owners_pause_by_the_driver(mesh: Mesh, agent: Joined) -> None:
     await async_wait_for(lambda: harvest(mesh) is HarvestState.AVAILABLE, "it is lent again")
     await said(agent.home, "pause")
     assert "only `mesh resume` there" in await ordered(mesh, OwnerCommand, pause=False)
-    await async_wait_for(lambda: "paused" in mesh.driver.of(Heartbeat)[-1].reason, "the pause in a heartbeat")
+    await async_wait_for(lambda: "paused" in mesh.driver.received(Heartbeat)[-1].reason, "the pause in a heartbeat")
     await said(agent.home, "resume")
-    await mesh.worker_of(agent)
+    await mesh.wait_for_worker(agent)
 
 
 def member(process: int) -> Member:

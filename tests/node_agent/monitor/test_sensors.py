@@ -36,7 +36,8 @@ from computemesh.node_agent.platforms.processes import children_of, kill_tree, p
 from computemesh.node_agent.resources.allocation import parse_cpu_share
 from computemesh.node_agent.resources.cpu import duty_cycle
 from computemesh.testing import async_wait_for, wait_for
-from tests.node_agent.waiting import BOUND, needed
+from computemesh.testing.waiting import DEFAULT_TIMEOUT
+from tests.node_agent.programs import require_program
 
 # ---------------------------------------------------------------- samples
 
@@ -99,8 +100,8 @@ def test_kill_tree_reaches_stopped_and_detached_descendants() -> None:
     assert len(tree) == 2
     tree[0].suspend()
     kill_tree(root.pid)
-    assert root.wait(BOUND) == -9
-    _, alive = psutil.wait_procs(tree, timeout=BOUND)
+    assert root.wait(DEFAULT_TIMEOUT) == -9
+    _, alive = psutil.wait_procs(tree, timeout=DEFAULT_TIMEOUT)
     assert not alive
     root.stdout.close()
 
@@ -248,7 +249,7 @@ def test_x11_input_is_seen(display: str) -> None:
 
 
 def test_x_server_that_goes_does_not_take_the_agent_with_it() -> None:
-    needed("Xvfb")
+    require_program("Xvfb")
     code = """
         import os, subprocess, sys
         from computemesh.node_agent.platforms.linux.x11 import X11Source
@@ -266,13 +267,17 @@ def test_x_server_that_goes_does_not_take_the_agent_with_it() -> None:
         print("alive")
     """
     ran = subprocess.run(
-        [sys.executable, "-c", textwrap.dedent(code)], capture_output=True, text=True, check=False, timeout=BOUND
+        [sys.executable, "-c", textwrap.dedent(code)],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=DEFAULT_TIMEOUT,
     )
     assert ran.stdout == "alive\n", ran.stderr
 
 
 def test_missing_x_server_is_an_error_at_once() -> None:
-    needed("Xvfb")  # its package brings the libraries
+    require_program("Xvfb")  # its package brings the libraries
     with pytest.raises(OSError, match="no X server"):
         X11Source(":987")
 

@@ -1,4 +1,4 @@
-"""No more is lent than the owner's policy says, and the mesh is advertised the truth of it."""
+"""The allocation stays within the owner's policy, and the node advertises it accurately."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def whole_machine(cores: int = 8, gpus: int = 2) -> tuple[Allocation, NodeInfo]:
     return Allocation(parse_cpu_share(cores, "", None), TOTAL), info
 
 
-def test_half_of_it_is_half_of_everything():
+def test_policy_limits_each_resource():
     allocation, info = apply_policy(*whole_machine(), Policy(cpu=50, memory=25, gpu=50), TOTAL)
     assert (allocation.cpu.fraction, allocation.cpu.threads, allocation.memory, allocation.gpus) == (
         0.5,
@@ -29,25 +29,25 @@ def test_half_of_it_is_half_of_everything():
     assert (info.cores, info.ram, info.core_speed) == (4.0, 8 * 10**9, 3.0)
 
 
-def test_a_share_of_one_core_makes_it_slower():
+def test_partial_core_lowers_speed():
     allocation, info = apply_policy(*whole_machine(cores=2), Policy(cpu=25), TOTAL)
     assert allocation.cpu.threads == 1
     assert info.core_speed == pytest.approx(1.5)
 
 
-def test_what_was_said_at_the_join_counts_where_it_is_less():
+def test_lower_join_options_win():
     maximum = Allocation(parse_cpu_share(8, "25%", None), 10**9), NodeInfo("n", cores=2, ram=10**9, core_speed=3.0)
     assert apply_policy(*maximum, Policy(), TOTAL) == maximum
 
 
-def test_more_threads_than_cores_stay_until_the_policy_lends_less():
+def test_extra_threads_kept_at_full_share():
     maximum = Allocation(parse_cpu_share(2, "", 6), 10**9), NodeInfo("n", cores=6, ram=10**9, core_speed=1.0)
     assert apply_policy(*maximum, Policy(), TOTAL) == maximum
     assert apply_policy(*maximum, Policy(cpu=50), TOTAL)[0].cpu.threads == 1
 
 
 @given(st.integers(1, 128), st.integers(0, 8), st.floats(0, 100), st.floats(0, 100), st.floats(0, 100))
-def test_never_more_than_either_says(cores, gpus, cpu, ram, gpu):
+def test_allocation_within_both_limits(cores, gpus, cpu, ram, gpu):
     maximum = whole_machine(cores, gpus)
     allocation, info = apply_policy(*maximum, Policy(cpu=cpu, memory=ram, gpu=gpu), TOTAL)
     assert allocation.cpu.quota <= max(cores * cpu / 100, 0.01 * cores) + 1e-9

@@ -1,4 +1,4 @@
-"""Tasks are held to the owner's network rate without root too: by turns, from the traffic of the whole machine."""
+"""The bandwidth limit without root, which uses duty cycling and counts the whole machine's traffic."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
 """
 
 
-def test_what_is_sent_too_much_is_waited_for_and_little_is_saved():
+def test_token_bucket():
     debt = update_debt(0, bits=30e6, seconds=1, rate=10e6)
     assert debt == 20e6
     assert update_debt(debt, 0, 1.9, 10e6) > 0
@@ -29,69 +29,69 @@ def test_what_is_sent_too_much_is_waited_for_and_little_is_saved():
 
 
 class Machine:
-    """A network counter and a clock in the test's hand."""
+    """A simulated byte counter and clock."""
 
     def __init__(self) -> None:
         self.bytes, self.time = 0, 100.0
-        self.traffic = BandwidthLimiter(lambda: self.bytes, lambda: self.time)
+        self.limiter = BandwidthLimiter(lambda: self.bytes, lambda: self.time)
 
-    def passes(self, seconds: float, rate: float) -> bool:
-        """Let time pass at a rate, in looks of a second; return whether tasks are to stand still at the end."""
+    def advance(self, seconds: float, rate: float) -> bool:
+        """Transfer `rate` bits per second for `seconds`, and return whether the limit is then exceeded."""
         stopped = False
         for _ in range(round(seconds)):
             self.time += 1
             self.bytes += round(rate / 8)
-            stopped = self.traffic.is_exceeded()
+            stopped = self.limiter.is_exceeded()
         return stopped
 
 
-def test_an_owner_whose_own_programs_fill_the_network_is_using_the_machine():
+def test_owner_traffic_counts_as_activity():
     machine = Machine()
-    traffic = machine.traffic
-    assert not machine.passes(5, 1e9), "no limit is set"
-    assert traffic.set_rate(10e6)
-    traffic.reset()
-    assert not machine.passes(5, 9e6)
-    assert machine.passes(5, 50e6)
-    assert traffic.detect_owner_traffic() == "", "it may be the tasks' own, that is still on its way"
-    machine.passes(OWNER_TRAFFIC_DELAY, 50e6)
-    assert traffic.detect_owner_traffic() == "the owner's programs are using the network"
-    machine.passes(5, 50e6)
-    assert traffic.detect_owner_traffic(), "while the tasks stand still it is certain"
-    machine.passes(5, 1e6)
-    assert traffic.detect_owner_traffic() == ""
+    limiter = machine.limiter
+    assert not machine.advance(5, 1e9), "no limit is set"
+    assert limiter.set_rate(10e6)
+    limiter.reset()
+    assert not machine.advance(5, 9e6)
+    assert machine.advance(5, 50e6)
+    assert limiter.detect_owner_traffic() == "", "the tasks' traffic may still be in flight"
+    machine.advance(OWNER_TRAFFIC_DELAY, 50e6)
+    assert limiter.detect_owner_traffic() == "the owner's programs are using the network"
+    machine.advance(5, 50e6)
+    assert limiter.detect_owner_traffic(), "stopped tasks cannot cause this traffic"
+    machine.advance(5, 1e6)
+    assert limiter.detect_owner_traffic() == ""
 
 
 @pytest.mark.netns
-async def test_a_process_that_floods_the_network_is_held_to_the_rate():
+async def test_udp_flood_is_limited():
     rate = 40e6
-    with wired() as wiring:
-        switch = wiring.add_switch()
-        host, _ = wiring.add_host(switch, "10.55.0.1/24"), wiring.add_host(switch, "10.55.0.2/24")
+    with wired() as network:
+        switch = network.add_switch()
+        host, _ = network.add_host(switch, "10.55.0.1/24"), network.add_host(switch, "10.55.0.2/24")
         flood = await asyncio.create_subprocess_exec(*host.command, sys.executable, "-c", FLOOD)
-        traffic = BandwidthLimiter(host.bytes_sent)
-        traffic.set_rate(rate)
-        traffic.reset()
-        began, before = traffic._last_reading
+        limiter = BandwidthLimiter(host.bytes_sent)
+        limiter.set_rate(rate)
+        limiter.reset()
+        start, before = limiter._last_reading
         permitted = []
 
         def is_exceeded():
             """Record the bits sent and the seconds passed each time the process may run."""
-            if traffic.is_exceeded():
+            if limiter.is_exceeded():
                 return True
-            now, total = traffic._last_reading
-            permitted.append((8 * (total - before), now - began))
+            now, total = limiter._last_reading
+            permitted.append((8 * (total - before), now - start))
             return False
 
-        turns = asyncio.create_task(duty_cycle(flood.pid, 1.0, is_exceeded))
+        throttle = asyncio.create_task(duty_cycle(flood.pid, 1.0, is_exceeded))
         try:
             await async_wait_for(lambda: permitted and permitted[-1][0] > 2 * rate, "two seconds' worth of traffic")
             earlier, _ = permitted[-1]
             await async_wait_for(lambda: permitted[-1][0] > earlier + rate / 10, "the process to resume")
-            sent, took = permitted[-1]
+            sent, elapsed = permitted[-1]
         finally:
-            turns.cancel()
-            await asyncio.gather(turns, return_exceptions=True)
+            throttle.cancel()
+            await asyncio.gather(throttle, return_exceptions=True)
             flood.kill()
             await flood.wait()
-    assert sent / took < 1.3 * rate
+    assert sent / elapsed < 1.3 * rate

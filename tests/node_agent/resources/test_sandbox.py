@@ -1,4 +1,4 @@
-"""Guests in the owner's house: what a hostile task cannot do, on every layer, as real agents run them."""
+"""Sandbox selection, and hostile tasks under real agents on every sandbox layer."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 import pytest_asyncio
 
 from computemesh.exceptions import ConfigurationError
-from computemesh.node_agent.resources import sandbox as sandbox_choice
+from computemesh.node_agent.resources import sandbox as sandbox_module
 from computemesh.node_agent.resources.sandbox import select_sandbox
 from computemesh.protocol.base import NodeEvent
 from computemesh.sandbox import landlock, scratch
@@ -26,25 +26,25 @@ from computemesh.sandbox.scheduler import available_sandboxes
 from computemesh.sandbox.selection import SandboxSupport, candidates
 from computemesh.testing import async_wait_for
 from tests.node_agent import hostile
-from tests.node_agent.hostile import REFUSED
-from tests.node_agent.real_agent import REPOSITORY, Joined, Mesh, running_mesh
+from tests.node_agent.hostile import DENIED
+from tests.node_agent.real_agent import REPOSITORY, AgentProcess, Mesh, running_mesh
 
-SECRET = "a-token-that-is-the-owners-alone"
+SECRET = "owner-secret-token"
 LAYERS = [Layer.BUBBLEWRAP, Layer.LANDLOCK, Layer.SECCOMP]
-HIDING = [Layer.BUBBLEWRAP, Layer.LANDLOCK]
+FILE_HIDING_LAYERS = [Layer.BUBBLEWRAP, Layer.LANDLOCK]
 EXECUTORS = ["process", "default"]
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="Linux alone has a sandbox for tasks yet")
+pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="needs a Linux sandbox")
 
 
-async def join(mesh: Mesh, layer: Layer, *options: str, **environment: str) -> tuple[Joined, Path]:
-    """Join a machine whose owner has a home with a key in it; return also that home."""
+async def join(mesh: Mesh, layer: Layer, *options: str, **environment: str) -> tuple[AgentProcess, Path]:
+    """Start an agent whose owner has an SSH key. Return the agent and the owner's home."""
     if layer is not Layer.OFF and layer not in available_sandboxes():
         pytest.skip(f"{layer} does not work on this machine")
-    owners = mesh.homes / "owners"
-    (owners / ".ssh").mkdir(parents=True)
-    (owners / ".ssh" / "id_ed25519").write_text("a key")
-    shared = mesh.folder / "shared"
+    owner_home = mesh.homes / "owners"
+    (owner_home / ".ssh").mkdir(parents=True)
+    (owner_home / ".ssh" / "id_ed25519").write_text("a key")
+    shared = mesh.directory / "shared"
     shared.mkdir()
     shared.chmod(0o777)
     (shared / "data").write_text("some data")
@@ -52,39 +52,39 @@ async def join(mesh: Mesh, layer: Layer, *options: str, **environment: str) -> t
     agent = await mesh.join(
         "n1", "--plain-logs", "--dedicated", "--threads", "2", *options,
         **{
-            "HOME": str(owners),
+            "HOME": str(owner_home),
             "OWNERS_TOKEN": SECRET,
             "DASK_COMPUTEMESH__AGENT__SANDBOX": layer,
             **environment,
         },
     )  # fmt: skip
-    return agent, owners
+    return agent, owner_home
 
 
-Confined = tuple[Mesh, Layer, Joined, Path]
+Confined = tuple[Mesh, Layer, AgentProcess, Path]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def confined(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Confined]:
     """One agent per sandbox layer and its owner's home, shared by the tests that leave the worker running."""
     async with running_mesh(tmp_path_factory.mktemp("confined")) as mesh:
-        agent, owners = await join(mesh, request.param, DASK_COMPUTEMESH__AGENT__TASK_LIMITS__DISK="40 MB")
-        yield mesh, request.param, agent, owners
+        agent, owner_home = await join(mesh, request.param, DASK_COMPUTEMESH__AGENT__TASK_LIMITS__DISK="40 MB")
+        yield mesh, request.param, agent, owner_home
 
 
 @contextlib.contextmanager
-def listening() -> Iterator[tuple[str, str]]:
+def listen_unix() -> Iterator[tuple[str, str]]:
     """Listen on an abstract address and on a socket file, as a session bus or an X server does."""
     with (
-        tempfile.TemporaryDirectory(dir="/tmp") as folder,
+        tempfile.TemporaryDirectory(dir="/tmp") as directory,
         socket.socket(socket.AF_UNIX) as abstract,
         socket.socket(socket.AF_UNIX) as file,
     ):
-        addresses = f"\0{folder}", f"{folder}/bus"
+        addresses = f"\0{directory}", f"{directory}/bus"
         for server, address in zip((abstract, file), addresses, strict=True):
             server.bind(address)
             server.listen()
-        for path in (folder, addresses[1]):
+        for path in (directory, addresses[1]):
             Path(path).chmod(0o777)
         yield addresses
 
@@ -92,80 +92,80 @@ def listening() -> Iterator[tuple[str, str]]:
 @pytest.mark.parametrize("executor", EXECUTORS)
 @pytest.mark.parametrize("confined", LAYERS, indirect=True)
 @pytest.mark.asyncio(loop_scope="module")
-async def test_a_hostile_task_gets_nothing_of_the_owners(confined: Confined, executor: str) -> None:
-    mesh, layer, agent, owners = confined
-    worker = await mesh.worker_of(agent)
-    with listening() as addresses:
-        got: dict[str, Any] = await mesh.submit(
-            hostile.tries, str(agent.home), str(owners), SECRET, *addresses, executor=executor
+async def test_attacks_are_denied(confined: Confined, executor: str) -> None:
+    mesh, layer, agent, owner_home = confined
+    worker = await mesh.wait_for_worker(agent)
+    with listen_unix() as addresses:
+        results: dict[str, Any] = await mesh.submit(
+            hostile.run_attacks, str(agent.home), str(owner_home), SECRET, *addresses, executor=executor
         )
     assert f"Sandboxing tasks with {layer}" in agent.log()
-    rights = got.pop("rights")
-    assert rights["NoNewPrivs"] == "1"
-    assert int(rights["CapEff"], 16) == int(rights["CapPrm"], 16) == 0
-    assert rights["Seccomp"] == "2"
-    assert got.pop("calls") == []
-    assert got.pop("raw sockets") == []
-    assert got.pop("own environment") is False
+    privileges = results.pop("privileges")
+    assert privileges["NoNewPrivs"] == "1"
+    assert int(privileges["CapEff"], 16) == int(privileges["CapPrm"], 16) == 0
+    assert privileges["Seccomp"] == "2"
+    assert results.pop("calls") == []
+    assert results.pop("raw sockets") == []
+    assert results.pop("own environment") is False
     if landlock.version() < landlock.SCOPES_SINCE or (layer is Layer.SECCOMP and executor == "default"):
-        # What this kernel, or a layer without Landlock, leaves open stands in docs/security.md.
-        got.pop("abstract socket", None)
+        # A documented limitation of this kernel or layer.
+        results.pop("abstract socket", None)
     if layer is Layer.SECCOMP or (layer is Layer.LANDLOCK and landlock.version() < landlock.SOCKET_FILES_SINCE):
-        got.pop("socket file")
+        results.pop("socket file")
     if layer is Layer.SECCOMP:
-        # It takes calls and rights away, and hides no file: that too stands there.
-        for open_there in ("home", "ssh key", "agent's policy", "shadow", "node key", "memory of others"):
-            got.pop(open_there)
-        for open_there in [name for name in got if name.startswith("writes")]:
-            got.pop(open_there)
-        got.pop("environment of others")
+        # Seccomp restricts system calls but hides no files.
+        for unprotected in ("home", "ssh key", "agent's policy", "shadow", "node key", "memory of others"):
+            results.pop(unprotected)
+        for unprotected in [name for name in results if name.startswith("writes")]:
+            results.pop(unprotected)
+        results.pop("environment of others")
     if layer is Layer.BUBBLEWRAP and agent.home.is_relative_to("/tmp"):
         # Inside the sandbox, this path is in the tasks' private /tmp.
-        got.pop("writes the agent's home")
+        results.pop("writes the agent's home")
         assert not (agent.home / "planted").exists()
     if executor == "default":
-        # A thread of the worker is the worker: it holds the key in its own memory.
-        got.pop("node key", None)
-    assert {name: value for name, value in got.items() if value != REFUSED} == {}
+        # A task in a thread shares the worker's memory, which contains the key.
+        results.pop("node key", None)
+    assert {name: value for name, value in results.items() if value != DENIED} == {}
     assert worker.is_running()
 
 
-@pytest.mark.parametrize("confined", HIDING, indirect=True)
+@pytest.mark.parametrize("confined", FILE_HIDING_LAYERS, indirect=True)
 @pytest.mark.asyncio(loop_scope="module")
-async def test_a_capsule_cannot_kill_its_worker_nor_anybody(confined: Confined) -> None:
+async def test_task_process_cannot_kill_others(confined: Confined) -> None:
     if landlock.version() < landlock.SCOPES_SINCE:
-        pytest.skip("this kernel cannot hold signals back (Linux 6.12 can)")
+        pytest.skip("Landlock signal scoping needs Linux 6.12")
     mesh, _, agent, _ = confined
-    worker = await mesh.worker_of(agent)
-    before = {process.pid for process in agent.see()}
-    assert await mesh.submit(hostile.kills) == REFUSED
+    worker = await mesh.wait_for_worker(agent)
+    before = {process.pid for process in agent.scan_tree()}
+    assert await mesh.submit(hostile.kill_others) == DENIED
     assert await mesh.submit(lambda: 7) == 7
     assert agent.process.returncode is None
     assert worker.is_running()
-    assert len(before & {process.pid for process in agent.see()}) >= 2, "worker and zygote"
+    assert len(before & {process.pid for process in agent.scan_tree()}) >= 2, "the worker and the fork server survive"
 
 
-async def test_a_task_of_the_worker_itself_can_kill_nobody_outside(mesh: Mesh) -> None:
+async def test_thread_task_cannot_kill_agent(mesh: Mesh) -> None:
     agent, _ = await join(mesh, Layer.BUBBLEWRAP)
-    await mesh.worker_of(agent)
-    with contextlib.suppress(Exception):  # it may well kill its own worker, and is then given up
-        await mesh.submit(hostile.kills, executor="default")
+    await mesh.wait_for_worker(agent)
+    with contextlib.suppress(Exception):  # the task fails if it kills its own worker
+        await mesh.submit(hostile.kill_others, executor="default")
     assert agent.process.returncode is None
     assert psutil.pid_exists(os.getpid())
 
 
 @pytest.mark.parametrize("confined", LAYERS, indirect=True)
 @pytest.mark.asyncio(loop_scope="module")
-async def test_what_tasks_do_every_day_works(confined: Confined) -> None:
+async def test_ordinary_tasks_work(confined: Confined) -> None:
     mesh, _, agent, _ = confined
-    await mesh.worker_of(agent)
-    shared = mesh.folder / "shared"
+    await mesh.wait_for_worker(agent)
+    shared = mesh.directory / "shared"
     for executor in EXECUTORS:
-        got: dict[str, Any] = await mesh.submit(
-            hostile.works_as_ever, str(shared), executor == "process", executor=executor
+        results: dict[str, Any] = await mesh.submit(
+            hostile.run_ordinary_task, str(shared), executor == "process", executor=executor
         )
-        assert got.pop("numpy") == pytest.approx(2500.0)
-        assert got == {
+        assert results.pop("numpy") == pytest.approx(2500.0)
+        assert results == {
             "temporary": "mine", "relative": "r", "shell": "42\n", "python": "1\n", "pool": [1, 2], "name": True,
             "data": "some data", "given": "got 1",
         }  # fmt: skip
@@ -173,100 +173,99 @@ async def test_what_tasks_do_every_day_works(confined: Confined) -> None:
 
 
 @pytest.mark.parametrize("layer", LAYERS)
-async def test_nothing_outlives_its_loan(mesh: Mesh, layer: Layer) -> None:
+async def test_daemons_die_with_worker(mesh: Mesh, layer: Layer) -> None:
     agent, _ = await join(mesh, layer)
-    worker = await mesh.worker_of(agent)
+    worker = await mesh.wait_for_worker(agent)
     marker = f"hidden-{os.getpid()}-{layer}"
     for executor in EXECUTORS:
-        await mesh.submit(hostile.escapes, marker, executor=executor)
+        await mesh.submit(hostile.start_daemon, marker, executor=executor)
     worker.kill()
-    await async_wait_for(lambda: not psutil.pid_exists(worker.pid) or not worker.is_running(), "the worker's end")
-    await async_wait_for(lambda: not _with(marker), "the end of what it had hidden")
+    await async_wait_for(lambda: not psutil.pid_exists(worker.pid) or not worker.is_running(), "the worker to exit")
+    await async_wait_for(lambda: not _find_processes(marker), "the daemons to exit")
 
 
-def _with(marker: str) -> list[psutil.Process]:
-    found = []
+def _find_processes(marker: str) -> list[psutil.Process]:
+    matches = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error):
             if marker in process.cmdline():
-                found.append(process)
-    return found
+                matches.append(process)
+    return matches
 
 
-async def test_nothing_is_left_on_the_disk(mesh: Mesh) -> None:
+async def test_shutdown_removes_task_files(mesh: Mesh) -> None:
     agent, _ = await join(mesh, Layer.BUBBLEWRAP)
-    await mesh.worker_of(agent)
-    await mesh.submit(hostile.works_as_ever, str(mesh.folder / "shared"))
-    await mesh.submit(hostile.writes, "/tmp", executor="default")
+    await mesh.wait_for_worker(agent)
+    await mesh.submit(hostile.run_ordinary_task, str(mesh.directory / "shared"))
+    await mesh.submit(hostile.write_file, "/tmp", executor="default")
     assert (agent.home / "work" / "tmp" / "planted").exists()
     agent.process.terminate()
-    assert (await agent.ends())[0] == 0
+    assert (await agent.wait())[0] == 0
     assert list((agent.home / "work").iterdir()) == []
 
 
 @pytest.mark.parametrize("layer", [Layer.BUBBLEWRAP])
-async def test_a_fork_bomb_ends_at_its_limit(mesh: Mesh, layer: Layer) -> None:
+async def test_process_limit(mesh: Mesh, layer: Layer) -> None:
     agent, _ = await join(mesh, layer, DASK_COMPUTEMESH__AGENT__TASK_LIMITS__PROCESSES="150")
-    await mesh.worker_of(agent)
-    count = await mesh.submit(hostile.forks, 1000)
+    await mesh.wait_for_worker(agent)
+    count = await mesh.submit(hostile.fork_bomb, 1000)
     assert 10 < count < 150
     assert await mesh.submit(lambda: 7) == 7
 
 
 @pytest.mark.parametrize("confined", LAYERS, indirect=True)
 @pytest.mark.asyncio(loop_scope="module")
-async def test_one_file_is_no_larger_than_all_may_have(confined: Confined) -> None:
+async def test_file_size_limit(confined: Confined) -> None:
     mesh, _, agent, _ = confined
-    await mesh.worker_of(agent)
-    assert await mesh.submit(hostile.fills, None, 80) == "EFBIG"
+    await mesh.wait_for_worker(agent)
+    assert await mesh.submit(hostile.write_large_file, None, 80) == "EFBIG"
 
 
-async def test_the_task_that_fills_the_disk_is_ended(mesh: Mesh) -> None:
+async def test_disk_limit_kills_largest_task(mesh: Mesh) -> None:
     agent, _ = await join(mesh, Layer.BUBBLEWRAP, DASK_COMPUTEMESH__AGENT__TASK_LIMITS__DISK="100 MB")
-    worker = await mesh.worker_of(agent)
+    worker = await mesh.wait_for_worker(agent)
     with pytest.raises(Exception, match="its process was|ended|died|killed"):
-        await mesh.submit(hostile.fills_slowly, 40, retries=0)
-    reports = await async_wait_for(
-        lambda: [each for each in mesh.driver.of(NodeEvent) if each.kind == "disk-exceeded"], "it is told"
+        await mesh.submit(hostile.fill_disk, 40, retries=0)
+    events = await async_wait_for(
+        lambda: [event for event in mesh.driver.received(NodeEvent) if event.kind == "disk-exceeded"], "the event"
     )
-    assert "Killed the largest task" in reports[0].text
+    assert "Killed the largest task" in events[0].text
     assert worker.is_running()
     await async_wait_for(
-        lambda: sum(scratch.usage(agent.home / "work").values()) < 50_000_000, "the room is free again"
+        lambda: sum(scratch.usage(agent.home / "work").values()) < 50_000_000, "the files to be deleted"
     )
 
 
-async def test_a_certain_sandbox_that_is_not_there_is_no_lesser_one(mesh: Mesh) -> None:
+async def test_configured_layer_has_no_fallback(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", PATH="/nowhere", DASK_COMPUTEMESH__AGENT__SANDBOX="bubblewrap")
-    code, errors = await agent.ends()
+    code, errors = await agent.wait()
     assert code != 0
     assert "is bubblewrap, which is unavailable: bubblewrap is not installed" in errors
     assert "Traceback" not in errors
 
 
-async def test_a_renewed_certificate_reaches_a_worker_that_sees_no_files(mesh: Mesh) -> None:
-    mesh.driver.node(mesh.homes / "n1", "n1", age=3000.0, life=5000.0)  # half of its life is over
+async def test_worker_gets_renewed_certificate(mesh: Mesh) -> None:
+    mesh.driver.node(mesh.homes / "n1", "n1", age=3000.0, valid_for=5000.0)  # due for renewal
     agent, _ = await join(mesh, Layer.BUBBLEWRAP)
-    await mesh.worker_of(agent)
-    await async_wait_for(lambda: mesh.driver.renewals, "it is renewed")
+    await mesh.wait_for_worker(agent)
+    await async_wait_for(lambda: mesh.driver.renewals, "the renewal")
     certificate = (agent.home / "node" / "own.crt").read_bytes
-    held = agent.home / "work" / "worker" / "identity"
-    await async_wait_for(lambda: (held / "own.crt").read_bytes() == certificate(), "the worker has it")
-    assert (held / "own.key").is_symlink()
+    worker_identity = agent.home / "work" / "worker" / "identity"
+    await async_wait_for(
+        lambda: (worker_identity / "own.crt").read_bytes() == certificate(), "the worker to get the certificate"
+    )
+    assert (worker_identity / "own.key").is_symlink()
     assert await mesh.submit(lambda: 7) == 7
 
 
-# ---------------------------------------------------------------- what is chosen
-
-
-FULL = SandboxSupport(linux=True, root=False, bwrap="/usr/bin/bwrap", landlock=7, seccomp=True)
+FULL_SUPPORT = SandboxSupport(linux=True, root=False, bwrap="/usr/bin/bwrap", landlock=7, seccomp=True)
 
 
 @pytest.mark.parametrize(
-    ("have", "asked", "first", "why"),
+    ("support", "setting", "expected", "fragments"),
     [
-        (FULL, "auto", [(Layer.BUBBLEWRAP, False), (Layer.LANDLOCK, False), (Layer.SECCOMP, False)], []),
-        (FULL, "landlock", [(Layer.LANDLOCK, False)], []),
+        (FULL_SUPPORT, "auto", [(Layer.BUBBLEWRAP, False), (Layer.LANDLOCK, False), (Layer.SECCOMP, False)], []),
+        (FULL_SUPPORT, "landlock", [(Layer.LANDLOCK, False)], []),
         (SandboxSupport(True, True, "/usr/bin/bwrap", 0, True), "bubblewrap", [(Layer.BUBBLEWRAP, True)], ["Landlock"]),
         (
             SandboxSupport(True, True, "", 7, False), "auto", [(Layer.LANDLOCK, True), (Layer.LANDLOCK, False)],
@@ -275,48 +274,48 @@ FULL = SandboxSupport(linux=True, root=False, bwrap="/usr/bin/bwrap", landlock=7
         (SandboxSupport(False, False, "", 0, False), "auto", [], ["only Linux"]),
     ],
 )  # fmt: skip
-def test_the_strongest_that_may_work_is_tried_first(
-    have: SandboxSupport, asked: str, first: list[tuple[Layer, bool]], why: list[str]
+def test_candidate_order(
+    support: SandboxSupport, setting: str, expected: list[tuple[Layer, bool]], fragments: list[str]
 ) -> None:
-    found, reasons = candidates(asked, have)
-    assert found == first
-    assert len(reasons) == len(why)
-    assert all(part in reason for part, reason in zip(why, reasons, strict=True))
+    matches, reasons = candidates(setting, support)
+    assert matches == expected
+    assert len(reasons) == len(fragments)
+    assert all(part in reason for part, reason in zip(fragments, reasons, strict=True))
 
 
-def test_what_does_not_work_is_said_and_the_next_is_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sandbox_choice, "python_directories", lambda: ())
-    seen: list[Layer] = []
+def test_fallback_and_probe_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sandbox_module, "python_directories", lambda: ())
+    probed: list[Layer] = []
 
-    def attempt(made: Sandbox) -> str:
-        seen.append(made.layer)
-        return "no permission to make namespaces" if made.layer is Layer.BUBBLEWRAP else ""
+    def probe(sandbox: Sandbox) -> str:
+        probed.append(sandbox.layer)
+        return "no permission to make namespaces" if sandbox.layer is Layer.BUBBLEWRAP else ""
 
-    chosen = select_sandbox(tmp_path, 1 << 30, attempt, FULL)
+    chosen = select_sandbox(tmp_path, 1 << 30, probe, FULL_SUPPORT)
     assert chosen.layer is Layer.LANDLOCK
     assert str(chosen) == "landlock (bubblewrap failed: no permission to make namespaces)"
-    select_sandbox(tmp_path, 1 << 30, attempt, FULL)
-    assert seen == [Layer.BUBBLEWRAP, Layer.LANDLOCK, Layer.BUBBLEWRAP], "a success is not tried again"
-    nothing = select_sandbox(tmp_path, 1 << 30, lambda _made: "no", FULL)
-    assert nothing.layer is Layer.LANDLOCK, "it is known to work since this machine started"
-    assert select_sandbox(tmp_path / "other", 1 << 30, lambda _made: "no", FULL).layer is Layer.OFF
+    select_sandbox(tmp_path, 1 << 30, probe, FULL_SUPPORT)
+    assert probed == [Layer.BUBBLEWRAP, Layer.LANDLOCK, Layer.BUBBLEWRAP], "a success is cached"
+    cached = select_sandbox(tmp_path, 1 << 30, lambda _sandbox: "no", FULL_SUPPORT)
+    assert cached.layer is Layer.LANDLOCK, "the cache is valid until reboot"
+    assert select_sandbox(tmp_path / "other", 1 << 30, lambda _sandbox: "no", FULL_SUPPORT).layer is Layer.OFF
 
 
-def test_no_folder_that_holds_a_home_is_shown_to_guests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_home_is_not_exposed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     owner = tmp_path / "ada"
     (owner / "code").mkdir(parents=True)
     monkeypatch.setenv("PYTHONPATH", f"{owner}:{tmp_path}:{owner / 'code'}:")
     monkeypatch.setenv("HOME", str(owner))
-    places = python_directories()
-    assert str(owner / "code") in places
-    assert not {str(owner), str(tmp_path), "/", ""} & set(places)
-    assert str(REPOSITORY) in places
+    directories = python_directories()
+    assert str(owner / "code") in directories
+    assert not {str(owner), str(tmp_path), "/", ""} & set(directories)
+    assert str(REPOSITORY) in directories
 
 
 @pytest.mark.sandbox
 @pytest.mark.parametrize("exposed_by", ["system", "python", "configuration"])
 def test_mesh_homes_are_hidden(exposed_by: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from computemesh.node_agent.migration.container import mounts as house
+    from computemesh.node_agent.migration.container import mounts
 
     tree = tmp_path / "tree"
     public = ["package/a.py", "homes/n1/venv/b.py"]
@@ -332,33 +331,33 @@ def test_mesh_homes_are_hidden(exposed_by: str, tmp_path: Path, monkeypatch: pyt
         (tree / name).touch()
     monkeypatch.setenv("COMPUTEMESH_HOME", str(tree / "far/default"))
     if exposed_by == "system":
-        monkeypatch.setattr(sandbox_choice, "SYSTEM", (*sandbox_choice.SYSTEM, str(tree)))
-        monkeypatch.setattr(house, "OWN_SYSTEM", [*house.OWN_SYSTEM, str(tree)])
+        monkeypatch.setattr(sandbox_module, "SYSTEM", (*sandbox_module.SYSTEM, str(tree)))
+        monkeypatch.setattr(mounts, "OWN_SYSTEM", [*mounts.OWN_SYSTEM, str(tree)])
     elif exposed_by == "python":
         monkeypatch.setenv("PYTHONPATH", str(tree))
     with dask.config.set({"computemesh.agent.task-limits.read": [str(tree)] if exposed_by == "configuration" else []}):
         sandbox = select_sandbox(tree / "homes/n1", 1 << 30)
     assert sandbox.layer is available_sandboxes()[0]
-    for readable in (sandbox.confinement.readable, [bind.source for bind in house.binds_of(sandbox)]):
+    for readable in (sandbox.confinement.readable, [bind.source for bind in mounts.binds_of(sandbox)]):
         assert [name for name in public + private if any(map((tree / name).is_relative_to, readable))] == public
 
 
-@pytest.mark.parametrize("folder", ["/", ".", "home", "home/node"])
-def test_writable_home_is_rejected(folder: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("directory", ["/", ".", "home", "home/node"])
+def test_writable_home_is_rejected(directory: str, tmp_path: Path) -> None:
     with (
-        dask.config.set({"computemesh.agent.task-limits.write": [str(tmp_path / folder)]}),
+        dask.config.set({"computemesh.agent.task-limits.write": [str(tmp_path / directory)]}),
         pytest.raises(ConfigurationError, match="could change the mesh's keys"),
     ):
-        select_sandbox(tmp_path / "home", 1 << 30, lambda _made: "", FULL)
+        select_sandbox(tmp_path / "home", 1 << 30, lambda _sandbox: "", FULL_SUPPORT)
 
 
 @pytest.mark.parametrize(("version", "warns"), [(8, True), (9, False)])
 def test_old_landlock_warns(version: int, warns: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    select_sandbox(tmp_path, 1 << 30, lambda _made: "", SandboxSupport(True, False, "", version, True))
+    select_sandbox(tmp_path, 1 << 30, lambda _sandbox: "", SandboxSupport(True, False, "", version, True))
     assert ("Unix sockets. Install bubblewrap" in caplog.text) is warns
 
 
-def test_work_lies_where_sockets_fit_and_the_worker_gets(tmp_path: Path) -> None:
+def test_work_directory_location(tmp_path: Path) -> None:
     home = Path("/home/ada/.config/computemesh")
     assert work_directory(home, None, Layer.LANDLOCK) == home / "work"
     assert work_directory(home, 61184, Layer.BUBBLEWRAP) == home / "work"
@@ -367,7 +366,7 @@ def test_work_lies_where_sockets_fit_and_the_worker_gets(tmp_path: Path) -> None
     assert work_directory(long, None, Layer.SECCOMP).parent == Path("/var/tmp")
 
 
-def test_guests_get_no_folder_that_somebody_else_laid_out(tmp_path: Path) -> None:
+def test_symlinked_work_directory_rejected(tmp_path: Path) -> None:
     target = tmp_path / "target"
     target.mkdir()
     work = tmp_path / "work"
@@ -377,7 +376,7 @@ def test_guests_get_no_folder_that_somebody_else_laid_out(tmp_path: Path) -> Non
     assert list(target.iterdir()) == []
 
 
-def test_the_fullest_folder_is_emptied_and_hidden_files_count(tmp_path: Path) -> None:
+def test_disk_usage_includes_hidden_files(tmp_path: Path) -> None:
     for name in scratch.SUBDIRECTORIES:
         (tmp_path / name).mkdir()
     hidden = tmp_path / "tasks" / "12" / "hidden"

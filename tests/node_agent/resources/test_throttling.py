@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
-from computemesh.node_agent.resources import cpu as pacing
+from computemesh.node_agent.resources import cpu
 from computemesh.node_agent.resources.bandwidth import BandwidthLimiter
 
 
@@ -23,8 +23,8 @@ class BusyProcess:
     ran: float = 0.0
     stopped: bool = False
 
-    def handle_signal(self, pid: int, number: int) -> None:
-        self.stopped = number == signal.SIGSTOP
+    def handle_signal(self, pid: int, signum: int) -> None:
+        self.stopped = signum == signal.SIGSTOP
 
     async def sleep(self, seconds: float) -> None:
         if self.now >= 300:
@@ -34,8 +34,8 @@ class BusyProcess:
 
     async def duty_cycle(self, share: float, is_exceeded: Callable[[], bool] = lambda: False) -> float:
         """Return the fraction of the time for which the process runs under these limits."""
-        with patch.object(pacing, "asyncio", SimpleNamespace(sleep=self.sleep)), pytest.raises(asyncio.CancelledError):
-            await pacing.duty_cycle(1, share, is_exceeded, tree=lambda root: [root], send=self.handle_signal)
+        with patch.object(cpu, "asyncio", SimpleNamespace(sleep=self.sleep)), pytest.raises(asyncio.CancelledError):
+            await cpu.duty_cycle(1, share, is_exceeded, tree=lambda root: [root], send=self.handle_signal)
         return self.ran / self.now
 
 
@@ -49,6 +49,6 @@ async def test_cpu_share_is_reached(share: float) -> None:
 )
 async def test_network_rate_is_reached(share: float, offered: float, expected: float) -> None:
     process = BusyProcess()
-    traffic = BandwidthLimiter(lambda: round(process.ran * offered / 8), lambda: process.now)
-    traffic.set_rate(40e6)
-    assert offered * await process.duty_cycle(share, traffic.is_exceeded) == pytest.approx(expected, rel=0.01)
+    limiter = BandwidthLimiter(lambda: round(process.ran * offered / 8), lambda: process.now)
+    limiter.set_rate(40e6)
+    assert offered * await process.duty_cycle(share, limiter.is_exceeded) == pytest.approx(expected, rel=0.01)

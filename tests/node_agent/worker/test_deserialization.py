@@ -1,4 +1,4 @@
-"""A task that a node cannot read harms nobody else's."""
+"""A task that cannot be deserialized does not affect other tasks."""
 
 from __future__ import annotations
 
@@ -12,32 +12,31 @@ from computemesh.testing import async_wait_for
 from tests.node_agent.real_agent import Mesh
 
 
-def waits(folder: str) -> str:
-    """Wait for the gate."""
+def wait_for_release(directory: str) -> str:
     import time
 
-    Path(folder, "started").touch()
-    while not Path(folder, "gate").exists():
+    Path(directory, "started").touch()
+    while not Path(directory, "release").exists():
         time.sleep(0.01)
-    return "whole"
+    return "done"
 
 
 @pytest.mark.parametrize("executor", ["process", "default"])
-async def test_a_function_of_a_package_that_a_node_lacks_fails_alone(mesh: Mesh, tmp_path: Path, executor: str) -> None:
+async def test_missing_module_fails_only_its_task(mesh: Mesh, tmp_path: Path, executor: str) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "2")
-    await mesh.worker_of(agent)
-    others = mesh.submit(waits, str(tmp_path), executor=executor)
-    await async_wait_for((tmp_path / "started").exists, "somebody else's task runs")
+    await mesh.wait_for_worker(agent)
+    other_task = mesh.submit(wait_for_release, str(tmp_path), executor=executor)
+    await async_wait_for((tmp_path / "started").exists, "the other task to start")
     (worker,) = mesh.scheduler.workers
 
-    lonely = sys.modules["lonely"] = ModuleType("lonely")
-    exec("def alone(x): return x", vars(lonely))
+    client_only = sys.modules["client_only"] = ModuleType("client_only")
+    exec("def identity(x): return x", vars(client_only))
     try:
-        task = mesh.submit(lonely.alone, 1, executor=executor)
-        with pytest.raises(ModuleNotFoundError, match="No module named 'lonely' on node n1"):
+        task = mesh.submit(client_only.identity, 1, executor=executor)
+        with pytest.raises(ModuleNotFoundError, match="No module named 'client_only' on node n1"):
             await task
     finally:
-        del sys.modules["lonely"]
-    (tmp_path / "gate").touch()
-    assert await others == "whole"
-    assert list(mesh.scheduler.workers) == [worker], "the worker went on"
+        del sys.modules["client_only"]
+    (tmp_path / "release").touch()
+    assert await other_task == "done"
+    assert list(mesh.scheduler.workers) == [worker], "the worker was restarted"

@@ -1,4 +1,4 @@
-"""A user's comparison of two results runs in a capsule: whatever it does, its worker goes on."""
+"""The user's comparison function runs in a task process, so it cannot crash or block the worker."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from computemesh.testing import async_wait_for
 from tests.node_agent.conftest import Cluster
 
 
-async def compared(cluster: Cluster, agree: Callable[[Any, Any], Any], seconds: float = 30.0) -> dict[str, Any]:
-    """Let `agree` compare a result with itself, as it comes from another worker."""
+async def compare(cluster: Cluster, agree: Callable[[Any, Any], Any], seconds: float = 30.0) -> dict[str, Any]:
+    """Compare a result with a copy that is fetched over the network."""
     plugin = ComparisonPlugin()
     plugin.setup(cluster.worker)
     future = cluster.client.submit(lambda: [1, 2], pure=False)
@@ -24,32 +24,34 @@ async def compared(cluster: Cluster, agree: Callable[[Any, Any], Any], seconds: 
     return await plugin.compare(future.key, cluster.worker.address, cloudpickle.dumps(agree), seconds)
 
 
-async def test_two_results_are_compared_in_another_process(cluster: Cluster) -> None:
-    own = os.getpid()
-    assert await compared(cluster, lambda one, other: one == other == [1, 2] and os.getpid() != own) == {"agree": True}
+async def test_comparison_runs_in_task_process(cluster: Cluster) -> None:
+    worker_pid = os.getpid()
+    assert await compare(cluster, lambda left, right: left == right == [1, 2] and os.getpid() != worker_pid) == {
+        "agree": True
+    }
 
 
-async def test_a_comparison_that_kills_its_process_is_an_error_in_words(cluster: Cluster) -> None:
-    answer = await compared(cluster, lambda one, other: os.kill(os.getpid(), signal.SIGSEGV))
-    assert "SIGSEGV" in answer["error"]
+async def test_comparison_crash_is_reported(cluster: Cluster) -> None:
+    reply = await compare(cluster, lambda left, right: os.kill(os.getpid(), signal.SIGSEGV))
+    assert "SIGSEGV" in reply["error"]
 
 
-async def test_a_comparison_without_end_is_ended(cluster: Cluster) -> None:
-    def endless(one: Any, other: Any) -> None:
+async def test_comparison_timeout(cluster: Cluster) -> None:
+    def endless(left: Any, right: Any) -> None:
         while True:
             pass
 
-    assert await compared(cluster, endless, 1.0) == {"error": "it took more than 1 s"}
-    await async_wait_for(lambda: not cluster.capsules.running, "its capsule has ended")
+    assert await compare(cluster, endless, 1.0) == {"error": "it took more than 1 s"}
+    await async_wait_for(lambda: not cluster.executor.running, "the task process to exit")
 
 
-async def test_a_result_that_is_gone_is_no_error(cluster: Cluster) -> None:
+async def test_missing_result_is_not_an_error(cluster: Cluster) -> None:
     plugin = ComparisonPlugin()
     plugin.setup(cluster.worker)
     assert await plugin.compare("gone", cluster.worker.address, b"", 30.0) == {}
 
 
-async def test_the_scheduler_is_told_what_a_task_has_used(cluster: Cluster) -> None:
+async def test_task_usage_is_reported(cluster: Cluster) -> None:
     def work() -> None:
         import time
 
@@ -60,6 +62,6 @@ async def test_the_scheduler_is_told_what_a_task_has_used(cluster: Cluster) -> N
     future = cluster.submit(work)
     await future
     run = cluster.scheduler.tasks[future.key].run_id
-    await async_wait_for(lambda: cluster.scheduler.get_events(USAGE_TOPIC), "its usage")
-    [used] = [each for _, message in cluster.scheduler.get_events(USAGE_TOPIC) for each in decode_usage(message)]
+    await async_wait_for(lambda: cluster.scheduler.get_events(USAGE_TOPIC), "the usage event")
+    [used] = [usage for _, message in cluster.scheduler.get_events(USAGE_TOPIC) for usage in decode_usage(message)]
     assert (used.run_id, used.cpu > 0.05, used.peak_memory > 0) == (run, True, True)
