@@ -92,7 +92,7 @@ async def test_it_runs_a_task_as_any_capsule_does(travelling: Travelling) -> Non
     with pytest.raises(TaskDiedError, match=r"ended with exit code 3"):
         await died
     await async_wait_for(lambda: not list(travelling.carrier.folder.iterdir()), "nothing is left of them")
-    assert not travelling.capsules.running
+    assert not travelling.executor.running
 
 
 async def test_it_stops_when_it_is_told_to(travelling: Travelling, tmp_path_factory: pytest.TempPathFactory) -> None:
@@ -106,14 +106,14 @@ async def test_it_stops_when_it_is_told_to(travelling: Travelling, tmp_path_fact
         library.pthread_mutex_lock(mutex)
         library.pthread_mutex_lock(mutex)
 
-    travelling.capsules.grace = DEFAULT_TIMEOUT
+    travelling.executor.grace = DEFAULT_TIMEOUT
     timed = travelling.moving(time.sleep, 600, timeout=0.2)
     stuck = travelling.moving(stubborn)
     with pytest.raises(TaskInterruptedError, match=r"Ran out of its time on n1: stopped after 0\.2 s"):
         await timed
     await async_wait_for(lambda: len(travelling.said) == 2 and started.exists())
-    travelling.capsules.grace = 0.3
-    travelling.capsules.signal(stuck.key)
+    travelling.executor.grace = 0.3
+    travelling.executor.signal(stuck.key)
     with pytest.raises(TaskInterruptedError, match=r"did not stop within 0\.3 s and was ended"):
         await stuck
     cancelled = travelling.moving(time.sleep, 600)
@@ -162,7 +162,7 @@ async def test_another_worker_goes_on_with_it_and_nothing_that_it_said_is_lost(
         ts.processing_on = after
         after.add_to_processing(ts)
         carrier.here[name].hear(ProcessExited(name=name, code=-9, text="moved"))
-        await async_wait_for(lambda: not travelling.capsules.running, "its first worker lets go of it")
+        await async_wait_for(lambda: not travelling.executor.running, "its first worker lets go of it")
         scheduler.worker_send(other.address, message)
         assert await future == list(range(40))
         assert travelling.said[-1]["worker"] == other.address
