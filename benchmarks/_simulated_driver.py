@@ -64,9 +64,9 @@ def make_sample(info: NodeInfo, timestamp: float, number: int, random: Random) -
 def register_nodes(driver: Driver, nodes: list[NodeInfo], random: Random) -> None:
     """Register the nodes with the driver as connected and alive."""
     for info in nodes:
-        driver.books.nodes[info.name] = EnrolledNode(info.name, time.time(), facts=info)
-        driver.registry.mark_connected(info.name, 1, time.monotonic())
-        runtime = driver.registry.runtime(info.name)
+        driver.events.state.nodes[info.name] = EnrolledNode(info.name, time.time(), info=info)
+        driver.nodes.registry.mark_connected(info.name, 1, time.monotonic())
+        runtime = driver.nodes.registry.runtime(info.name)
         runtime.health = Health.ALIVE
         runtime.history.extend(
             make_sample(info, time.time() - 30 * (HISTORY_SAMPLES - index), 0, random)
@@ -82,7 +82,7 @@ def send_heartbeat(driver: Driver, info: NodeInfo, sequence: int, random: Random
     heartbeat = Heartbeat(
         sequence=sequence, samples=(sample,), harvest=state, reason=reason, worker="tls://127.0.0.1:1"
     )
-    driver.agent_beat(info.name, heartbeat)
+    driver.agents.handle_message(info.name, heartbeat)
 
 
 def patch_scheduler_queries(jobs: SimulatedJobs) -> None:
@@ -98,7 +98,7 @@ def patch_scheduler_queries(jobs: SimulatedJobs) -> None:
     SchedulerSupervisor.request = request  # type: ignore[method-assign, assignment]
 
 
-def make_process_monitor(driver: Driver, jobs: SimulatedJobs) -> ProcessService:
+def simulate_processes(driver: Driver, jobs: SimulatedJobs) -> None:
     """Return a process monitor that reports the processes of the simulated tasks."""
 
     def send(node: str, message: Message) -> bool:
@@ -106,7 +106,7 @@ def make_process_monitor(driver: Driver, jobs: SimulatedJobs) -> ProcessService:
             asyncio.get_running_loop().call_soon(driver.processes.handle_message, node, jobs.processes(node))
         return True
 
-    return ProcessService(send)
+    driver.processes._tell = send
 
 
 async def simulate_nodes(driver: Driver, nodes: list[NodeInfo], random: Random) -> None:
@@ -118,7 +118,7 @@ async def simulate_nodes(driver: Driver, nodes: list[NodeInfo], random: Random) 
         for number, info in enumerate(nodes):
             if number % ROUNDS_PER_CHANGE == round_number % ROUNDS_PER_CHANGE:
                 send_heartbeat(driver, info, round_number + 1, random)
-            driver.registry.runtime(info.name).last_heartbeat = time.monotonic()
+            driver.nodes.registry.runtime(info.name).last_heartbeat = time.monotonic()
 
 
 async def main(home: Path, port: int, scheduler_port: int, count: int) -> None:
@@ -132,7 +132,7 @@ async def main(home: Path, port: int, scheduler_port: int, count: int) -> None:
     def ready(driver: Driver) -> None:
         register_nodes(driver, nodes, random)
         record_usage(driver, nodes, random)
-        driver.processes = make_process_monitor(driver, jobs)
+        simulate_processes(driver, jobs)
         tasks.append(asyncio.create_task(simulate_nodes(driver, nodes, random)))
         print("ready", flush=True)
 

@@ -159,5 +159,5 @@ def record_usage(driver: Driver, nodes: Sequence[NodeInfo], random: Random) -> N
                     time=timestamp, cpu=60, cpu_mesh=random.uniform(0, 60), ram_free=1, seconds=3600, available=True,
                     sequence=number, gpus=(),
                 )  # fmt: skip
-                driver.ledger.add_samples(info, 1, 0, (sample,), timestamp)
-    driver.ledger.flush()
+                driver.usage.add_samples(info, 1, 0, (sample,), timestamp)
+    driver.usage.flush()

@@ -1,1 +1,1 @@
-"""The control plane: enrols machines and people, keeps the books, decides health, and runs the Dask scheduler."""
+"""The control plane: enrolls nodes and users, stores cluster state, tracks health and runs the Dask scheduler."""

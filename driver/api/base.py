@@ -1,52 +1,157 @@
-"""How the driver's side answers over HTTP: in JSON, and with errors as one sentence."""
+"""Base classes of the HTTP handlers: JSON bodies, error responses and authentication."""
 
 from __future__ import annotations
 
 import json
-from typing import Any
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from tornado import web
+from tornado.httputil import HTTPServerRequest
 
+from computemesh.driver.auth.sessions import SessionStore
 from computemesh.exceptions import AuthenticationError, ComputeMeshError, RequestRejectedError
+from computemesh.security.certificates import Peer, Role, parse_peer
+
+if TYPE_CHECKING:
+    from computemesh.driver.auth.service import AuthService
+
+MEMBER_ROLES = frozenset({Role.NODE, Role.USER, Role.ADMIN, Role.DRIVER})
+"""Excludes the scheduler, which runs user code."""
+USER_ROLES = frozenset({Role.USER, Role.ADMIN})
+ADMIN_ROLES = frozenset({Role.ADMIN})
+MAX_BODY_SIZE = 8 * 2**20
 
 
 class JsonHandler(web.RequestHandler):
-    """Reads and writes JSON, errors too."""
+    """A handler with JSON requests, responses and errors."""
 
     def set_default_headers(self) -> None:
-        """Keep browsers from taking an answer for what it does not say it is; called by tornado."""
+        """Disable content type sniffing in browsers."""
         self.set_header("x-content-type-options", "nosniff")
 
-    def json_body(self) -> Any:
-        """Return the request's JSON body.
-
-        Raises:
-            Refused: it is none.
-        """
+    def json_body(self) -> dict[str, Any]:
+        """Return the request body, which must be empty or a JSON object."""
         try:
-            return json.loads(self.request.body or b"{}")
+            body = json.loads(self.request.body or b"{}")
         except ValueError:
-            raise RequestRejectedError("The request's body is not JSON", 400) from None
+            raise RequestRejectedError("The request body is not JSON.") from None
+        if not isinstance(body, dict):
+            raise RequestRejectedError("The request body must be a JSON object.")
+        return body
 
-    def write_json(self, data: Any, status: int = 200) -> None:
-        """Send `data` as JSON."""
+    def get_string_field(self, name: str) -> str:
+        """Return a required, non-empty string from the request body."""
+        value = self.json_body().get(name)
+        if not isinstance(value, str) or not value:
+            raise RequestRejectedError(f"The field {name!r} must be a non-empty string.")
+        return value
+
+    def get_int_argument(self, name: str, default: int, maximum: int | None = None) -> int:
+        """Return a non-negative integer from the query string."""
+        value = self.get_query_argument(name, str(default))
+        if not value.isdecimal() or (maximum is not None and int(value) > maximum):
+            expected = "a non-negative integer" if maximum is None else f"an integer from 0 to {maximum}"
+            raise RequestRejectedError(f"Invalid {name}={value}. Use {expected}.")
+        return int(value)
+
+    def write_json(self, data: object, status: int = 200) -> None:
+        """Finish the response with `data` as JSON."""
         self.set_status(status)
         self.set_header("content-type", "application/json")
         self.finish(json.dumps(data))
 
     def write_error(self, status_code: int, **kwargs: Any) -> None:
-        """Answer an exception as one sentence; called by tornado."""
+        """Respond with ``{"error": message}``."""
         error = kwargs.get("exc_info", (None, None, None))[1]
         if isinstance(error, RequestRejectedError):
             self.write_json({"error": str(error)}, error.status)
-        elif isinstance(error, AuthenticationError):
-            self.write_json({"error": str(error)}, 401)
         elif isinstance(error, ComputeMeshError):
-            self.write_json({"error": str(error)}, 400)
+            self.write_json({"error": str(error)}, 401 if isinstance(error, AuthenticationError) else 400)
         else:
             self.write_json({"error": f"{self.request.method} {self.request.path}: {self._reason}"}, status_code)
 
-    def log_exception(self, typ: Any, value: Any, tb: Any) -> None:
-        """Log only what nobody foresaw; called by tornado."""
+    def log_exception(
+        self, typ: type[BaseException] | None, value: BaseException | None, tb: TracebackType | None
+    ) -> None:
+        """Log only unexpected exceptions."""
         if not isinstance(value, ComputeMeshError):
             super().log_exception(typ, value, tb)
+
+
+class ApiHandler(JsonHandler):
+    """A handler that authenticates the caller and checks its role.
+
+    A subclass declares the services that it needs as annotated attributes. Its route supplies them.
+    """
+
+    allowed_roles: ClassVar[frozenset[Role] | None] = USER_ROLES
+    """None allows anonymous access."""
+
+    def initialize(self, auth: AuthService, use_session: bool = False, **services: object) -> None:
+        """Store the services. If `use_session` is set, a session cookie replaces the client certificate."""
+        self.auth, self.use_session = auth, use_session
+        vars(self).update(services)
+
+    def prepare(self) -> None:
+        """Authenticate the caller as `peer`, and reject it unless its role is allowed."""
+        if self.allowed_roles is None:
+            return
+        self.peer = self.auth.authenticate(self._identify_caller())
+        if self.peer.role not in self.allowed_roles:
+            required = " or ".join(sorted(self.allowed_roles))
+            raise RequestRejectedError(f"This requires the {required} role, but your role is {self.peer.role}.", 403)
+
+    @property
+    def remote_ip(self) -> str:
+        """The caller's IP address."""
+        return self.request.remote_ip or ""
+
+    @property
+    def requested_host(self) -> str:
+        """The host name or address at which the caller reached the driver, without the port."""
+        host = self.request.host or "127.0.0.1"
+        name, _, port = host.rpartition(":")
+        return (name if port.isdigit() else host).strip("[]")
+
+    def _identify_caller(self) -> Peer | None:
+        if self.use_session:
+            return get_session_peer(self.request, self.auth.sessions)
+        # Otherwise any website could use a client certificate that is installed in the browser.
+        if "Origin" in self.request.headers:
+            raise RequestRejectedError("Web pages cannot call this API. Run `mesh ui` to open the dashboard.", 403)
+        return get_certificate_peer(self.request)
+
+
+class NotFoundHandler(ApiHandler):
+    """Handles all unknown paths."""
+
+    def prepare(self) -> None:
+        """Respond with 404 to authenticated callers."""
+        super().prepare()
+        raise RequestRejectedError(f"Unknown path {self.request.path}. Check the driver's version.", 404)
+
+
+def get_certificate_peer(request: HTTPServerRequest) -> Peer | None:
+    """Return the identity in the request's client certificate, if any."""
+    fields, der = request.get_ssl_certificate(), request.get_ssl_certificate(binary_form=True)
+    return parse_peer(fields, der) if isinstance(fields, dict) and isinstance(der, bytes) else None
+
+
+def get_session_peer(request: HTTPServerRequest, sessions: SessionStore) -> Peer:
+    """Return the signed-in user of a same-origin request. Raise `AuthenticationError` if there is none."""
+    require_same_origin(request)
+    cookie = request.cookies.get(cookie_name(request))
+    return sessions.authenticate(cookie.value if cookie else "")
+
+
+def require_same_origin(request: HTTPServerRequest) -> None:
+    """Reject cross-origin requests. Browsers send the Origin header with all requests except plain GETs."""
+    origin = request.headers.get("Origin")
+    if origin != f"{request.protocol}://{request.host}" and (origin or request.method != "GET"):
+        raise RequestRejectedError(f"Cross-origin requests from {origin or 'an unknown site'} are not allowed.", 403)
+
+
+def cookie_name(request: HTTPServerRequest) -> str:
+    """Return the name of the session cookie. It includes the port, because browsers share cookies across ports."""
+    return "mesh-" + "".join(filter(str.isalnum, request.host.rpartition(":")[2]))

@@ -1,65 +1,56 @@
-"""The routes by which machines get the driver's version: two that install it, open to all, and one that upgrades."""
+"""Endpoints that install the driver's version of ComputeMesh on nodes.
+
+The script and the wheel are public, because a new machine has no certificate. They contain no secrets.
+"""
 
 from __future__ import annotations
 
 import time
-from typing import Any
 
-from computemesh.driver.api.rest import ADMINS, Handler, peer_behind
-from computemesh.driver.core import Driver
+from computemesh.driver.api.base import ADMIN_ROLES, ApiHandler, get_certificate_peer
+from computemesh.driver.deploy.installer import InstallerService
 from computemesh.driver.deploy.rolling_upgrade import UpgradeService
 from computemesh.exceptions import RequestRejectedError
 
 
-class InstallScript(Handler):
-    """For machines that have nothing of ours yet, so without a client certificate too."""
+class InstallScriptHandler(ApiHandler):
+    """``/install.sh``."""
 
-    allowed = frozenset()
+    allowed_roles = None
+    installer: InstallerService
 
     async def get(self) -> None:
         """Return the shell script that installs ComputeMesh."""
-        self.driver.offer.check_rate_limit(self.request.remote_ip or "", time.monotonic())
+        self.installer.check_rate_limit(self.remote_ip, time.monotonic())
         self.set_header("content-type", "text/x-shellscript; charset=utf-8")
-        self.finish(await self.driver.offer.script(self.request.host or ""))
+        self.finish(await self.installer.script(self.request.host or ""))
 
 
-class InstallWheel(Handler):
-    """What that script installs; it holds nothing secret either."""
+class WheelHandler(ApiHandler):
+    """``/install/FILENAME``."""
 
-    allowed = frozenset()
+    allowed_roles = None
+    installer: InstallerService
 
-    async def get(self, name: str) -> None:
-        """Return this driver's version as a wheel."""
-        if peer_behind(self.request) is None:  # many nodes of the mesh may have one address, and fetch it at once
-            self.driver.offer.check_rate_limit(self.request.remote_ip or "", time.monotonic())
-        wheel = await self.driver.offer.file(name)
+    async def get(self, filename: str) -> None:
+        """Return the wheel of the driver's version."""
+        # Enrolled nodes are exempt, because many nodes behind one address can upgrade at the same time.
+        if get_certificate_peer(self.request) is None:
+            self.installer.check_rate_limit(self.remote_ip, time.monotonic())
         self.set_header("content-type", "application/octet-stream")
-        self.finish(wheel)
+        self.finish(await self.installer.file(filename))
 
 
-class UpgradeRoute(Handler):
-    """Brings nodes to the driver's version."""
+class UpgradeHandler(ApiHandler):
+    """``/v1/upgrade``."""
 
-    allowed = ADMINS
-
-    def initialize(self, driver: Driver, upgrades: UpgradeService) -> None:  # type: ignore[override]
-        """Keep both; called by tornado."""
-        super().initialize(driver)
-        self._upgrades = upgrades
+    allowed_roles = ADMIN_ROLES
+    upgrades: UpgradeService
 
     def post(self) -> None:
-        """Begin with the nodes named, or all, so many at once."""
-        asked = self.json_body()
-        nodes, at_once = asked.get("nodes", []), asked.get("max_unavailable", 1)
-        if not isinstance(at_once, int) or at_once < 1 or not isinstance(nodes, list):
-            raise RequestRejectedError("Give the names of nodes, and how many may change at once, 1 or more", 400)
-        self.write_json(self._upgrades.start([str(name) for name in nodes], at_once))
-
-
-def version_routes(driver: Driver, upgrades: UpgradeService) -> list[Any]:
-    """Return them."""
-    return [
-        (r"/install.sh", InstallScript, {"driver": driver}),
-        (r"/install/([\w.-]+)", InstallWheel, {"driver": driver}),
-        (r"/v1/upgrade", UpgradeRoute, {"driver": driver, "upgrades": upgrades}),
-    ]
+        """Start a rolling upgrade of ``nodes``, by default of all nodes."""
+        body = self.json_body()
+        nodes, max_unavailable = body.get("nodes", []), body.get("max_unavailable", 1)
+        if not isinstance(max_unavailable, int) or max_unavailable < 1 or not isinstance(nodes, list):
+            raise RequestRejectedError("'nodes' must be a list of names, and 'max_unavailable' must be at least 1.")
+        self.write_json(self.upgrades.start([str(name) for name in nodes], max_unavailable))

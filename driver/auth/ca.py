@@ -1,4 +1,4 @@
-"""The mesh's CA on the driver's disk: made at the first start, then used to sign what enrolment and renewal grant."""
+"""The certificate authority (CA) of the mesh, stored on the driver's disk."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ LIFETIMES = {
 
 @dataclass(frozen=True)
 class SignedCertificate:
-    """A certificate that was just signed."""
+    """A newly issued certificate."""
 
     certificate: bytes
-    """PEM."""
+    """PEM-encoded."""
     serial: int
     expires: float
     """Seconds since the epoch."""
@@ -58,12 +58,12 @@ class CertificateAuthority:
 
     @property
     def pem(self) -> bytes:
-        """The CA's certificate."""
+        """The PEM-encoded CA certificate."""
         return certificate_pem(self.certificate)
 
     @property
     def pin(self) -> str:
-        """What a join command names: ``sha256:…`` of the CA's public key."""
+        """The fingerprint of the CA's public key (``sha256:...``), as passed to ``mesh join --ca``."""
         return fingerprint(self.certificate)
 
     def issue(
@@ -75,21 +75,13 @@ class CertificateAuthority:
         now: datetime.datetime,
         lifetime: datetime.timedelta,
     ) -> SignedCertificate:
-        """Sign `request` for `role` and `name`.
-
-        Raises:
-            AuthenticationError: the request is not usable.
-        """
+        """Sign a certificate signing request. Raise `AuthenticationError` if it is invalid."""
         signed = sign((self.key, self.certificate), request, role, name, addresses, now, lifetime)
         return SignedCertificate(certificate_pem(signed), signed.serial_number, signed.not_valid_after_utc.timestamp())
 
 
 def open_authority(directory: Path, now: datetime.datetime) -> CertificateAuthority:
-    """Return the CA kept in `folder`, making it at the first start.
-
-    Raises:
-        AuthenticationError: its files are there but cannot be used.
-    """
+    """Load the CA from `directory`, or create it. Raise `AuthenticationError` if existing files are invalid."""
     key_file, certificate_file = directory / "authority.key", directory / "authority.crt"
     if not key_file.exists() and not certificate_file.exists():
         key, certificate = create_ca(now)
@@ -101,12 +93,12 @@ def open_authority(directory: Path, now: datetime.datetime) -> CertificateAuthor
         certificate = x509.load_pem_x509_certificate(certificate_file.read_bytes())
     except (OSError, ValueError) as error:
         raise AuthenticationError(
-            f"The mesh's CA in {directory} cannot be used ({error}): restore both authority files from a backup; "
-            "without them every node would have to join a new mesh"
+            f"Cannot load the CA in {directory} ({error}). Restore authority.key and authority.crt from a backup. "
+            "Without them, every node has to join a new mesh."
         ) from None
     if not isinstance(stored_key, EllipticCurvePrivateKey) or stored_key.public_key() != certificate.public_key():
         raise AuthenticationError(
-            f"In {directory}, authority.key is not the key of authority.crt: restore both from one backup"
+            f"authority.key does not match authority.crt in {directory}. Restore both from the same backup."
         )
     return CertificateAuthority(stored_key, certificate)
 
@@ -121,10 +113,10 @@ def ensure_identity(
     now: datetime.datetime,
     valid: frozenset[str] | None = None,
 ) -> tuple[Identity, SignedCertificate | None]:
-    """Return the driver's own identity of `role` in `folder`, signed anew at half of its life.
+    """Load the identity in `directory`, and issue a certificate for it if needed.
 
-    If `valid` is given, a certificate whose digest is not in it is replaced too.
-    The second value is what was granted, None when the stored certificate still serves.
+    A certificate is replaced after half of its lifetime, when the `driver` address changes, or when `valid` is given
+    and lacks its digest. The second return value is the new certificate, if any.
     """
     if (directory / "identity.json").exists():
         identity = load_identity(directory)
@@ -135,7 +127,7 @@ def ensure_identity(
     key = generate_key()
     signed = authority.issue(create_csr(key, name), role, name, hosts, now, LIFETIMES[role])
     identity = Identity(directory, role, name, driver)
-    # The driver shows its CA after its own certificate, so that a joiner can compare it with the pin.
+    # The driver presents the CA certificate too, so that a joining node can compare it with the pin.
     chain = signed.certificate + (authority.pem if role is Role.DRIVER else b"")
     save_identity(identity, authority.pem, chain, key_pem(key))
     return identity, signed

@@ -1,342 +1,249 @@
-"""Who gets a certificate, who keeps it, and who is turned away: the driver's part that enrols, renews and revokes."""
+"""Issues, validates and revokes certificates and tokens."""
 
 from __future__ import annotations
 
 import datetime
 import secrets
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from computemesh import config
-from computemesh.driver.auth.ca import CertificateAuthority, SignedCertificate
-from computemesh.driver.auth.tokens import RateLimiter, Token, check_token, new_token, split_token
-from computemesh.driver.state.model import ClusterState, JournalRecord
+from computemesh.driver.auth.ca import CertificateAuthority, SignedCertificate, ensure_identity
+from computemesh.driver.auth.enrollment import Admission, EnrollmentRequest, check_enrollment
+from computemesh.driver.auth.sessions import SessionStore
+from computemesh.driver.auth.tokens import RateLimiter, generate_token
+from computemesh.driver.state.event_log import EventLog
+from computemesh.driver.state.model import LOCAL_ADMIN, RESERVED_NAMES, Session, Token
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
-from computemesh.net.api_client import Versions, local_versions
+from computemesh.net.api_client import local_versions
 from computemesh.protocol.codec import from_builtins, to_builtins
 from computemesh.protocol.scheduler import DelegateRequest, DelegateResponse
 from computemesh.security.certificates import Peer, Role, create_csr, generate_key
 from computemesh.security.credentials import NAME_PATTERN, NAME_RULE
-from computemesh.versions import check_versions
 
-# Decides whether a machine or person may enrol, and under which name. Pure, but for the books it reads.
-
-
-@dataclass(frozen=True, slots=True)
-class EnrollmentRequest:
-    """What somebody who enrols says."""
-
-    token: str
-    request: str
-    """Signing request, PEM."""
-    time: float
-    """The applicant's wall clock."""
-    versions: Versions
-    name: str = ""
-    roles: tuple[Role, ...] = ()
-    """The roles that the applicant can use; empty: any."""
+LOGIN_HINT = "open the link from `mesh ui --link`, or use a token from your administrator"
 
 
-@dataclass(frozen=True, slots=True)
-class Admission:
-    """What was decided: a certificate of this role and name is to be signed."""
+@dataclass(frozen=True)
+class LocalIdentity:
+    """An identity that the driver maintains on its own machine. Its name equals its role."""
 
-    token: Token
+    directory: Path
     role: Role
-    name: str
-
-
-def read_application(data: Any) -> EnrollmentRequest:
-    """Read what came over the wire.
-
-    Raises:
-        Refused: it is not an application.
-    """
-    try:
-        return from_builtins(data, EnrollmentRequest)
-    except Exception as error:
-        raise RequestRejectedError(f"The enrolment could not be read: {error}", 400) from None
-
-
-def check_enrollment(
-    application: EnrollmentRequest, books: ClusterState, ours: Versions, now: float, address: str, skew: float
-) -> Admission:
-    """Return the admission of `application`, which came from `address`.
-
-    The token is judged first, so that a stranger learns nothing else.
-
-    Raises:
-        Refused: with the reason, and the HTTP status that goes with it.
-    """
-    identifier, secret = split_token(application.token)
-    token = books.tokens.get(identifier)
-    fault = check_token(token, secret, now, address)
-    if fault or token is None:
-        raise RequestRejectedError(fault, 403)
-    if application.roles and token.role not in application.roles:
-        command = "mesh join" if token.role is Role.NODE else "mesh login"
-        raise RequestRejectedError(f"This token is for a {token.role}: use it with `{command}`", 409)
-    if differs := check_versions(application.versions, ours).text:
-        raise RequestRejectedError(differs, 426)
-    off = application.time - now
-    if abs(off) > skew:
-        where = "ahead of" if off > 0 else "behind"
-        raise RequestRejectedError(
-            f"This machine's clock is {abs(off):.0f} s {where} the driver's; certificates need clocks that agree "
-            f"within {skew:.0f} s: set the clock and try again",
-            409,
-        )
-    name = token.name or application.name.strip().lower()
-    if not NAME_PATTERN.fullmatch(name):
-        raise RequestRejectedError(
-            f"{name!r} is no usable name: {NAME_RULE} (--name NAME)",
-            400,
-        )
-    holder = books.get_role(name, now)
-    # A person may log in on several machines; a node's name is one machine's, and nobody else's.
-    if holder is not None and Role.NODE in (holder, token.role):
-        whose = "A node" if holder is Role.NODE else f"A {holder}"
-        raise RequestRejectedError(
-            f"{whose} named {name!r} is already in the mesh: choose another name (--name for a node), or an "
-            f"administrator frees it with `mesh revoke {name}`",
-            409,
-        )
-    return Admission(token, token.role, name)
-
-
-LOCAL_ADMIN = "admin"
-RESERVED_NAMES = frozenset({"driver", "scheduler", LOCAL_ADMIN})
-"""Names of the identities that the driver makes for itself."""
+    driver_address: str
+    hosts: Sequence[str]
 
 
 @dataclass(frozen=True)
 class AuthConfig:
-    """What certificates are made of."""
+    """Settings of `AuthService`."""
 
-    name: str
-    """The driver's own."""
     address: str
-    """``host:port`` of the driver."""
+    """Advertised ``host:port`` of the driver."""
     authority: CertificateAuthority
     certificate_lifetime: datetime.timedelta
-    clock_skew: float
-    """Seconds."""
-    enrol_per_minute: int
+    max_clock_skew: float
+    """In seconds."""
+    enrollments_per_minute: int
+    local_identities: Sequence[LocalIdentity] = ()
 
 
 class AuthService:
-    """Certificates and tokens of one mesh.
+    """Manages the credentials of a mesh. Invalid requests raise `RequestRejectedError`."""
 
-    `record` writes into the journal; `renew_own` signs the driver's own certificates anew where due or denied; `wall`
-    gives seconds since the epoch, `clock` monotonic seconds.
-    """
-
-    def __init__(
-        self,
-        settings: AuthConfig,
-        books: ClusterState,
-        record: Callable[..., JournalRecord],
-        renew_own: Callable[[datetime.datetime, frozenset[str]], list[tuple[SignedCertificate, Role, str]]],
-        wall: Callable[[], float] = time.time,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._settings, self._books, self._record = settings, books, record
-        self._renew_own = renew_own
-        self._wall, self._clock = wall, clock
-        self._limit = RateLimiter(settings.enrol_per_minute)
+    def __init__(self, settings: AuthConfig, events: EventLog, clock: Callable[[], float] = time.time) -> None:
+        self.settings = settings
+        self._state, self._record = events.state, events.record
+        self._clock = clock
+        self._rate_limiter = RateLimiter(settings.enrollments_per_minute)
         self._versions = local_versions()
+        self.sessions = SessionStore(
+            self._verify_session_peer, LOGIN_HINT, load=lambda: self._state.sessions, save=self._save_session
+        )
 
-    def enrol(self, data: Any, address: str) -> dict[str, str]:
-        """Trade a token for a certificate.
+    def authenticate(self, peer: Peer | None) -> Peer:
+        """Return `peer`. Raise `AuthenticationError` if its certificate is missing, unknown, revoked or expired."""
+        peer = self.check_not_revoked(peer)
+        issued = self._state.certificates.get(peer.serial)
+        if issued is None or not issued.digest or issued.digest != peer.digest:
+            raise _certificate_error(peer, "is not on the driver's allowlist")
+        # TLS checks expiry only once, and a connection can carry many requests.
+        if issued.expires < self._clock():
+            raise _certificate_error(peer, "has expired")
+        return peer
 
-        Raises:
-            Refused: with the reason.
+    def check_not_revoked(self, peer: Peer | None) -> Peer:
+        """Return `peer` if it may keep an authenticated connection open. Raise `AuthenticationError` otherwise.
+
+        A connection can outlive its certificate, as long as the same name has a renewed one.
         """
-        admission, granted = self._admit(lambda: read_application(data), address)
-        return {"role": admission.role, "name": admission.name, "certificate": granted.certificate.decode()}
+        if peer is None:
+            raise AuthenticationError("A client certificate is required. Run `mesh join` or `mesh login` first.")
+        if peer.serial in self._state.revoked_serials:
+            raise _certificate_error(peer, "was revoked")
+        if peer.serial not in self._state.certificates and self._state.get_role(peer.name, self._clock()) is None:
+            raise _certificate_error(peer, "is not on the driver's allowlist")
+        return peer
+
+    def enroll(self, body: object, address: str) -> dict[str, str]:
+        """Exchange a token for a certificate. `body` is an `EnrollmentRequest` as JSON data."""
+        self._check_rate_limit(address)
+        try:
+            request = from_builtins(body, EnrollmentRequest)
+        except Exception as error:
+            raise RequestRejectedError(f"Invalid enrollment request: {error}") from None
+        admission, signed = self._admit(request, address)
+        return {"role": admission.role, "name": admission.name, "certificate": signed.certificate.decode()}
 
     def sign_in(self, token: str, address: str) -> tuple[Peer, float]:
-        """Trade a person's token for a browser's session; return whose it is, and for how many seconds.
+        """Redeem a token for a browser. Return the user and the session lifetime in seconds.
 
-        It stands on a certificate like any other, whose key is thrown away: it expires and is revoked likewise.
-
-        Raises:
-            Refused: with the reason.
+        The session is backed by a certificate whose key is discarded, so it expires and is revoked like any other.
         """
-        request = create_csr(generate_key(), "browser").decode()
-        asked = EnrollmentRequest(token, request, self._wall(), self._versions, roles=(Role.USER, Role.ADMIN))
-        admission, granted = self._admit(lambda: asked, address)
-        return Peer(admission.role, admission.name, granted.serial, granted.digest), granted.expires - self._wall()
+        self._check_rate_limit(address)
+        csr = create_csr(generate_key(), "browser").decode()
+        request = EnrollmentRequest(token, csr, self._clock(), self._versions, roles=(Role.USER, Role.ADMIN))
+        admission, signed = self._admit(request, address)
+        return Peer(admission.role, admission.name, signed.serial, signed.digest), signed.expires - self._clock()
 
-    def _admit(self, read: Callable[[], EnrollmentRequest], address: str) -> tuple[Admission, SignedCertificate]:
-        if not self._limit.acquire(address, self._clock()):
-            raise RequestRejectedError("Too many enrolments from this address: wait a minute", 429)
-        application = read()
-        try:
-            admission = check_enrollment(
-                application, self._books, self._versions, self._wall(), address, self._settings.clock_skew
-            )
-        except RequestRejectedError as refusal:
-            self._record("enrollment-rejected", f"Enrolment from {address} refused: {refusal}", address=address)
-            raise
-        role, name = admission.role, admission.name
-        granted = self._sign(application.request, role, name, address)
-        # The use is on disk before the certificate leaves: a crash in between costs a token, never grants two.
-        self._record(
-            "token-used",
-            f"Token {admission.token.identifier} was used by {name}",
-            identifier=admission.token.identifier,
-        )
-        self._issued(granted, role, name, f"Certificate for {role} {name}, from {address}")
-        if role is Role.NODE:
-            pools = list(admission.token.pools)
-            self._record("node-enrolled", f"{name} joined from {address}", name, address=address, pools=pools)
-        else:
-            self._record("user-enrolled", f"{role} {name} logged in from {address}", role=role, name=name)
-        return admission, granted
-
-    def renew(self, peer: Peer, data: Any, address: str) -> dict[str, str]:
-        """Sign a new certificate for a peer whose present one still counts."""
-        request = data.get("request") if isinstance(data, dict) else None
-        if not isinstance(request, str):
-            raise RequestRejectedError("A renewal needs a signing request", 400)
-        issued = self._books.certificates.get(peer.serial)
+    def renew(self, peer: Peer, csr: str, address: str) -> dict[str, str]:
+        """Issue a new certificate with the role and name of an authenticated peer."""
+        issued = self._state.certificates.get(peer.serial)
         if issued is not None and issued.delegated:
-            raise RequestRejectedError(
-                "This certificate was lent to a task for an hour: the task asks for another", 403
-            )
-        granted = self._sign(request, peer.role, peer.name, address)
-        self._issued(granted, peer.role, peer.name, f"Certificate for {peer.role} {peer.name}, from {address}")
-        return {"certificate": granted.certificate.decode()}
+            raise RequestRejectedError("A delegated certificate cannot be renewed. Request a new one in the task.", 403)
+        signed = self._sign(csr, peer.role, peer.name, address)
+        self._record_certificate(signed, peer.role, peer.name, f"at {address}")
+        return {"certificate": signed.certificate.decode()}
 
-    def delegate(self, asked: DelegateRequest) -> DelegateResponse:
-        """Sign a certificate of a user for a task of theirs; the scheduler vouches for whose task it is."""
-        if self._books.get_role(asked.user, self._wall()) not in (Role.USER, Role.ADMIN):
-            return DelegateResponse(error=f"{asked.user} is not in this mesh any more")
-        if self._books.get_role(asked.node, self._wall()) is not Role.NODE:
-            return DelegateResponse(error=f"The node {asked.node} is not in this mesh any more")
+    def renew_local_identities(self, now: datetime.datetime | None = None) -> list[Role]:
+        """Replace the local certificates that are due for renewal or not on the allowlist. Return their roles."""
+        now = now or datetime.datetime.fromtimestamp(self._clock(), datetime.UTC)
+        valid = frozenset(self._state.allowlist().valid)
+        renewed = []
+        for local in self.settings.local_identities:
+            role, name = local.role, local.role.value
+            _, signed = ensure_identity(
+                self.settings.authority, local.directory, role, name, local.driver_address, local.hosts, now, valid
+            )
+            if signed is not None:
+                self._record_certificate(signed, role, name, "on the driver's machine")
+                renewed.append(role)
+        return renewed
+
+    def delegate(self, request: DelegateRequest) -> DelegateResponse:
+        """Issue a short-lived user certificate to a task. The scheduler is trusted to identify the task's user."""
+        if self._state.get_role(request.user, self._clock()) not in (Role.USER, Role.ADMIN):
+            return DelegateResponse(error=f"User {request.user} is no longer in this mesh.")
+        if self._state.get_role(request.node, self._clock()) is not Role.NODE:
+            return DelegateResponse(error=f"Node {request.node} is no longer in this mesh.")
         lifetime = datetime.timedelta(seconds=config.get_seconds("driver.delegation-lifetime"))
         try:
-            granted = self._sign(asked.request, Role.USER, asked.user, "", lifetime)
-        except RequestRejectedError as refusal:
-            return DelegateResponse(error=str(refusal))
-        text = f"Certificate of {asked.user} for the task {asked.key} on {asked.node}"
-        self._issued(granted, Role.USER, asked.user, text, delegated_to=asked.node)
-        return DelegateResponse(certificate=granted.certificate.decode(), serial=str(granted.serial))
+            signed = self._sign(request.request, Role.USER, request.user, "", lifetime)
+        except RequestRejectedError as error:
+            return DelegateResponse(error=str(error))
+        context = f"for task {request.key} on {request.node}"
+        self._record_certificate(signed, Role.USER, request.user, context, delegated_to=request.node)
+        return DelegateResponse(certificate=signed.certificate.decode(), serial=str(signed.serial))
 
-    def _sign(
-        self, request: str, role: Role, name: str, address: str, lifetime: datetime.timedelta | None = None
-    ) -> SignedCertificate:
-        now = datetime.datetime.fromtimestamp(self._wall(), datetime.UTC)
-        addresses = [address] if address else []
-        try:
-            return self._settings.authority.issue(
-                request.encode(), role, name, addresses, now, lifetime or self._settings.certificate_lifetime
+    def revoke(self, name: str, actor: str) -> tuple[int, ...]:
+        """Revoke all certificates and unused tokens of `name`. Return the certificates' serial numbers.
+
+        The local administrator gets a new certificate immediately, so only copies of the old one lose access.
+        """
+        if name == actor and name != LOCAL_ADMIN:
+            raise RequestRejectedError(
+                f"Revoking yourself ({name}) would lock you out. Ask another administrator.", 409
             )
-        except AuthenticationError as error:
-            raise RequestRejectedError(str(error), 400) from None
+        serials, tokens = self._state.get_serials(name), self._state.get_unused_tokens(name)
+        if name == Role.DRIVER or not (serials or tokens or name in self._state.nodes):
+            raise RequestRejectedError(f"No node or user named {name!r} has valid credentials. See `mesh nodes`.", 404)
+        for identifier in tokens:
+            self.revoke_token(identifier)
+        self._record("certificates-revoked", f"{name} was revoked by {actor}", serials=list(map(str, serials)))
+        self.renew_local_identities()
+        return serials
 
-    def _issued(self, granted: SignedCertificate, role: Role, name: str, text: str, delegated_to: str = "") -> None:
-        self._record(
-            "certificate-issued",
-            text,
-            name if role is Role.NODE else "",
-            serial=str(granted.serial), role=role, name=name, expires=granted.expires, delegated=bool(delegated_to),
-            delegated_to=delegated_to, digest=granted.digest,
-        )  # fmt: skip
-
-    def took_over(self, granted: Iterable[tuple[SignedCertificate, Role, str]]) -> None:
-        """Note certificates that the driver signed for itself and its administrator."""
-        for one, role, name in granted:
-            self._issued(one, role, name, f"Certificate for {role} {name}, from this machine")
-
-    def renew_own(self) -> None:
-        """Sign the driver's own certificates anew where that is due, or where they are not on the allowlist."""
-        now = datetime.datetime.fromtimestamp(self._wall(), datetime.UTC)
-        self.took_over(self._renew_own(now, frozenset(self._books.allowlist().valid)))
+    def list_tokens(self) -> list[Token]:
+        """Return the stored tokens."""
+        return list(self._state.tokens.values())
 
     def create_token(
         self, role: Role, lifetime: float, uses: int, name: str, networks: Iterable[str], pools: Iterable[str]
     ) -> dict[str, Any]:
-        """Make a token; the secret is in the answer and nowhere else."""
+        """Create a token that is valid for `lifetime` seconds. The result contains the only copy of its secret."""
         if name and not NAME_PATTERN.fullmatch(name):
-            raise RequestRejectedError(f"{name!r} is no usable name: {NAME_RULE}", 400)
+            raise RequestRejectedError(f"Invalid name {name!r}: {NAME_RULE}.")
         if name in RESERVED_NAMES:
-            raise RequestRejectedError(f"The name {name!r} is the driver's own: choose another", 409)
+            raise RequestRejectedError(f"The name {name!r} is reserved for the driver. Choose another.", 409)
         if role is not Role.NODE and not name:
             name = f"{role}-{secrets.token_hex(3)}"
-        token, secret = new_token(role, self._wall() + lifetime, uses, name, networks, pools)
-        self._record("token-created", f"Token {token.identifier} for a {role} was made", token=to_builtins(token))
-        address = self._settings.address
+        token, secret = generate_token(role, self._clock() + lifetime, uses, name, networks, pools)
+        self._record("token-created", f"Created {role} token {token.identifier}", token=to_builtins(token))
+        address = self.settings.address
         return {"token": secret, "identifier": token.identifier, "expires": token.expires, "address": address}
 
     def revoke_token(self, identifier: str) -> None:
-        """Make a token worthless.
-
-        Raises:
-            Refused: it is not known.
-        """
-        if identifier not in self._books.tokens:
-            raise RequestRejectedError(f"No token {identifier!r} is known: `mesh token list` shows them", 404)
+        """Revoke a token. Certificates that were obtained with it stay valid."""
+        if identifier not in self._state.tokens:
+            raise RequestRejectedError(f"Unknown token {identifier!r}. Run `mesh token list` to list tokens.", 404)
         self._record("token-revoked", f"Token {identifier} was revoked", identifier=identifier)
 
-    def revoke(self, name: str, by: str) -> tuple[int, ...]:
-        """Revoke all certificates and unused tokens of `name`, and return the certificates' serial numbers.
+    def _check_rate_limit(self, address: str) -> None:
+        if not self._rate_limiter.acquire(address, time.monotonic()):
+            raise RequestRejectedError("Too many enrollments from this address. Try again in a minute.", 429)
 
-        Raises:
-            Refused: there is no valid certificate, unused token or node of that name.
-        """
-        serials = self._books.get_serials(name)
-        tokens = self._books.get_unused_tokens(name)
-        if name == self._settings.name or not (serials or tokens or name in self._books.nodes):
-            raise RequestRejectedError(f"Nobody named {name!r} holds a certificate that counts: see `mesh nodes`", 404)
-        for identifier in tokens:
-            self.revoke_token(identifier)
-        self._record("certificates-revoked", f"{name} was revoked by {by}", serials=[str(serial) for serial in serials])
-        self.renew_own()
-        return serials
+    def _admit(self, request: EnrollmentRequest, address: str) -> tuple[Admission, SignedCertificate]:
+        max_skew = self.settings.max_clock_skew
+        try:
+            admission = check_enrollment(request, self._state, self._versions, self._clock(), address, max_skew)
+        except RequestRejectedError as error:
+            self._record("enrollment-rejected", f"Enrollment from {address} was rejected: {error}", address=address)
+            raise
+        token, role, name = admission.token, admission.role, admission.name
+        signed = self._sign(request.request, role, name, address)
+        # Record the use first. A crash can then waste a token, but never allows an extra use.
+        self._record("token-used", f"Token {token.identifier} was used by {name}", identifier=token.identifier)
+        self._record_certificate(signed, role, name, f"at {address}")
+        if role is Role.NODE:
+            self._record("node-enrolled", f"{name} joined from {address}", name, address=address, pools=token.pools)
+        else:
+            self._record("user-enrolled", f"{role} {name} logged in from {address}", role=role, name=name)
+        return admission, signed
 
-    def authenticate(self, peer: Peer | None) -> Peer:
-        """Return `peer` if its certificate counts.
+    def _sign(
+        self, csr: str, role: Role, name: str, address: str, lifetime: datetime.timedelta | None = None
+    ) -> SignedCertificate:
+        now = datetime.datetime.fromtimestamp(self._clock(), datetime.UTC)
+        lifetime = lifetime or self.settings.certificate_lifetime
+        try:
+            return self.settings.authority.issue(csr.encode(), role, name, [address] if address else [], now, lifetime)
+        except AuthenticationError as error:
+            raise RequestRejectedError(str(error)) from None
 
-        Raises:
-            AuthenticationError: it has none, the driver did not issue it, or it was revoked or has expired.
-        """
-        peer = self.check_not_revoked(peer)
-        issued = self._books.certificates.get(peer.serial)
-        if issued is None or not issued.digest or issued.digest != peer.digest:
-            raise _unlisted(peer)
-        # TLS checks expiry only once, and a connection can carry many requests.
-        if issued.expires < self._wall():
-            raise AuthenticationError(
-                f"The certificate of {peer.name} has expired: ask your administrator for a new token"
-            )
-        return peer
+    def _record_certificate(
+        self, signed: SignedCertificate, role: Role, name: str, context: str, delegated_to: str = ""
+    ) -> None:
+        self._record(
+            "certificate-issued",
+            f"Issued a certificate to {role} {name} {context}",
+            name if role is Role.NODE else "",
+            serial=str(signed.serial), role=role, name=name, expires=signed.expires, delegated=bool(delegated_to),
+            delegated_to=delegated_to, digest=signed.digest,
+        )  # fmt: skip
 
-    def check_not_revoked(self, peer: Peer | None) -> Peer:
-        """Return `peer` if it may keep a connection that passed `trusted` earlier.
+    def _verify_session_peer(self, peer: Peer) -> Peer:
+        issued = self._state.certificates.get(peer.serial)
+        if issued is None or issued.expires <= self._clock():
+            raise AuthenticationError(f"The certificate that you signed in with has expired: {LOGIN_HINT}.")
+        return self.authenticate(peer)
 
-        A connection can outlive its certificate. It stays open while the same name has a renewed certificate.
-
-        Raises
-        ------
-        AuthenticationError
-            The certificate was revoked, or the name has no valid certificate.
-        """
-        if peer is None:
-            raise AuthenticationError("This needs a certificate of the mesh: join or log in first")
-        if peer.serial in self._books.revoked_serials:
-            raise AuthenticationError(
-                f"The certificate of {peer.name} was revoked: ask your administrator for a new token"
-            )
-        if peer.serial not in self._books.certificates and self._books.get_role(peer.name, self._wall()) is None:
-            raise _unlisted(peer)
-        return peer
+    def _save_session(self, digest: str, session: Session) -> None:
+        text = f"{session.peer.name} signed in with a browser"
+        self._record("session-created", text, digest=digest, session=to_builtins(session))
 
 
-def _unlisted(peer: Peer) -> AuthenticationError:
-    return AuthenticationError(
-        f"The certificate of {peer.name} is not on the driver's list: ask your administrator for a new token"
-    )
+def _certificate_error(peer: Peer, problem: str) -> AuthenticationError:
+    return AuthenticationError(f"The certificate of {peer.name} {problem}. Ask your administrator for a new token.")

@@ -1,13 +1,13 @@
-"""Who is signed in with a browser, which has no certificate: a secret that works once becomes the browser's cookie."""
+"""Cookie sessions for browsers, which have no client certificate."""
 
 from __future__ import annotations
 
-import hashlib
 import secrets
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 
+from computemesh.driver.auth.tokens import hash_secret
+from computemesh.driver.state.model import Session
 from computemesh.exceptions import AuthenticationError
 from computemesh.security.certificates import Peer
 
@@ -15,20 +15,21 @@ LOGIN_SECRET_LIFETIME = 600.0
 SESSION_LIFETIME = 12 * 3600.0
 
 
-@dataclass(frozen=True, slots=True)
-class Session:
-    """Whom a secret or a cookie stands for, and until when: seconds since the epoch."""
-
-    peer: Peer
-    expires: float
-
-
 class SessionStore:
-    """People by their browsers' cookies, of which hashes are kept alone.
+    """Creates and validates sessions. Only hashes of cookies and login secrets are stored.
 
-    `trusted` returns a peer that still counts, or raises why not; it is asked each time. `how` says how to sign in,
-    `lasts` for how many seconds a cookie counts. `passes` are those by their cookies' hashes, and `keep` adds one:
-    without them they live in memory, and end with this process.
+    Parameters
+    ----------
+    verify_peer : callable
+        Called on each use of a session. Returns the peer, or raises `AuthenticationError`.
+    login_hint : str
+        Instructions for signing in, included in error messages.
+    lifetime : float
+        Lifetime in seconds of a session created from a login secret.
+    clock : callable
+        Returns seconds since the epoch.
+    load, save : callable, optional
+        Persistent storage of sessions by cookie hash. By default, sessions are stored in memory.
     """
 
     def __init__(
@@ -47,40 +48,28 @@ class SessionStore:
         self._load, self._save = load or (lambda: sessions), save or sessions.__setitem__
 
     def create_login_secret(self, peer: Peer) -> str:
-        """Return a secret that signs a browser in as `peer`, once and within `SECRET_SECONDS`."""
+        """Return a short-lived, single-use secret that signs a browser in as `peer`."""
         now = self._clock()
         self._secrets = {digest: session for digest, session in self._secrets.items() if session.expires > now}
         secret = secrets.token_urlsafe(32)
-        self._secrets[_hash(secret)] = Session(peer, now + LOGIN_SECRET_LIFETIME)
+        self._secrets[hash_secret(secret)] = Session(peer, now + LOGIN_SECRET_LIFETIME)
         return secret
 
     def redeem(self, secret: str) -> str:
-        """Trade a secret for a cookie's value, which counts for `lasts` seconds.
-
-        Raises:
-            AuthenticationError: it does not count, or no longer.
-        """
-        return self.create_session(self._validate(self._secrets.pop(_hash(secret), None)), self.lifetime)
+        """Exchange a login secret for a cookie. Raise `AuthenticationError` if it is invalid or has expired."""
+        return self.create_session(self._validate(self._secrets.pop(hash_secret(secret), None)), self.lifetime)
 
     def create_session(self, peer: Peer, lifetime: float) -> str:
-        """Return a cookie's value that stands for `peer`, for so long."""
+        """Return a cookie that authenticates `peer` for `lifetime` seconds."""
         cookie = secrets.token_urlsafe(32)
-        self._save(_hash(cookie), Session(peer, self._clock() + lifetime))
+        self._save(hash_secret(cookie), Session(peer, self._clock() + lifetime))
         return cookie
 
     def authenticate(self, cookie: str) -> Peer:
-        """Return who is signed in with a cookie.
-
-        Raises:
-            AuthenticationError: nobody, or somebody who no longer counts.
-        """
-        return self._validate(self._load().get(_hash(cookie)))
+        """Return the user of a session. Raise `AuthenticationError` if the session or user is no longer valid."""
+        return self._validate(self._load().get(hash_secret(cookie)))
 
     def _validate(self, session: Session | None) -> Peer:
         if session is None or session.expires <= self._clock():
-            raise AuthenticationError(f"You are not signed in here: {self._login_hint}")
+            raise AuthenticationError(f"You are not signed in: {self._login_hint}.")
         return self._verify_peer(session.peer)
-
-
-def _hash(value: str) -> str:
-    return hashlib.sha256(value.encode()).hexdigest()

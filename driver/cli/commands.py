@@ -15,8 +15,10 @@ import click
 
 from computemesh.driver.cli import drain as draining
 from computemesh.driver.cli.connection import administer, ask
-from computemesh.driver.nodes.labels import command as label
-from computemesh.utils.cli_options import with_home, with_json, with_log_level
+from computemesh.driver.cli.label import command as label
+from computemesh.utils.cli_options import with_home
+from computemesh.utils.cli_options import with_json
+from computemesh.utils.cli_options import with_log_level
 
 if TYPE_CHECKING:
     from computemesh.security.credentials import Identity
@@ -196,7 +198,7 @@ def up(
     config.validate(pools=parse_pool_rules, sites=parse_site_rules)
 
     from computemesh.driver.app import ListenConfig, load_listen_config, run, use_tailscale
-    from computemesh.driver.dashboard.handlers import page_asked
+    from computemesh.driver.dashboard.endpoint import resolve_endpoint
     from computemesh.security.credentials import home_directory
 
     folder = home_directory(home)
@@ -212,7 +214,7 @@ def up(
         usual.port if port is None else port,
         usual.scheduler_port if scheduler_port is None else scheduler_port,
         usual.name if host is None else "",
-        page_asked(ui_cert, ui_key, ui_port, usual.dashboard),
+        resolve_endpoint(ui_cert, ui_key, ui_port, usual.dashboard),
     )
     if tailscale:
         place = use_tailscale(place)
@@ -247,7 +249,7 @@ def _print_welcome(driver: Driver, home: Path) -> None:
     from computemesh.sandbox.scheduler import ISOLATING
     from computemesh.security.certificates import Role
 
-    sandbox = driver.settings.child.sandbox
+    sandbox = driver.scheduler.settings.sandbox
     if sandbox.layer not in ISOLATING:
         click.secho(
             f"Warning: no sandbox hides this machine's files from the scheduler ({sandbox.reason}). Treat every user "
@@ -256,15 +258,15 @@ def _print_welcome(driver: Driver, home: Path) -> None:
             fg="yellow",
             err=True,
         )
-    token = driver.rights.create_token(Role.NODE, _lifetime(None), 1, "", (), ())["token"]
-    address, pin = driver.settings.identity.driver, driver.settings.rights.authority.pin
-    known = len(driver.books.nodes)
+    token = driver.auth.create_token(Role.NODE, _lifetime(None), 1, "", (), ())["token"]
+    address, pin = driver.identity.driver, driver.auth.settings.authority.pin
+    known = len(driver.events.state.nodes)
     click.secho("The mesh is up", bold=True, nl=False)
     click.echo(f" at {address}, {known} node{'s' * (known != 1)} known. Files and logs: {home}\n")
     click.echo("Join a machine with (one use, within the hour; more: mesh token create):\n")
     click.secho(f"  mesh join {address} --token {token} --ca {pin}\n", fg="green")
     click.echo("or, where ComputeMesh is not installed yet:\n")
-    click.secho(f"  {driver.offer.command(token)}\n", fg="green")
+    click.secho(f"  {driver.installer.command(token)}\n", fg="green")
     sys.stdout.flush()
 
 

@@ -1,4 +1,4 @@
-"""Emptying a node: the administrator's drain, how far it is, and the command that shows it."""
+"""The ``mesh drain`` command and its progress output."""
 
 from __future__ import annotations
 
@@ -6,39 +6,15 @@ import json
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from computemesh.driver.cli.connection import administer, ask
 from computemesh.utils.cli_options import with_home, with_json
 
-if TYPE_CHECKING:
-    from computemesh.driver.core import Driver
-
 LOOK = 1.0
 """Seconds between two looks at how far a drain is."""
-
-
-async def drain(driver: Driver, name: str, timeout: float, by: str = "") -> dict[str, Any]:
-    """Empty a node: no more tasks, queued ones go elsewhere, results are copied; return when it is empty.
-
-    Raises:
-        Refused: it is not within `timeout` seconds; it stays cordoned.
-    """
-    from computemesh.exceptions import RequestRejectedError
-
-    driver.node(name)  # an unknown name is refused
-    driver.record("node-draining", f"{name} is being drained{f' for {by}' if by else ''}", name)
-    try:
-        answer = await driver.empty(name, timeout)
-    except RequestRejectedError as error:
-        driver.record("node-cordoned", f"{name} was not drained, and stays cordoned: {error}", name)
-        raise
-    left = answer.get("left", 0)
-    kept = f"but for {left} results that no other node could take" if left else "and holds no result alone"
-    driver.record("node-drained", f"{name} runs nothing {kept}", name, remaining_results=left)
-    return answer
 
 
 def progress_in_words(found: Mapping[str, Any]) -> str:

@@ -12,10 +12,13 @@ from itertools import groupby, zip_longest
 from typing import Any
 
 from computemesh.dashboard.broadcast import Broadcaster, Subscriber
-from computemesh.driver.accounting.savings import DAY_SECONDS, by_day_and, summarize
-from computemesh.driver.core import Driver
+from computemesh.driver.accounting.savings import DAY_SECONDS, Prices, by_day_and, summarize
+from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.nodes.history import History, Past
-from computemesh.driver.nodes.processes import others, with_resource_usage
+from computemesh.driver.nodes.processes import ProcessService, others, with_resource_usage
+from computemesh.driver.nodes.service import NodeService
+from computemesh.driver.scheduler.service import SchedulerService
+from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.models.node import Health, Node
@@ -256,25 +259,34 @@ ADDRESSED = frozenset({"worker-joined", "worker-left", "node-enrolled", "certifi
 class Topics:
     """Makes the topics of one driver's feed."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
+    def __init__(
+        self,
+        events: EventLog,
+        nodes: NodeService,
+        scheduler: SchedulerService,
+        processes: ProcessService,
+        usage: UsageStore,
+        prices: Prices,
+    ) -> None:
+        self._events, self._nodes, self._scheduler = events, nodes, scheduler
+        self._processes, self._usage, self._prices = processes, usage, prices
         self._sums: dict[str, Any] = {}
         self._summed = 0.0
         self._summing: asyncio.Task[dict[str, Any]] | None = None
 
-    async def make(self, topic: str) -> dict[str, Any]:
+    async def build(self, topic: str) -> dict[str, Any]:
         """Return what there is to show of `topic`.
 
         Raises:
             Refused: there is no such topic or node, or the scheduler does not answer just now.
         """
-        ask = self._driver.child.request
+        ask = self._scheduler.request
         match topic:
             case "jobs":
                 return await ask("stages")
             case "running":
                 found = await ask("running-tasks")
-                return {**found, "tasks": with_resource_usage(found["tasks"], self._driver.processes.watch)}
+                return {**found, "tasks": with_resource_usage(found["tasks"], self._processes.watch)}
             case "failures":
                 return {"failures": (await ask("failures", str(FAILURES)))["failures"][::-1]}
             case "savings":
@@ -288,15 +300,14 @@ class Topics:
         raise RequestRejectedError(f"The driver shows no {topic!r}: is the screen of another version?", 404)
 
     async def _node(self, name: str) -> dict[str, Any]:
-        driver = self._driver
-        about, history = driver.about(name), driver.registry.runtime(name).history
-        processes, tasks, lost = driver.processes.watch(name), [], []
+        about, history = self._nodes.describe(name), self._nodes.registry.runtime(name).history
+        processes, tasks, lost = self._processes.watch(name), [], []
         with contextlib.suppress(RequestRejectedError):  # a scheduler that is away hides nothing of the machine
-            tasks = (await driver.child.request("running-tasks", node=name))["tasks"]
-            lost = (await driver.child.request("failures", str(FAILURES)))["failures"]
+            tasks = (await self._scheduler.request("running-tasks", node=name))["tasks"]
+            lost = (await self._scheduler.request("failures", str(FAILURES)))["failures"]
         return {
-            **about_node(about, history, driver.events(EVENTS, name), lost),
-            "tasks": with_resource_usage(tasks, driver.processes.watch),
+            **about_node(about, history, self._events.newest(EVENTS, name), lost),
+            "tasks": with_resource_usage(tasks, self._processes.watch),
             "processes": others(processes, tasks),
         }
 
@@ -321,7 +332,7 @@ class Topics:
         return self._sums
 
     def _sum(self, since: float) -> dict[str, Any]:
-        rows, prices = self._driver.ledger.rows(since, "day"), self._driver.prices
+        rows, prices = self._usage.rows(since, "day"), self._prices
         sums = {f"by_{kind}": summarize(rows, kind, prices) for kind in ("day", "pool", "site")}
         days = [line["day"] for line in sums["by_day"]["rows"]]
         over_time = {kind: by_day_and(rows, kind, prices, days) for kind in ("pool", "site")}

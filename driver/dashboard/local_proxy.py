@@ -21,9 +21,9 @@ from computemesh.dashboard.bokeh_proxy import (
 )
 from computemesh.dashboard.broadcast import DashboardSocket
 from computemesh.dashboard.feed_client import FeedClient
-from computemesh.driver.api.base import JsonHandler
+from computemesh.driver.api.base import JsonHandler, get_session_peer
 from computemesh.driver.auth.sessions import SessionStore
-from computemesh.driver.dashboard.page import browser_peer, page_routes
+from computemesh.driver.dashboard.page import page_routes
 from computemesh.exceptions import ConfigurationError, RequestRejectedError
 from computemesh.net.api_client import DriverClient
 from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, TASK_ACTIONS
@@ -51,7 +51,7 @@ class RelayedFeed(DashboardSocket, JsonHandler):
 
     def prepare(self) -> None:
         """Let only the person who started this pass."""
-        browser_peer(self.request, self._signed_in)
+        get_session_peer(self.request, self._signed_in)
 
 
 class RelayedOrder(JsonHandler):
@@ -63,7 +63,7 @@ class RelayedOrder(JsonHandler):
 
     async def post(self) -> None:
         """Answer what the driver answers."""
-        browser_peer(self.request, self._signed_in)
+        get_session_peer(self.request, self._signed_in)
         client = DriverClient(find_identity(self._home), timeout=PATIENCE_SECONDS)
         path, body = self.request.path.removeprefix("/ui"), self.json_body()
         self.write_json(await run_in_daemon_thread(lambda: client.post(path, body)))
@@ -78,7 +78,7 @@ class RelayedPlotPage(JsonHandler):
 
     async def get(self, path: str) -> None:
         """Answer what the driver answers."""
-        browser_peer(self.request, self._signed_in)
+        get_session_peer(self.request, self._signed_in)
         await proxy_request(self, driver_plot_server(find_identity(self._home)), path)
 
 
@@ -91,7 +91,7 @@ class RelayedPlot(PlotSocket, JsonHandler):
 
     def prepare(self) -> None:
         """Let only the person who started this pass."""
-        browser_peer(self.request, self._signed_in)
+        get_session_peer(self.request, self._signed_in)
 
     async def plots(self) -> PlotServer:
         """Return the driver's."""

@@ -14,7 +14,7 @@ from typing import Any
 
 from tornado import web
 
-from computemesh.driver.api.base import JsonHandler
+from computemesh.driver.api.base import JsonHandler, cookie_name, get_session_peer, require_same_origin
 from computemesh.driver.auth.sessions import SessionStore
 from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.protocol.dashboard import allowed_actions
@@ -46,34 +46,6 @@ def page_files() -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in (Path(__file__).parents[1] / "page").iterdir()}
 
 
-def browser_peer(request: Any, signed_in: SessionStore) -> Peer:
-    """Return who sent a request from this server's own page.
-
-    Raises:
-        Refused: another site's page sent it.
-        AuthenticationError: nobody is signed in with that browser.
-    """
-    refuse_other_pages(request)
-    cookie = request.cookies.get(cookie_name(request))
-    return signed_in.authenticate(cookie.value if cookie else "")
-
-
-def refuse_other_pages(request: Any) -> None:
-    """Let only this server's own page pass: browsers name a page's origin with all but plain GETs.
-
-    Raises:
-        Refused: it is another's.
-    """
-    origin = request.headers.get("Origin")
-    if origin != f"{request.protocol}://{request.host}" and (origin or request.method != "GET"):
-        raise RequestRejectedError(f"A page of {origin or 'an unknown site'} may not ask here", 403)
-
-
-def cookie_name(request: Any) -> str:
-    """Return a name of this server's own: browsers send cookies to all ports of a host."""
-    return "mesh-" + "".join(filter(str.isalnum, request.host.rpartition(":")[2]))
-
-
 class PageFile(JsonHandler):
     """One of the page's files."""
 
@@ -101,7 +73,7 @@ class SessionHandler(JsonHandler):
     def get(self) -> None:
         """Say who this is, and what the page may offer."""
         try:
-            peer = browser_peer(self.request, self._signed_in)
+            peer = get_session_peer(self.request, self._signed_in)
         except AuthenticationError as error:
             self.write_json({"error": str(error), "accepts_tokens": self._by_token is not None}, 401)
             return
@@ -109,9 +81,9 @@ class SessionHandler(JsonHandler):
 
     def post(self) -> None:
         """Trade the secret of an address, or a token, for a cookie."""
-        refuse_other_pages(self.request)
+        require_same_origin(self.request)
         asked = self.json_body()
-        secret, token = (str(asked.get(word, "")) if isinstance(asked, dict) else "" for word in ("secret", "token"))
+        secret, token = (str(asked.get(word, "")) for word in ("secret", "token"))
         if token and self._by_token is not None:
             peer, seconds = self._by_token(token, self.request.remote_ip or "")
             cookie = self._signed_in.create_session(peer, seconds)

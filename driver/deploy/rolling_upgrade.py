@@ -14,7 +14,11 @@ from enum import StrEnum
 from typing import Any
 
 from computemesh import __version__
-from computemesh.driver.core import Driver
+from computemesh.driver.deploy.installer import InstallerService
+from computemesh.driver.nodes.registry import ConnectedAgents
+from computemesh.driver.nodes.service import NodeService
+from computemesh.driver.scheduler.service import SchedulerService
+from computemesh.driver.state.event_log import EventLog
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import ComputeMeshError, RequestRejectedError
 from computemesh.models.node import HarvestState
@@ -56,8 +60,17 @@ class UpgradeTimeouts:
 class UpgradeService:
     """Upgrades the mesh, one roll at a time."""
 
-    def __init__(self, driver: Driver, patience: UpgradeTimeouts = UpgradeTimeouts()) -> None:
-        self._driver, self._patience = driver, patience
+    def __init__(
+        self,
+        events: EventLog,
+        nodes: NodeService,
+        connections: ConnectedAgents,
+        scheduler: SchedulerService,
+        installer: InstallerService,
+        patience: UpgradeTimeouts = UpgradeTimeouts(),
+    ) -> None:
+        self._events, self._nodes, self._connections = events, nodes, connections
+        self._scheduler, self._installer, self._patience = scheduler, installer, patience
         self._rolling: asyncio.Task[None] | None = None
 
     def start(self, named: Iterable[str], at_once: int) -> dict[str, Any]:
@@ -68,19 +81,19 @@ class UpgradeService:
         """
         if self._rolling is not None and not self._rolling.done():
             raise RequestRejectedError("An upgrade is under way: `mesh events -f` shows how it goes", 409)
-        nodes = {node.info.name: node for node in self._driver.nodes()}
+        nodes = {node.info.name: node for node in self._nodes.get_all()}
         names = sorted(named) or sorted(nodes)
         if unknown := [name for name in names if name not in nodes]:
             raise RequestRejectedError(f"No node is named {unknown[0]!r}: `mesh nodes` shows them", 404)
         ours = local_versions()
         current = (ours.computemesh, ours.distributed)
         have = [name for name in names if (nodes[name].info.computemesh, nodes[name].info.distributed) == current]
-        away = [name for name in names if name not in have and not self._driver.registry.runtime(name).connected]
+        away = [name for name in names if name not in have and not self._nodes.registry.runtime(name).connected]
         going = [name for name in names if name not in have and name not in away]
         since = 0
         if going:
             text = f"{_nodes(going)} to version {__version__}, {at_once} at once"
-            since = self._driver.record("upgrade-started", text).sequence
+            since = self._events.record("upgrade-started", text).sequence
             self._rolling = asyncio.create_task(self._roll(going, at_once), name="upgrade")
         return {"version": __version__, "upgrading": going, "up_to_date": have, "offline": away, "since": since}
 
@@ -95,7 +108,7 @@ class UpgradeService:
         failed = Outcome.FAILED in outcomes.values()
         why = f"; {_nodes(left)} did not begin, since the new version failed on another" if left else ""
         count = sum(outcome is Outcome.DONE for outcome in outcomes.values())
-        self._driver.record(
+        self._events.record(
             "upgrade-finished", f"{count} of {_nodes(names)} changed to {__version__}{why}", failed=failed
         )
 
@@ -103,14 +116,14 @@ class UpgradeService:
         try:
             return await self._steps(name)
         except ComputeMeshError as error:
-            self._driver.record("upgrade-failed", f"{name}: {error}", name)
+            self._events.record("upgrade-failed", f"{name}: {error}", name)
         except Exception:
             # Whoever waits for the end of the roll must hear of one.
             logger.exception("the upgrade of %s went wrong here", name)
         return Outcome.FAILED
 
     async def _steps(self, name: str) -> Outcome:
-        wheel = await self._driver.offer.wheel()
+        wheel = await self._installer.wheel()
         order = PrepareUpgrade(wheel=wheel.name, digest=wheel.digest)
         match await self._word(name, order, self._patience.install):
             case "upgrade-failed":
@@ -118,20 +131,20 @@ class UpgradeService:
             case "upgrade-declined":
                 return Outcome.DECLINED
             case "":
-                self._driver.record("upgrade-declined", f"{name} went away, and keeps its version", name)
+                self._events.record("upgrade-declined", f"{name} went away, and keeps its version", name)
                 return Outcome.DECLINED
-        live = self._driver.registry.runtime(name)
-        live.refused = GATE
+        live = self._nodes.registry.runtime(name)
+        live.rejection_reason = GATE
         try:
-            await self._driver.empty(name, self._patience.empty)
+            await self._scheduler.evacuate(name, self._patience.empty)
             said = await self._word(name, ApplyUpgrade(), self._patience.change)
         except RequestRejectedError as error:
-            self._driver.record("upgrade-declined", f"{name} keeps its version, it is not empty: {error}", name)
+            self._events.record("upgrade-declined", f"{name} keeps its version, it is not empty: {error}", name)
             return Outcome.DECLINED
         finally:
             # A new hello has opened it too; an agent that never said one goes on.
-            if live.refused == GATE:
-                live.refused = ""
+            if live.rejection_reason == GATE:
+                live.rejection_reason = ""
         if said == "upgrade-failed":
             return Outcome.FAILED
         if not said:
@@ -148,10 +161,10 @@ class UpgradeService:
             if record.node == name and record.kind in ANSWERS and not answer.done():
                 answer.set_result("" if record.kind == "node-dead" else record.kind)
 
-        forget = self._driver.follow(hear)
+        forget = self._events.subscribe(hear)
         try:
             async with asyncio.timeout(patience):
-                return await answer if self._driver.agents.send(name, order) else ""
+                return await answer if self._connections.send(name, order) else ""
         except TimeoutError:
             return ""
         finally:
@@ -159,9 +172,9 @@ class UpgradeService:
 
     async def _serves(self, name: str) -> bool:
         """Wait until a node serves again: its worker is registered, or its owner has the machine."""
-        live = self._driver.registry.runtime(name)
+        live = self._nodes.registry.runtime(name)
         for _ in range(int(self._patience.serve / self._patience.look)):
-            lends = live.worker and live.registered_worker and not live.refused
+            lends = live.worker and live.registered_worker and not live.rejection_reason
             if live.connected and (lends or live.harvest is not HarvestState.AVAILABLE):
                 return True
             await asyncio.sleep(self._patience.look)

@@ -48,7 +48,8 @@ def forgiven(late: float, patience: HeartbeatConfig) -> float:
 
 
 _TOLD = attrgetter(
-    "harvest", "harvest_reason", "terms", "health", "network", "worker", "carrier", "refused", "speed"
+    "harvest", "harvest_reason", "task_allowlist", "health", "network", "worker", "migration_address",
+    "rejection_reason", "speed"
 )  # fmt: skip
 """What of `Live` is in a node beside its newest sample."""
 
@@ -66,15 +67,15 @@ class NodeRuntime:
     health: Health = Health.DEAD
     harvest: HarvestState = HarvestState.BLOCKED_BY_POLICY
     harvest_reason: str = ""
-    terms: TaskAllowlist = ALLOW_ALL_TASKS
+    task_allowlist: TaskAllowlist = ALLOW_ALL_TASKS
     network: NetworkStats = field(default_factory=NetworkStats)
     worker: str = ""
     """Address of its worker, as its agent says."""
-    carrier: str = ""
+    migration_address: str = ""
     """``host:port`` at which its agent takes capsules of other nodes; empty while it cannot."""
     registered_worker: str = ""
     """Address of its worker, as the scheduler says."""
-    refused: str = ""
+    rejection_reason: str = ""
     speed: float = 0.0
     in_availability_period: bool = False
     seen: tuple[Any, Node] | None = None
@@ -117,15 +118,15 @@ class NodeRegistry:
         live = self.runtime(name)
         live.address = address
         live.incarnation, live.connected, live.last_heartbeat = incarnation, True, now
-        live.refused = ""
+        live.rejection_reason = ""
 
     def record_heartbeat(self, name: str, now: float, beat: Heartbeat) -> None:
         """Take one beat in."""
         live = self.runtime(name)
         live.last_heartbeat = now
         live.harvest, live.harvest_reason = beat.harvest, beat.reason
-        live.terms, live.network, live.worker = beat.task_allowlist, beat.network, beat.worker
-        live.carrier = beat.migration_address
+        live.task_allowlist, live.network, live.worker = beat.task_allowlist, beat.network, beat.worker
+        live.migration_address = beat.migration_address
         live.history.extend(beat.samples)
 
     def mark_disconnected(self, name: str, incarnation: int) -> HealthChange | None:
@@ -143,7 +144,7 @@ class NodeRegistry:
         """Take note that a node went by plan."""
         live = self.runtime(name)
         live.connected, live.health, live.worker = False, Health.DEAD, ""
-        live.refused = "has left"
+        live.rejection_reason = "has left"
         live.last_heartbeat = float("-inf")
 
     def record_probe(self, name: str, address: str, fault: str) -> bool:
@@ -151,7 +152,7 @@ class NodeRegistry:
         live = self.runtime(name)
         if not live.connected or live.registered_worker != address:
             return False
-        live.refused = f"cannot be reached: {fault}" if fault else ""
+        live.rejection_reason = f"cannot be reached: {fault}" if fault else ""
         return True
 
     def check(self, now: float, every: float) -> list[HealthChange]:
@@ -185,22 +186,22 @@ class NodeRegistry:
         return live.seen[1]
 
     def _made(self, enrolled: EnrolledNode, pools: frozenset[str], live: NodeRuntime) -> Node:
-        facts = enrolled.facts or NodeInfo(enrolled.name, pools=enrolled.pools)
+        facts = enrolled.info or NodeInfo(enrolled.name, pools=enrolled.pools)
         all_pools = tuple(sorted({*facts.pools, *enrolled.pools, *pools}))
         return Node(
             info=facts if facts.pools == all_pools else replace(facts, pools=all_pools),
             sample=live.history.newest,
             harvest=live.harvest,
             harvest_reason=live.harvest_reason,
-            task_allowlist=live.terms,
+            task_allowlist=live.task_allowlist,
             health=live.health,
             cordoned=enrolled.cordoned,
             draining=enrolled.draining,
             network=live.network,
             reliability=enrolled.reliability,
             worker=live.worker,
-            accepts_migrations=bool(live.carrier),
-            rejection_reason=live.refused,
+            accepts_migrations=bool(live.migration_address),
+            rejection_reason=live.rejection_reason or ("" if enrolled.info else "has not connected yet"),
             speed=live.speed,
         )
 
@@ -280,7 +281,7 @@ def add_node_details(
     about: dict[str, Any], enrolled: EnrolledNode, live: NodeRuntime, events: Iterable[JournalRecord]
 ) -> dict[str, Any]:
     """Return a described node with its packages, its past, and `events`."""
-    about["info"]["packages"] = to_builtins(enrolled.facts.packages) if enrolled.facts else None
+    about["info"]["packages"] = to_builtins(enrolled.info.packages) if enrolled.info else None
     about["history"] = [past._asdict() for past in live.history.past()]
     about["events"] = [to_builtins(record) for record in events]
     return about

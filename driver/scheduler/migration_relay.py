@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from computemesh.driver.scheduler.supervisor import SchedulerSupervisor
 from computemesh.protocol.agent import (
     MigrationResolved,
     MigrationStatus,
@@ -27,8 +26,6 @@ from computemesh.protocol.scheduler import (
     TransferRequest,
 )
 
-MIGRATE_SECONDS = 900.0
-"""How long somebody may wait for a move that they asked for."""
 UNTOLD = 100
 """Words that wait for one node's agent to connect again; of more, the oldest are dropped with it."""
 
@@ -128,12 +125,3 @@ class MigrationRelay:
         self._untold.clear()
         for node in nodes:
             self._pass_on(node, PruneSnapshots(name="", keep=()))
-
-
-async def migrate(child: SchedulerSupervisor, key: str, node: str, user: str) -> dict[str, Any]:
-    """Have a running task moved to `node`, empty for the best, for `user`, empty for an administrator.
-
-    Raises:
-        Refused: it cannot, or did not; it goes on where it was.
-    """
-    return await child.request("migrate", key, MIGRATE_SECONDS, node=node, user=user)

@@ -1,7 +1,7 @@
-"""The driver's books: what is true, as a fold over the journal's records.
+"""The durable cluster state, derived from journal records.
 
-Every fact that must survive a restart is a record; `Books.apply` is the only place that changes the books, and it is
-the same at run time and when a driver reads its journal again.
+Every change that must survive a restart is a record. `ClusterState.apply` handles records both at run time and during
+replay at startup.
 """
 
 from __future__ import annotations
@@ -9,45 +9,75 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from computemesh.driver.auth.sessions import Session
-from computemesh.driver.auth.tokens import Token
 from computemesh.driver.state.database import IncompatibleSchemaError
 from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES
 from computemesh.models.node import RELIABILITY_HALF_LIFE, NodeInfo, Reliability
 from computemesh.protocol.codec import from_builtins, to_builtins
 from computemesh.security.allowlist import AllowlistUpdate
-from computemesh.security.certificates import Role
+from computemesh.security.certificates import Peer, Role
 
 SCHEMA_VERSION = 1
+"""Version of the journal and snapshot format. Increase it when a stored kind, key or field changes."""
 MAX_SESSIONS_PER_USER = 20
-"""In which one person can be signed in: the next one ends the oldest."""
+"""Beyond this limit, a new browser session replaces the user's oldest."""
+LOCAL_ADMIN = "admin"
+RESERVED_NAMES = frozenset({"driver", "scheduler", LOCAL_ADMIN})
+"""Names of the identities that the driver creates on its own machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class JournalRecord:
-    """One entry of the journal, which is also what `mesh events` shows."""
+    """A journal entry, shown by ``mesh events``."""
 
     sequence: int
     time: float
-    """Wall clock, seconds since the epoch."""
+    """Seconds since the epoch."""
     kind: str
     text: str
-    """In words."""
+    """Human-readable description."""
     node: str = ""
     data: dict[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
+class Token:
+    """An enrollment token, without its secret."""
+
+    identifier: str
+    digest: str
+    """SHA-256 of the secret."""
+    role: Role
+    expires: float
+    """Seconds since the epoch."""
+    uses: int = 1
+    """Remaining uses."""
+    name: str = ""
+    """The user or node that the token is bound to. If empty, a node chooses its name."""
+    networks: tuple[str, ...] = ()
+    """Allowed source networks, such as ``10.0.0.0/8``. Empty allows all."""
+    pools: tuple[str, ...] = ()
+    """Pools assigned to a node that joins with this token."""
+
+
+@dataclass(frozen=True, slots=True)
+class Session:
+    """A browser session. `expires` is in seconds since the epoch."""
+
+    peer: Peer
+    expires: float
+
+
+@dataclass(frozen=True, slots=True)
 class CertificateInfo:
-    """A certificate that the CA signed."""
+    """Metadata of an issued certificate."""
 
     role: Role
     name: str
     expires: float
     delegated: bool = False
-    """It was lent to a task and cannot be renewed."""
+    """Whether it was issued to a task. Such a certificate cannot be renewed."""
     digest: str = ""
-    """See `certificate_digest`. Empty in records of older versions, whose certificates are refused."""
+    """See `certificate_digest`. A certificate without a digest is rejected."""
     node: str = ""
     """The node that has the key of a delegated certificate."""
 
@@ -59,29 +89,25 @@ class CertificateInfo:
 
 @dataclass(frozen=True, slots=True)
 class EnrolledNode:
-    """A node that belongs to the mesh, whether it is here now or not."""
+    """A member of the mesh, online or offline."""
 
     name: str
     enrolled_at: float
     address: str = ""
     pools: tuple[str, ...] = ()
-    """Those of its token, or that an administrator gave it since."""
+    """Pools assigned by the node's token or by an administrator."""
     site: str = ""
-    """Where it stands, as an administrator says; empty: its owner or the rules say it."""
-    facts: NodeInfo | None = None
-    """As it last said."""
+    """Site set by an administrator. It overrides the owner's setting and the site rules."""
+    info: NodeInfo | None = None
+    """The latest inventory from the agent. None until the agent first connects."""
     cordoned: bool = False
     draining: bool = False
     reliability: Reliability = field(default_factory=Reliability)
     reliability_updated_at: float = 0.0
 
 
-def _handler_name(kind: str) -> str:
-    return "_on_" + kind.replace("-", "_")
-
-
 class ClusterState:
-    """What the journal's records add up to."""
+    """Nodes, tokens, certificates and sessions of the mesh."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, EnrolledNode] = {}
@@ -89,24 +115,24 @@ class ClusterState:
         self.certificates: dict[int, CertificateInfo] = {}
         self.revoked_serials: set[int] = set()
         self.sessions: dict[str, Session] = {}
-        """Who is signed in with a browser, by its cookie's hash."""
+        """Browser sessions by cookie hash."""
 
     def apply(self, record: JournalRecord) -> None:
-        """Take one record in; a kind that changes nothing is merely an event."""
+        """Apply a record. Raise `IncompatibleSchemaError` for an unknown kind, since it could be a revocation."""
         if record.kind not in KNOWN_KINDS:
             raise IncompatibleSchemaError(f"record {record.sequence} has the unknown kind {record.kind!r}")
         if record.kind in STATE_CHANGES:
-            getattr(self, _handler_name(record.kind))(record)
+            getattr(self, "_on_" + record.kind.replace("-", "_"))(record)
 
     def get_role(self, name: str, now: float) -> Role | None:
-        """Return the role of whoever holds a certificate of this name that still counts."""
+        """Return the role of `name`, or None if it has no valid certificate."""
         for serial, issued in self.certificates.items():
             if issued.name == name and issued.expires > now and serial not in self.revoked_serials:
                 return issued.role
         return None
 
     def get_serials(self, name: str) -> tuple[int, ...]:
-        """Return the unrevoked certificates of a name. Expired ones count, because their connections can be open."""
+        """Return the unrevoked serial numbers of `name`, including expired ones, whose connections can be open."""
         return tuple(
             serial
             for serial, issued in self.certificates.items()
@@ -136,7 +162,7 @@ class ClusterState:
         return AllowlistUpdate(valid={record.data["digest"]: record.data["name"]}, incremental=True)
 
     def snapshot(self) -> dict[str, Any]:
-        """Return all of it as plain data."""
+        """Return the state as JSON-serializable data."""
         return {
             "version": SCHEMA_VERSION,
             "nodes": [to_builtins(node) for node in self.nodes.values()],
@@ -147,7 +173,7 @@ class ClusterState:
         }
 
     def restore(self, snapshot: dict[str, Any]) -> None:
-        """Become what `snapshot` says."""
+        """Replace the state with the contents of `snapshot`."""
         if (version := snapshot.get("version", 0)) != SCHEMA_VERSION:
             raise IncompatibleSchemaError(f"its snapshot has schema version {version}, expected {SCHEMA_VERSION}")
         self.nodes = {node["name"]: from_builtins(node, EnrolledNode) for node in snapshot["nodes"]}
@@ -156,14 +182,14 @@ class ClusterState:
             int(serial): from_builtins(issued, CertificateInfo) for serial, issued in snapshot["certificates"]
         }
         self.revoked_serials = {int(serial) for serial in snapshot["revoked_serials"]}
-        self.sessions = {digest: from_builtins(each, Session) for digest, each in snapshot["sessions"].items()}
+        self.sessions = {digest: from_builtins(session, Session) for digest, session in snapshot["sessions"].items()}
 
-    # ------------------------------------------------------------ one method a kind of record
+    # One handler for each kind in STATE_CHANGES.
 
     def _on_token_created(self, record: JournalRecord) -> None:
         token = from_builtins(record.data["token"], Token)
-        # Dead tokens are of no more use than unknown ones; forgetting them here bounds the books.
-        self.tokens = {key: kept for key, kept in self.tokens.items() if kept.expires > record.time - 86400}
+        # Drop tokens one day after they expire, to bound the state.
+        self.tokens = {key: other for key, other in self.tokens.items() if other.expires > record.time - 86400}
         self.tokens[token.identifier] = token
 
     def _on_token_used(self, record: JournalRecord) -> None:
@@ -191,30 +217,30 @@ class ClusterState:
         self.revoked_serials |= {int(serial) for serial in record.data["serials"]}
 
     def _on_session_created(self, record: JournalRecord) -> None:
-        new = from_builtins(record.data["session"], Session)
+        session = from_builtins(record.data["session"], Session)
         self.sessions = {key: old for key, old in self.sessions.items() if old.expires > record.time}
-        own = [key for key, old in self.sessions.items() if old.peer.name == new.peer.name]
-        for key in own[: max(0, len(own) + 1 - MAX_SESSIONS_PER_USER)]:
+        user_sessions = [key for key, old in self.sessions.items() if old.peer.name == session.peer.name]
+        for key in user_sessions[: max(0, len(user_sessions) + 1 - MAX_SESSIONS_PER_USER)]:
             del self.sessions[key]
-        self.sessions[record.data["digest"]] = new
+        self.sessions[record.data["digest"]] = session
 
     def _on_node_enrolled(self, record: JournalRecord) -> None:
-        known = self.nodes.get(record.node)
+        previous = self.nodes.get(record.node)
         self.nodes[record.node] = EnrolledNode(
             record.node,
             record.time,
             record.data.get("address", ""),
             tuple(record.data.get("pools", ())),
-            known.site if known else "",
-            reliability=known.reliability if known else Reliability(),
-            reliability_updated_at=known.reliability_updated_at if known else 0.0,
+            previous.site if previous else "",
+            reliability=previous.reliability if previous else Reliability(),
+            reliability_updated_at=previous.reliability_updated_at if previous else 0.0,
         )
 
     def _on_node_removed(self, record: JournalRecord) -> None:
         self.nodes.pop(record.node, None)
 
     def _on_node_info_updated(self, record: JournalRecord) -> None:
-        self._update_node(record.node, facts=from_builtins(record.data["info"], NodeInfo))
+        self._update_node(record.node, info=from_builtins(record.data["info"], NodeInfo))
 
     def _on_node_labeled(self, record: JournalRecord) -> None:
         self._update_node(record.node, site=record.data["site"], pools=tuple(record.data["pools"]))
@@ -232,23 +258,23 @@ class ClusterState:
         self._update_node(record.node, cordoned=False, draining=False)
 
     def _on_node_availability_ended(self, record: JournalRecord) -> None:
-        self._update_reliability(record, kept=bool(record.data["graceful"]))
+        self._update_reliability(record, success=bool(record.data["graceful"]))
 
     def _on_quorum_mismatch(self, record: JournalRecord) -> None:
-        # A wrong result is worth as little as one that never came.
-        self._update_reliability(record, kept=False)
+        # A wrong result counts as a failure of the node.
+        self._update_reliability(record, success=False)
 
-    def _update_reliability(self, record: JournalRecord, kept: bool) -> None:
+    def _update_reliability(self, record: JournalRecord, success: bool) -> None:
         node = self.nodes.get(record.node)
         if node is None:
             return
-        since = max(0.0, record.time - node.reliability_updated_at) if node.reliability_updated_at else 0.0
-        faded = 0.5 ** (since / RELIABILITY_HALF_LIFE)
-        loans = Reliability(
-            clean_exits=node.reliability.clean_exits * faded + kept,
-            failures=node.reliability.failures * faded + (not kept),
+        elapsed = max(0.0, record.time - node.reliability_updated_at) if node.reliability_updated_at else 0.0
+        decay = 0.5 ** (elapsed / RELIABILITY_HALF_LIFE)
+        reliability = Reliability(
+            clean_exits=node.reliability.clean_exits * decay + success,
+            failures=node.reliability.failures * decay + (not success),
         )
-        self._update_node(record.node, reliability=loans, reliability_updated_at=record.time)
+        self._update_node(record.node, reliability=reliability, reliability_updated_at=record.time)
 
     def _update_node(self, name: str, **changes: Any) -> None:
         if name in self.nodes:

@@ -10,9 +10,8 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.driver.auth.service import RESERVED_NAMES
 from computemesh.driver.state.database import IncompatibleSchemaError
-from computemesh.driver.state.model import ClusterState
+from computemesh.driver.state.model import RESERVED_NAMES, ClusterState
 from computemesh.driver.state.sqlite import Journal, unusable_journal_error
 from computemesh.exceptions import ConfigurationError
 
@@ -27,7 +26,7 @@ def open_journal(home: Path) -> Journal:
     Raises
     ------
     ConfigurationError
-        The mesh has a CA, and its journal is missing, damaged or outdated.
+        If the journal is incompatible, or the mesh has a CA and its journal is missing, damaged or outdated.
     """
     existing = _has_authority(home)
     if existing and not (home / JOURNAL_FILE).exists():
@@ -80,10 +79,10 @@ def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
     Raises
     ------
     ConfigurationError
-        `home` has no mesh, or the journal is readable and does not contain a name in `revoke`.
+        If `home` has no mesh, the journal is incompatible, or a name in `revoke` is not in a readable journal.
     """
     if not _has_authority(home):
-        raise ConfigurationError(f"{home / 'driver'} has no CA: restore it from a backup, or give another --home")
+        raise ConfigurationError(f"{home / 'driver'} has no CA. Restore it from a backup, or use another --home.")
     try:
         with closing(Journal(home / JOURNAL_FILE)) as journal:
             state = journal.replay(ClusterState())
@@ -93,8 +92,8 @@ def plan_recovery(home: Path, revoke: Collection[str] = ()) -> RecoveryPlan:
         return RecoveryPlan(unreadable=True)
     if unknown := set(revoke) - {issued.name for issued in state.certificates.values()} - set(state.nodes):
         raise ConfigurationError(
-            f"The journal does not contain {', '.join(sorted(unknown))}: check the spelling, or omit the name. "
-            "A name that is not in the journal has no access"
+            f"The journal does not contain {', '.join(sorted(unknown))}. Check the spelling, or omit the name. "
+            "A name that is not in the journal has no access."
         )
     # The missing records may have revoked copies of the driver's own certificates, or used up any token.
     excluded, valid = RESERVED_NAMES.union(revoke), state.allowlist().valid
@@ -129,7 +128,7 @@ def apply_recovery(home: Path, plan: RecoveryPlan) -> None:
             _record_plan(journal, plan)
             journal.reset_head(home / HEAD_FILE)
     except (OSError, sqlite3.Error) as error:
-        raise ConfigurationError(f"Cannot write to {home} ({error}): fix that and run `mesh recover` again") from None
+        raise ConfigurationError(f"Cannot write to {home} ({error}). Fix this and run `mesh recover` again.") from None
 
 
 def _record_plan(journal: Journal, plan: RecoveryPlan) -> None:
@@ -145,4 +144,4 @@ def _record_plan(journal: Journal, plan: RecoveryPlan) -> None:
         record("token-revoked", f"Token {identifier} was revoked", identifier=identifier)
     for name in plan.removed_nodes:
         record("node-removed", f"{name} was removed", name)
-    record("journal-recovered", "The journal was accepted", retained=plan.retained)
+    record("journal-recovered", "The journal was recovered", retained=plan.retained)

@@ -1,7 +1,6 @@
-"""The journal: an append-only list of records in SQLite, durable when `append` returns.
+"""The journal: an append-only log of records in SQLite, with a snapshot of the cluster state.
 
-The interface is narrow on purpose (append, read since, snapshot), so that other backends can stand behind it. Every
-record carries the term of the driver that wrote it.
+Every record has the term of the driver that wrote it. The term increases at each driver start.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from computemesh.exceptions import ConfigurationError, DriverError
 from computemesh.security.credentials import write_private
 
 MAX_RECORDS = 100_000
-"""Most records that are kept behind the newest snapshot."""
+"""Number of records retained as event history from before the latest snapshot."""
 
 _SCHEMA = """
 CREATE TABLE records (
@@ -36,12 +35,12 @@ CREATE TABLE records (
 );
 CREATE INDEX records_node ON records (node, sequence);
 CREATE TABLE snapshot (
-    only INTEGER PRIMARY KEY CHECK (only = 1),
+    id INTEGER PRIMARY KEY CHECK (id = 1),
     sequence INTEGER NOT NULL,
-    books TEXT NOT NULL,
+    state TEXT NOT NULL,
     checksum INTEGER NOT NULL
 );
-CREATE TABLE about (name TEXT PRIMARY KEY, value TEXT NOT NULL);
+CREATE TABLE metadata (name TEXT PRIMARY KEY, value TEXT NOT NULL);
 """
 
 
@@ -49,7 +48,7 @@ def unusable_journal_error(path: Path, reason: object) -> ConfigurationError:
     """Return the error for a journal that the driver must not start with."""
     return ConfigurationError(
         f"The journal {path} cannot be used ({reason}). Starting with it could undo revocations. "
-        "Restore your newest backup if you have one, then run `mesh recover`"
+        "Restore your newest backup if you have one, then run `mesh recover`."
     )
 
 
@@ -65,11 +64,11 @@ def _checksum(*values: object) -> int:
 
 
 class Journal:
-    """The SQLite backend, for one driver.
+    """The journal of one driver.
 
-    SQLite does not notice a truncated write-ahead log or an older copy of the database. The file `head`, if given,
-    therefore holds the journal's identifier and the sequence number of the last change of state. SQLite does not
-    notice a changed value either, so records and snapshots have checksums.
+    SQLite does not detect a truncated write-ahead log or an older copy of the database. The file `head`, if given,
+    therefore holds the journal's identifier and the sequence number of the last state change. SQLite does not detect a
+    corrupted value either, so records and snapshots have checksums.
     """
 
     def __init__(self, path: Path, max_records: int = MAX_RECORDS, head: Path | None = None) -> None:
@@ -83,27 +82,29 @@ class Journal:
         except (sqlite3.Error, OSError, UnicodeError) as error:
             raise unusable_journal_error(path, error) from None
 
-    def replay(self, books: ClusterState) -> ClusterState:
-        """Check the database, load the recorded state into `books`, and return them.
+    def replay(self, state: ClusterState) -> ClusterState:
+        """Verify the database, load its contents into `state`, and return `state`.
 
         Raises
         ------
+        IncompatibleSchemaError
+            If the snapshot has another version, or a record has an unknown kind.
         ConfigurationError
-            The database is damaged.
+            If the database is damaged.
         """
         try:
             self._verify()
             since = 0
             if (snapshot := self.load_snapshot()) is not None:
-                since, state = snapshot
-                books.restore(state)
+                since, data = snapshot
+                state.restore(data)
             for record in self.read(since):
-                books.apply(record)
+                state.apply(record)
         except IncompatibleSchemaError as error:
             raise _incompatible_error(self._path, error) from None
         except (sqlite3.Error, ValueError, LookupError, TypeError, RecursionError, DriverError) as error:
             raise unusable_journal_error(self._path, f"it is damaged: {str(error)[:100]!r}") from None
-        return books
+        return state
 
     def _verify(self) -> None:
         """Raise `ValueError` or `sqlite3.Error` if data that the driver needs at startup is damaged."""
@@ -112,9 +113,9 @@ class Journal:
         self._identifier()
         self._term()
         since = 0
-        if snapshot := self._connection.execute("SELECT sequence, books, checksum FROM snapshot").fetchone():
-            since, books, checksum = snapshot
-            if checksum != _checksum(since, books):
+        if snapshot := self._connection.execute("SELECT sequence, state, checksum FROM snapshot").fetchone():
+            since, state, checksum = snapshot
+            if checksum != _checksum(since, state):
                 raise ValueError("the snapshot has a wrong checksum")
         query = "SELECT sequence, checksum, time, kind, node, data FROM records WHERE sequence > ?"
         rows = self._connection.execute(query, (since,)).fetchall()
@@ -125,13 +126,7 @@ class Journal:
                 raise ValueError(f"record {sequence} has a wrong checksum")
 
     def check_head(self, head: Path) -> None:
-        """Check that the journal contains the last change of state that `head` names.
-
-        Raises
-        ------
-        ConfigurationError
-            Records are missing, or `head` cannot be read.
-        """
+        """Raise `ConfigurationError` unless the journal contains the last state change recorded in `head`."""
         try:
             identifier, number = head.read_text("ascii").split()
             expected = int(number)
@@ -147,18 +142,20 @@ class Journal:
     def reset_head(self, head: Path) -> None:
         """Declare this journal current. All earlier copies then fail `check_head`."""
         with self._connection:
-            self._connection.execute("INSERT OR REPLACE INTO about VALUES ('identifier', ?)", (secrets.token_hex(16),))
+            self._connection.execute(
+                "INSERT OR REPLACE INTO metadata VALUES ('identifier', ?)", (secrets.token_hex(16),)
+            )
         self._write_head(head)
 
     def _write_head(self, head: Path) -> None:
         write_private(head, f"{self._identifier()} {self.last_sequence()}\n".encode())
 
     def _identifier(self) -> str:
-        row = self._connection.execute("SELECT value FROM about WHERE name = 'identifier'").fetchone()
+        row = self._connection.execute("SELECT value FROM metadata WHERE name = 'identifier'").fetchone()
         return str(row[0]) if row else ""
 
     def _term(self) -> int:
-        row = self._connection.execute("SELECT value FROM about WHERE name = 'term'").fetchone()
+        row = self._connection.execute("SELECT value FROM metadata WHERE name = 'term'").fetchone()
         return int(row[0]) if row else 0
 
     def last_sequence(self) -> int:
@@ -167,19 +164,19 @@ class Journal:
         return int(row[0]) if row else 0
 
     def start_term(self) -> int:
-        """Begin a new term and return it. One driver a home is ensured by the lock on the home."""
+        """Start a new term and return its number. The caller must hold the lock on the home directory."""
         term = self._term() + 1
         try:
             with self._connection:
-                self._connection.execute("INSERT OR REPLACE INTO about VALUES ('term', ?)", (str(term),))
+                self._connection.execute("INSERT OR REPLACE INTO metadata VALUES ('term', ?)", (str(term),))
         except sqlite3.Error as error:
             raise ConfigurationError(
-                f"The journal {self._path} cannot be written ({error}): check its permissions and the free disk space"
+                f"The journal {self._path} cannot be written ({error}). Check its permissions and the free disk space."
             ) from None
         return term
 
     def append(self, term: int, time: float, kind: str, text: str, node: str, data: dict[str, Any]) -> JournalRecord:
-        """Write one record; it is on disk when this returns."""
+        """Write a record and sync it to disk."""
         if kind not in KNOWN_KINDS:
             # The record would prevent the next start.
             raise ValueError(f"Unknown record kind {kind!r}. Add it to event_kinds.py.")
@@ -193,57 +190,47 @@ class Journal:
         if self._head is not None and kind in STATE_CHANGES:
             self._write_head(self._head)
         self._since_snapshot += 1
-        assert cursor.lastrowid is not None  # noqa: S101 - an INSERT has one
+        assert cursor.lastrowid is not None  # noqa: S101 - always set after an INSERT
         return JournalRecord(cursor.lastrowid, time, kind, text, node, data)
 
-    def read(self, since: int = 0, limit: int = -1, node: str = "") -> Iterator[JournalRecord]:
-        """Yield the records after sequence number `since`, oldest first, at most `limit` (-1: all)."""
-        query = "SELECT sequence, time, kind, text, node, data FROM records WHERE sequence > ?"
-        rows = (
-            self._connection.execute(f"{query} AND node = ? ORDER BY sequence LIMIT ?", (since, node, limit))
-            if node
-            else self._connection.execute(f"{query} ORDER BY sequence LIMIT ?", (since, limit))
-        )
-        for sequence, time, kind, text, node_name, data in rows:
-            yield JournalRecord(sequence, time, kind, text, node_name, json.loads(data))
+    def read(self, since: int = 0) -> Iterator[JournalRecord]:
+        """Yield the records after sequence number `since`, oldest first."""
+        return self._select("WHERE sequence > ? ORDER BY sequence", since)
 
     def newest(self, count: int, node: str = "") -> list[JournalRecord]:
-        """Return the newest `count` records, oldest first."""
+        """Return the newest `count` records, oldest first, optionally of one node."""
         where, parameters = ("WHERE node = ?", (node, count)) if node else ("", (count,))
-        rows = self._connection.execute(
-            f"SELECT sequence, time, kind, text, node, data FROM records {where} "  # noqa: S608 - `where` is ours
-            "ORDER BY sequence DESC LIMIT ?",
-            parameters,
-        ).fetchall()
-        return [
-            JournalRecord(sequence, time, kind, text, node_name, json.loads(data))
-            for sequence, time, kind, text, node_name, data in reversed(rows)
-        ]
+        return list(self._select(f"{where} ORDER BY sequence DESC LIMIT ?", *parameters))[::-1]
+
+    def _select(self, clauses: str, *parameters: object) -> Iterator[JournalRecord]:
+        query = f"SELECT sequence, time, kind, text, node, data FROM records {clauses}"  # noqa: S608 - constant clauses
+        for sequence, time, kind, text, node, data in self._connection.execute(query, parameters):
+            yield JournalRecord(sequence, time, kind, text, node, json.loads(data))
 
     def load_snapshot(self) -> tuple[int, dict[str, Any]] | None:
-        """Return the newest snapshot of the books and the sequence number that it covers."""
-        row = self._connection.execute("SELECT sequence, books FROM snapshot").fetchone()
+        """Return the sequence number and data of the snapshot, if there is one."""
+        row = self._connection.execute("SELECT sequence, state FROM snapshot").fetchone()
         return (row[0], json.loads(row[1])) if row else None
 
     def snapshot_due(self) -> bool:
-        """Return whether enough was written since the last snapshot."""
+        """Return whether enough records were written to take a new snapshot."""
         return self._since_snapshot >= self._max_records // 10
 
-    def save_snapshot(self, sequence: int, books: dict[str, Any]) -> None:
-        """Store the books as of `sequence` and drop records that are neither needed nor recent."""
-        row = sequence, json.dumps(books)
+    def save_snapshot(self, sequence: int, state: dict[str, Any]) -> None:
+        """Store the state as of `sequence`, and delete earlier records beyond the retention limit."""
+        row = sequence, json.dumps(state)
         with self._connection:
             self._connection.execute("INSERT OR REPLACE INTO snapshot VALUES (1, ?, ?, ?)", (*row, _checksum(*row)))
             self._connection.execute("DELETE FROM records WHERE sequence <= ?", (sequence - self._max_records,))
         self._since_snapshot = 0
 
     def prune(self, before: float) -> None:
-        """Drop the records older than `before` (wall clock) that the newest snapshot covers."""
+        """Delete the records that the snapshot covers and that are older than `before` (seconds since the epoch)."""
         with self._connection:
             self._connection.execute(
                 "DELETE FROM records WHERE time < ? AND sequence <= (SELECT MAX(sequence) FROM snapshot)", (before,)
             )
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the database."""
         self._connection.close()

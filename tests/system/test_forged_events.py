@@ -7,7 +7,7 @@ import pytest
 from tornado.httpclient import HTTPRequest
 from tornado.websocket import websocket_connect
 
-from computemesh.driver.auth.tokens import new_token
+from computemesh.driver.auth.tokens import generate_token
 from computemesh.exceptions import DriverError
 from computemesh.models.node import NodeInfo
 from computemesh.net.api_client import enroll, local_versions
@@ -51,7 +51,7 @@ def send_from_node(cluster, events):
 
 @pytest.mark.parametrize("send", [send_from_scheduler, send_from_node])
 def test_forged_token_is_dropped(cluster, send):
-    token, secret = new_token(Role.ADMIN, time.time() + 60, 1, "ghost", (), ())
+    token, secret = generate_token(Role.ADMIN, time.time() + 60, 1, "ghost", (), ())
     events = [
         (kind, {"token": to_builtins(token)}) for kind in ("token-created", "token_created", "certificate-issued")
     ]

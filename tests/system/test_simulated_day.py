@@ -228,7 +228,7 @@ class Day:
         self._registry = NodeRegistry(HeartbeatConfig(), 1)
         self._told: dict[str, Node] = {}
         self._enrolled = {
-            each.name: EnrolledNode(each.name, 0.0, facts=NodeInfo(each.name, cores=1, ram=8 * 10**9))
+            each.name: EnrolledNode(each.name, 0.0, info=NodeInfo(each.name, cores=1, ram=8 * 10**9))
             for each in self.machines
         }
         for each in self.machines:

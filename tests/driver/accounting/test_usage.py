@@ -180,7 +180,7 @@ def test_prometheus_reads_it():
     }
     assert found["computemesh_nodes_by_health", "dead"] == 1
     assert found["computemesh_nodes_by_harvest", "in-use"] == 1
-    assert found["computemesh_cores_lent",] == 4
+    assert found["computemesh_cores_available",] == 4
     assert found["computemesh_node_cpu_owner_percent", "n1"] == 30
-    assert found["computemesh_lent_seconds_total",] == 10800
+    assert found["computemesh_available_seconds_total",] == 10800
     assert "grace" not in text

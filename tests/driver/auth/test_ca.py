@@ -53,8 +53,8 @@ def test_a_driver_that_runs_for_months_renews_its_own_certificates(tmp_path):
     driver = create_driver(ListenConfig(tmp_path, "127.0.0.1", 8790, 8791), NOW)
     before = {name: (tmp_path / name / "own.crt").read_bytes() for name in ("driver", "admin", "scheduler")}
     valid = frozenset(driver.books.allowlist().valid)
-    assert driver.rights._renew_own(NOW, valid) == []
-    driver.rights.took_over(driver.rights._renew_own(NOW + datetime.timedelta(days=200), valid))
+    assert driver.auth._renew_own(NOW, valid) == []
+    driver.auth.took_over(driver.auth._renew_own(NOW + datetime.timedelta(days=200), valid))
     for name, old in before.items():
         assert (tmp_path / name / "own.crt").read_bytes() != old
         assert load_identity(tmp_path / name).driver == "127.0.0.1:8790"

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.driver.auth.service import EnrollmentRequest, check_enrollment
-from computemesh.driver.auth.tokens import RateLimiter, Token, check_token, hash_secret, new_token, split_token
+from computemesh.driver.auth.tokens import RateLimiter, Token, check_token, generate_token, hash_secret, split_token
 from computemesh.driver.nodes.history import History, Past
 from computemesh.driver.nodes.registry import HeartbeatConfig, NodeRegistry, compute_health
 from computemesh.driver.state.model import ClusterState, EnrolledNode, JournalRecord
@@ -49,7 +49,7 @@ def test_a_token_is_judged_and_guessing_learns_nothing(kept, secret, address, sa
 
 
 def test_a_token_is_kept_only_as_a_hash():
-    kept, given_away = new_token(Role.NODE, NOW, 1, "", (), ())
+    kept, given_away = generate_token(Role.NODE, NOW, 1, "", (), ())
     identifier, secret = split_token(given_away)
     assert identifier == kept.identifier
     assert secret not in str(to_builtins(kept))
@@ -183,11 +183,11 @@ def test_a_worker_that_was_looked_for_until_its_node_had_left_changes_nothing():
     heard_of(registry, "a", 0.0)
     registry.runtime("a").registered_worker = "tls://10.0.0.1:9000"
     assert registry.record_probe("a", "tls://10.0.0.1:9000", "no answer")
-    assert registry.runtime("a").refused == "cannot be reached: no answer"
+    assert registry.runtime("a").rejection_reason == "cannot be reached: no answer"
     assert not registry.record_probe("a", "tls://10.0.0.1:8000", ""), "an earlier worker"
     registry.mark_left("a")
     assert not registry.record_probe("a", "tls://10.0.0.1:9000", "no answer")
-    assert registry.runtime("a").refused == "has left"
+    assert registry.runtime("a").rejection_reason == "has left"
 
 
 def heard(*samples):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from computemesh.driver.dashboard.handlers import PORT, DashboardEndpoint, page_asked
+from computemesh.driver.dashboard.endpoint import DEFAULT_PORT, DashboardEndpoint, resolve_endpoint
 from computemesh.exceptions import ConfigurationError
 
 
@@ -12,15 +12,15 @@ def usual(tmp_path) -> DashboardEndpoint:
 
 
 def test_a_certificate_comes_with_its_key_and_goes_when_it_is_said(usual, tmp_path):
-    assert page_asked(None, None, None, None) is None
-    assert page_asked("none", None, None, usual) is None
+    assert resolve_endpoint(None, None, None, None) is None
+    assert resolve_endpoint("none", None, None, usual) is None
     for certificate, key in (("page.crt", None), (None, tmp_path / "page.key")):
         with pytest.raises(ConfigurationError, match="--ui-cert and --ui-key"):
-            page_asked(certificate, key, None, None)
+            resolve_endpoint(certificate, key, None, None)
     with pytest.raises(ConfigurationError, match="--ui-port is"):
-        page_asked(None, None, PORT, None)
+        resolve_endpoint(None, None, DEFAULT_PORT, None)
 
 
 def test_files_that_cannot_be_used_are_named_before_the_driver_starts(usual):
     with pytest.raises(ConfigurationError, match=r"gone\.crt.*--ui-cert none"):
-        page_asked(None, None, None, usual)
+        resolve_endpoint(None, None, None, usual)

@@ -54,12 +54,12 @@ class Mesh:
         self._listeners: list[Callable[[JournalRecord], None]] = []
         self.events: list[JournalRecord] = []
         self.desk = NodeRuntime(History(0), connected=True, worker="tls://a", registered_worker="tls://a")
-        self.registry = self.offer = self
+        self.registry = self
 
     def runtime(self, name: str) -> NodeRuntime:
         return self.desk
 
-    def nodes(self) -> list[Node]:
+    def get_all(self) -> list[Node]:
         return [Node(NodeInfo("desk", computemesh="0.0.1"))]
 
     async def wheel(self) -> Wheel:
@@ -71,13 +71,9 @@ class Mesh:
             hear(self.events[-1])
         return self.events[-1]
 
-    def follow(self, hear: Callable[[JournalRecord], None]) -> Callable[[], None]:
+    def subscribe(self, hear: Callable[[JournalRecord], None]) -> Callable[[], None]:
         self._listeners.append(hear)
         return lambda: self._listeners.remove(hear)
-
-    @property
-    def agents(self) -> Mesh:
-        return self
 
     def send(self, name: str, order: Message) -> bool:
         answer = self._answers.pop(0)
@@ -85,8 +81,8 @@ class Mesh:
             self.record(answer, "as its agent says", name)
         return bool(answer)
 
-    async def empty(self, name: str, timeout: float) -> None:
-        assert self.desk.refused, "its gate is closed before it is emptied"
+    async def evacuate(self, name: str, timeout: float) -> None:
+        assert self.desk.rejection_reason, "its gate is closed before it is emptied"
         if not self._empties:
             raise RequestRejectedError("the scheduler did not answer", 504)
 
@@ -107,18 +103,18 @@ class Mesh:
 async def test_whatever_becomes_of_a_node_is_said_and_its_gate_is_open_again(answers, empties, failed, says):
     mesh = Mesh(answers, empties)
     ended = asyncio.Event()
-    mesh.follow(lambda record: ended.set() if record.kind == "upgrade-finished" else None)
-    began = UpgradeService(mesh).start([], 1)
+    mesh.subscribe(lambda record: ended.set() if record.kind == "upgrade-finished" else None)
+    began = UpgradeService(*[mesh] * 5).start([], 1)
     assert began["upgrading"] == ["desk"]
     await ended.wait()
     assert says in " ".join(event.text for event in mesh.events)
     assert mesh.events[-1].data == {"failed": failed}
-    assert not mesh.desk.refused
+    assert not mesh.desk.rejection_reason
 
 
 async def test_one_upgrade_at_a_time_and_only_of_nodes_that_are_there():
     mesh = Mesh(["upgrade-declined"])
-    upgrades = UpgradeService(mesh)
+    upgrades = UpgradeService(*[mesh] * 5)
     with pytest.raises(RequestRejectedError, match="No node is named 'dsek'"):
         upgrades.start(["dsek"], 1)
     mesh.desk.connected = False

@@ -71,7 +71,7 @@ def test_a_driver_listens_in_tailscales_network_and_is_told_by_its_name_there(sa
     assert place is not None
     assert place.host == "100.64.0.5"
     driver = create_driver(place, datetime.datetime.now(datetime.UTC))
-    made = driver.rights.create_token(serving.Role.NODE, 60, 1, "", (), ())
+    made = driver.auth.create_token(serving.Role.NODE, 60, 1, "", (), ())
     assert made["address"] == "desk.tail1234.ts.net:8790"
     serving.save_listen_config(place)
     assert load_listen_config(tmp_path / "home") == place, "the next start is the same without the option"

@@ -79,7 +79,7 @@ LOST = {
     "snapshot": lambda home: alter(compact(home), b'["0"]', b'["8"]'),
     "no-snapshot": lambda home: execute(compact(home), "DELETE FROM snapshot"),
     "no-record": lambda home: execute(home, "DELETE FROM records WHERE kind = 'certificates-revoked'"),
-    "term": lambda home: execute(home, "INSERT INTO about VALUES ('term', 'x')"),
+    "term": lambda home: execute(home, "INSERT INTO metadata VALUES ('term', 'x')"),
     "halved": lambda home: halve(home / JOURNAL_FILE),
     "removed": lambda home: (home / JOURNAL_FILE).unlink(),
     "emptied": lambda home: os.truncate(home / JOURNAL_FILE, 0),

@@ -1,0 +1,163 @@
+"""The driver's side of the agent protocol, independent of the transport."""
+
+from __future__ import annotations
+
+import logging
+import time
+from dataclasses import dataclass, replace
+from typing import Any
+
+from computemesh.driver.accounting.usage import UsageStore
+from computemesh.driver.nodes.policy import AdminPolicy
+from computemesh.driver.nodes.processes import ProcessService
+from computemesh.driver.nodes.registry import AgentConnection, ConnectedAgents
+from computemesh.driver.nodes.service import NodeService
+from computemesh.driver.scheduler.service import SchedulerService
+from computemesh.driver.state.event_kinds import resolve_node_kind
+from computemesh.driver.state.event_log import EventLog
+from computemesh.exceptions import RequestRejectedError
+from computemesh.net.api_client import Versions
+from computemesh.placement.filters import unschedulable_reasons
+from computemesh.protocol.agent import (
+    WORKER_DIED,
+    CommandAck,
+    Heartbeat,
+    HeartbeatAck,
+    Hello,
+    Leaving,
+    MigrationStatus,
+    ProcessList,
+    Welcome,
+)
+from computemesh.protocol.base import Message, NodeEvent
+from computemesh.protocol.codec import to_builtins
+from computemesh.versions import check_versions
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass
+class AgentService:
+    """Admits agents and dispatches their messages to the other services."""
+
+    events: EventLog
+    nodes: NodeService
+    connections: ConnectedAgents
+    scheduler: SchedulerService
+    processes: ProcessService
+    usage: UsageStore
+    policy: AdminPolicy
+    versions: Versions
+
+    def connect(self, name: str, hello: Hello, connection: AgentConnection) -> bool:
+        """Admit an agent. Return False if it must be upgraded before it can run a worker.
+
+        Raises
+        ------
+        RequestRejectedError
+            If the node is not enrolled, its version is unsupported, or a newer agent process is connected.
+        """
+        info, enrolled = hello.info, self.events.state.nodes.get(name)
+        if enrolled is None:
+            raise RequestRejectedError(f"{name} is no longer in this mesh. Join again with a new token.", 403)
+        if info.name != name:
+            raise RequestRejectedError(f"The certificate of {name} is not valid for node {info.name}.", 403)
+        agent_versions = Versions(info.computemesh, info.distributed, info.python, hello.version)
+        mismatch = check_versions(agent_versions, self.versions)
+        if mismatch.text and not mismatch.upgradable:
+            raise RequestRejectedError(mismatch.text, 426)
+        _check_counter(hello.incarnation)
+        runtime = self.nodes.registry.runtime(name)
+        if runtime.connected and hello.incarnation < runtime.incarnation:
+            raise RequestRejectedError(f"A newer agent of {name} is connected. Stop one of the two agents.", 409)
+        if enrolled.info != info:
+            self.events.record("node-info-updated", f"{name} updated its inventory", name, info=to_builtins(info))
+        self.connections.add(name, connection)
+        self.usage.reset_sequence(name)
+        self.nodes.mark_connected(name, hello.incarnation, connection.address)
+        if mismatch.text:
+            runtime.worker, runtime.rejection_reason = "", f"{mismatch.text}, or `mesh upgrade --node {name}`"
+        return not mismatch.text
+
+    def disconnect(self, name: str, incarnation: int, connection: AgentConnection, reason: str | None) -> None:
+        """Handle a closed connection. `reason` is None unless the agent announced that it is leaving."""
+        if not self.connections.remove(name, connection) or name not in self.events.state.nodes:
+            return
+        if reason is None:
+            self.nodes.mark_disconnected(name, incarnation)
+        else:
+            self.nodes.mark_left(name, reason)
+
+    def expel(self, name: str) -> None:
+        """Remove a revoked node and make its agent exit. Do nothing if `name` is not a node."""
+        if name in self.events.state.nodes:
+            self.nodes.remove(name)
+        self.connections.expel(name, "it was revoked by an administrator")
+
+    def build_welcome(self, scheduler_address: str) -> Welcome:
+        """Return the settings that an agent needs after it connects or the scheduler restarts."""
+        return Welcome(
+            scheduler=scheduler_address,
+            heartbeat_interval=self.nodes.heartbeat.interval,
+            allowlist=self.events.state.allowlist(),
+            rules=self.get_policy_rules(),
+        )
+
+    def get_policy_rules(self) -> dict[str, dict[str, Any]]:
+        """Return the administrator's defaults and limits for owner policies, and the subnets of each site."""
+        subnets = self.nodes.sites.subnets()
+        return {**self.policy.rules, **({"sites": subnets} if subnets else {})}
+
+    def handle_message(self, name: str, message: Message) -> Message | None:
+        """Handle a message from an admitted agent, and return the reply, if any."""
+        match message:
+            case Heartbeat():
+                return self._handle_heartbeat(name, message)
+            case NodeEvent():
+                self._handle_event(name, message)
+            case ProcessList() | CommandAck():
+                self.processes.handle_message(name, message)
+            case MigrationStatus():
+                self.scheduler.migrations.handle_agent_status(name, message)
+            case Leaving(permanent=True):
+                self._disable_wake_on_lan(name)
+        return None
+
+    def _handle_heartbeat(self, name: str, heartbeat: Heartbeat) -> HeartbeatAck:
+        for sample in heartbeat.samples:
+            _check_counter(sample.sequence)
+        runtime = self.nodes.registry.runtime(name)
+        self.scheduler.awaiting_heartbeat.discard(name)
+        if heartbeat.worker != runtime.worker:
+            runtime.rejection_reason = ""
+        self.nodes.registry.record_heartbeat(name, time.monotonic(), heartbeat)
+        self.nodes.dirty = True
+        node = self.nodes.get(name)
+        self.usage.add_samples(node.info, runtime.incarnation, heartbeat.sequence, heartbeat.samples, time.time())
+        return HeartbeatAck(
+            sequence=heartbeat.sequence,
+            unschedulable_reasons=unschedulable_reasons(node, self.nodes.limits),
+            persisted_sequence=self.usage.persisted_sequence(name),
+        )
+
+    def _handle_event(self, name: str, event: NodeEvent) -> None:
+        kind = resolve_node_kind(event.kind, event.data)
+        if kind is None:
+            logger.warning("Dropped an event that %s may not report: %.80r", name, event.kind)
+            return
+        data = event.data if kind == event.kind else {**event.data, "reported_kind": event.kind}
+        self.events.record(kind, f"{name}: {event.text}", name, **data)
+        if kind == WORKER_DIED:
+            self.scheduler.supervisor.send_worker_exit(name, data)
+
+    def _disable_wake_on_lan(self, name: str) -> None:
+        info = self.nodes.get_enrolled(name).info
+        if info is not None and info.wake_on_lan is not None:
+            info = replace(info, wake_on_lan=None)
+            self.events.record("node-info-updated", f"{name} disabled Wake-on-LAN", name, info=to_builtins(info))
+
+
+def _check_counter(value: int) -> None:
+    # SQLite cannot store larger integers, and one such value would block the usage writes of all nodes.
+    if not 0 <= value < 2**63:
+        raise RequestRejectedError("The agent sent an incarnation or sequence number that is out of range.")

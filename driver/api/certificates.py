@@ -1,0 +1,40 @@
+"""Endpoints that issue and revoke certificates."""
+
+from __future__ import annotations
+
+from computemesh.driver.agents import AgentService
+from computemesh.driver.api.base import ADMIN_ROLES, MEMBER_ROLES, ApiHandler
+
+
+class EnrollHandler(ApiHandler):
+    """``/v1/enroll``."""
+
+    allowed_roles = None
+
+    def post(self) -> None:
+        """Exchange a token for a certificate."""
+        self.write_json(self.auth.enroll(self.json_body(), self.remote_ip))
+
+
+class RenewHandler(ApiHandler):
+    """``/v1/renew``."""
+
+    allowed_roles = MEMBER_ROLES
+
+    def post(self) -> None:
+        """Issue a new certificate with the caller's role and name."""
+        self.write_json(self.auth.renew(self.peer, self.get_string_field("request"), self.remote_ip))
+
+
+class RevokeHandler(ApiHandler):
+    """``/v1/revoke``."""
+
+    allowed_roles = ADMIN_ROLES
+    agents: AgentService
+
+    def post(self) -> None:
+        """Revoke the credentials of a node or user, and close its connections."""
+        name = str(self.json_body().get("name", ""))
+        serials = self.auth.revoke(name, self.peer.name)
+        self.agents.expel(name)
+        self.write_json({"revoked": name, "certificates": len(serials)})

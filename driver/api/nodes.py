@@ -1,0 +1,135 @@
+"""Endpoints for nodes and pools."""
+
+from __future__ import annotations
+
+from computemesh.driver.api.base import ADMIN_ROLES, ApiHandler
+from computemesh.driver.nodes.processes import ProcessService
+from computemesh.driver.nodes.registry import add_node_details
+from computemesh.driver.nodes.service import NodeService
+from computemesh.driver.nodes.wake_on_lan import WakeOnLan
+from computemesh.driver.scheduler.service import SchedulerService
+from computemesh.driver.state.event_log import EventLog
+from computemesh.exceptions import RequestRejectedError
+from computemesh.protocol.codec import to_builtins
+
+MAX_DRAIN_TIMEOUT = 3600.0
+MAX_NODE_EVENTS = 20
+
+
+class NodesHandler(ApiHandler):
+    """``/v1/nodes``."""
+
+    nodes: NodeService
+
+    def get(self) -> None:
+        """List the nodes with their scores and unschedulable reasons."""
+        self.write_json(self.nodes.describe_all())
+
+
+class PoolsHandler(ApiHandler):
+    """``/v1/pools``."""
+
+    nodes: NodeService
+
+    def get(self) -> None:
+        """List the pools."""
+        self.write_json(self.nodes.describe_pools())
+
+
+class NodeHandler(ApiHandler):
+    """``/v1/nodes/NAME``."""
+
+    nodes: NodeService
+    events: EventLog
+
+    def get(self, name: str) -> None:
+        """Return a node with its packages, metrics history and recent events."""
+        enrolled, runtime = self.nodes.get_enrolled(name), self.nodes.registry.runtime(name)
+        events = self.events.newest(MAX_NODE_EVENTS, name)
+        self.write_json(add_node_details(self.nodes.describe(name), enrolled, runtime, events))
+
+
+class NodeDetailsHandler(ApiHandler):
+    """``/v1/details/node``."""
+
+    nodes: NodeService
+
+    def post(self) -> None:
+        """Return the node details that the dashboard feed omits, such as addresses, versions and packages."""
+        name = self.get_string_field("name")
+        enrolled, runtime = self.nodes.get_enrolled(name), self.nodes.registry.runtime(name)
+        info = self.nodes.get(name).info
+        details = {
+            "addresses": sorted({runtime.address, runtime.worker} - {""}),
+            "owner": info.owner,
+            "is_owner": bool(info.owner) and info.owner == self.peer.name,
+            "cpu": info.cpu_model,
+            "system": info.system,
+            "architecture": info.architecture,
+            "container": info.container,
+            "priority": info.priority,
+            "sandbox": info.sandbox,
+            "versions": {
+                "Python": info.python,
+                "ComputeMesh": info.computemesh,
+                "distributed": info.distributed,
+                "CUDA": ".".join(map(str, info.cuda)) if any(info.cuda) else "",
+            },
+            "packages": info.packages or {},
+            "labels": {"site": enrolled.site, "pools": enrolled.pools},
+        }
+        self.write_json(to_builtins(details))
+
+
+class NodeActionHandler(ApiHandler):
+    """``/v1/nodes/NAME/ACTION`` for administrators."""
+
+    allowed_roles = ADMIN_ROLES
+    nodes: NodeService
+    scheduler: SchedulerService
+    wake_on_lan: WakeOnLan
+
+    async def get(self, name: str, action: str) -> None:
+        """Return the progress of a drain."""
+        if action != "drain":
+            raise RequestRejectedError(f"GET is not supported for {action}. Use POST.", 405)
+        self.write_json(await self.scheduler.request("draining", name))
+
+    async def post(self, name: str, action: str) -> None:
+        """Cordon, uncordon, drain, label or wake a node."""
+        body, actor = self.json_body(), self.peer.name
+        response: dict[str, object] = {"node": name, "action": action}
+        match action:
+            case "cordon":
+                self.nodes.cordon(name, actor)
+            case "uncordon":
+                self.nodes.uncordon(name, actor)
+            case "drain":
+                timeout = body.get("timeout", MAX_DRAIN_TIMEOUT)
+                if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_DRAIN_TIMEOUT:
+                    raise RequestRejectedError(f"Invalid timeout={timeout!r}. Use 1 to {MAX_DRAIN_TIMEOUT:g} seconds.")
+                response = await self.scheduler.drain(name, timeout, actor)
+            case "label":
+                response = self.nodes.label(name, body.get("site"), body.get("pools"), actor)
+            case "wake":
+                response = {"node": name, "by": self.wake_on_lan.wake(name, f"requested by {actor}")}
+        self.write_json(response)
+
+
+class OwnerActionHandler(ApiHandler):
+    """``/v1/nodes/NAME/ACTION`` for the node's owner."""
+
+    nodes: NodeService
+    events: EventLog
+    processes: ProcessService
+
+    async def post(self, name: str, action: str) -> None:
+        """Pause or resume sharing of a node."""
+        owner = self.nodes.get(name).info.owner
+        if not owner or owner != self.peer.name:
+            raise RequestRejectedError(
+                f"Only the owner of {name} may {action} sharing. Administrators can use `mesh cordon {name}`.", 403
+            )
+        await self.processes.send_owner_command(name, action == "pause")
+        self.events.record(f"node-{action}-requested", f"{owner} remotely {action}d sharing of {name}", name)
+        self.write_json({"node": name, "action": action})

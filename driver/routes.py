@@ -1,0 +1,118 @@
+"""The driver's URL table, which passes each handler the services that it needs."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from tornado import web
+
+from computemesh.dashboard.bokeh_proxy import PLOT_PAGE_ROUTE, PLOT_SOCKET_ROUTE
+from computemesh.driver.api.base import MAX_BODY_SIZE, ApiHandler, NotFoundHandler
+from computemesh.driver.api.certificates import EnrollHandler, RenewHandler, RevokeHandler
+from computemesh.driver.api.events import EventsHandler
+from computemesh.driver.api.install import InstallScriptHandler, UpgradeHandler, WheelHandler
+from computemesh.driver.api.metrics import MetricsHandler
+from computemesh.driver.api.nodes import (
+    NodeActionHandler,
+    NodeDetailsHandler,
+    NodeHandler,
+    NodesHandler,
+    OwnerActionHandler,
+    PoolsHandler,
+)
+from computemesh.driver.api.plots import DaskPlotHandler, DaskPlotSocket
+from computemesh.driver.api.savings import SavingsHandler
+from computemesh.driver.api.status import ClusterSummaryHandler, StatusHandler, ThroughputHandler
+from computemesh.driver.api.tasks import (
+    MigrateHandler,
+    TaskActionHandler,
+    TaskDetailsHandler,
+    TaskHistoryHandler,
+    TaskQueryHandler,
+)
+from computemesh.driver.api.tokens import TokenHandler, TokensHandler
+from computemesh.driver.api.websockets import AgentSocket, FeedSocket
+from computemesh.driver.core import Driver
+from computemesh.driver.dashboard.endpoint import DashboardEndpoint, LoginLinkHandler
+from computemesh.driver.dashboard.page import page_routes
+from computemesh.protocol.dashboard import DETAIL_KINDS, NODE_ACTIONS, OWNER_ACTIONS, TASK_ACTIONS
+
+logger = logging.getLogger(__name__)
+
+Route = tuple[str, type[ApiHandler], dict[str, Any]]
+
+
+def create_api_application(driver: Driver, endpoint: DashboardEndpoint | None) -> web.Application:
+    """Return the application for the driver's main port: the API and the dashboard."""
+    events, nodes, scheduler = driver.events, driver.nodes, driver.scheduler
+    routes: list[Route] = [
+        (r"/v1/enroll", EnrollHandler, {}),
+        (r"/v1/renew", RenewHandler, {}),
+        (r"/v1/revoke", RevokeHandler, {"agents": driver.agents}),
+        (r"/v1/tokens", TokensHandler, {"installer": driver.installer}),
+        (r"/v1/tokens/([^/]+)", TokenHandler, {}),
+        (r"/v1/browser", LoginLinkHandler, {"events": events, "endpoint": endpoint}),
+        (r"/v1/status", StatusHandler, {"events": events, "scheduler": scheduler, "versions": driver.versions}),
+        (r"/v1/summary", ClusterSummaryHandler, {"nodes": nodes, "scheduler": scheduler}),
+        (r"/v1/throughput", ThroughputHandler, {}),
+        (r"/v1/agent", AgentSocket, {"events": events, "agents": driver.agents, "scheduler": scheduler}),
+        (r"/v1/nodes", NodesHandler, {"nodes": nodes}),
+        (r"/v1/nodes/([^/]+)", NodeHandler, {"nodes": nodes, "events": events}),
+        (r"/v1/pools", PoolsHandler, {"nodes": nodes}),
+        (r"/v1/(why|task)", TaskQueryHandler, {"scheduler": scheduler}),
+        (r"/v1/(placements|failures)", TaskHistoryHandler, {"scheduler": scheduler}),
+        (r"/v1/events", EventsHandler, {"events": events}),
+        (r"/v1/savings", SavingsHandler, {"usage": driver.usage, "prices": driver.prices}),
+        (r"/v1/upgrade", UpgradeHandler, {"upgrades": driver.upgrades}),
+        (r"/metrics", MetricsHandler, {"nodes": nodes, "scheduler": scheduler, "usage": driver.usage}),
+        (r"/install.sh", InstallScriptHandler, {"installer": driver.installer}),
+        (r"/install/([\w.-]+)", WheelHandler, {"installer": driver.installer}),
+        *_build_shared_routes(driver, "/v1", "/v1"),
+    ]
+    return web.Application(
+        [*_with_arguments(routes, auth=driver.auth), *_build_browser_routes(driver)],
+        log_function=_log_request,
+        websocket_max_message_size=MAX_BODY_SIZE,
+        default_handler_class=NotFoundHandler,
+        default_handler_args={"auth": driver.auth},
+    )
+
+
+def create_dashboard_application(driver: Driver) -> web.Application:
+    """Return the application for the optional port that serves only the dashboard."""
+    redirect = (r"/.*", web.RedirectHandler, {"url": "/ui/", "permanent": False})
+    return web.Application([*_build_browser_routes(driver), redirect], log_function=_log_request)
+
+
+def _build_browser_routes(driver: Driver) -> list[Route]:
+    routes = _with_arguments(_build_shared_routes(driver, "/ui", "/ui/v1"), auth=driver.auth, use_session=True)
+    return [*routes, *page_routes(driver.auth.sessions, driver.auth.sign_in)]
+
+
+def _build_shared_routes(driver: Driver, root: str, api_root: str) -> list[Route]:
+    """Return the routes that are available both with a client certificate and with a browser session."""
+    events, nodes = {"events": driver.events}, {"nodes": driver.nodes}
+    scheduler, processes = {"scheduler": driver.scheduler}, {"processes": driver.processes}
+    wake_on_lan = {"wake_on_lan": driver.wake_on_lan}
+    return [
+        (rf"{root}/feed", FeedSocket, {"feed": driver.feed, **events}),
+        (rf"{root}/{PLOT_PAGE_ROUTE}", DaskPlotHandler, scheduler),
+        (rf"{root}/{PLOT_SOCKET_ROUTE}", DaskPlotSocket, scheduler | events),
+        (rf"{api_root}/nodes/([^/]+)/({'|'.join(NODE_ACTIONS)})", NodeActionHandler, nodes | scheduler | wake_on_lan),
+        (rf"{api_root}/nodes/([^/]+)/({'|'.join(OWNER_ACTIONS)})", OwnerActionHandler, nodes | events | processes),
+        # The first matching route is used.
+        (rf"{api_root}/migrate", MigrateHandler, scheduler | events),
+        (rf"{api_root}/({'|'.join(TASK_ACTIONS)})", TaskActionHandler, scheduler | events | processes),
+        (rf"{api_root}/details/node", NodeDetailsHandler, nodes),
+        (rf"{api_root}/details/({'|'.join(DETAIL_KINDS)})", TaskDetailsHandler, scheduler | processes),
+    ]
+
+
+def _with_arguments(routes: list[Route], **arguments: object) -> list[Route]:
+    return [(path, handler, services | arguments) for path, handler, services in routes]
+
+
+def _log_request(handler: web.RequestHandler) -> None:
+    if handler.get_status() >= 500:
+        logger.error("%s %s: %d", handler.request.method, handler.request.path, handler.get_status())
