@@ -16,7 +16,6 @@ from typing import Any
 from benchmarks._simulated_jobs import SimulatedJobs, record_usage
 from computemesh.driver.app import ListenConfig, serve
 from computemesh.driver.core import Driver
-from computemesh.driver.nodes.processes import ProcessService
 from computemesh.driver.scheduler.supervisor import SchedulerSupervisor
 from computemesh.driver.state.model import EnrolledNode
 from computemesh.models.node import GpuInfo, GpuSample, HarvestState, Health, NodeInfo, Sample
@@ -90,16 +89,16 @@ def patch_scheduler_queries(jobs: SimulatedJobs) -> None:
     original = SchedulerSupervisor.request
 
     async def request(
-        self: SchedulerSupervisor, query: str, argument: str = "", /, *args: Any, **kwargs: Any
+        self: SchedulerSupervisor, method: str, argument: str = "", /, *args: Any, **kwargs: Any
     ) -> dict[str, Any]:
-        response = jobs.respond(query, argument, kwargs.get("node", ""))
-        return await original(self, query, argument, *args, **kwargs) if response is None else response
+        response = jobs.respond(method, argument, kwargs.get("node", ""))
+        return await original(self, method, argument, *args, **kwargs) if response is None else response
 
     SchedulerSupervisor.request = request  # type: ignore[method-assign, assignment]
 
 
 def simulate_processes(driver: Driver, jobs: SimulatedJobs) -> None:
-    """Return a process monitor that reports the processes of the simulated tasks."""
+    """Make the driver report the processes of the simulated tasks."""
 
     def send(node: str, message: Message) -> bool:
         if isinstance(message, WatchProcesses):

@@ -16,9 +16,7 @@ import click
 from computemesh.driver.cli import drain as draining
 from computemesh.driver.cli.connection import administer, ask
 from computemesh.driver.cli.label import command as label
-from computemesh.utils.cli_options import with_home
-from computemesh.utils.cli_options import with_json
-from computemesh.utils.cli_options import with_log_level
+from computemesh.utils.cli_options import with_home, with_json, with_log_level
 
 if TYPE_CHECKING:
     from computemesh.security.credentials import Identity

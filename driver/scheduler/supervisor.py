@@ -160,7 +160,7 @@ class SchedulerSupervisor:
         self._send(said)
 
     async def request(
-        self, what: str, argument: str = "", timeout: float = 10.0, seconds: float = 0, **about: str
+        self, method: str, argument: str = "", timeout: float = 10.0, seconds: float = 0, **about: str
     ) -> dict[str, Any]:
         """Return the child's answer to a question, which may take it `seconds` where it has to do something.
 
@@ -171,7 +171,7 @@ class SchedulerSupervisor:
         """
         if self._channel is None:
             raise RequestRejectedError("The scheduler is being started: try again in a few seconds", 503)
-        request = SchedulerRequest(method=what, argument=argument, seconds=seconds, **about)
+        request = SchedulerRequest(method=method, argument=argument, seconds=seconds, **about)
         try:
             return await self._channel.request(request, dict[str, Any], timeout)
         except TimeoutError:

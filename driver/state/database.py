@@ -29,9 +29,10 @@ def open_database(path: Path, schema: str, version: int) -> sqlite3.Connection:
         if not connection.execute("SELECT name FROM sqlite_master").fetchall():
             connection.executescript(f"BEGIN; {schema} PRAGMA user_version={version}; COMMIT;")
         (stored_version,) = connection.execute("PRAGMA user_version").fetchone()
-        if stored_version != version:
-            raise IncompatibleSchemaError(f"it has schema version {stored_version}, expected {version}")
     except BaseException:
         connection.close()
         raise
+    if stored_version != version:
+        connection.close()
+        raise IncompatibleSchemaError(f"it has schema version {stored_version}, expected {version}")
     return connection

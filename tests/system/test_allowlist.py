@@ -66,7 +66,7 @@ async def test_forged_certificates_refused(shared_cluster, tmp_path):
     ]
     for identity in forged:
         for path in ("/v1/status", "/v1/feed"):
-            with pytest.raises(AuthenticationError, match="not on the driver's list"):
+            with pytest.raises(AuthenticationError, match="not on the driver's allowlist"):
                 DriverClient(identity).get(path)
     addresses = dask_addresses(shared_cluster)
     assert await asyncio.gather(*(accepted(identity, addresses) for identity in forged)) == [[False, False]] * 3

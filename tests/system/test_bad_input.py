@@ -74,7 +74,7 @@ def test_wrong_tokens_and_cas_are_refused(up: MeshHarness, tmp_path, spoil, says
 def test_a_token_is_used_once_and_revoked_ones_and_expired_ones_are_worthless(up: MeshHarness, tmp_path):
     made = up.token("user", name="alice")
     enroll(up.address, made["ca"], made["token"], tmp_path / "first")
-    with pytest.raises(RequestRejectedError, match="used already"):
+    with pytest.raises(RequestRejectedError, match="already used"):
         enroll(up.address, made["ca"], made["token"], tmp_path / "second")
     revoked = up.token("user", name="bob")
     assert run_cli("token", "revoke", revoked["identifier"], "--home", str(up.home)).returncode == 0
@@ -272,9 +272,9 @@ def test_a_nodes_certificate_cannot_be_used_as_a_client(up: MeshHarness, tmp_pat
 
     made = up.token("node")
     node = enroll(up.address, made["ca"], made["token"], tmp_path / "node", "spy")
-    with pytest.raises(RequestRejectedError, match="node certificate may not"):
+    with pytest.raises(RequestRejectedError, match="your role is node"):
         DriverClient(node).nodes()
-    with pytest.raises(RequestRejectedError, match="node certificate may not"):
+    with pytest.raises(RequestRejectedError, match="your role is node"):
         DriverClient(node).post("/v1/tokens", {"role": "admin", "lifetime": 60})
     scheduler = up.api.status().scheduler
     with pytest.raises((OSError, TimeoutError)):
@@ -390,7 +390,7 @@ def test_notebooks_that_renew_one_identity_at_the_same_moment_do_not_spoil_it(up
     [
         ({"computemesh": "0.9.9"}, "computemesh is 0.9.9 there"),
         ({"python": "3.8"}, "Python 3.8 there"),
-        ({"name": "somebody-else"}, "may not speak for somebody-else"),
+        ({"name": "somebody-else"}, "is not valid for node somebody-else"),
     ],
 )
 async def test_an_agent_of_another_version_or_name_is_turned_away_with_the_reason(

@@ -345,7 +345,7 @@ def test_mesh_ui_actions_and_access_control(mesh: MeshHarness):
         page.context.clear_cookies()
         page.goto("about:blank")
         page.goto(address)
-        page.get_by_text("You are not signed in here").wait_for(timeout=TIMEOUT)
+        page.get_by_text("You are not signed in:").wait_for(timeout=TIMEOUT)
 
     origin, _, _ = address.partition("/ui/")
     auth = {"Cookie": f"{cookie['name']}={cookie['value']}"}
@@ -486,15 +486,15 @@ def test_routes_require_login_and_role(lab: JupyterLab, mesh: MeshHarness):
         f"{lab.address}computemesh/actions", "POST", b'{"action": "cordon", "node": "desk"}', **auth
     )
     assert status == 403
-    assert "may not do this" in text
+    assert "requires the admin role" in text
     user = DriverClient(load_identity(lab.home / "user"))
     assert "exceptions" not in user.get("/v1/plots/")["plots"], "it shows other users' errors"
     for path in ("individual-exceptions", "individual-exceptions/ws"):
-        with pytest.raises(RequestRejectedError, match="to administrators alone"):
+        with pytest.raises(RequestRejectedError, match="Only administrators"):
             user.get(f"/v1/plots/{path}")
     node = DriverClient(load_identity(mesh.directory / "desk" / "node"))
     for path in paths:
-        with pytest.raises(RequestRejectedError, match="may not do this"):
+        with pytest.raises(RequestRejectedError, match="requires the admin role"):
             node.get(f"/v1/{path}")
 
 

@@ -119,10 +119,10 @@ print(mesh.submit(lent).result())
     assert not Path(folder).exists()
     stolen = Identity(tmp_path / "user", Role.USER, "ann", driver)
     save_identity(stolen, authority.encode(), certificate.encode(), key.encode())
-    with pytest.raises(RequestRejectedError, match="lent to a task"):
+    with pytest.raises(RequestRejectedError, match="delegated certificate cannot be renewed"):
         renew(stolen)
     [event] = [event for event in shared_cluster.events("certificate-issued") if event["data"].get("delegated")][-1:]
-    assert "Certificate of ann for the task" in event["text"]
+    assert "certificate to user ann for task" in event["text"]
     assert event["data"]["expires"] - event["time"] < 3700
 
 

@@ -196,7 +196,7 @@ async def test_a_task_is_looked_into_held_back_and_killed_by_its_owner_and_admin
         with pytest.raises(TaskInterruptedError):
             await asyncio.to_thread(second.result, 30)
     said = [event["text"] for event in shared_cluster.events() if event["kind"].startswith("task-")]
-    for words in ("ada paused", "ada throttled", "ada let", "ada killed"):
+    for words in ("ada paused", "ada throttled", "ada resumed", "ada killed"):
         assert any(text.startswith(words) for text in said), said
     feed.close()
 
@@ -314,7 +314,7 @@ async def test_what_is_wrong_is_said_in_words_and_ends_by_itself(shared_cluster:
     found[0] = nobody
     assert "Connection refused" in (await panel.read_until(notice("unreachable"))).text
     found[0] = load_identity(shared_cluster.directory / "desk" / "node")
-    assert "may not watch" in (await panel.read_until(notice("refused"))).text
+    assert "requires the admin or user role" in (await panel.read_until(notice("refused"))).text
     found[0] = RequestRejectedError("no")
     await panel.read_until(lambda message: notice("refused")(message) and message.text == "no")
     found[0] = load_identity(shared_cluster.home / "admin")

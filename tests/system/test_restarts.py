@@ -58,7 +58,7 @@ def test_what_runs_goes_on_when_the_driver_is_killed_and_another_takes_it_over(c
         assert client.submit(max, [kept, 7]).result(timeout=30) == 7
     assert child.is_running()
     assert worker.is_running()
-    assert "has outlived the driver before" in cluster.events("scheduler-started")[-1]["text"]
+    assert "adopted from the previous driver" in cluster.events("scheduler-started")[-1]["text"]
     assert cluster.stop("driver") == 0
     wait_for(lambda: not child.is_running(), "the scheduler's end with its driver's")
 
@@ -251,9 +251,9 @@ def test_a_token_for_another_role_is_refused_before_it_is_used_up(cluster: MeshH
     done = run_cli(
         "login", cluster.address, "--token", node["token"], "--ca", node["ca"], "--home", str(tmp_path / "l")
     )
-    assert (done.returncode, "use it with `mesh join`" in done.stderr) == (1, True), done.stderr
+    assert (done.returncode, "Use it with `mesh join`" in done.stderr) == (1, True), done.stderr
     done = run_cli("join", cluster.address, "--token", user["token"], "--ca", user["ca"], "--home", str(tmp_path / "j"))
-    assert (done.returncode, "use it with `mesh login`" in done.stderr) == (1, True), done.stderr
+    assert (done.returncode, "Use it with `mesh login`" in done.stderr) == (1, True), done.stderr
     done = run_cli(
         "login", cluster.address, "--token", user["token"], "--ca", user["ca"], "--home", str(tmp_path / "l")
     )

@@ -16,11 +16,11 @@ def test_api_refuses_scheduler(cluster):
     identity = load_identity(cluster.home / "scheduler")
     assert identity.role is Role.SCHEDULER
     for path in ("/v1/status", "/v1/nodes", "/v1/tokens", "/v1/events", "/v1/agent", "/v1/feed", "/metrics"):
-        with pytest.raises(RequestRejectedError, match="A scheduler certificate"):
+        with pytest.raises(RequestRejectedError, match="your role is scheduler"):
             DriverClient(identity).get(path)
-    with pytest.raises(RequestRejectedError, match="A scheduler certificate"):
+    with pytest.raises(RequestRejectedError, match="your role is scheduler"):
         renew(identity)
-    with pytest.raises(RequestRejectedError, match="A token is for a node, user or admin"):
+    with pytest.raises(RequestRejectedError, match="A token needs the role node, user or admin"):
         cluster.api.post("/v1/tokens", {"role": "scheduler", "lifetime": 60})
 
 

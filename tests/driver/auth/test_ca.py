@@ -1,4 +1,4 @@
-"""The driver's own certificates are made once, renewed in time, and never silently replaced."""
+"""Creation of the CA and renewal of the driver's local certificates."""
 
 import datetime
 
@@ -15,52 +15,51 @@ from computemesh.security.credentials import load_identity
 NOW = datetime.datetime.now(datetime.UTC)
 
 
-def test_the_ca_is_made_once(tmp_path):
+def test_ca_is_created_once(tmp_path):
     assert open_authority(tmp_path, NOW).pin == open_authority(tmp_path, NOW).pin
 
 
-@pytest.mark.parametrize("lost", ["authority.key", "authority.crt"])
-def test_half_a_ca_is_refused_and_not_replaced(tmp_path, lost):
+@pytest.mark.parametrize("missing", ["authority.key", "authority.crt"])
+def test_incomplete_ca_is_not_replaced(tmp_path, missing):
     open_authority(tmp_path, NOW)
-    (tmp_path / lost).unlink()
-    with pytest.raises(AuthenticationError, match="restore"):
+    (tmp_path / missing).unlink()
+    with pytest.raises(AuthenticationError, match="Restore"):
         open_authority(tmp_path, NOW)
-    assert not (tmp_path / lost).exists()
+    assert not (tmp_path / missing).exists()
 
 
-def test_a_foreign_key_is_refused(tmp_path):
+def test_mismatched_key_rejected(tmp_path):
     open_authority(tmp_path / "a", NOW)
     open_authority(tmp_path / "b", NOW)
     (tmp_path / "a" / "authority.key").write_bytes((tmp_path / "b" / "authority.key").read_bytes())
-    with pytest.raises(AuthenticationError, match="is not the key"):
+    with pytest.raises(AuthenticationError, match="does not match"):
         open_authority(tmp_path / "a", NOW)
 
 
-def test_own_certificates_are_signed_anew_at_half_life_and_when_the_address_changes(tmp_path):
+def test_renewal_at_half_life_or_new_address(tmp_path):
     authority = open_authority(tmp_path, NOW)
 
-    def granted(address: str, now: datetime.datetime) -> bool:
+    def is_renewed(address: str, now: datetime.datetime) -> bool:
         return ensure_identity(authority, tmp_path / "own", Role.DRIVER, "driver", address, ["h"], now)[1] is not None
 
-    assert granted("a:1", NOW)
-    assert not granted("a:1", NOW)
-    assert granted("b:1", NOW)
-    assert not granted("b:1", NOW + datetime.timedelta(days=100))
-    assert granted("b:1", NOW + datetime.timedelta(days=200))
+    assert is_renewed("a:1", NOW)
+    assert not is_renewed("a:1", NOW)
+    assert is_renewed("b:1", NOW)
+    assert not is_renewed("b:1", NOW + datetime.timedelta(days=100))
+    assert is_renewed("b:1", NOW + datetime.timedelta(days=200))
 
 
-def test_a_driver_that_runs_for_months_renews_its_own_certificates(tmp_path):
+def test_driver_renews_local_certificates(tmp_path):
     driver = create_driver(ListenConfig(tmp_path, "127.0.0.1", 8790, 8791), NOW)
     before = {name: (tmp_path / name / "own.crt").read_bytes() for name in ("driver", "admin", "scheduler")}
-    valid = frozenset(driver.books.allowlist().valid)
-    assert driver.auth._renew_own(NOW, valid) == []
-    driver.auth.took_over(driver.auth._renew_own(NOW + datetime.timedelta(days=200), valid))
+    assert driver.auth.renew_local_identities(NOW) == []
+    driver.auth.renew_local_identities(NOW + datetime.timedelta(days=200))
     for name, old in before.items():
         assert (tmp_path / name / "own.crt").read_bytes() != old
         assert load_identity(tmp_path / name).driver == "127.0.0.1:8790"
-    assert len([issued for issued in driver.books.certificates.values() if issued.name == "admin"]) == 2
+    assert len([issued for issued in driver.events.state.certificates.values() if issued.name == "admin"]) == 2
 
 
 def test_default_heartbeat_timeout(tmp_path):
-    patience = create_driver(ListenConfig(tmp_path, "127.0.0.1", 8790, 8791), NOW).settings.patience
-    assert [compute_health(silence, patience) for silence in (9.9, 10.1)] == [Health.SUSPECTED, Health.DEAD]
+    heartbeat = create_driver(ListenConfig(tmp_path, "127.0.0.1", 8790, 8791), NOW).nodes.heartbeat
+    assert [compute_health(age, heartbeat) for age in (9.9, 10.1)] == [Health.SUSPECTED, Health.DEAD]

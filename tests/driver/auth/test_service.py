@@ -2,13 +2,15 @@
 
 import datetime
 import time
+from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
 
 from computemesh.driver.auth.ca import open_authority
 from computemesh.driver.auth.service import AuthConfig, AuthService
-from computemesh.driver.state.model import ClusterState, JournalRecord
+from computemesh.driver.state.event_log import EventLog
+from computemesh.driver.state.sqlite import Journal
 from computemesh.exceptions import AuthenticationError
 from computemesh.protocol.scheduler import DelegateRequest
 from computemesh.security.certificates import Peer, Role, create_csr, generate_key
@@ -20,37 +22,34 @@ def clock():
 
 
 @pytest.fixture
-def rights(tmp_path, clock):
-    def record(kind, text, node="", **data):
-        books.apply(JournalRecord(0, clock(), kind, text, node, data))
-
-    books, authority = ClusterState(), open_authority(tmp_path, datetime.datetime.now(datetime.UTC))
-    settings = AuthConfig("driver", "", authority, datetime.timedelta(days=1), 60, 10)
-    return AuthService(settings, books, record, lambda *_: [], clock)
+def auth(tmp_path, clock):
+    authority = open_authority(tmp_path, datetime.datetime.now(datetime.UTC))
+    with closing(Journal(tmp_path / "journal.sqlite")) as journal:
+        yield AuthService(AuthConfig("", authority, datetime.timedelta(days=1), 60, 10), EventLog(journal), clock)
 
 
-def sign_in(rights, name):
-    return rights.sign_in(rights.create_token(Role.USER, 60, 1, name, (), ())["token"], "127.0.0.1")
+def sign_in(auth, name):
+    return auth.sign_in(auth.create_token(Role.USER, 60, 1, name, (), ())["token"], "127.0.0.1")
 
 
-def test_request_after_expiry_refused(rights, clock):
-    peer, lifetime = sign_in(rights, "bob")
-    assert rights.authenticate(peer) == peer
+def test_request_after_expiry_refused(auth, clock):
+    peer, lifetime = sign_in(auth, "bob")
+    assert auth.authenticate(peer) == peer
     clock.return_value += lifetime + 1
     with pytest.raises(AuthenticationError, match="expired"):
-        rights.authenticate(peer)
+        auth.authenticate(peer)
 
 
-def test_revoked_node_loses_delegated_certificates(rights):
+def test_revoking_node_revokes_delegations(auth):
     def delegate(node):
-        return rights.delegate(DelegateRequest(user="bob", node=node, key="task", request=request))
+        return auth.delegate(DelegateRequest(user="bob", node=node, key="task", request=request))
 
-    bob, _ = sign_in(rights, "bob")
+    bob, _ = sign_in(auth, "bob")
     request = create_csr(generate_key(), "task").decode()
     for node in ("desk", "rack"):
-        rights.renew(Peer(Role.NODE, node, 0), {"request": request}, "")
+        auth.renew(Peer(Role.NODE, node, 0), request, "")
     on_desk, on_rack = delegate("desk"), delegate("rack")
-    revoked = rights.revoke("desk", "admin")
+    revoked = auth.revoke("desk", "admin")
     assert int(on_desk.serial) in revoked
     assert {int(on_rack.serial), bob.serial}.isdisjoint(revoked)
-    assert "desk is not in this mesh" in delegate("desk").error
+    assert "desk is no longer in this mesh" in delegate("desk").error

@@ -1,9 +1,9 @@
-"""A browser is signed in by a secret that works once, for as long as the person counts."""
+"""Browser sessions and login secrets."""
 
 import pytest
 
-from computemesh.driver.auth.sessions import LOGIN_SECRET_LIFETIME, SESSION_LIFETIME, Session, SessionStore
-from computemesh.driver.state.model import MAX_SESSIONS_PER_USER, ClusterState, JournalRecord
+from computemesh.driver.auth.sessions import LOGIN_SECRET_LIFETIME, SESSION_LIFETIME, SessionStore
+from computemesh.driver.state.model import MAX_SESSIONS_PER_USER, ClusterState, JournalRecord, Session
 from computemesh.exceptions import AuthenticationError
 from computemesh.protocol.codec import to_builtins
 from computemesh.security.certificates import Peer, Role
@@ -24,65 +24,65 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def signed_in(clock) -> SessionStore:
+def sessions(clock) -> SessionStore:
     return SessionStore(lambda peer: peer, "ask ada", clock=clock)
 
 
-def test_a_secret_works_once_and_is_no_cookie(signed_in):
-    secret = signed_in.create_login_secret(ADA)
+def test_login_secret_is_single_use(sessions):
+    secret = sessions.create_login_secret(ADA)
     with pytest.raises(AuthenticationError, match="ask ada"):
-        signed_in.authenticate(secret)
-    cookie = signed_in.redeem(secret)
-    assert signed_in.authenticate(cookie) == ADA
-    for worthless in (secret, cookie, ""):
+        sessions.authenticate(secret)
+    cookie = sessions.redeem(secret)
+    assert sessions.authenticate(cookie) == ADA
+    for invalid in (secret, cookie, ""):
         with pytest.raises(AuthenticationError):
-            signed_in.redeem(worthless)
+            sessions.redeem(invalid)
 
 
-def test_secrets_and_sessions_end(signed_in, clock):
-    late, cookie = signed_in.create_login_secret(ADA), signed_in.redeem(signed_in.create_login_secret(ADA))
+def test_secrets_and_sessions_expire(sessions, clock):
+    secret, cookie = sessions.create_login_secret(ADA), sessions.redeem(sessions.create_login_secret(ADA))
     clock.now = LOGIN_SECRET_LIFETIME
     with pytest.raises(AuthenticationError):
-        signed_in.redeem(late)
-    assert signed_in.authenticate(cookie) == ADA
+        sessions.redeem(secret)
+    assert sessions.authenticate(cookie) == ADA
     clock.now = SESSION_LIFETIME
     with pytest.raises(AuthenticationError):
-        signed_in.authenticate(cookie)
+        sessions.authenticate(cookie)
 
 
-def test_whoever_no_longer_counts_is_out_at_once(clock):
-    def trusted(peer: Peer) -> Peer:
-        if denied:
+def test_revocation_ends_session(clock):
+    def verify_peer(peer: Peer) -> Peer:
+        if revoked:
             raise AuthenticationError("revoked")
         return peer
 
-    denied = False
-    signed_in = SessionStore(trusted, "", clock=clock)
-    cookie = signed_in.redeem(signed_in.create_login_secret(ADA))
-    denied = True
+    revoked = False
+    sessions = SessionStore(verify_peer, "", clock=clock)
+    cookie = sessions.redeem(sessions.create_login_secret(ADA))
+    revoked = True
     with pytest.raises(AuthenticationError, match="revoked"):
-        signed_in.authenticate(cookie)
+        sessions.authenticate(cookie)
 
 
-def test_the_books_know_who_is_signed_in_after_a_restart_and_forget_what_is_over(clock):
-    books = ClusterState()
+def test_sessions_are_persisted_and_pruned(clock):
+    state = ClusterState()
 
-    def keep(digest: str, made: Session) -> None:
-        books.apply(
-            JournalRecord(0, clock(), "session-created", "", data={"digest": digest, "session": to_builtins(made)})
+    def save(digest: str, session: Session) -> None:
+        state.apply(
+            JournalRecord(0, clock(), "session-created", "", data={"digest": digest, "session": to_builtins(session)})
         )
 
-    before = SessionStore(lambda peer: peer, "", clock=clock, load=lambda: books.sessions, save=keep)
+    before = SessionStore(lambda peer: peer, "", clock=clock, load=lambda: state.sessions, save=save)
     bob = before.create_session(Peer(Role.USER, "bob", 8), SESSION_LIFETIME)
     cookies = [before.redeem(before.create_login_secret(ADA)) for _ in range(MAX_SESSIONS_PER_USER + 1)]
-    assert not any(cookie in str(books.snapshot()) for cookie in cookies)
+    assert not any(cookie in str(state.snapshot()) for cookie in cookies)
 
-    books.restore(books.snapshot())
-    after = SessionStore(lambda peer: peer, "", clock=clock, load=lambda: books.sessions, save=keep)
-    assert after.authenticate(bob).name == "bob", "nobody else pushes him out"
+    state.restore(state.snapshot())
+    after = SessionStore(lambda peer: peer, "", clock=clock, load=lambda: state.sessions, save=save)
+    assert after.authenticate(bob).name == "bob", "the limit applies per user"
     assert {after.authenticate(cookie) for cookie in cookies[1:]} == {ADA}
     with pytest.raises(AuthenticationError):
         after.authenticate(cookies[0])
     clock.now = SESSION_LIFETIME
     after.create_session(ADA, SESSION_LIFETIME)
-    assert len(books.sessions) == 1
+    assert len(state.sessions) == 1

@@ -17,7 +17,7 @@ def test_a_certificate_comes_with_its_key_and_goes_when_it_is_said(usual, tmp_pa
     for certificate, key in (("page.crt", None), (None, tmp_path / "page.key")):
         with pytest.raises(ConfigurationError, match="--ui-cert and --ui-key"):
             resolve_endpoint(certificate, key, None, None)
-    with pytest.raises(ConfigurationError, match="--ui-port is"):
+    with pytest.raises(ConfigurationError, match="--ui-port requires"):
         resolve_endpoint(None, None, DEFAULT_PORT, None)
 
 

@@ -1,0 +1,25 @@
+"""Wiring and access rules of the URL table."""
+
+import datetime
+import inspect
+
+from computemesh.driver.api.base import ApiHandler
+from computemesh.driver.app import ListenConfig, create_driver
+from computemesh.driver.routes import create_api_application
+
+
+async def test_routes(tmp_path):
+    driver = create_driver(ListenConfig(tmp_path, "127.0.0.1", 8790, 8791), datetime.datetime.now(datetime.UTC))
+    anonymous = set()
+    for rule in create_api_application(driver, None).wildcard_router.rules:
+        handler, arguments, path = rule.target, rule.target_kwargs, rule.matcher.regex.pattern
+        if not issubclass(handler, ApiHandler):
+            continue
+        bases = [base for base in handler.__mro__ if base.__module__.startswith("computemesh.driver")]
+        services = {name for base in bases for name in inspect.get_annotations(base) if not hasattr(handler, name)}
+        assert services <= arguments.keys(), path
+        assert arguments.get("use_session", False) == path.startswith("/ui/"), path
+        if handler.allowed_roles is None:
+            anonymous.add(handler.__name__)
+    assert anonymous == {"EnrollHandler", "InstallScriptHandler", "WheelHandler"}
+    await driver.stop()
