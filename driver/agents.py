@@ -76,7 +76,7 @@ class AgentService:
         self.usage.reset_sequence(name)
         self.nodes.mark_connected(name, hello.incarnation, connection.address)
         if mismatch.text:
-            runtime.worker, runtime.rejection_reason = "", f"{mismatch.text}, or `mesh upgrade --node {name}`"
+            runtime.worker, runtime.rejection_reason = "", f"{mismatch.text} Or run `mesh upgrade --node {name}`."
         return not mismatch.text
 
     def disconnect(self, name: str, incarnation: int, connection: AgentConnection, reason: str | None) -> None:

@@ -388,8 +388,8 @@ def test_notebooks_that_renew_one_identity_at_the_same_moment_do_not_spoil_it(up
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"computemesh": "0.9.9"}, "computemesh is 0.9.9 there"),
-        ({"python": "3.8"}, "Python 3.8 there"),
+        ({"computemesh": "0.9.9"}, "computemesh 0.9.9 is incompatible"),
+        ({"python": "3.8"}, "Python 3.8 does not match"),
         ({"name": "somebody-else"}, "is not valid for node somebody-else"),
     ],
 )

@@ -20,7 +20,7 @@ from computemesh.testing import async_wait_for, wait_for
 
 def send_from_scheduler(cluster, events):
     def send(dask_scheduler):
-        [plugin] = [plugin for plugin in dask_scheduler.plugins.values() if hasattr(plugin, "reports")]
+        [plugin] = [plugin for plugin in dask_scheduler.plugins.values() if hasattr(plugin, "report")]
         for kind, data in events:
             plugin.report(kind, "forged", "", data)
 
