@@ -17,7 +17,7 @@ import pytest
 
 from computemesh.security.credentials import HOME_VARIABLE
 from computemesh.testing import MeshHarness, run_cli, wait_for
-from tests.node_agent.migration.unprivileged_host import SHARED, Machine, started
+from tests.node_agent.migration.unprivileged_host import SHARED, Machine, start_host
 from tests.system.conftest import new_cluster
 
 pytestmark = pytest.mark.criu
@@ -65,7 +65,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ordinary]:
         cluster.machines = {}
         for name in NODES:
             (folder / f"machine-{name}").mkdir()
-            cluster.machines[name] = machines.enter_context(started(folder / f"machine-{name}", USER, KEY))
+            cluster.machines[name] = machines.enter_context(start_host(folder / f"machine-{name}", USER, KEY))
         try:
             cluster.start_driver()
             for name in NODES:

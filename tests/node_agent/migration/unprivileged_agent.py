@@ -1,4 +1,4 @@
-"""What an ordinary user's agents do on `ordinary_machine`, and what that user tries; it says how it went."""
+"""Scenarios that run on an `unprivileged_host`. Each prints its observations as JSON."""
 
 from __future__ import annotations
 
@@ -27,8 +27,7 @@ from computemesh.node_agent.migration.helper import install, settings
 from computemesh.node_agent.migration.helper.client import HelperClient
 from computemesh.node_agent.migration.helper.protocol import TaskExited
 from computemesh.node_agent.migration.snapshots.store import BLOCK, Record, Shelf, packed
-from computemesh.node_agent.migration.transfer import archive as baggage
-from computemesh.node_agent.migration.transfer import protocol as crossing
+from computemesh.node_agent.migration.transfer import archive, protocol
 from computemesh.node_agent.migration.transfer.relay import SERVICE
 from computemesh.node_agent.migration.transfer.stream import Wire
 from computemesh.node_agent.platforms.processes import state_of
@@ -57,303 +56,310 @@ from tests.node_agent.migration.harness import (
 from tests.node_agent.migration.unprivileged_host import SHARED
 
 
-def computes(megabytes: int = 8) -> dict[str, Any]:
-    """Compute until there is a gate; the sum tells whether anything was lost."""
+def compute(megabytes: int = 8) -> dict[str, Any]:
+    """Run until the gate file exists, then check that the memory is intact."""
     import numpy as np
 
     numbers = np.random.default_rng(1).random(megabytes * MB // 8)
     before, steps = float(numbers.sum()), 0
-    # Nothing else is written there: a file that does not go along must be what it was.
+    # Files outside the task directory do not migrate, so the task keeps none of them open.
     (SHARED / "begun").touch()
     while not (SHARED / "gate").exists():
         steps += 1
         time.sleep(0.005)
-    return {"same": float(numbers.sum()) == before, "user": os.getuid(), "steps": steps}
+    return {"intact": float(numbers.sum()) == before, "user": os.getuid(), "steps": steps}
 
 
-def works(home: str) -> dict[str, Any]:
-    """Compute, and then try everything."""
-    return {**computes(), "got": hostile.run_attacks(home, home, "a-secret", "\0unused", "/unused")}
+def compute_and_attack(home: str) -> dict[str, Any]:
+    """Compute, then try to escape from the sandbox."""
+    return {**compute(), "attacks": hostile.run_attacks(home, home, "a-secret", "\0unused", "/unused")}
 
 
-async def begins(node: Node, function: Callable[..., object], *arguments: object) -> MovableCapsule:
-    """Have a node's capsule work."""
+async def start_task(node: Node, function: Callable[..., object], *arguments: object) -> MovableCapsule:
+    """Start a migratable task and wait until it runs."""
     for name in ("gate", "begun"):
         (SHARED / name).unlink(missing_ok=True)
-    capsule: MovableCapsule = await in_thread(node.movables.start)
-    head = json.dumps({"path": sys.path, "again": False}).encode()
-    capsule.send(Kind.RUN, [head, *pack((function, arguments))])
+    task: MovableCapsule = await in_thread(node.movables.start)
+    header = json.dumps({"path": sys.path, "again": False}).encode()
+    task.send(Kind.RUN, [header, *pack((function, arguments))])
     await async_wait_for((SHARED / "begun").exists, "the first step")
-    return capsule
+    return task
 
 
-async def ends(capsule: MovableCapsule) -> dict[str, Any]:
-    """Let it end, and return what it says."""
+async def finish_task(task: MovableCapsule) -> dict[str, Any]:
+    """Open the gate and return the result of the task."""
     (SHARED / "gate").touch()
-    while (frame := await in_thread(capsule.read)).kind in (Kind.READY, Kind.EMIT):
+    while (frame := await in_thread(task.read)).kind in (Kind.READY, Kind.EMIT):
         pass
     assert frame.kind is Kind.RESULT, bytes(frame.parts[-1]).decode()
     result: dict[str, Any] = unpack(frame.parts[1:])
     return result
 
 
-async def moves(home: Path) -> dict[str, Any]:
-    """Have a task go from one agent of this user's to another while it runs, at the second attempt."""
+async def migrate(home: Path) -> dict[str, Any]:
+    """Migrate a task between two agents. The first attempt loses its connection."""
     authority = Authority()
-    here, there = [await Node(home, authority, name).open(SHARED) for name in ("here", "there")]
-    capsule = await begins(here, works, str(home))
-    # With its memory along: that is long enough to be cut off.
+    first_node, second_node = [await Node(home, authority, name).open(SHARED) for name in ("here", "there")]
+    task = await start_task(first_node, compute_and_attack, str(home))
+    # Without post-copy, the transfer is large enough to interrupt.
     dask.config.set({"computemesh.agent.post-copy": False})
-    here.carrier.freeze()
-    await async_wait_for(lambda: state_of(here.process_of(capsule.name)) == "T", "a frozen capsule")
-    here.carrier.thaw()
-    async with cable(there.carrier.address, 20 << 20, lambda: CUT) as by:
-        departs(here, there, capsule.name, by)
-        failed = await here.says("failed")
-    await async_wait_for(lambda: state_of(here.process_of(capsule.name)) != "T", "one that goes on")
-    await there.has_nothing_of(capsule.name)
-    departs(here, there, capsule.name)
-    await there.says("arrived")
-    said = await ends(await adopts(here, there, capsule.name))
-    for node in (here, there):
+    first_node.carrier.freeze()
+    await async_wait_for(lambda: state_of(first_node.process_of(task.name)) == "T", "the task to be suspended")
+    first_node.carrier.thaw()
+    async with cable(second_node.carrier.address, 20 << 20, lambda: CUT) as address:
+        departs(first_node, second_node, task.name, address)
+        failed = await first_node.says("failed")
+    await async_wait_for(lambda: state_of(first_node.process_of(task.name)) != "T", "the task to resume")
+    await second_node.has_nothing_of(task.name)
+    departs(first_node, second_node, task.name)
+    await second_node.says("arrived")
+    outcome = await finish_task(await adopts(first_node, second_node, task.name))
+    for node in (first_node, second_node):
         await node.carrier.close()
-    left = [node.name for node in (here, there) if node.home(capsule.name).parents[2].exists()]
-    return said | {"failed": failed.text, "left": left}
+    remaining = [node.name for node in (first_node, second_node) if node.home(task.name).parents[2].exists()]
+    return outcome | {"failed": failed.text, "leftovers": remaining}
 
 
-class Meddling(Wire):
-    """Root's stream in the hands of an agent that changes the memory in it."""
+class TamperingStream(Wire):
+    """A stream that corrupts memory pages, as a malicious agent could."""
 
-    def take(self, piece: memoryview) -> tuple[bytes, bytes, int, memoryview]:
-        """Return a record, but not as it came."""
-        record = super().take(piece)
-        if record[0] == baggage.MEMORY:
+    def take(self, buffer: memoryview) -> tuple[bytes, bytes, int, memoryview]:
+        """Return the next record, with one bit flipped if it contains memory."""
+        record = super().take(buffer)
+        if record[0] == archive.MEMORY:
             record[3][-1] ^= 1
         return record
 
 
-async def follows(home: Path) -> dict[str, Any]:
-    """Have a task's memory follow it from one agent of this user's to another, who meddles with it at first."""
-    authority, honest, ended = Authority(), crossing.follow, {}
-    here, there = [await Node(home, authority, name).open(SHARED) for name in ("here", "there")]
-    capsule = await begins(here, computes, 100)
-    name, left = capsule.name, here.carrier.stock.capsules[capsule.name]
-    crossing.follow = lambda wire, pages: honest(wire, Meddling(pages._channel, SERVICE))
-    departs(here, there, name, follows=True)
-    await there.says("failed")
-    await there.has_nothing_of(name)
-    ended["altered"] = why_ended(there)
-    here.carrier.hear(MigrationResolved(transfer_id=name, resume=True))
-    await async_wait_for(lambda: not left.transfer_id and state_of(left.pid) not in "Tt", "the copy that goes on")
-    crossing.follow, left.heavy = honest, False
-    departs(here, there, name, follows=True)
-    followed = (await there.says("arrived")).data["post_copy"]
-    result = await ends(await adopts(here, there, name))
-    capsule = await begins(here, computes, 100)
-    here.rate = 8 * 50 * MB
-    departs(here, there, capsule.name, follows=True)
-    await there.says("arrived")
-    await here.carrier.end()
-    await there.has_nothing_of(capsule.name)
-    ended["source gone"] = why_ended(there)
-    for node in (here, there):
+async def migrate_post_copy(home: Path) -> dict[str, Any]:
+    """Migrate with post-copy: with corrupted pages, normally, and with a source that exits."""
+    authority, original_follow, exit_reasons = Authority(), protocol.follow, {}
+    first_node, second_node = [await Node(home, authority, name).open(SHARED) for name in ("here", "there")]
+    task = await start_task(first_node, compute, 100)
+    name, remaining = task.name, first_node.carrier.stock.capsules[task.name]
+    protocol.follow = lambda stream, pages: original_follow(stream, TamperingStream(pages._channel, SERVICE))
+    departs(first_node, second_node, name, follows=True)
+    await second_node.says("failed")
+    await second_node.has_nothing_of(name)
+    exit_reasons["altered"] = last_exit_reason(second_node)
+    first_node.carrier.hear(MigrationResolved(transfer_id=name, resume=True))
+    await async_wait_for(
+        lambda: not remaining.transfer_id and state_of(remaining.pid) not in "Tt", "the source to resume"
+    )
+    protocol.follow, remaining.heavy = original_follow, False
+    departs(first_node, second_node, name, follows=True)
+    post_copy = (await second_node.says("arrived")).data["post_copy"]
+    result = await finish_task(await adopts(first_node, second_node, name))
+    task = await start_task(first_node, compute, 100)
+    first_node.rate = 8 * 50 * MB
+    departs(first_node, second_node, task.name, follows=True)
+    await second_node.says("arrived")
+    await first_node.carrier.end()
+    await second_node.has_nothing_of(task.name)
+    exit_reasons["source gone"] = last_exit_reason(second_node)
+    for node in (first_node, second_node):
         await node.carrier.close()
-    return {"ended": ended, "followed": followed, "same": result["same"]}
+    return {"exit_reasons": exit_reasons, "post_copy": post_copy, "intact": result["intact"]}
 
 
-def why_ended(node: Node) -> str:
-    """Return what a node has said of a copy that was there, or was to be."""
-    said = [each.text for each in (*node.said, *node.told) if isinstance(each, MigrationStatus | ProcessExited)]
-    return said[-1]
+def last_exit_reason(node: Node) -> str:
+    """Return the text of a node's last migration status or process exit."""
+    outcome = [item.text for item in (*node.said, *node.told) if isinstance(item, MigrationStatus | ProcessExited)]
+    return outcome[-1]
 
 
-def altered(shelf: Shelf, image: str, transfer_id: str) -> str:
-    """Put an image on a shelf that differs in one block of memory, as who can write there would do it."""
-    blocks, records = shelf.opened(os.O_RDWR), shelf.records(image)
-    at, memory = next((n, each) for n, each in enumerate(records) if each.name.startswith(b"pages") and each.runs)
-    data, place = bytearray(shelf.data_of(blocks, memory)), os.fstat(blocks).st_size // BLOCK + 1
+def altered(store: Shelf, snapshot_id: str, transfer_id: str) -> str:
+    """Store a copy of a snapshot with modified memory and matching block hashes."""
+    blocks, records = store.opened(os.O_RDWR), store.records(snapshot_id)
+    index, memory = next((n, item) for n, item in enumerate(records) if item.name.startswith(b"pages") and item.runs)
+    data, location = bytearray(store.data_of(blocks, memory)), os.fstat(blocks).st_size // BLOCK + 1
     data[100:104] = b"mine"
-    os.pwrite(blocks, data, place * BLOCK)
+    os.pwrite(blocks, data, location * BLOCK)
     os.close(blocks)
-    hash_of = shelf.hashing()
-    hashes = b"".join(hash_of(data[start : start + BLOCK]) for start in range(0, len(data), BLOCK))
-    records[at] = msgspec.structs.replace(memory, runs=[(place, -(-len(data) // BLOCK))], hashes=hashes)
-    shelf.add(transfer_id, packed(records), (shelf.folder / image / baggage.MANIFEST).read_bytes())
+    hash_block = store.hashing()
+    hashes = b"".join(hash_block(data[start : start + BLOCK]) for start in range(0, len(data), BLOCK))
+    records[index] = msgspec.structs.replace(memory, runs=[(location, -(-len(data) // BLOCK))], hashes=hashes)
+    store.add(transfer_id, packed(records), (store.folder / snapshot_id / archive.MANIFEST).read_bytes())
     return transfer_id
 
 
-def made(shelf: Shelf, image: str, transfer_id: str) -> str:
-    """Put an image on a shelf that no process ever was, with what could be a seal."""
-    records = [Record(baggage.FOLDER, b"home", 0o755, 0), Record(baggage.END, b"", 0, 32, bytes(32))]
-    shelf.add(transfer_id, packed(records), (shelf.folder / image / baggage.MANIFEST).read_bytes())
+def forged(store: Shelf, snapshot_id: str, transfer_id: str) -> str:
+    """Store a fabricated snapshot with an invalid signature."""
+    records = [Record(archive.FOLDER, b"home", 0o755, 0), Record(archive.END, b"", 0, 32, bytes(32))]
+    store.add(transfer_id, packed(records), (store.folder / snapshot_id / archive.MANIFEST).read_bytes())
     return transfer_id
 
 
-def renamed(shelf: Shelf, image: str, transfer_id: str) -> str:
-    """Put an image on a shelf once more, as another."""
-    shutil.copytree(shelf.folder / image, shelf.folder / transfer_id)
+def renamed(store: Shelf, snapshot_id: str, transfer_id: str) -> str:
+    """Store a copy of a snapshot under another ID."""
+    shutil.copytree(store.folder / snapshot_id, store.folder / transfer_id)
     return transfer_id
 
 
-async def saves(home: Path) -> dict[str, Any]:
-    """Have a task of this user's saved twice, and go on at the agent with the copies; then change them on the disk."""
+async def snapshot_and_restore(home: Path) -> dict[str, Any]:
+    """Take two snapshots. On the other agent, restore tampered copies and then the original."""
     authority = Authority()
-    here, there = [await Node(home, authority, name).open(SHARED) for name in ("here", "there")]
-    capsule = await begins(here, computes)
-    name = capsule.name
-    owner = await interrupted(here, name)
-    first, whole = await saved(here, there, name)
-    second, less = await saved(here, there, name)
-    await here.carrier.end()
-    shelf, why = shelf_of(there, name), {}
-    for change in (altered, renamed, made):
-        said = await revived(there, name, (change(shelf, second, next(TICKETS)),))
-        why[change.__name__] = said.text
-    said = await revived(there, name, (second, first))
-    result = await ends(await in_thread(there.movables.adopt, name))
-    for node in (here, there):
+    first_node, second_node = [await Node(home, authority, name).open(SHARED) for name in ("here", "there")]
+    task = await start_task(first_node, compute)
+    name = task.name
+    owner = await interrupted(first_node, name)
+    first, full = await saved(first_node, second_node, name)
+    second, incremental = await saved(first_node, second_node, name)
+    await first_node.carrier.end()
+    store, reasons = shelf_of(second_node, name), {}
+    for change in (altered, renamed, forged):
+        outcome = await revived(second_node, name, (change(store, second, next(TICKETS)),))
+        reasons[change.__name__] = outcome.text
+    outcome = await revived(second_node, name, (second, first))
+    result = await finish_task(await in_thread(second_node.movables.adopt, name))
+    for node in (first_node, second_node):
         await node.carrier.close()
-    left = [node.name for node in (here, there) if (node.folder / node.name / "node" / "images").exists()]
-    kept = [figures["kept"] >> 20 for figures in (whole, less)]
+    remaining = [
+        node.name for node in (first_node, second_node) if (node.folder / node.name / "node" / "images").exists()
+    ]
+    stored_megabytes = [statistics["kept"] >> 20 for statistics in (full, incremental)]
     return {
         "owner": owner,
-        "why": why,
-        "went on": said.data.get("image") == second,
-        "kept": kept,
-        "left": left,
-        "same": result["same"],
+        "reason": reasons,
+        "restored": outcome.data.get("image") == second,
+        "kept": stored_megabytes,
+        "leftovers": remaining,
+        "intact": result["intact"],
     }
 
 
-async def mixes(home: Path) -> dict[str, Any]:
-    """Have a task go from an agent that is root to one of the service's, and back; then kill the service's mover.
-
-    Each of the two goes on from an image that the other has taken; no agent of either kind does from an altered one.
-    """
-    known = settings.load_settings()
+async def migrate_mixed(home: Path) -> dict[str, Any]:
+    """Migrate between a privileged and an unprivileged agent, kill a helper, and restore each other's snapshots."""
+    original_settings = settings.load_settings()
     settings.settings_path().write_bytes(
-        msgspec.json.encode(msgspec.structs.replace(known, task_uids={0: NOBODYS, **known.task_uids}))
+        msgspec.json.encode(
+            msgspec.structs.replace(original_settings, task_uids={0: NOBODYS, **original_settings.task_uids})
+        )
     )
     settings.user_directory(0).mkdir()
     authority, tasks = Authority(), settings.agent_tasks_directory(str(home))
-    here = await Node(home, authority, "roots").open(SHARED)
-    there = await Node(home, authority, "others").open(SHARED, tasks=tasks)
-    there.carrier.stock.privileged = False
-    capsule = await begins(here, computes)
-    name = capsule.name
-    roots, _ = await saved(here, there, name)
-    for source, target in ((here, there), (there, here), (here, there)):
+    first_node = await Node(home, authority, "privileged").open(SHARED)
+    second_node = await Node(home, authority, "unprivileged").open(SHARED, tasks=tasks)
+    second_node.carrier.stock.privileged = False
+    task = await start_task(first_node, compute)
+    name = task.name
+    root_snapshot, _ = await saved(first_node, second_node, name)
+    for source, target in ((first_node, second_node), (second_node, first_node), (first_node, second_node)):
         departs(source, target, name)
         await target.says("arrived")
-        capsule = await in_thread(target.movables.adopt, name)
+        task = await in_thread(target.movables.adopt, name)
         await async_wait_for(lambda target=target: not target.said[-1].data["post_copy"], "all of its memory")
         source.carrier.hear(MigrationResolved(transfer_id=name, resume=False))
         await source.has_nothing_of(name)
-    others, _ = await saved(there, here, name)
-    process = there.process_of(name)
-    os.kill(there.carrier.stock.helper().pid, signal.SIGKILL)
-    await async_wait_for(lambda: state_of(process) in "ZX", "the end of what a killed mover left")
-    await in_thread(capsule.ended.wait)
-    shelf = next(each for each in shelves_of(here, name) if others in each.images())
-    refused = await revived(here, name, (altered(shelf, others, next(TICKETS)),))
-    said = {"why": capsule.why, "refused": refused.text, "same": []}
-    for node, image in ((here, others), (there, roots)):
-        arrived = await revived(node, name, (image,))
+    user_snapshot, _ = await saved(second_node, first_node, name)
+    process = second_node.process_of(name)
+    os.kill(second_node.carrier.stock.helper().pid, signal.SIGKILL)
+    await async_wait_for(lambda: state_of(process) in "ZX", "the orphaned task to exit")
+    await in_thread(task.ended.wait)
+    store = next(item for item in shelves_of(first_node, name) if user_snapshot in item.images())
+    refused = await revived(first_node, name, (altered(store, user_snapshot, next(TICKETS)),))
+    outcome = {"reason": task.why, "refused": refused.text, "intact": []}
+    for node, snapshot_id in ((first_node, user_snapshot), (second_node, root_snapshot)):
+        arrived = await revived(node, name, (snapshot_id,))
         assert arrived.phase == "arrived", arrived
-        said["same"].append((await ends(await in_thread(node.movables.adopt, name)))["same"])
-    for node in (here, there):
+        outcome["intact"].append((await finish_task(await in_thread(node.movables.adopt, name)))["intact"])
+    for node in (first_node, second_node):
         await node.carrier.close()
-    settings.settings_path().write_bytes(msgspec.json.encode(known))
-    return said
+    settings.settings_path().write_bytes(msgspec.json.encode(original_settings))
+    return outcome
 
 
-async def house_of_node(home: Path) -> House:
-    """Return what an agent of this user's asks for."""
+async def default_container(home: Path) -> House:
+    """Return the container configuration that an honest agent requests."""
     node = await Node(home, Authority(), "greedy").open(home)
     await node.carrier.close()
     assert node.house is not None
     return node.house
 
 
-# ---------------------------------------------------------------- a user who wants more
+# ---------------------------------------------------------------- Privilege escalation
 
 
-def asked(act: Callable[[], object]) -> str:
-    """Return why something is refused."""
+def capture_error(function: Callable[[], object]) -> str:
+    """Call a function and return its error message."""
     try:
-        return f"got {act()!r}"
+        return f"got {function()!r}"
     except (MigrationError, OSError) as error:
         return str(error)
 
 
-def fills(house: House) -> str:
-    """Have a capsule write more than this agent's may have, in files that are small; return why it ended."""
-    ends: Queue[TaskExited] = Queue()
+def exceed_disk_limit(container: House) -> str:
+    """Exceed the disk limit with many small files, and describe how the task exited."""
+    exits: Queue[TaskExited] = Queue()
     code = "n = 0\nwhile True: n += 1; open(str(n), 'wb').write(bytes(1 << 20))"
-    program = (house.program[0], "-I", "-S", "-c", code)
-    link = HelperClient(replace(house, program=program, largest_file=8 << 20), on_task_exit=ends.put)
-    link.launch("m-00000005")
-    end = ends.get(timeout=20)
-    link.close()
-    return f"{end.returncode} above 8 MB: {end.disk_usage > 8 << 20}"
+    program = (container.program[0], "-I", "-S", "-c", code)
+    helper = HelperClient(replace(container, program=program, largest_file=8 << 20), on_task_exit=exits.put)
+    helper.launch("m-00000005")
+    exited = exits.get(timeout=20)
+    helper.close()
+    return f"{exited.returncode} above 8 MB: {exited.disk_usage > 8 << 20}"
 
 
-def forges(link: HelperClient, name: str) -> str:
-    """Have root's program take images that this user wrote."""
-    manifest_fd = link.prepare(name)
-    os.write(manifest_fd, (Path.home() / baggage.MANIFEST).read_bytes())
+def restore_forged(helper: HelperClient, name: str) -> str:
+    """Try to make the helper restore unsigned images."""
+    manifest_fd = helper.prepare(name)
+    os.write(manifest_fd, (Path.home() / archive.MANIFEST).read_bytes())
     os.close(manifest_fd)
-    link.check(name)
-    ours, theirs = socket.socketpair()
-    wire = Wire(ours, SERVICE)
-    wire.send(baggage.IMAGE_PIECE, b"core-1.img", 0, b"anything")
-    wire.send(baggage.END, data=bytes(32))
-    taken = asked(lambda: link.receive(name, post_copy=False, stream=theirs.fileno()))
-    return f"{taken}; {asked(lambda: link.restore(name))}"
+    helper.check(name)
+    local_end, helper_end = socket.socketpair()
+    stream = Wire(local_end, SERVICE)
+    stream.send(archive.IMAGE_PIECE, b"core-1.img", 0, b"anything")
+    stream.send(archive.END, data=bytes(32))
+    receive_error = capture_error(lambda: helper.receive(name, post_copy=False, stream=helper_end.fileno()))
+    return f"{receive_error}; {capture_error(lambda: helper.restore(name))}"
 
 
-def wants_more(home: Path) -> dict[str, str]:
-    """Ask for what would give this user more than it has."""
-    house, name = asyncio.run(house_of_node(home)), "m-00000001"
-    link = HelperClient(replace(house, user=0, place="/", tasks=house.tasks.replace("tasks", "x/../tasks")))
-    tasks = Path(house.tasks)
-    refused = {"a folder": asked(lambda: link.is_alive(name))}
-    link = HelperClient(replace(house, user=0, place="/", guests=0, tasks=f"{tasks.parent.with_name('0' * 8)}/tasks"))
-    link.launch(name)
-    _, manifest_fd = link.inspect(name)
-    (home / baggage.MANIFEST).write_bytes(os.read(manifest_fd, 1 << 20))
-    about = Path(f"/proc/{link.launch('m-00000002')}/status").read_text()
+def escalate(home: Path) -> dict[str, str]:
+    """Try to gain privileges through the helper, and return the outcome of each attempt."""
+    container, name = asyncio.run(default_container(home)), "m-00000001"
+    helper = HelperClient(replace(container, user=0, place="/", tasks=container.tasks.replace("tasks", "x/../tasks")))
+    tasks = Path(container.tasks)
+    refused = {"agent directory": capture_error(lambda: helper.is_alive(name))}
+    helper = HelperClient(
+        replace(container, user=0, place="/", guests=0, tasks=f"{tasks.parent.with_name('0' * 8)}/tasks")
+    )
+    helper.launch(name)
+    _, manifest_fd = helper.inspect(name)
+    (home / archive.MANIFEST).write_bytes(os.read(manifest_fd, 1 << 20))
+    status = Path(f"/proc/{helper.launch('m-00000002')}/status").read_text()
     refused |= {
-        "user": about.partition("Uid:")[2].split()[0],
-        "a name": asked(lambda: link.remove("../../../etc")),
-        "a link": asked(lambda: (tasks.parent.with_name("0" * 8) / "tasks" / "m-00000003").symlink_to("/etc")),
-        "disk": fills(house),
-        "memory of its own": asked(lambda: link._request("pages", name)),
-        "images": asked(lambda: link.restore(name)),
-        "forged images": forges(link, "m-00000004"),
+        "user": status.partition("Uid:")[2].split()[0],
+        "task name": capture_error(lambda: helper.remove("../../../etc")),
+        "symlink": capture_error(lambda: (tasks.parent.with_name("0" * 8) / "tasks" / "m-00000003").symlink_to("/etc")),
+        "disk": exceed_disk_limit(container),
+        "raw pages": capture_error(lambda: helper._request("pages", name)),
+        "images": capture_error(lambda: helper.restore(name)),
+        "forged images": restore_forged(helper, "m-00000004"),
     }
-    for what, bind in {
+    for scenario, bind in {
         "programs": Bind(str(home), "/usr/bin"),
-        "a closed folder": Bind("/var/lib/computemesh/migration.json", "/shown"),
-        "a way round": Bind(str(home), "/home/../etc"),
+        "unreadable source": Bind("/var/lib/computemesh/migration.json", "/shown"),
+        "path traversal": Bind(str(home), "/home/../etc"),
     }.items():
-        refused[what] = asked(lambda bind=bind: HelperClient(replace(house, binds=(bind,))).is_alive(name))
-    link.close()
+        refused[scenario] = capture_error(
+            lambda bind=bind: HelperClient(replace(container, binds=(bind,))).is_alive(name)
+        )
+    helper.close()
     drop_privileges()
     seccomp.deny()
-    return refused | {"a task": asked(lambda: HelperClient(house).is_alive(name))}
+    return refused | {"sandboxed caller": capture_error(lambda: HelperClient(container).is_alive(name))}
 
 
-def is_somebody_else(user: str) -> dict[str, str]:
-    """Look at another user's capsules, and ask for some."""
-    with socket.socket(socket.AF_UNIX) as wire:
-        wire.connect(str(settings.socket_path()))
-        answer = wire.recv(1 << 16).decode()
-    return {"refused": asked((settings.TASKS_DIRECTORY / user / "00000000").stat), "answer": answer}
+def access_as_other_user(user: str) -> dict[str, str]:
+    """As a user who is not enabled, access the service and another user's tasks."""
+    with socket.socket(socket.AF_UNIX) as stream:
+        stream.connect(str(settings.socket_path()))
+        response = stream.recv(1 << 16).decode()
+    return {"refused": capture_error((settings.TASKS_DIRECTORY / user / "00000000").stat), "response": response}
 
 
-def changes_its_mind(user: str) -> dict[str, Any]:
-    """As root, enable it once more, on a machine with systemd, and then disable it."""
+def reinstall(user: str) -> dict[str, Any]:
+    """As root, reinstall the service with a fake systemctl, then uninstall it."""
     commands: list[str] = []
     units = Path.home()
 
@@ -363,34 +369,41 @@ def changes_its_mind(user: str) -> dict[str, Any]:
 
     before = settings.load_settings()
     install.install_service([user, "54399"], "", lambda _text: None, execute, units)
-    now, unit = settings.load_settings(), (units / install.UNIT_NAME).exists()
+    after, unit = settings.load_settings(), (units / install.UNIT_NAME).exists()
     install.uninstall_service(execute, units)
-    places = (
+    locations = (
         settings.settings_path(),
         settings.INSTALL_DIRECTORY,
         settings.TASKS_DIRECTORY,
         settings.CONTAINER_MOUNT_POINT,
         units / install.UNIT_NAME,
     )
-    left = [str(place) for place in places if place.exists()]
+    remaining = [str(location) for location in locations if location.exists()]
     return {
-        "same key": now.key == before.key,
-        "users": len(now.task_uids),
+        "same key": after.key == before.key,
+        "users": len(after.task_uids),
         "unit": unit,
-        "left": left,
+        "leftovers": remaining,
         "commands": commands,
     }
 
 
 def main() -> None:
-    """Do what the command line names, and say in JSON how it went."""
-    what, home = sys.argv[1], Path.home()
-    if what in (mesh := {"moves": moves, "post_copy": follows, "mixes": mixes, "saves": saves}):
-        said = asyncio.run(mesh[what](home))
+    """Run the scenario that the command line names."""
+    scenario, home = sys.argv[1], Path.home()
+    if scenario in (
+        async_scenarios := {
+            "migrate": migrate,
+            "post_copy": migrate_post_copy,
+            "mixed": migrate_mixed,
+            "snapshot": snapshot_and_restore,
+        }
+    ):
+        outcome = asyncio.run(async_scenarios[scenario](home))
     else:
-        others = {"stranger": is_somebody_else, "root": changes_its_mind}
-        said = wants_more(home) if what == "wants-more" else others[what](sys.argv[2])
-    print(json.dumps(said))
+        scenarios = {"other-user": access_as_other_user, "reinstall": reinstall}
+        outcome = escalate(home) if scenario == "escalate" else scenarios[scenario](sys.argv[2])
+    print(json.dumps(outcome))
 
 
 if __name__ == "__main__":
