@@ -110,7 +110,7 @@ class TaskLogPlugin(WorkerPlugin):
         """Register the RPC handler and start capturing output."""
         self._worker = worker
         self._old_tails, self._tails = self._tails, {}
-        worker.handlers["mesh_printed"] = self.get_log
+        worker.handlers["mesh_task_log"] = self.get_log
 
         def set_context(execute: Execute, key: Key, stimulus_id: str) -> Coroutine[Any, Any, StateMachineEvent]:
             # Dask starts some tasks in the context of another task, for example one that secedes.

@@ -147,7 +147,7 @@ class TaskLogFetcher:
             return AttemptLog(printer.node, shown, LogStatus.GONE)
         try:
             async with asyncio.timeout(ANSWER_SECONDS):
-                answer = await self._scheduler.rpc(printer.address).mesh_printed(key=printer.key, run=run)
+                answer = await self._scheduler.rpc(printer.address).mesh_task_log(key=printer.key, run=run)
         except Exception as failure:  # of the network, or of a worker that is just leaving: the page says so
             logger.info("%s does not say what %s has printed: %r", printer.node, printer.key, failure)
             return AttemptLog(printer.node, shown, LogStatus.SILENT)
