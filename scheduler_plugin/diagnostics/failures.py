@@ -194,7 +194,8 @@ class FailureLog:
         went_on, self._went_on = self._went_on, []
         for node, losses in _by_node(went_on).items():
             places = ", ".join(sorted({loss.recovery_node for loss in losses}))
-            text = f"{_tasks(losses)} of {node} went on at {places} within {max(loss.recovery_delay for loss in losses):.1f} s"
+            delay = max(loss.recovery_delay for loss in losses)
+            text = f"{_tasks(losses)} of {node} went on at {places} within {delay:.1f} s"
             self._report("tasks-rescheduled", text, node, _named(losses))
 
     def amend(self, node: str, cause: str, keys: Iterable[Key]) -> None:

@@ -86,9 +86,10 @@ class ResultComparator:
         small, large = sorted((one, other), key=lambda result: result.size)
         if small.size > self._largest:
             raise QuorumError(
-                f"agree={name} would need a copy of {format_size(small.size)} to compare what {key} came to, and at most "
-                f"{format_size(self._largest)} are copied for that (computemesh.quorum.max-compare-size): return something "
-                "smaller, or leave agree out, which compares without copying"
+                f"agree={name} would need a copy of {format_size(small.size)} to compare what {key} came to, "
+                f"and at most {format_size(self._largest)} are copied for that "
+                "(computemesh.quorum.max-compare-size): return something smaller, or leave agree out, "
+                " which compares without copying"
             )
         # The smaller one travels; where it cannot, the other.
         for there, source in ((large, small), (small, large)):
