@@ -326,7 +326,9 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     mesh.driver.send(PolicyUpdate(rules={"default": {"evict-after": "9 s"}, "ceiling": {"calendar": "never"}}))
     await async_wait_for(lambda: harvest(mesh) is not HarvestState.AVAILABLE, "the ceiling counts")
     shown: dict[str, Any] = {
-        line.split()[0]: line for line in (await said(agent.home, "policy", "show")).splitlines() if line.strip()
+        line.split()[0]: line
+        for line in (await said(agent.home, "policy", "show")).splitlines()
+        if line[:4].strip()  # skips the continuation lines of wrapped cells
     }
     assert "never" in shown["calendar"]
     assert "ceiling" in shown["calendar"]
