@@ -26,10 +26,10 @@ CELLS = ("import time\ntotal = 0", "for number in range(5):\n    time.sleep(0.1)
 _BATCH = """
 import computemesh as mesh
 from pathlib import Path
-from computemesh.kernel.notebook.batch import Wishes
+from computemesh.kernel.notebook.batch import BatchOptions
 from computemesh.kernel.notebook.batch import run_batch
 mesh.connect({address!r})
-raise SystemExit(run_batch([Path(name) for name in {notebooks!r}], Path({out!r}), Wishes(), resume=False))
+raise SystemExit(run_batch([Path(name) for name in {notebooks!r}], Path({out!r}), BatchOptions(), resume=False))
 """
 _ONE = """
 import computemesh as mesh, papermill

@@ -103,16 +103,16 @@ def batch(
     """
     import os
 
-    from computemesh.kernel.notebook.batch import MOST_AT_ONCE, Wishes, parameters_of, run_batch
+    from computemesh.kernel.notebook.batch import DEFAULT_CONCURRENCY, BatchOptions, parse_parameters, run_batch
     from computemesh.security.credentials import HOME_VARIABLE, home_directory
 
     if home is not None:
         os.environ[HOME_VARIABLE] = str(home_directory(home))
-    wishes = Wishes(
-        parameters=parameters_of(given, file),
+    wishes = BatchOptions(
+        parameters=parse_parameters(given, file),
         kernel=kernel,
         timeout=timeout,
-        at_once=max_parallel or MOST_AT_ONCE,
+        concurrency=max_parallel or DEFAULT_CONCURRENCY,
         retries=retries,
         checkpoint=checkpoint,
         files=files or None,

@@ -31,9 +31,9 @@ from computemesh.kernel.client.uploads import Uploads
 from computemesh.kernel.display.reports import (
     NodeList,
     Placement,
-    nodes_of_mesh,
+    fetch_nodes,
     placement_from_dask,
-    placement_from_mesh,
+    placement_from_plugin,
     rows_from_dask,
     rows_from_plugin,
 )
@@ -250,12 +250,12 @@ class Mesh:
     def nodes(self) -> NodeList:
         """Return the mesh's nodes, as a list that shows itself as a table, live for a while in a notebook."""
         found = self._nodes()
-        found.again = self._nodes
+        found.refresh = self._nodes
         return found
 
     def _nodes(self) -> NodeList:
         if self.identity is not None:
-            return nodes_of_mesh(self.identity)
+            return fetch_nodes(self.identity)
         answer = self.ask("mesh_nodes")
         info = self.client.scheduler_info(n_workers=-1)
         if answer is not None:
@@ -285,7 +285,7 @@ class Mesh:
         """Explain where the task of a key, future or job runs, or why it does not."""
         answer, key = self.about(task, "mesh_why"), str(getattr(task, "key", task))
         if answer is not None:
-            return placement_from_mesh(key, answer)
+            return placement_from_plugin(key, answer)
         owner = self._owner_of(task)
         if owner.local:
             return Placement(key, f"{key} runs on threads of this process: there is no mesh")

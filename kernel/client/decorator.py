@@ -165,10 +165,10 @@ class Local(_Verb):
         Raises:
             SerializationError: the function, an argument or the result cannot travel; nothing else is caught.
         """
-        from computemesh.kernel.remote.call import run_here
+        from computemesh.kernel.remote.call import run_locally
 
         self._fits(args, kwargs)
-        return run_here(self.function, args, kwargs)
+        return run_locally(self.function, args, kwargs)
 
 
 class Options(_Verb):

@@ -12,7 +12,7 @@ from dask.utils import key_split, typename
 from distributed import CancelledError, Future
 
 from computemesh.exceptions import TaskInterruptedError
-from computemesh.kernel.display.progress import panel_link
+from computemesh.kernel.display.progress import format_panel_link
 
 LIVE_SECONDS = 3600.0
 """For which the output that shows a future, or a job, follows it."""
@@ -41,7 +41,7 @@ class MeshFuture(Future):  # type: ignore[type-arg]
         ended = self.status != "pending"
         kind = typename(self.type) if self.type else ""
         parts = [f"<b>{escape(str(self.status))}</b>", escape(kind), f"<code>{escape(str(self.key))}</code>"]
-        link = "" if ended else panel_link(key_split(self.key))
+        link = "" if ended else format_panel_link(key_split(self.key))
         return f"<div role='status'>{' · '.join(filter(None, parts))}{link}</div>"
 
     def _ipython_display_(self) -> None:

@@ -19,7 +19,7 @@ from computemesh import config
 from computemesh.exceptions import InvalidRequirementError, JobNotFoundError
 from computemesh.kernel.client import dask_compat
 from computemesh.kernel.client.futures import LIVE_SECONDS
-from computemesh.kernel.display.progress import duration, panel_link
+from computemesh.kernel.display.progress import format_elapsed, format_panel_link
 from computemesh.models.jobs import DetachedJobRecord, parse_job_record
 
 # Jobs that stay on the mesh after their notebook has ended: records at the scheduler, beside the results they hold.
@@ -219,7 +219,7 @@ class Job:
         total, done = sum(counts.values()), counts.get("finished", 0) + counts.get("failed", 0)
         bar = f"<progress max='{total}' value='{done}' style='width:16em'></progress> " if total > 1 else ""
         text = f"Job {self.id}: {self.kind} {self.title}, {_said(counts)}, {_ago(self.since)}{_kept(self.kept)}"
-        link = panel_link(key_split(self.key)) if _status(counts) in _OPEN else ""
+        link = format_panel_link(key_split(self.key)) if _status(counts) in _OPEN else ""
         return f"<div role='status'>{bar}<small>{escape(text)}</small>{link}</div>"
 
     def _ipython_display_(self) -> None:
@@ -415,7 +415,7 @@ def _said(counts: Mapping[str, int]) -> str:
 
 
 def _ago(since: float) -> str:
-    return f"{duration(max(0.0, time.time() - since))} ago"
+    return f"{format_elapsed(max(0.0, time.time() - since))} ago"
 
 
 def _kept(until: float | None, otherwise: str = "") -> str:

@@ -158,9 +158,9 @@ class _OwnWords:
     def kept(self, function: Any, futures: list[Any]) -> list[Any]:
         """Keep the futures under the job's name, if there is one, and make them known to `mesh.jobs`."""
         from computemesh.kernel.client.jobs import keep, register
-        from computemesh.kernel.remote.call import named
+        from computemesh.kernel.remote.call import get_function_name
 
-        title = named(function)
+        title = get_function_name(function)
         if self.job is not None:
             keep(futures, self.job, ttl=self.ttl, kind="map" if len(futures) > 1 else "submit", title=title)
         elif futures:
@@ -212,16 +212,16 @@ class Call:
     ) -> list[Any]:
         """Send one call for each row of arguments; `own` are each call's own keywords."""
         from computemesh.kernel.client.futures import mesh_future
-        from computemesh.kernel.remote.call import packed_arguments, packed_function, run_call
+        from computemesh.kernel.remote.call import pack_arguments, pack_function, run_call
         from computemesh.kernel.serialization.modules import by_value
 
         if not rows:
             return []
         keywords = own or [{}] * len(rows)
         with by_value():
-            function = packed_function(self.function, shared, self.shipment, self.uploads)
+            function = pack_function(self.function, shared, self.shipment, self.uploads)
             calls = [
-                self.shipment.shipped(packed_arguments(self.function, row, each, shared, function))
+                self.shipment.shipped(pack_arguments(self.function, row, each, shared, function))
                 for row, each in zip(rows, keywords, strict=True)
             ]
         run = uuid.uuid4().hex[:16]

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from computemesh import config
 from computemesh.exceptions import SerializationError
-from computemesh.kernel.remote.context import FILES, RunFiles, SentFile
+from computemesh.kernel.remote.context import FILES_KEY, InputFile, RunFiles
 from computemesh.kernel.serialization.blobs import digest_of
 from computemesh.kernel.serialization.pickler import Packed, Packer
 from computemesh.placement.filters import format_size
@@ -39,7 +39,7 @@ SKIPPED = frozenset({".git", "__pycache__", ".ipynb_checkpoints", "node_modules"
 class Uploads:
     """Files that go with runs. Shows itself as a list; `forget` ends that they go along."""
 
-    files: tuple[SentFile, ...] = ()
+    files: tuple[InputFile, ...] = ()
     folders: tuple[str, ...] = ()
     mesh: Mesh | None = None
 
@@ -125,7 +125,7 @@ def with_files(packed: Packed, uploads: Uploads) -> Packed:
     if not uploads:
         return packed
     files = RunFiles(uploads.files, uploads.folders, _tree_digest(uploads))
-    part = replace(Packer({}).add(FILES, files), alone=True)
+    part = replace(Packer({}).add(FILES_KEY, files), alone=True)
     return replace(packed, parts=(*packed.parts, part))
 
 
@@ -133,7 +133,7 @@ def read_paths(paths: Paths, to: str | None, limit: int, base: Path) -> Uploads:
     """Read files and folders as they are now. Errors as `upload`."""
     given = [paths] if isinstance(paths, str | os.PathLike) else list(paths)
     target = None if to is None else _target_folder(to)
-    files: dict[str, SentFile] = {}
+    files: dict[str, InputFile] = {}
     folders: list[str] = []
     total = 0
     for path in given:
@@ -152,7 +152,7 @@ def read_paths(paths: Paths, to: str | None, limit: int, base: Path) -> Uploads:
                     "such as s3://… works on the nodes), or allow it: `mesh.upload(…, limit='2GB')`, "
                     "`%%mesh --max-input-size 2GB`"
                 )
-            files[name] = SentFile(name, _content(source, str(path)), os.access(source, os.X_OK))
+            files[name] = InputFile(name, _content(source, str(path)), os.access(source, os.X_OK))
     return Uploads(tuple(files.values()), tuple(folders))
 
 

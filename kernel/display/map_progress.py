@@ -11,109 +11,113 @@ from typing import Any
 
 from dask.utils import key_split
 
-from computemesh.kernel.display.progress import Progress, duration, progress_text
-from computemesh.kernel.display.renderers import TerminalScreen, screen_here
-from computemesh.kernel.remote.context import shown_name
+from computemesh.kernel.display.progress import Progress, format_elapsed, format_progress_text
+from computemesh.kernel.display.renderers import TerminalRenderer, create_renderer
+from computemesh.kernel.remote.context import format_worker_name
 from computemesh.runtime.checkpoints import EXTENSION, format_progress
 
-TICK = 0.3
+POLL_INTERVAL = 0.3
 """Seconds between two looks at the futures."""
-LOG_EVERY = 10.0
+LOG_INTERVAL = 10.0
 """Seconds between two lines in a log."""
 
 
 def show_progress(futures: Sequence[Any], title: str) -> None:
     """Show how far `futures` are until all have ended; an interrupt stops the showing and leaves them running."""
-    screen: Any = screen_here()
-    if isinstance(screen, TerminalScreen) and not sys.stderr.isatty():
-        screen = _Log()
-    ended: SimpleQueue[int] = SimpleQueue()
+    renderer: Any = create_renderer()
+    if isinstance(renderer, TerminalRenderer) and not sys.stderr.isatty():
+        renderer = _LogRenderer()
+    completed: SimpleQueue[int] = SimpleQueue()
     for index, future in enumerate(futures):
-        future.add_done_callback(lambda _future, index=index: ended.put(index))
+        future.add_done_callback(lambda _future, index=index: completed.put(index))
     start = time.monotonic()
     done: set[int] = set()
-    shown = 0.0
+    last_update = 0.0
     while len(done) < len(futures):
-        done |= _taken(ended)
+        done |= _drain_queue(completed)
         now = time.monotonic()
-        if now - shown >= TICK and len(done) < len(futures):
-            shown = now
-            screen.progress(_progress(futures, done, now - start))
+        if now - last_update >= POLL_INTERVAL and len(done) < len(futures):
+            last_update = now
+            renderer.progress(_fetch_progress(futures, done, now - start))
     failed = sum(future.status != "finished" for future in futures)
-    screen.finished(finished_words(title, len(futures), failed, time.monotonic() - start, _per_node(futures)))
+    renderer.finished(
+        format_map_summary(title, len(futures), failed, time.monotonic() - start, _count_by_node(futures))
+    )
 
 
-class _Log:
+class _LogRenderer:
     """Where lines stay: one every ten seconds, and the last word."""
 
     def __init__(self) -> None:
-        self._said = 0.0
+        self._last_logged = 0.0
 
     def progress(self, progress: Progress) -> None:
         """Print how far it is, now and then."""
-        if progress.seconds - self._said >= LOG_EVERY:
-            self._said = progress.seconds
-            print(progress_text(progress), file=sys.stderr, flush=True)
+        if progress.seconds - self._last_logged >= LOG_INTERVAL:
+            self._last_logged = progress.seconds
+            print(format_progress_text(progress), file=sys.stderr, flush=True)
 
     def finished(self, text: str) -> None:
         """Print the last word."""
         print(text, file=sys.stderr, flush=True)
 
 
-def finished_words(title: str, total: int, failed: int, seconds: float, per_node: Counter[str]) -> str:
+def format_map_summary(title: str, total: int, failed: int, seconds: float, per_node: Counter[str]) -> str:
     """Return the last word, such as ``fit: 8 in 4.2 s: desktop 3, server 4; 1 failed``."""
     nodes = ", ".join(f"{node} {count}" for node, count in sorted(per_node.items()))
-    text = f"{title}: {total} in {duration(seconds)}" + (f": {nodes}" if nodes else "")
+    text = f"{title}: {total} in {format_elapsed(seconds)}" + (f": {nodes}" if nodes else "")
     return f"{text}; {failed} failed" if failed else text
 
 
-def _taken(ended: SimpleQueue[int]) -> set[int]:
-    found: set[int] = set()
+def _drain_queue(completed: SimpleQueue[int]) -> set[int]:
+    indices: set[int] = set()
     try:
-        found.add(ended.get(timeout=TICK))
+        indices.add(completed.get(timeout=POLL_INTERVAL))
         while True:
-            found.add(ended.get_nowait())
+            indices.add(completed.get_nowait())
     except Empty:
-        return found
+        return indices
 
 
-def _progress(futures: Sequence[Any], done: set[int], seconds: float) -> Progress:
+def _fetch_progress(futures: Sequence[Any], done: set[int], seconds: float) -> Progress:
     client = futures[0].client
     processing = client.processing()
-    workers, slots = _workers(client), client.nthreads()
+    workers, slots = _fetch_workers(client), client.nthreads()
     running: dict[int, str] = {}
     bars: dict[int, str] = {}
-    index_of = {future.key: index for index, future in enumerate(futures)}
+    index_by_key = {future.key: index for index, future in enumerate(futures)}
     for worker, keys in processing.items():
         # Dask also counts what a worker will run next; no more than its slots run.
         for key in list(keys)[: slots.get(worker, 1)]:
-            index = index_of.get(key)
+            index = index_by_key.get(key)
             if index is not None and index not in done:
-                about = workers.get(worker, {})
-                running[index] = shown_name(about.get("name", worker))
-                told = about.get("metrics", {}).get(EXTENSION, {}).get("progress", {}).get(str(key))
-                if told:
-                    bars[index] = format_progress(*told)
+                info = workers.get(worker, {})
+                running[index] = format_worker_name(info.get("name", worker))
+                reported = info.get("metrics", {}).get(EXTENSION, {}).get("progress", {}).get(str(key))
+                if reported:
+                    bars[index] = format_progress(*reported)
     failed = sum(futures[index].status != "finished" for index in done)
     return Progress(len(futures), len(done), failed, running, seconds, bars=bars, stage=key_split(futures[0].key))
 
 
-def _per_node(futures: Sequence[Any]) -> Counter[str]:
+def _count_by_node(futures: Sequence[Any]) -> Counter[str]:
     client = futures[0].client
-    names = _names(client)
+    names = _fetch_worker_names(client)
     finished = [future.key for future in futures if future.status == "finished"]
 
-    async def asked() -> Any:
+    async def who_has() -> Any:
         return await client.scheduler.who_has(keys=finished)
 
-    holders = client.sync(asked) if finished else {}
-    return Counter(names.get(where[0], str(where[0])) for where in holders.values() if where)
+    holders = client.sync(who_has) if finished else {}
+    return Counter(names.get(addresses[0], str(addresses[0])) for addresses in holders.values() if addresses)
 
 
-def _workers(client: Any) -> dict[str, Any]:
-    found: dict[str, Any] = client.scheduler_info(n_workers=-1)["workers"]
-    return found
+def _fetch_workers(client: Any) -> dict[str, Any]:
+    workers: dict[str, Any] = client.scheduler_info(n_workers=-1)["workers"]
+    return workers
 
 
-def _names(client: Any) -> dict[str, str]:
-    return {address: shown_name(worker.get("name", address)) for address, worker in _workers(client).items()}
+def _fetch_worker_names(client: Any) -> dict[str, str]:
+    return {
+        address: format_worker_name(worker.get("name", address)) for address, worker in _fetch_workers(client).items()
+    }

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape
 
-BARS = 12
+MAX_BARS = 12
 """Progress bars shown at once."""
 
 
@@ -35,7 +35,7 @@ class Progress:
         return self.total - self.done - len(self.running)
 
 
-def progress_text(progress: Progress) -> str:
+def format_progress_text(progress: Progress) -> str:
     """Return one line, such as ``3 of 8 done, 2 running (desktop, server 2), 3 waiting, 4 s``."""
     parts = []
     if progress.total > 1:
@@ -43,59 +43,59 @@ def progress_text(progress: Progress) -> str:
     if progress.failed:
         parts.append(f"{progress.failed} failed")
     if progress.running:
-        where = ", ".join(
+        nodes = ", ".join(
             node if count == 1 else f"{node} ×{count}"
             for node, count in sorted(Counter(progress.running.values()).items())
         )
-        parts.append(f"running on {where}" if progress.total == 1 else f"{len(progress.running)} running on {where}")
+        parts.append(f"running on {nodes}" if progress.total == 1 else f"{len(progress.running)} running on {nodes}")
     if progress.waiting:
         parts.append("waiting for a node" if progress.total == 1 else f"{progress.waiting} waiting")
     if progress.total == 1:
         parts += progress.bars.values()
-    text = ", ".join([*parts, duration(progress.seconds)])
+    text = ", ".join([*parts, format_elapsed(progress.seconds)])
     return f"{text}. {progress.note}" if progress.note else text
 
 
-def progress_html(progress: Progress) -> str:
+def format_progress_html(progress: Progress) -> str:
     """Return the same with a bar; plain HTML, so that a saved notebook still shows it."""
     bar = ""
     if progress.total > 1:
         bar = f"<progress max='{progress.total}' value='{progress.done}' style='width:16em'></progress> "
-    lines = bar_lines(progress)
+    lines = format_bars(progress)
     bars = f"<pre style='margin:0'>{escape(chr(10).join(lines))}</pre>" if lines else ""
-    said = f"{bar}<small>{escape(progress_text(progress))}</small>{panel_link(progress.stage)}"
-    return f"<div role='status'>{said}{bars}</div>"
+    status = f"{bar}<small>{escape(format_progress_text(progress))}</small>{format_panel_link(progress.stage)}"
+    return f"<div role='status'>{status}{bars}</div>"
 
 
-def panel_link(stage: str) -> str:
+def format_panel_link(stage: str) -> str:
     """Return a button that shows a stage of work in JupyterLab's panel; without the panel's styles it is hidden."""
     if not stage:
         return ""
-    asked = escape(json.dumps({"stage": stage}), quote=True)
+    arguments = escape(json.dumps({"stage": stage}), quote=True)
     return (
         f' <button hidden class="jp-Mesh-jump" data-commandlinker-command="computemesh:show" '
-        f'data-commandlinker-args="{asked}">show in the mesh</button>'
+        f'data-commandlinker-args="{arguments}">show in the mesh</button>'
     )
 
 
-def bar_lines(progress: Progress) -> list[str]:
+def format_bars(progress: Progress) -> list[str]:
     """Return one line for each of several runs that shows a bar, and no more than a screen has."""
     if progress.total == 1:
         return []
-    shown = sorted(progress.bars.items())
-    lines = [f"[{progress.running.get(index, '?')}] {text}" for index, text in shown[:BARS]]
-    return [*lines, f"and {len(shown) - BARS} more"] if len(shown) > BARS else lines
+    bars = sorted(progress.bars.items())
+    lines = [f"[{progress.running.get(index, '?')}] {text}" for index, text in bars[:MAX_BARS]]
+    return [*lines, f"and {len(bars) - MAX_BARS} more"] if len(bars) > MAX_BARS else lines
 
 
-def finished_text(total: int, seconds: float, per_node: Mapping[str, int]) -> str:
+def format_summary(total: int, seconds: float, per_node: Mapping[str, int]) -> str:
     """Return what stays when all is done, such as ``8 runs in 4.2 s: desktop 3, server 5``."""
     nodes = ", ".join(f"{node} {count}" for node, count in sorted(per_node.items()))
     if total == 1:
-        return f"ran on {next(iter(per_node), 'a node')} in {duration(seconds)}"
-    return f"{total} runs in {duration(seconds)}: {nodes}"
+        return f"ran on {next(iter(per_node), 'a node')} in {format_elapsed(seconds)}"
+    return f"{total} runs in {format_elapsed(seconds)}: {nodes}"
 
 
-def duration(seconds: float) -> str:
+def format_elapsed(seconds: float) -> str:
     """Return a duration as people say it."""
     if seconds < 10:
         return f"{seconds:.1f} s"
@@ -105,18 +105,18 @@ def duration(seconds: float) -> str:
     return f"{minutes} min {rest:02d} s" if minutes < 60 else f"{minutes // 60} h {minutes % 60:02d} min"
 
 
-def lost_text(stopped: Sequence[int], ended: Sequence[int], cancelled: int, total: int) -> str:
+def format_interrupted(stopped: Sequence[int], killed: Sequence[int], cancelled: int, total: int) -> str:
     """Say what an interrupt cost: runs that stopped by themselves, that had to be ended, and that had not begun."""
     if total == 1:
-        if ended:
+        if killed:
             return "Interrupted; the run did not stop by itself and was ended: what it had bound is lost."
         if stopped:
             return "Interrupted; what the cell had bound is lost."
         return "Interrupted before it started."
-    finished = total - len(stopped) - len(ended) - cancelled
+    finished = total - len(stopped) - len(killed) - cancelled
     parts = []
-    if stopped or ended:
-        parts.append(f"{len(stopped) + len(ended)} running were stopped")
+    if stopped or killed:
+        parts.append(f"{len(stopped) + len(killed)} running were stopped")
     if cancelled:
         parts.append(f"{cancelled} waiting were cancelled")
     if finished:

@@ -11,8 +11,8 @@ import uuid
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from computemesh.kernel.display.progress import Progress, bar_lines, progress_html, progress_text
-from computemesh.kernel.display.stream import Screen
+from computemesh.kernel.display.progress import Progress, format_bars, format_progress_html, format_progress_text
+from computemesh.kernel.display.stream import Renderer
 
 # Shows widgets that live on nodes: says to the page, through this notebook's kernel, what they say there.
 
@@ -21,23 +21,23 @@ _comms: dict[str, Any] = {}
 """By their ids, for as long as the kernel runs: widgets outlive their cells."""
 
 
-def tell_page(message: Mapping[str, Any]) -> None:
+def forward_comm_message(message: Mapping[str, Any]) -> None:
     """Pass one message of a widget on; see `node_widgets`."""
     import comm
 
-    identity, data = message["comm"], json.loads(message["data"])
-    about = {"metadata": message["metadata"], "buffers": [base64.b64decode(buffer) for buffer in message["buffers"]]}
-    if message["says"] == "comm_open":
-        _comms[identity] = comm.create_comm(target_name=message["target"], data=data, comm_id=identity, **about)
-    elif message["says"] == "comm_close":
-        closed = _comms.pop(identity, None)
+    comm_id, data = message["comm"], json.loads(message["data"])
+    kwargs = {"metadata": message["metadata"], "buffers": [base64.b64decode(buffer) for buffer in message["buffers"]]}
+    if message["msg_type"] == "comm_open":
+        _comms[comm_id] = comm.create_comm(target_name=message["target"], data=data, comm_id=comm_id, **kwargs)
+    elif message["msg_type"] == "comm_close":
+        closed = _comms.pop(comm_id, None)
         if closed is not None:
-            closed.close(data, **about)
-    elif identity in _comms:
-        _comms[identity].send(data, **about)
+            closed.close(data, **kwargs)
+    elif comm_id in _comms:
+        _comms[comm_id].send(data, **kwargs)
 
 
-class NotebookScreen:
+class NotebookRenderer:
     """Prints and displays in the running cell of a notebook.
 
     Progress is an updated display rather than a widget: it survives saving, nbconvert and papermill.
@@ -61,7 +61,7 @@ class NotebookScreen:
 
     def widget(self, message: Mapping[str, Any]) -> None:
         """Tell the page what a widget on a node says."""
-        tell_page(message)
+        forward_comm_message(message)
 
     def clear(self, wait: bool) -> None:
         """Clear the cell's output."""
@@ -71,8 +71,8 @@ class NotebookScreen:
 
     def progress(self, progress: Progress) -> None:
         """Show or renew the progress line."""
-        plain = "\n".join([progress_text(progress), *bar_lines(progress)])
-        self._show({"text/html": progress_html(progress), "text/plain": plain})
+        plain = "\n".join([format_progress_text(progress), *format_bars(progress)])
+        self._show({"text/html": format_progress_html(progress), "text/plain": plain})
 
     def finished(self, text: str) -> None:
         """Replace the progress line by its last word."""
@@ -88,21 +88,21 @@ class NotebookScreen:
             self.text("stderr", text + "\n")
 
     def _show(self, data: dict[str, Any]) -> None:
-        known = bool(self._progress_id)
-        if not known:
+        update = bool(self._progress_id)
+        if not update:
             self._progress_id = uuid.uuid4().hex
-        self.display(data, {}, self._progress_id, known)
+        self.display(data, {}, self._progress_id, update)
 
 
-class TerminalScreen:
+class TerminalRenderer:
     """Prints on a terminal or into a log; rich output shows as its text."""
 
     def __init__(self) -> None:
-        self._line = False
+        self._progress_visible = False
 
     def text(self, stream: str, text: str) -> None:
         """Print."""
-        self._end_line()
+        self._erase_progress()
         _print(stream, text)
 
     def display(
@@ -120,25 +120,25 @@ class TerminalScreen:
     def progress(self, progress: Progress) -> None:
         """Rewrite one line, on a terminal only."""
         if sys.stderr.isatty():
-            sys.stderr.write(f"\r\x1b[2K{progress_text(progress)}")
+            sys.stderr.write(f"\r\x1b[2K{format_progress_text(progress)}")
             sys.stderr.flush()
-            self._line = True
+            self._progress_visible = True
 
     def finished(self, text: str) -> None:
         """Print the last word."""
-        if self._line:
+        if self._progress_visible:
             sys.stderr.write(f"\r\x1b[2K{text}\n")
             sys.stderr.flush()
-            self._line = False
+            self._progress_visible = False
 
     def stopped(self, text: str) -> None:
         """Say what an interrupt cost."""
         self.text("stderr", text + "\n")
 
-    def _end_line(self) -> None:
-        if self._line:
+    def _erase_progress(self) -> None:
+        if self._progress_visible:
             sys.stderr.write("\r\x1b[2K")
-            self._line = False
+            self._progress_visible = False
 
 
 def _print(stream: str, text: str) -> None:
@@ -147,23 +147,23 @@ def _print(stream: str, text: str) -> None:
     file.flush()
 
 
-def screen_here() -> Screen:
+def create_renderer() -> Renderer:
     """Return the screen of this process: the notebook's cell when there is a kernel, else the terminal."""
     module = sys.modules.get("IPython")
     shell = module.get_ipython() if module is not None else None
-    return NotebookScreen() if shell is not None and hasattr(shell, "kernel") else TerminalScreen()
+    return NotebookRenderer() if shell is not None and hasattr(shell, "kernel") else TerminalRenderer()
 
 
 # The screen of a cell that no longer runs: what its job says appears under it, whatever other cells run meanwhile.
 
 
-class PinnedScreen:
+class BackgroundNotebookRenderer:
     """Sends a notebook's messages with the header of the cell that made it."""
 
     def __init__(self, shell: Any) -> None:
         self._kernel = shell.kernel
         self._parent = shell.kernel.get_parent()
-        self.renewed: Callable[[Progress | None], None] | None = None
+        self.on_progress: Callable[[Progress | None], None] | None = None
 
     def text(self, stream: str, text: str) -> None:
         """Print."""
@@ -183,7 +183,7 @@ class PinnedScreen:
 
     def widget(self, message: Mapping[str, Any]) -> None:
         """Tell the page what a widget on a node says."""
-        tell_page(message)
+        forward_comm_message(message)
 
     def clear(self, wait: bool) -> None:
         """Clear the cell's output."""
@@ -191,13 +191,13 @@ class PinnedScreen:
 
     def progress(self, progress: Progress) -> None:
         """Renew the handle, which shows it."""
-        if self.renewed is not None:
-            self.renewed(progress)
+        if self.on_progress is not None:
+            self.on_progress(progress)
 
     def finished(self, text: str) -> None:
         """Renew the handle."""
-        if self.renewed is not None:
-            self.renewed(None)
+        if self.on_progress is not None:
+            self.on_progress(None)
 
     def stopped(self, text: str) -> None:
         """Say what stopping cost."""
@@ -208,20 +208,24 @@ class PinnedScreen:
         kernel.session.send(kernel.iopub_socket, kind, content, parent=self._parent, ident=topic.encode())
 
 
-class QuietScreen(TerminalScreen):
+class BackgroundTerminalRenderer(TerminalRenderer):
     """A terminal for a job behind other work: it prints what the runs say, and no progress."""
 
-    renewed: Callable[[Progress | None], None] | None = None
+    on_progress: Callable[[Progress | None], None] | None = None
 
     def progress(self, progress: Progress) -> None:
         """Say nothing: the handle tells."""
 
 
-def screen_behind() -> PinnedScreen | QuietScreen:
+def create_background_renderer() -> BackgroundNotebookRenderer | BackgroundTerminalRenderer:
     """Return the screen for a job that other cells run beside."""
     module = sys.modules.get("IPython")
     shell = module.get_ipython() if module is not None else None
-    return PinnedScreen(shell) if shell is not None and hasattr(shell, "kernel") else QuietScreen()
+    return (
+        BackgroundNotebookRenderer(shell)
+        if shell is not None and hasattr(shell, "kernel")
+        else BackgroundTerminalRenderer()
+    )
 
 
 # Outputs that follow what they show: the nodes, a job, a future.  Each is HTML under an id, replaced while it
@@ -229,14 +233,14 @@ def screen_behind() -> PinnedScreen | QuietScreen:
 # widget's state unless it is told to (docs/decisions/0021).
 
 
-Value = TypeVar("Value")
-LOOK_SECONDS = 1.0
-_newest: dict[str, str] = {}
+T = TypeVar("T")
+REFRESH_INTERVAL = 1.0
+_latest_display_ids: dict[str, str] = {}
 """The id of the one output of each kind that is renewed."""
 
 
 def show_live(
-    value: Value, again: Callable[[], Value], going: Callable[[Value], bool], seconds: float, only: str = ""
+    value: T, refresh: Callable[[], T], is_active: Callable[[T], bool], duration: float, group: str = ""
 ) -> None:
     """Show `value` in the running cell of a notebook, and what `again` returns in its place, once a second at most.
 
@@ -252,43 +256,43 @@ def show_live(
     Raises:
         NotImplementedError: there is no notebook; IPython then shows `value` as any other.
     """
-    behind = screen_behind()
-    if not isinstance(behind, PinnedScreen):
+    renderer = create_background_renderer()
+    if not isinstance(renderer, BackgroundNotebookRenderer):
         raise NotImplementedError
     from IPython.display import publish_display_data
 
-    identity = uuid.uuid4().hex
-    _newest[only or identity] = identity
-    goes = going(value)
-    first = _bundle(value)
-    publish_display_data(first, {}, transient={"display_id": identity})
-    if not goes:
+    display_id = uuid.uuid4().hex
+    _latest_display_ids[group or display_id] = display_id
+    active = is_active(value)
+    first = _to_mime_bundle(value)
+    publish_display_data(first, {}, transient={"display_id": display_id})
+    if not active:
         return
 
-    def follow() -> None:
-        shown, pause = first, LOOK_SECONDS
-        end = time.monotonic() + seconds
-        while time.monotonic() < end:
-            time.sleep(pause)
-            if _newest.get(only or identity) != identity:
+    def refresh_loop() -> None:
+        shown, interval = first, REFRESH_INTERVAL
+        deadline = time.monotonic() + duration
+        while time.monotonic() < deadline:
+            time.sleep(interval)
+            if _latest_display_ids.get(group or display_id) != display_id:
                 return
-            begun = time.monotonic()
+            start = time.monotonic()
             try:
-                found = again()
+                latest = refresh()
                 # Asked before it is drawn: what ends between the two is drawn as ended.
-                goes, now = going(found), _bundle(found)
+                active, bundle = is_active(latest), _to_mime_bundle(latest)
             except Exception:  # the mesh has gone, say: the output stays, and whoever asks anew hears why
                 return
-            if now != shown:
-                behind.display(now, {}, identity, True)
-                shown = now
-            if not goes:
+            if bundle != shown:
+                renderer.display(bundle, {}, display_id, True)
+                shown = bundle
+            if not active:
                 return
             # A list of many jobs is many questions: no more than a tenth of the time goes into them.
-            pause = max(LOOK_SECONDS, 9 * (time.monotonic() - begun))
+            interval = max(REFRESH_INTERVAL, 9 * (time.monotonic() - start))
 
-    threading.Thread(target=follow, name="computemesh-live", daemon=True).start()
+    threading.Thread(target=refresh_loop, name="computemesh-live", daemon=True).start()
 
 
-def _bundle(value: Any) -> dict[str, Any]:
+def _to_mime_bundle(value: Any) -> dict[str, Any]:
     return {"text/plain": repr(value), "text/html": value._repr_html_()}

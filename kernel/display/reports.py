@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields, replace
 from html import escape
 from typing import Any, SupportsIndex, overload
 
-from computemesh.kernel.remote.context import shown_name
+from computemesh.kernel.remote.context import format_worker_name
 from computemesh.placement.filters import format_size
 from computemesh.security.credentials import Identity
 from computemesh.utils.formatting import COLUMNS, format_attempt
@@ -39,12 +39,12 @@ class NodeRow:
     os: str = ""
 
 
-LIVE_SECONDS = 120.0
+REFRESH_DURATION = 120.0
 """For which the newest table of nodes in a notebook follows them."""
-HEADINGS = ("node", "site", "state", "cores", "RAM", "GPU", "load", "score")
+NODE_COLUMNS = ("node", "site", "state", "cores", "RAM", "GPU", "load", "score")
 
 
-def node_cells(row: NodeRow) -> tuple[str, ...]:
+def _format_node(row: NodeRow) -> tuple[str, ...]:
     """Return `row` as the texts of a table."""
     return (
         row.name,
@@ -61,7 +61,7 @@ def node_cells(row: NodeRow) -> tuple[str, ...]:
 class NodeList(tuple[NodeRow, ...]):
     """Nodes, in order of their names; index it by number or by a node's name."""
 
-    again: Callable[[], NodeList] | None = None
+    refresh: Callable[[], NodeList] | None = None
     """Asks for them anew, for the output that shows them."""
 
     def __new__(cls, rows: Iterable[NodeRow]) -> NodeList:  # noqa: D102 - what the class is, it makes
@@ -73,17 +73,17 @@ class NodeList(tuple[NodeRow, ...]):
         return tuple(row.name for row in self)
 
     @overload
-    def __getitem__(self, which: SupportsIndex | str) -> NodeRow: ...
+    def __getitem__(self, key: SupportsIndex | str) -> NodeRow: ...
     @overload
-    def __getitem__(self, which: slice) -> tuple[NodeRow, ...]: ...
-    def __getitem__(self, which: SupportsIndex | str | slice) -> NodeRow | tuple[NodeRow, ...]:
+    def __getitem__(self, key: slice) -> tuple[NodeRow, ...]: ...
+    def __getitem__(self, key: SupportsIndex | str | slice) -> NodeRow | tuple[NodeRow, ...]:
         """Return one node by number or name, or several by a slice."""
-        if isinstance(which, str):
+        if isinstance(key, str):
             for row in self:
-                if row.name == which:
+                if row.name == key:
                     return row
-            raise KeyError(f"No node is called {which!r}: there are {', '.join(self.names) or 'none'}")
-        return super().__getitem__(which)
+            raise KeyError(f"No node is called {key!r}: there are {', '.join(self.names) or 'none'}")
+        return super().__getitem__(key)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return NodeList, (tuple(self),)
@@ -91,82 +91,82 @@ class NodeList(tuple[NodeRow, ...]):
     def _ipython_display_(self) -> None:
         from computemesh.kernel.display.renderers import show_live
 
-        if self.again is None:
+        if self.refresh is None:
             raise NotImplementedError
-        show_live(self, self.again, lambda _: True, LIVE_SECONDS, "nodes")
+        show_live(self, self.refresh, lambda _: True, REFRESH_DURATION, "nodes")
 
     def __repr__(self) -> str:
         if not self:
             return "No node has joined the mesh yet."
-        table = [HEADINGS, *(node_cells(row) for row in self)]
-        widths = [max(len(line[column]) for line in table) for column in range(len(HEADINGS))]
+        table = [NODE_COLUMNS, *(_format_node(row) for row in self)]
+        widths = [max(len(line[column]) for line in table) for column in range(len(NODE_COLUMNS))]
         lines = ["  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)) for line in table]
         return "\n".join(line.rstrip() for line in lines)
 
     def _repr_html_(self) -> str:
         if not self:
             return "<p>No node has joined the mesh yet.</p>"
-        head = "".join(f"<th style='text-align:left'>{escape(title)}</th>" for title in HEADINGS)
-        return f"<table><thead><tr>{head}</tr></thead><tbody>{''.join(map(_html_row, self))}</tbody></table>"
+        head = "".join(f"<th style='text-align:left'>{escape(title)}</th>" for title in NODE_COLUMNS)
+        return f"<table><thead><tr>{head}</tr></thead><tbody>{''.join(map(_format_node_html, self))}</tbody></table>"
 
 
-def _html_row(row: NodeRow) -> str:
+def _format_node_html(row: NodeRow) -> str:
     # A dot beside words, not colour alone: the state must be readable without seeing colours.
-    colour = "var(--jp-success-color1, #2e7d32)" if row.available else "var(--jp-warn-color1, #b26a00)"
-    texts = [escape(text) for text in node_cells(row)]
-    texts[2] = f"<span style='color:{colour}'>●</span> {texts[2]}"
+    color = "var(--jp-success-color1, #2e7d32)" if row.available else "var(--jp-warn-color1, #b26a00)"
+    texts = [escape(text) for text in _format_node(row)]
+    texts[2] = f"<span style='color:{color}'>●</span> {texts[2]}"
     return "<tr>" + "".join(f"<td style='text-align:left'>{text}</td>" for text in texts) + "</tr>"
 
 
-def rows_from_mesh(nodes: Iterable[Mapping[str, Any]]) -> list[NodeRow]:
+def rows_from_driver(nodes: Iterable[Mapping[str, Any]]) -> list[NodeRow]:
     """Read what the driver answers: the fields of `Node`, with ``score`` and ``gates``."""
-    return [_row_from_mesh(node) for node in nodes]
+    return [_row_from_driver(node) for node in nodes]
 
 
-def nodes_of_mesh(identity: Identity) -> NodeList:
+def fetch_nodes(identity: Identity) -> NodeList:
     """Ask the driver for its nodes."""
     from computemesh.net.api_client import DriverClient
 
-    return NodeList(rows_from_mesh(DriverClient(identity).nodes()))
+    return NodeList(rows_from_driver(DriverClient(identity).nodes()))
 
 
-def _row_from_mesh(node: Mapping[str, Any]) -> NodeRow:
-    facts, sample = node["info"], node.get("sample") or {}
-    gates, score = list(node.get("unschedulable_reasons") or ()), node.get("score") or {}
+def _row_from_driver(node: Mapping[str, Any]) -> NodeRow:
+    info, sample = node["info"], node.get("sample") or {}
+    reasons, score = list(node.get("unschedulable_reasons") or ()), node.get("score") or {}
     if not node.get("worker"):
-        gates.append("has no worker yet")
+        reasons.append("has no worker yet")
     return NodeRow(
-        name=facts["name"],
-        state="; ".join(gates) if gates else "takes tasks",
-        available=not gates,
-        cores=float(facts.get("cores", 1)),
-        ram=int(facts.get("ram", 0)),
-        gpus=tuple(f"{gpu['name']} ({format_size(gpu['vram'])})" for gpu in facts.get("gpus") or ()),
+        name=info["name"],
+        state="; ".join(reasons) if reasons else "takes tasks",
+        available=not reasons,
+        cores=float(info.get("cores", 1)),
+        ram=int(info.get("ram", 0)),
+        gpus=tuple(f"{gpu['name']} ({format_size(gpu['vram'])})" for gpu in info.get("gpus") or ()),
         load=sample.get("cpu"),
         score=score.get("total"),
-        site=facts.get("site", ""),
+        site=info.get("site", ""),
         worker=node.get("worker", ""),
-        pools=tuple(facts.get("pools") or ()),
-        vram=max((int(gpu["vram"]) for gpu in facts.get("gpus") or ()), default=0),
-        os=str(facts.get("os", "")),
+        pools=tuple(info.get("pools") or ()),
+        vram=max((int(gpu["vram"]) for gpu in info.get("gpus") or ()), default=0),
+        os=str(info.get("os", "")),
     )
 
 
-def rows_from_plugin(places: Iterable[Mapping[str, Any]], info: Mapping[str, Any]) -> list[NodeRow]:
+def rows_from_plugin(workers: Iterable[Mapping[str, Any]], info: Mapping[str, Any]) -> list[NodeRow]:
     """Read what the plugin answers, together with what Dask knows of the same workers."""
-    known = {row.worker: row for row in rows_from_dask(info)}
+    dask_rows = {row.worker: row for row in rows_from_dask(info)}
     rows = []
-    for place in places:
-        gates = list(place.get("unschedulable_reasons") or ())
-        row = known.get(place["address"]) or NodeRow(place["node"], "", False, float(place.get("threads", 1)), 0)
+    for worker in workers:
+        reasons = list(worker.get("unschedulable_reasons") or ())
+        row = dask_rows.get(worker["address"]) or NodeRow(worker["node"], "", False, float(worker.get("threads", 1)), 0)
         rows.append(
             replace(
                 row,
-                name=str(place["node"]),
-                state="; ".join(gates) or row.state or "takes tasks",
-                available=not gates and row.available,
-                score=(place.get("score") or {}).get("total"),
-                worker=place["address"],
+                name=str(worker["node"]),
+                state="; ".join(reasons) or row.state or "takes tasks",
+                available=not reasons and row.available,
+                score=(worker.get("score") or {}).get("total"),
+                worker=worker["address"],
             )
         )
     return rows
@@ -176,7 +176,7 @@ def rows_from_dask(info: Mapping[str, Any], local: bool = False) -> list[NodeRow
     """Read Dask's own `scheduler_info`, where there is no plugin."""
     return [
         NodeRow(
-            name=(platform.node() or "this machine") if local else shown_name(worker.get("name", address)),
+            name=(platform.node() or "this machine") if local else format_worker_name(worker.get("name", address)),
             state="local threads, no mesh" if local else _DASK_STATES.get(worker.get("status", "running"), "paused"),
             available=worker.get("status", "running") == "running",
             cores=float(worker.get("nthreads", 1)),
@@ -220,7 +220,7 @@ class Execution:
     """When the checkpoint was saved that it went on from."""
 
 
-_FIELDS = frozenset(field.name for field in fields(Execution))
+_EXECUTION_FIELDS = frozenset(field.name for field in fields(Execution))
 
 
 class Executions(tuple[Execution, ...]):
@@ -233,38 +233,38 @@ class Executions(tuple[Execution, ...]):
     """Time lost in all, in seconds."""
 
     def __new__(cls, rows: Iterable[Execution], key: str, message: str, time_lost: float = 0.0) -> Executions:  # noqa: D102
-        made = super().__new__(cls, rows)
-        made.key, made.message, made.time_lost = key, message, time_lost
-        return made
+        self = super().__new__(cls, rows)
+        self.key, self.message, self.time_lost = key, message, time_lost
+        return self
 
-    def _rows(self) -> list[tuple[str, ...]]:
-        return [format_attempt({name: getattr(each, name) for name in _FIELDS}) for each in self]
+    def _format_rows(self) -> list[tuple[str, ...]]:
+        return [format_attempt({name: getattr(entry, name) for name in _EXECUTION_FIELDS}) for entry in self]
 
-    def _total(self) -> str:
+    def _format_time_lost(self) -> str:
         return f"{self.time_lost:.1f} s lost in all" if self.time_lost else ""
 
     def __repr__(self) -> str:
-        table = [COLUMNS, *self._rows()] if self else []
+        table = [COLUMNS, *self._format_rows()] if self else []
         widths = [max(map(len, column)) for column in zip(*table, strict=True)]
         lines = ["  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)) for line in table]
-        return "\n".join(filter(None, (self.message, *(line.rstrip() for line in lines), self._total())))
+        return "\n".join(filter(None, (self.message, *(line.rstrip() for line in lines), self._format_time_lost())))
 
     def _repr_html_(self) -> str:
         html = f"<p>{escape(self.message)}</p>"
         if self:
-            lines = [_line("th", COLUMNS), *(_line("td", row) for row in self._rows())]
+            lines = [_format_html_row("th", COLUMNS), *(_format_html_row("td", row) for row in self._format_rows())]
             html += f"<table>{''.join(lines)}</table>"
-        return html + (f"<p>{self._total()}</p>" if self.time_lost else "")
+        return html + (f"<p>{self._format_time_lost()}</p>" if self.time_lost else "")
 
 
-def _line(tag: str, texts: Iterable[str]) -> str:
+def _format_html_row(tag: str, texts: Iterable[str]) -> str:
     return "<tr>" + "".join(f"<{tag} style='text-align:left'>{escape(text)}</{tag}>" for text in texts) + "</tr>"
 
 
-def executions_of(answer: Mapping[str, Any]) -> Executions:
+def parse_executions(response: Mapping[str, Any]) -> Executions:
     """Read the plugin's answer; what a newer one says besides is passed over."""
-    rows = [Execution(**{name: row[name] for name in _FIELDS}) for row in answer["attempts"]]
-    return Executions(rows, str(answer["key"]), str(answer["message"]), float(answer["time_lost"]))
+    rows = [Execution(**{name: row[name] for name in _EXECUTION_FIELDS}) for row in response["attempts"]]
+    return Executions(rows, str(response["key"]), str(response["message"]), float(response["time_lost"]))
 
 
 def executions(task: Any) -> Executions:
@@ -277,16 +277,16 @@ def executions(task: Any) -> Executions:
     from computemesh.kernel.client.connection import current
 
     mesh = current()
-    answer = mesh.about(task, "mesh_task")
-    if answer is not None:
-        return executions_of(answer)
+    response = mesh.about(task, "mesh_task")
+    if response is not None:
+        return parse_executions(response)
     return Executions((), str(getattr(task, "key", task)), mesh.why(task).message)
 
 
 # What ``mesh.why()`` returns: why a task runs where it does, or why it does not run.
 
 
-PARTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")
+SCORE_COMPONENTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,26 +317,28 @@ class Placement:
         width = max((len(candidate.node) for candidate in self.eligible), default=0)
         for candidate in self.eligible:
             mark = "→" if candidate.node == self.chosen else " "
-            shown = "  ".join(f"{name} {candidate.scores[name]:.2f}" for name in PARTS if name in candidate.scores)
-            lines.append(f"{mark} {candidate.node:<{width}}  {candidate.weighted_score:.2f}   {shown}")
+            scores = "  ".join(
+                f"{name} {candidate.scores[name]:.2f}" for name in SCORE_COMPONENTS if name in candidate.scores
+            )
+            lines.append(f"{mark} {candidate.node:<{width}}  {candidate.weighted_score:.2f}   {scores}")
         lines += [f"  {node}: {'; '.join(reasons)}" for node, reasons in self.excluded.items()]
         return "\n".join(lines)
 
     def _repr_html_(self) -> str:
         html = f"<p>{escape(self.message)}</p>"
         if self.eligible:
-            titles = ("", "node", "order", "score", *PARTS)
+            titles = ("", "node", "order", "score", *SCORE_COMPONENTS)
             head = "".join(f"<th>{escape(title)}</th>" for title in titles)
-            html += f"<table><tr>{head}</tr>{''.join(self._html_row(each) for each in self.eligible)}</table>"
+            html += f"<table><tr>{head}</tr>{''.join(self._format_candidate(entry) for entry in self.eligible)}</table>"
         if self.excluded:
-            points = (
+            items = (
                 f"<li>{escape(node)}: {escape('; '.join(reasons))}</li>" for node, reasons in self.excluded.items()
             )
-            html += f"<ul>{''.join(points)}</ul>"
+            html += f"<ul>{''.join(items)}</ul>"
         return html
 
-    def _html_row(self, candidate: Candidate) -> str:
-        numbers = [candidate.weighted_score, *(candidate.scores.get(name) for name in ("total", *PARTS))]
+    def _format_candidate(self, candidate: Candidate) -> str:
+        numbers = [candidate.weighted_score, *(candidate.scores.get(name) for name in ("total", *SCORE_COMPONENTS))]
         texts = [
             "→" if candidate.node == self.chosen else "",
             escape(candidate.node),
@@ -345,23 +347,23 @@ class Placement:
         return "<tr>" + "".join(f"<td>{text}</td>" for text in texts) + "</tr>"
 
 
-def placement_from_mesh(key: str, answer: Mapping[str, Any]) -> Placement:
+def placement_from_plugin(key: str, response: Mapping[str, Any]) -> Placement:
     """Read the plugin's answer."""
     return Placement(
         key=key,
-        message=str(answer.get("message") or f"Nothing is known about {key}"),
-        chosen=str((answer.get("chosen") or {}).get("node", "")),
+        message=str(response.get("message") or f"Nothing is known about {key}"),
+        chosen=str((response.get("chosen") or {}).get("node", "")),
         eligible=tuple(
-            Candidate(str(each["node"]), float(each.get("weighted_score", 0.0)), dict(each.get("scores") or {}))
-            for each in answer.get("eligible") or ()
+            Candidate(str(entry["node"]), float(entry.get("weighted_score", 0.0)), dict(entry.get("scores") or {}))
+            for entry in response.get("eligible") or ()
         ),
-        excluded={str(each["node"]): tuple(each["reasons"]) for each in answer.get("excluded") or ()},
+        excluded={str(entry["node"]): tuple(entry["reasons"]) for entry in response.get("excluded") or ()},
     )
 
 
 def placement_from_dask(key: str, holders: Sequence[str], info: Mapping[str, Any]) -> Placement:
     """Say what plain Dask knows, where there is no plugin."""
-    names = [shown_name(info["workers"].get(holder, {}).get("name", holder)) for holder in holders]
+    names = [format_worker_name(info["workers"].get(holder, {}).get("name", holder)) for holder in holders]
     if names:
         message = f"{key} ran on {', '.join(names)}, chosen by Dask alone: this scheduler has no ComputeMesh plugin"
     else:

@@ -62,23 +62,23 @@ class MeshEngine(Engine):
 
         from computemesh import config
         from computemesh.kernel.client.connection import current, named, sent_by
-        from computemesh.kernel.display.stream import topic_of
-        from computemesh.kernel.notebook.files import configured_files, packed_files
+        from computemesh.kernel.display.stream import get_output_topic
+        from computemesh.kernel.notebook.files import configured_files, pack_files
         from computemesh.kernel.notebook.job import NotebookJob
-        from computemesh.kernel.notebook.monitor import Follower, Replayed
+        from computemesh.kernel.notebook.monitor import NotebookMonitor, PapermillRelay
 
         mesh = current()
         keeps = config.get("notebook.checkpoint") if checkpoint is None else checkpoint
         state_file = _state_file(nb_man.output_path) if keeps else None
-        replayed = Replayed(nb_man, log_output, {"stdout": stdout_file, "stderr": stderr_file})
+        replayed = PapermillRelay(nb_man, log_output, {"stdout": stdout_file, "stderr": stderr_file})
         if watch is not None:
-            replayed.watch = watch
-        along = packed_files(mesh, nb_man.nb, configured_files() if files is None else files, Path.cwd())
-        follower = Follower(mesh, replayed, state_file, _kept(state_file, nb_man.nb), stop, along)
+            replayed.on_message = watch
+        along = pack_files(mesh, nb_man.nb, configured_files() if files is None else files, Path.cwd())
+        follower = NotebookMonitor(mesh, replayed, state_file, _kept(state_file, nb_man.nb), stop, along)
         job = NotebookJob(
             notebook=nbformat.writes(nb_man.nb),
             run=uuid.uuid4().hex[:12],
-            topic=topic_of(mesh.client),
+            topic=get_output_topic(mesh.client),
             kernel_name=kernel_name,
             live_text=bool(log_output or stdout_file or stderr_file),
             options={
@@ -89,7 +89,7 @@ class MeshEngine(Engine):
         )
         title = nb_man.nb.metadata.get("papermill", {}).get("input_path") or "A notebook"
         with sent_by(named(job.run, str(title))):
-            follower.follow(job)
+            follower.run(job)
         if state_file is not None:
             state_file.unlink(missing_ok=True)
 
@@ -107,9 +107,9 @@ def _state_file(output: Any) -> Path | None:
 
 
 def _kept(state_file: Path | None, notebook: Any) -> Any:
-    from computemesh.kernel.notebook.monitor import read_kept
+    from computemesh.kernel.notebook.monitor import read_checkpoint
 
-    kept = read_kept(state_file, notebook) if state_file is not None else None
+    kept = read_checkpoint(state_file, notebook) if state_file is not None else None
     if kept is not None:
         logger.warning("The notebook goes on after cell %d, from the state in %s", kept.cell, state_file)
     return kept

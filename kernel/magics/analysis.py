@@ -19,9 +19,9 @@ from typing import Any
 _LOADS = frozenset({"LOAD_NAME", "LOAD_GLOBAL", "LOAD_FROM_DICT_OR_GLOBALS"})
 _DELETES = frozenset({"DELETE_NAME", "DELETE_GLOBAL"})
 _STORES = frozenset({"STORE_NAME", "STORE_GLOBAL"})
-_PYTHONS_OWN = frozenset({"__annotations__", "__conditional_annotations__", "__doc__"})
+_IMPLICIT_NAMES = frozenset({"__annotations__", "__conditional_annotations__", "__doc__"})
 """Names that Python itself sets for annotations and for a text in the first line."""
-_OPTIMIZED = 0x1
+_CO_OPTIMIZED = 0x1
 """The flag of a function's code; a class body lacks it."""
 
 
@@ -32,11 +32,11 @@ class CellNames:
     reads: frozenset[str] = frozenset()
     binds: frozenset[str] = frozenset()
     deletes: frozenset[str] = frozenset()
-    star: bool = False
+    has_star_import: bool = False
     """The cell has a ``from … import *`` and so binds names that only running it shows."""
 
 
-def cell_names(source: str, target: str = "") -> CellNames:
+def analyze_cell(source: str, target: str = "") -> CellNames:
     """Return the globals that `source` may need from the notebook and those that it may bind or delete.
 
     `target` is the target of ``%%mesh for TARGET in …``: bound before the cell starts.
@@ -48,91 +48,91 @@ def cell_names(source: str, target: str = "") -> CellNames:
     reads: set[str] = set()
     binds: set[str] = set()
     deletes: set[str] = set()
-    bound = set(target_names(target)) if target else set()
-    straight = True
+    bound = set(parse_target_names(target)) if target else set()
+    unconditional = True
     star = False
-    block: set[str] = set()
-    guarded = _first_guarded(code)
-    for step in dis.get_instructions(code):
-        if step.offset >= guarded:
+    bound_in_block: set[str] = set()
+    guarded = _first_guarded_offset(code)
+    for instruction in dis.get_instructions(code):
+        if instruction.offset >= guarded:
             # Inside `try` and `with` an exception may pass over a binding.
-            straight = False
-        if step.is_jump_target or step.opname == "PUSH_EXC_INFO":
+            unconditional = False
+        if instruction.is_jump_target or instruction.opname == "PUSH_EXC_INFO":
             # Control may come here from elsewhere: what was bound just before need not be.
-            block.clear()
-        if step.opcode in dis.hasjrel or step.opcode in dis.hasjabs:
+            bound_in_block.clear()
+        if instruction.opcode in dis.hasjrel or instruction.opcode in dis.hasjabs:
             # From here on a binding may not happen, so it no longer spares a later read.
-            straight = False
-        if step.opname in _STORES:
-            binds.add(step.argval)
-            (bound if straight else block).add(step.argval)
-        elif step.opname in _LOADS and step.argval not in bound | block:
-            reads.add(step.argval)
-        elif step.opname in _DELETES:
-            deletes.add(step.argval)
-            if step.argval not in bound | block:
-                reads.add(step.argval)
-            bound.discard(step.argval)
-            block.discard(step.argval)
-        elif isinstance(step.argval, CodeType):
-            inner = _inner_names(step.argval)
-            reads |= inner.reads - bound - block
+            unconditional = False
+        if instruction.opname in _STORES:
+            binds.add(instruction.argval)
+            (bound if unconditional else bound_in_block).add(instruction.argval)
+        elif instruction.opname in _LOADS and instruction.argval not in bound | bound_in_block:
+            reads.add(instruction.argval)
+        elif instruction.opname in _DELETES:
+            deletes.add(instruction.argval)
+            if instruction.argval not in bound | bound_in_block:
+                reads.add(instruction.argval)
+            bound.discard(instruction.argval)
+            bound_in_block.discard(instruction.argval)
+        elif isinstance(instruction.argval, CodeType):
+            inner = _analyze_nested_code(instruction.argval)
+            reads |= inner.reads - bound - bound_in_block
             binds |= inner.binds
             deletes |= inner.deletes
-        star = star or _imports_all(step)
-    return CellNames(frozenset(reads - _PYTHONS_OWN), frozenset(binds - _PYTHONS_OWN), frozenset(deletes), star)
+        star = star or _is_star_import(instruction)
+    return CellNames(frozenset(reads - _IMPLICIT_NAMES), frozenset(binds - _IMPLICIT_NAMES), frozenset(deletes), star)
 
 
-def _first_guarded(code: CodeType) -> float:
+def _first_guarded_offset(code: CodeType) -> float:
     """Return where the first instruction stands whose exceptions are caught; infinity without one."""
     # Every coroutine as a whole turns StopIteration into an error; that catches nothing.
-    whole = {
-        step.offset
-        for step in dis.get_instructions(code)
-        if step.opname == "CALL_INTRINSIC_1" and "STOPITERATION" in str(step.argrepr)
+    implicit_handlers = {
+        instruction.offset
+        for instruction in dis.get_instructions(code)
+        if instruction.opname == "CALL_INTRINSIC_1" and "STOPITERATION" in str(instruction.argrepr)
     }
     entries = dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
-    return min((entry.start for entry in entries if entry.target not in whole), default=float("inf"))
+    return min((entry.start for entry in entries if entry.target not in implicit_handlers), default=float("inf"))
 
 
-def target_names(target: str) -> tuple[str, ...]:
+def parse_target_names(target: str) -> tuple[str, ...]:
     """Return the names that the target of a ``for`` binds, such as ``a`` and ``b`` of ``a, b``."""
     tree = ast.parse(f"for {target} in (): pass")
     return tuple(node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
 
 
-def globals_of(code: CodeType) -> frozenset[str]:
+def referenced_globals(code: CodeType) -> frozenset[str]:
     """Return the globals that a function with this code may read or change, its inner functions' included."""
-    names = _inner_names(code)
+    names = _analyze_nested_code(code)
     return names.reads | names.binds | names.deletes
 
 
 def assigned_globals(code: CodeType) -> frozenset[str]:
     """Return the globals that a function with this code, or one of its inner functions, may assign or delete."""
-    names = _inner_names(code)
+    names = _analyze_nested_code(code)
     return names.binds | names.deletes
 
 
 @lru_cache(maxsize=1024)
-def _inner_names(outer: CodeType) -> CellNames:
+def _analyze_nested_code(outer: CodeType) -> CellNames:
     """Return the globals of a function or class body and all that is defined in it."""
     reads: set[str] = set()
     binds: set[str] = set()
     deletes: set[str] = set()
     for code in _walk(outer):
         # A class body binds its own names with STORE_NAME; only what it says `global` about is the notebook's.
-        own: set[str] = set()
-        class_body = not code.co_flags & _OPTIMIZED
-        for step in dis.get_instructions(code):
-            if step.opname in _LOADS and step.argval not in own:
-                reads.add(step.argval)
-            elif step.opname == "STORE_GLOBAL":
-                binds.add(step.argval)
-            elif step.opname == "DELETE_GLOBAL":
-                deletes.add(step.argval)
-                reads.add(step.argval)
-            elif step.opname == "STORE_NAME" and class_body:
-                own.add(step.argval)
+        local_names: set[str] = set()
+        class_body = not code.co_flags & _CO_OPTIMIZED
+        for instruction in dis.get_instructions(code):
+            if instruction.opname in _LOADS and instruction.argval not in local_names:
+                reads.add(instruction.argval)
+            elif instruction.opname == "STORE_GLOBAL":
+                binds.add(instruction.argval)
+            elif instruction.opname == "DELETE_GLOBAL":
+                deletes.add(instruction.argval)
+                reads.add(instruction.argval)
+            elif instruction.opname == "STORE_NAME" and class_body:
+                local_names.add(instruction.argval)
     return CellNames(
         frozenset(reads - {"__name__", "__module__", "__qualname__"}), frozenset(binds), frozenset(deletes)
     )
@@ -145,10 +145,10 @@ def _walk(code: CodeType) -> Iterator[CodeType]:
             yield from _walk(constant)
 
 
-def _imports_all(step: dis.Instruction) -> bool:
-    if step.opname == "IMPORT_STAR":
+def _is_star_import(instruction: dis.Instruction) -> bool:
+    if instruction.opname == "IMPORT_STAR":
         return True
-    return step.opname == "CALL_INTRINSIC_1" and "IMPORT_STAR" in str(step.argrepr)
+    return instruction.opname == "CALL_INTRINSIC_1" and "IMPORT_STAR" in str(instruction.argrepr)
 
 
 # Finds names that a cell changes in place, where that can be seen: such changes stay on the node.  Only what is
@@ -156,7 +156,7 @@ def _imports_all(step: dis.Instruction) -> bool:
 # change them, ``inplace=True``. A name that the cell binds anywhere is its own affair and comes back.
 
 
-_METHODS: dict[type, frozenset[str]] = {
+_MUTATING_METHODS: dict[type, frozenset[str]] = {
     list: frozenset({"append", "extend", "insert", "remove", "reverse", "sort", "clear", "pop"}),
     dict: frozenset({"update", "setdefault", "clear", "pop", "popitem"}),
     set: frozenset(
@@ -170,25 +170,27 @@ _METHODS: dict[type, frozenset[str]] = {
 }  # fmt: skip
 
 
-def changed_in_place(text: str, home: Mapping[str, Any], elsewhere: frozenset[str]) -> tuple[str, ...]:
+def find_mutated_names(text: str, namespace: Mapping[str, Any], exclude: frozenset[str]) -> tuple[str, ...]:
     """Return the names of `home` that the cell visibly changes in place.
 
     `elsewhere` are names that the cell binds, gets from its loop or brings back by ``--return``.
     """
-    found = {}
+    mutated = {}
     tree = ast.parse(text)
     # Also the variables of comprehensions, which bytecode does not count among the cell's names.
-    own = elsewhere | {node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and _is_stored(node)}
-    for name, method in _changes(tree):
-        if name in own or name not in home or isinstance(home[name], ModuleType):
+    local_names = exclude | {node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and _is_stored(node)}
+    for name, method in _find_mutations(tree):
+        if name in local_names or name not in namespace or isinstance(namespace[name], ModuleType):
             continue
-        if method and not any(isinstance(home[name], kind) and method in known for kind, known in _METHODS.items()):
+        if method and not any(
+            isinstance(namespace[name], kind) and method in methods for kind, methods in _MUTATING_METHODS.items()
+        ):
             continue
-        found[name] = True
-    return tuple(found)
+        mutated[name] = True
+    return tuple(mutated)
 
 
-def warning_text(names: tuple[str, ...]) -> str:
+def format_mutation_warning(names: tuple[str, ...]) -> str:
     """Return the one warning for a cell."""
     shown = " and ".join(f"`{name}`" for name in names)
     verb, them = ("is", "it stays") if len(names) == 1 else ("are", "they stay")
@@ -198,28 +200,28 @@ def warning_text(names: tuple[str, ...]) -> str:
     )
 
 
-def _changes(tree: ast.AST) -> Iterator[tuple[str, str]]:
+def _find_mutations(tree: ast.AST) -> Iterator[tuple[str, str]]:
     """Yield (name, method) of each change; method is empty where an item or attribute is set or deleted."""
-    for node in _own(tree):
+    for node in _walk_top_level(tree):
         if isinstance(node, ast.Subscript | ast.Attribute) and isinstance(node.ctx, ast.Store | ast.Del):
-            yield _root(node), ""
+            yield _root_name(node), ""
         elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             if isinstance(node.func.value, ast.Name):
                 yield node.func.value.id, node.func.attr
-            if any(word.arg == "inplace" and _is_true(word.value) for word in node.keywords):
-                yield _root(node.func), ""
+            if any(keyword.arg == "inplace" and _is_true(keyword.value) for keyword in node.keywords):
+                yield _root_name(node.func), ""
 
 
-def _own(tree: ast.AST) -> Iterator[ast.AST]:
+def _walk_top_level(tree: ast.AST) -> Iterator[ast.AST]:
     """Yield the nodes that run as part of the cell itself: a function's names are its own."""
     for child in ast.iter_child_nodes(tree):
         if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef | ast.Lambda):
             continue
         yield child
-        yield from _own(child)
+        yield from _walk_top_level(child)
 
 
-def _root(node: ast.AST) -> str:
+def _root_name(node: ast.AST) -> str:
     while isinstance(node, ast.Subscript | ast.Attribute):
         node = node.value
     return node.id if isinstance(node, ast.Name) else ""

@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.display.reports import NodeRow
-from computemesh.kernel.remote.source import InvalidCellError, loop_parts
+from computemesh.kernel.remote.source import InvalidCellError, parse_loop
 from computemesh.models.requirements import NO_REQUIREMENT, REQUIREMENT_FIELDS, Requirement, parse_requirement
 from computemesh.models.task_options import CheckpointOption, parse_task_options
 from computemesh.placement import expressions
@@ -20,7 +20,7 @@ from computemesh.placement import expressions
 # ``--where "ram > 32 and site == 'berlin'"``: which nodes may run a cell, by a condition over their facts.
 
 
-FACTS: dict[str, str] = {
+WHERE_VARIABLES: dict[str, str] = {
     "name": "the node's name",
     "site": "where it stands",
     "pools": "its pools, as in 'gpu' in pools",
@@ -37,7 +37,7 @@ FACTS: dict[str, str] = {
 _EXAMPLE = "write it as --where \"ram > 32 and site == 'berlin'\""
 
 
-def facts_of(row: NodeRow) -> dict[str, Any]:
+def _get_where_variables(row: NodeRow) -> dict[str, Any]:
     """Return what `--where` may ask about a node, in the units that people write."""
     return {
         "name": row.name,
@@ -54,43 +54,46 @@ def facts_of(row: NodeRow) -> dict[str, Any]:
     }
 
 
-def check_where(text: str) -> ast.expr:
+def parse_where(text: str) -> ast.expr:
     """Read a condition.
 
     Raises:
         InvalidCellError: it is no condition, or asks for something that is no fact, named.
     """
     try:
-        return expressions.parse(text, FACTS)
+        return expressions.parse(text, WHERE_VARIABLES)
     except expressions.ExpressionError as error:
         raise InvalidCellError(f"%%mesh --where: {error}; {_EXAMPLE}") from None
 
 
-def matching(text: str, rows: Iterable[NodeRow]) -> list[str]:
+def select_workers(text: str, rows: Iterable[NodeRow]) -> list[str]:
     """Return the workers of the nodes that meet the condition.
 
     Raises:
         InvalidCellError: it is no condition.
         InvalidRequirementError: no node meets it; says what the nodes have.
     """
-    condition, found, seen = check_where(text), [], []
-    asked = expressions.referenced_names(condition)
+    condition, workers, descriptions = parse_where(text), [], []
+    names = expressions.referenced_names(condition)
     for row in rows:
-        facts = facts_of(row)
+        variables = _get_where_variables(row)
         try:
-            met = expressions.evaluate(condition, facts)
+            matches = expressions.evaluate(condition, variables)
         except expressions.ExpressionError as error:
             raise InvalidCellError(f"%%mesh --where {text!r}: {error}") from None
-        if met and row.worker:
-            found.append(row.worker)
-        seen.append(f"{row.name} ({', '.join(f'{name} {_fact(facts[name])}' for name in asked)})")
-    if not found:
-        have = "; ".join(seen[:10]) + (f" and {len(seen) - 10} more" if len(seen) > 10 else "") or "there is no node"
-        raise InvalidRequirementError(f'No node meets --where "{text}": {have}')
-    return found
+        if matches and row.worker:
+            workers.append(row.worker)
+        descriptions.append(f"{row.name} ({', '.join(f'{name} {_format_value(variables[name])}' for name in names)})")
+    if not workers:
+        nodes = (
+            "; ".join(descriptions[:10]) + (f" and {len(descriptions) - 10} more" if len(descriptions) > 10 else "")
+            or "there is no node"
+        )
+        raise InvalidRequirementError(f'No node meets --where "{text}": {nodes}')
+    return workers
 
 
-def _fact(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if value is None:
         return "unknown"
     return f"{value:.3g}" if isinstance(value, float) else str(value) or "-"
@@ -100,7 +103,7 @@ _OPTION_START = re.compile(r"(?:^|\s)(?=--?[a-zA-Z])")
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class CellArguments:
     """What the line of ``%%mesh`` says."""
 
     target: str = ""
@@ -119,13 +122,13 @@ class Line:
     keep: bool = False
     where: str = ""
     """A condition over the nodes' facts, checked by `where_expression`."""
-    ship: tuple[str, ...] | None = None
+    inputs: tuple[str, ...] | None = None
     """The names that go in; None for those that the cell reads."""
     returns: tuple[str, ...] | None = None
     """The names that come back; None for those that the cell binds."""
     files: tuple[str, ...] = ()
-    ship_limit: int | None = None
-    cap: int | None = None
+    max_input_size: int | None = None
+    max_output_lines: int | None = None
     """Lines shown of each run when there are several; None for the configured number, -1 for all."""
     checkpoint: CheckpointOption = False
     """Each run goes on when its node leaves; as in `TaskSpec`."""
@@ -139,7 +142,7 @@ class Line:
         return not self.target and not self.each
 
 
-def parse_line(text: str) -> Line:
+def parse_line(text: str) -> CellArguments:
     """Read the line after ``%%mesh``.
 
     Raises:
@@ -148,39 +151,39 @@ def parse_line(text: str) -> Line:
     """
     loop, options = split_loop(text.strip())
     try:
-        words = shlex.split(options)
+        tokens = shlex.split(options)
     except ValueError as error:
         raise InvalidCellError(f"%%mesh {text}: {error}") from None
-    found = parser().parse_args(words)
+    args = create_parser().parse_args(tokens)
     target, items = loop or ("", "")
-    if loop and found.each:
+    if loop and args.each:
         raise InvalidCellError("%%mesh: a loop goes over items, --each over nodes; use one of them")
-    asked = {name: getattr(found, name) for name in REQUIREMENT_FIELDS if getattr(found, name, None) is not None}
-    if found.output is not None and not found.output.isidentifier():
-        raise InvalidCellError(f"%%mesh -o {found.output}: give the name of a variable")
-    if found.where is not None:
-        check_where(found.where)
-    return Line(
+    requirements = {name: getattr(args, name) for name in REQUIREMENT_FIELDS if getattr(args, name, None) is not None}
+    if args.output is not None and not args.output.isidentifier():
+        raise InvalidCellError(f"%%mesh -o {args.output}: give the name of a variable")
+    if args.where is not None:
+        parse_where(args.where)
+    return CellArguments(
         target=target,
         items=items,
-        each=found.each,
-        output=found.output or "",
-        requirement=parse_requirement(asked),
-        retries=parse_task_options({"retries": found.retries}).retries,
-        replicas=parse_task_options({"replicas": _whole(found.replicas)}).replicas,
-        timeout=None if found.timeout is None else parse_task_options({"timeout": found.timeout}).timeout,
-        progress_after=_progress_after(found.progress_after),
-        no_wait=found.no_wait,
-        keep=found.keep,
-        where=found.where or "",
-        ship=_names("--input", found.input),
-        returns=_names("--return", found.returns),
-        files=tuple(found.file or ()),
-        ship_limit=None if found.max_input_size is None else _bytes("--max-input-size", found.max_input_size),
-        cap=-1 if found.show_all else _cap(found.max_output_lines),
-        checkpoint=parse_task_options({"checkpoint": found.checkpoint}).checkpoint,
-        migrate=found.migrate,
-        help=found.help,
+        each=args.each,
+        output=args.output or "",
+        requirement=parse_requirement(requirements),
+        retries=parse_task_options({"retries": args.retries}).retries,
+        replicas=parse_task_options({"replicas": _try_int(args.replicas)}).replicas,
+        timeout=None if args.timeout is None else parse_task_options({"timeout": args.timeout}).timeout,
+        progress_after=_parse_progress_after(args.progress_after),
+        no_wait=args.no_wait,
+        keep=args.keep,
+        where=args.where or "",
+        inputs=_parse_names("--input", args.input),
+        returns=_parse_names("--return", args.returns),
+        files=tuple(args.file or ()),
+        max_input_size=None if args.max_input_size is None else _parse_bytes("--max-input-size", args.max_input_size),
+        max_output_lines=-1 if args.show_all else _parse_max_lines(args.max_output_lines),
+        checkpoint=parse_task_options({"checkpoint": args.checkpoint}).checkpoint,
+        migrate=args.migrate,
+        help=args.help,
     )
 
 
@@ -190,18 +193,18 @@ def split_loop(text: str) -> tuple[tuple[str, str] | None, str]:
     Raises:
         InvalidCellError: there is text that is neither.
     """
-    before, found, after = _partition_for(text)
-    if not found:
+    before, has_loop, after = _partition_for(text)
+    if not has_loop:
         return None, text
     ends = [match.start() for match in _OPTION_START.finditer(after)] + [len(after)]
     for end in ends:
         # The first end that leaves a whole loop: an option cannot start inside an expression.
         try:
-            loop = loop_parts(after[:end].strip())
+            loop = parse_loop(after[:end].strip())
         except InvalidCellError:
             continue
         return loop, f"{before} {after[end:]}".strip()
-    return loop_parts(after), before
+    return parse_loop(after), before
 
 
 def _partition_for(text: str) -> tuple[str, bool, str]:
@@ -211,14 +214,14 @@ def _partition_for(text: str) -> tuple[str, bool, str]:
     return text[: match.start()], True, text[match.end() :]
 
 
-class _Parser(argparse.ArgumentParser):
+class _CellArgumentParser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         raise InvalidCellError(f"%%mesh: {message}; `%%mesh --help` lists what there is")
 
 
-def parser() -> argparse.ArgumentParser:
+def create_parser() -> argparse.ArgumentParser:
     """Return the parser of the options."""
-    made = _Parser(
+    parser = _CellArgumentParser(
         prog="%%mesh",
         usage="%%%%mesh [for NAME in ITEMS] [options]",
         # Not by the terminal's width, which a notebook does not have.
@@ -235,7 +238,7 @@ def parser() -> argparse.ArgumentParser:
         ),
         epilog=("`_mesh` is the last job: _mesh.result(), .cancel(), .output(run). `%mesh help` lists the line magic."),
     )
-    runs = made.add_argument_group("how it runs").add_argument
+    runs = parser.add_argument_group("how it runs").add_argument
     runs("--each", action="store_true", help="run once on every node, at the same time")
     runs("--no-wait", action="store_true", help="return a handle at once: .result(), .cancel(), .done(), .status")
     runs("--retries", metavar="N", type=int, default=0, help="run again up to N times what raised")
@@ -250,7 +253,7 @@ def parser() -> argparse.ArgumentParser:
         "5min, or auto, and its whole process is saved that often",
     )
     runs("--migrate", action="store_true", help="move to another node while it runs, when its own is to be left")
-    names = made.add_argument_group("what goes in and comes back").add_argument
+    names = parser.add_argument_group("what goes in and comes back").add_argument
     names("-o", "--output", metavar="NAME", help="put the result into NAME instead of showing it")
     names("--keep", action="store_true", help="leave what it binds and its value on the mesh, as futures")
     names("--input", metavar="NAME", nargs="+", help="send these names and no others; 'none' for none")
@@ -263,7 +266,7 @@ def parser() -> argparse.ArgumentParser:
     )
     names("--file", metavar="PATH", nargs="+", help="send files and folders along; they lie there as they lie here")
     names("--max-input-size", metavar="SIZE", help="most that the cell may send along, such as 2GB")
-    shows = made.add_argument_group("what it shows").add_argument
+    shows = parser.add_argument_group("what it shows").add_argument
     shows("--progress-after", metavar="TIME", help="show progress after TIME; -1 for never")
     shows(
         "--max-output-lines",
@@ -271,7 +274,7 @@ def parser() -> argparse.ArgumentParser:
         help="lines shown of each run when there are several; _mesh.output() has all",
     )
     shows("--show-all", action="store_true", help="show all lines of each run")
-    needs = made.add_argument_group("what the node must have")
+    needs = parser.add_argument_group("what the node must have")
     needs.add_argument("--cpu", metavar="N", help="cores")
     needs.add_argument("--ram", metavar="SIZE", help="memory, such as 16GB")
     needs.add_argument("--gpu", metavar="N", help="GPUs; 0.5 is a share of one")
@@ -284,43 +287,43 @@ def parser() -> argparse.ArgumentParser:
     needs.add_argument(
         "--where", metavar="EXPR", help="such as \"ram > 32 and site == 'berlin'\", decided when the cell is sent"
     )
-    made.add_argument("-h", "--help", action="store_true", help="show this")
-    return made
+    parser.add_argument("-h", "--help", action="store_true", help="show this")
+    return parser
 
 
-def option_names() -> dict[str, str]:
+def list_options() -> dict[str, str]:
     """Return every long option with its help, for completion."""
     return {
         name: action.help or ""
-        for action in parser()._actions
+        for action in create_parser()._actions
         for name in action.option_strings
         if name.startswith("--")
     }
 
 
-def help_text() -> str:
+def format_help() -> str:
     """Return what ``%%mesh --help`` shows."""
-    return parser().format_help()
+    return create_parser().format_help()
 
 
-def _names(option: str, words: list[str] | None) -> tuple[str, ...] | None:
+def _parse_names(option: str, tokens: list[str] | None) -> tuple[str, ...] | None:
     """Return the names of ``--input a b`` or ``--input a,b``; the word ``none`` alone gives none."""
-    if words is None:
+    if tokens is None:
         return None
-    found = tuple(name for word in words for name in word.split(",") if name)
-    if found == ("none",):
+    names = tuple(name for token in tokens for name in token.split(",") if name)
+    if names == ("none",):
         return ()
-    for name in found:
+    for name in names:
         if not name.isidentifier():
             raise InvalidCellError(f"%%mesh {option} {name}: give names of variables, or 'none'")
-    return found
+    return names
 
 
-def _whole(text: str) -> int | str:
+def _try_int(text: str) -> int | str:
     return int(text) if text.isdecimal() else text
 
 
-def _cap(text: str | None) -> int | None:
+def _parse_max_lines(text: str | None) -> int | None:
     if text is None:
         return None
     if not text.isdecimal():
@@ -328,25 +331,25 @@ def _cap(text: str | None) -> int | None:
     return int(text)
 
 
-def _progress_after(text: str | None) -> float | None:
+def _parse_progress_after(text: str | None) -> float | None:
     if text is None:
         return None
-    return -1.0 if text.strip().startswith("-") else _seconds("--progress-after", text)
+    return -1.0 if text.strip().startswith("-") else _parse_seconds("--progress-after", text)
 
 
-def _seconds(option: str, text: str) -> float:
-    return _parsed(option, text, "parse_timedelta", "a time such as 30 or '5 min'")
+def _parse_seconds(option: str, text: str) -> float:
+    return _parse_quantity(option, text, "parse_timedelta", "a time such as 30 or '5 min'")
 
 
-def _bytes(option: str, text: str) -> int:
-    return int(_parsed(option, text, "parse_bytes", "a size such as 2GB"))
+def _parse_bytes(option: str, text: str) -> int:
+    return int(_parse_quantity(option, text, "parse_bytes", "a size such as 2GB"))
 
 
-def _parsed(option: str, text: str, reader: str, expected: str) -> float:
+def _parse_quantity(option: str, text: str, parser_name: str, expected: str) -> float:
     import dask.utils
 
     try:
-        found: Any = getattr(dask.utils, reader)(text)
+        found: Any = getattr(dask.utils, parser_name)(text)
         number = float(found)
     except (TypeError, ValueError, KeyError):
         number = -1.0

@@ -23,66 +23,72 @@ from computemesh.kernel.client.connection import Mesh, current
 from computemesh.kernel.client.submit import tell_if_fixed
 from computemesh.kernel.client.upload_cache import Shipment
 from computemesh.kernel.client.uploads import uploads_for, with_files
-from computemesh.kernel.display.renderers import screen_behind
-from computemesh.kernel.display.stream import Screen, topic_of
-from computemesh.kernel.magics.analysis import CellNames, cell_names, changed_in_place, target_names, warning_text
-from computemesh.kernel.magics.arguments import Line, help_text, matching, parse_line
-from computemesh.kernel.magics.execution import CellRun
-from computemesh.kernel.magics.failures import raised_from
-from computemesh.kernel.magics.graph import Item, Options
+from computemesh.kernel.display.renderers import create_background_renderer
+from computemesh.kernel.display.stream import Renderer, get_output_topic
+from computemesh.kernel.magics.analysis import (
+    CellNames,
+    analyze_cell,
+    find_mutated_names,
+    format_mutation_warning,
+    parse_target_names,
+)
+from computemesh.kernel.magics.arguments import CellArguments, format_help, parse_line, select_workers
+from computemesh.kernel.magics.execution import CellExecution
+from computemesh.kernel.magics.failures import build_exception
+from computemesh.kernel.magics.graph import CellOptions, RunInput
 from computemesh.kernel.magics.handle import MeshJob
-from computemesh.kernel.magics.validation import check_names, check_plain, pack_items, pack_names, with_culprit
-from computemesh.kernel.remote.cell import Cell, Outcome
-from computemesh.kernel.remote.source import VALUE, CellSource, CellSyntaxError, InvalidCellError, compiled
+from computemesh.kernel.magics.validation import check_inputs, check_source, locate_error, pack_items, pack_names
+from computemesh.kernel.remote.cell import CellSpec, RunOutcome
+from computemesh.kernel.remote.source import VALUE_KEY, CellSource, CellSyntaxError, InvalidCellError, compile_cell
 from computemesh.kernel.serialization.pickler import Packed, unpack
 
 # What a cell's outcomes mean in the notebook: names that are bound, the value, or the error that is raised.
 
 
-Kept = Mapping[int, Mapping[str, Any]]
+KeptFutures = Mapping[int, Mapping[str, Any]]
 """Futures of what stayed on the mesh, by run and name."""
 
 _MISSING = object()
 
 
 @dataclass(frozen=True, slots=True)
-class Notebook:
+class CallerContext:
     """Where a cell comes from and where its names and its output go."""
 
-    home: dict[str, Any]
+    namespace: dict[str, Any]
     """The globals that it reads and binds."""
-    screen: Screen
-    title_of: Callable[[str], str]
+    renderer: Renderer
+    format_filename: Callable[[str], str]
     """What tracebacks call a file: ``Cell In[3]`` for a cell, else the file's name."""
-    local: dict[str, Any] | None = None
+    local_variables: dict[str, Any] | None = None
     """The local variables of the function that called; they are read before the globals, and nothing is bound."""
     interactive: bool = True
     """Whether `home` is a notebook's, which has ``_mesh``."""
 
     @contextmanager
-    def with_locals(self) -> Iterator[None]:
+    def expose_locals(self) -> Iterator[None]:
         """Let the function's local variables be found among the globals while what goes in is packed.
 
         Functions travel with the globals that they live in, so both must be one dictionary at that moment.
         """
-        hidden = {name: self.home.get(name, _MISSING) for name in self.local or ()}
-        self.home.update(self.local or {})
+        shadowed = {name: self.namespace.get(name, _MISSING) for name in self.local_variables or ()}
+        self.namespace.update(self.local_variables or {})
         try:
             yield
         finally:
-            for name, value in hidden.items():
+            for name, value in shadowed.items():
                 if value is _MISSING:
-                    self.home.pop(name, None)
+                    self.namespace.pop(name, None)
                 else:
-                    self.home[name] = value
+                    self.namespace[name] = value
 
 
-def settled(
-    found: Sequence[Outcome | BaseException],
+def apply_outcomes(
+    outcomes: Sequence[RunOutcome | BaseException],
     names: CellNames,
-    said: Line,
-    notebook: Notebook,
-    kept: Kept,
+    args: CellArguments,
+    caller: CallerContext,
+    kept: KeptFutures,
     bound: dict[str, Any] | None = None,
 ) -> Any:
     """Bind the names that came back and return the value, or the list of values.
@@ -94,110 +100,122 @@ def settled(
     """
     bound = {} if bound is None else bound
     failed = [
-        (number, each) for number, each in enumerate(found) if not isinstance(each, Outcome) or each.failure is not None
+        (index, outcome)
+        for index, outcome in enumerate(outcomes)
+        if not isinstance(outcome, RunOutcome) or outcome.failure is not None
     ]
-    whole = [each for each in found if isinstance(each, Outcome)]
+    completed = [outcome for outcome in outcomes if isinstance(outcome, RunOutcome)]
     if failed:
-        if said.single and whole:
+        if args.single and completed:
             # As here, what the cell had bound before it raised stays bound.
-            _bind(_names_of(whole, notebook, kept)[0], whole, said, notebook, bound)
-        raise raised_from(failed, len(found), notebook.title_of, notebook.home, said.timeout)
-    by_run = _names_of(whole, notebook, kept)
-    values = [_value(outcome, notebook, kept) for outcome in whole]
+            _bind(_load_variables(completed, caller, kept)[0], completed, args, caller, bound)
+        raise build_exception(failed, len(outcomes), caller.format_filename, caller.namespace, args.timeout)
+    by_run = _load_variables(completed, caller, kept)
+    values = [_load_value(outcome, caller, kept) for outcome in completed]
     # A last line such as print(...) gives None in every run, which is no result, as it is none here.
     has_value = any(value is not None for value in values)
     result: Any
-    if said.single:
-        _bind(by_run[0], whole, said, notebook, bound)
-        _say_missing(said, by_run[0], whole[0], notebook)
+    if args.single:
+        _bind(by_run[0], completed, args, caller, bound)
+        _warn_missing_returns(args, by_run[0], completed[0], caller)
         result = values[0]
     else:
-        _bind(_lists(by_run, whole, names), whole, said, notebook, bound)
+        _bind(_merge_runs(by_run, completed, names), completed, args, caller, bound)
         result = values if has_value else None
-    if said.output and not said.no_wait:
-        notebook.home[said.output] = result if said.single or has_value else []
+    if args.output and not args.no_wait:
+        caller.namespace[args.output] = result if args.single or has_value else []
         return None
     return result
 
 
-def _lists(by_run: list[dict[str, Any]], outcomes: Sequence[Outcome], names: CellNames) -> dict[str, Any]:
+def _merge_runs(by_run: list[dict[str, Any]], outcomes: Sequence[RunOutcome], names: CellNames) -> dict[str, Any]:
     """Return each name's values as a list in order of the items."""
-    bound = sorted({name for found in by_run for name in found} if outcomes else names.binds)
+    bound = sorted({name for variables in by_run for name in variables} if outcomes else names.binds)
     modules = {name for outcome in outcomes for name in outcome.modules}
-    lists: dict[str, Any] = {name: [found.get(name) for found in by_run] for name in bound if name not in modules}
+    lists: dict[str, Any] = {
+        name: [variables.get(name) for variables in by_run] for name in bound if name not in modules
+    }
     # Each run imports the same module; a list of it would help nobody.
-    return lists | {name: next(found[name] for found in by_run if name in found) for name in modules & set(bound)}
+    return lists | {
+        name: next(variables[name] for variables in by_run if name in variables) for name in modules & set(bound)
+    }
 
 
-def _names_of(outcomes: Sequence[Outcome], notebook: Notebook, kept: Kept) -> list[dict[str, Any]]:
+def _load_variables(outcomes: Sequence[RunOutcome], caller: CallerContext, kept: KeptFutures) -> list[dict[str, Any]]:
     """Return what each run bound, and say what stayed behind: once for each name, however many runs."""
-    by_run, left = [], dict[str, tuple[str, str, int]]()
+    by_run, skipped = [], dict[str, tuple[str, str, int]]()
     for outcome in outcomes:
-        found, stayed = _names_of_one(outcome, notebook)
-        found |= {name: future for name, future in kept.get(outcome.index, {}).items() if name != VALUE}
-        by_run.append(found)
-        for name, why in stayed.items():
-            node, first_why, count = left.get(name, (outcome.node, why, 0))
-            left[name] = node, first_why, count + 1
-    for name, (node, why, count) in left.items():
-        shown = name if " " in name else f"`{name}`"
+        variables, run_skipped = _load_run_variables(outcome, caller)
+        variables |= {name: future for name, future in kept.get(outcome.index, {}).items() if name != VALUE_KEY}
+        by_run.append(variables)
+        for name, reason in run_skipped.items():
+            node, first_reason, count = skipped.get(name, (outcome.node, reason, 0))
+            skipped[name] = node, first_reason, count + 1
+    for name, (node, reason, count) in skipped.items():
+        label = name if " " in name else f"`{name}`"
         more = f" (and so in {count - 1} other run{'s' * (count > 2)})" if count > 1 else ""
-        notebook.screen.text("stderr", f"{shown} stayed on node {node}{more}: {why}\n")
+        caller.renderer.text("stderr", f"{label} stayed on node {node}{more}: {reason}\n")
     return by_run
 
 
-def _names_of_one(outcome: Outcome, notebook: Notebook) -> tuple[dict[str, Any], dict[str, str]]:
+def _load_run_variables(outcome: RunOutcome, caller: CallerContext) -> tuple[dict[str, Any], dict[str, str]]:
     modules: dict[str, Any] = {}
-    left = dict(outcome.left)
+    skipped = dict(outcome.skipped)
     for name, module in outcome.modules.items():
         try:
             modules[name] = import_module(module)
         except ImportError as error:
-            left[name] = str(error)
-    if notebook.local is None:
+            skipped[name] = str(error)
+    if caller.local_variables is None:
         # Before the rest is unpacked: the cell's classes may use their modules while their objects are made.
-        notebook.home.update(modules)
-    found: dict[str, Any] = {}
+        caller.namespace.update(modules)
+    variables: dict[str, Any] = {}
     if outcome.names:
         try:
-            found = unpack(outcome.names, notebook.home)
+            variables = unpack(outcome.names, caller.namespace)
         except Exception as error:
             raise MultipleTasksFailedError(
                 f"What the cell bound on node {outcome.node} cannot be read here: {type(error).__name__}: {error}. "
                 "Install here what is missing, or convert it on the node",
                 [error],
             ) from None
-    return {**found, **modules}, left
+    return {**variables, **modules}, skipped
 
 
 def _bind(
-    found: Mapping[str, Any], outcomes: Sequence[Outcome], said: Line, notebook: Notebook, bound: dict[str, Any]
+    variables: Mapping[str, Any],
+    outcomes: Sequence[RunOutcome],
+    args: CellArguments,
+    caller: CallerContext,
+    bound: dict[str, Any],
 ) -> None:
-    bound.update(found)
-    if notebook.local is not None:
+    bound.update(variables)
+    if caller.local_variables is not None:
         return
-    notebook.home.update(found)
-    if said.single:
+    caller.namespace.update(variables)
+    if args.single:
         for name in outcomes[0].deleted:
-            notebook.home.pop(name, None)
+            caller.namespace.pop(name, None)
 
 
-def _say_missing(said: Line, found: Mapping[str, Any], outcome: Outcome, notebook: Notebook) -> None:
-    for name in said.returns or ():
-        if name not in found and name not in outcome.left:
-            notebook.screen.text("stderr", f"`{name}` did not come back: the cell had no such name at its end\n")
+def _warn_missing_returns(
+    args: CellArguments, variables: Mapping[str, Any], outcome: RunOutcome, caller: CallerContext
+) -> None:
+    for name in args.returns or ():
+        if name not in variables and name not in outcome.skipped:
+            caller.renderer.text("stderr", f"`{name}` did not come back: the cell had no such name at its end\n")
 
 
-def _value(outcome: Outcome, notebook: Notebook, kept: Kept) -> Any:
-    if VALUE in kept.get(outcome.index, {}):
-        return kept[outcome.index][VALUE]
-    if outcome.value_shown is not None:
-        notebook.screen.display(outcome.value_shown, {}, None, False)
+def _load_value(outcome: RunOutcome, caller: CallerContext, kept: KeptFutures) -> Any:
+    if VALUE_KEY in kept.get(outcome.index, {}):
+        return kept[outcome.index][VALUE_KEY]
+    if outcome.value_display is not None:
+        caller.renderer.display(outcome.value_display, {}, None, False)
         return None
-    return None if outcome.value is None else unpack(outcome.value, notebook.home)
+    return None if outcome.value is None else unpack(outcome.value, caller.namespace)
 
 
-def run_text(line: str, raw: str, source: CellSource, notebook: Notebook) -> Any:
+def execute_cell(line: str, raw: str, source: CellSource, caller: CallerContext) -> Any:
     """Run a cell on the mesh, bind what it binds, and return the value of its last expression.
 
     With ``--no-wait`` return the job's handle at once.
@@ -206,52 +224,52 @@ def run_text(line: str, raw: str, source: CellSource, notebook: Notebook) -> Any
         InvalidCellError, InvalidRequirementError, SerializationError: it cannot run as it is; nothing has run.
         Exception: what the cell raised, with the remote traceback; `MultipleTasksFailedError` when several runs did.
     """
-    said = parse_line(line)
-    if said.help:
-        notebook.screen.text("stdout", help_text())
+    args = parse_line(line)
+    if args.help:
+        caller.renderer.text("stdout", format_help())
         return None
     if not raw.strip():
         raise InvalidCellError(
             "%%mesh: the cell is empty; write the code below this line. `%%mesh --help` lists the options"
         )
-    names = _checked_names(said, raw, source, notebook)
-    with notebook.with_locals():
-        items = _items(said, notebook)
+    names = _validate_cell(args, raw, source, caller)
+    with caller.expose_locals():
+        items = _evaluate_items(args, caller)
         if items is not None and not items:
-            return settled([], names, said, notebook, {})
-        shared, packed = _packed(said, names, compiled(source), items, notebook)
+            return apply_outcomes([], names, args, caller, {})
+        shared, packed = _serialize_inputs(args, names, compile_cell(source), items, caller)
     mesh = current()
-    if said.migrate or not isinstance(said.checkpoint, bool):
+    if args.migrate or not isinstance(args.checkpoint, bool):
         tell_if_fixed(mesh)
-    behind = screen_behind()
-    screen = behind if said.no_wait else notebook.screen
-    cell = Cell(
+    background = create_background_renderer()
+    renderer = background if args.no_wait else caller.renderer
+    cell = CellSpec(
         source=source,
         names=names,
         run=uuid.uuid4().hex[:12],
-        topic=topic_of(mesh.client),
-        target=said.target,
-        timeout=said.timeout,
-        keep=said.keep,
-        modules=_installed_modules(names.reads | shared.needs, notebook.home),
+        topic=get_output_topic(mesh.client),
+        target=args.target,
+        timeout=args.timeout,
+        keep=args.keep,
+        modules=_installed_modules(names.reads | shared.needs, caller.namespace),
     )
-    options = _options(said, mesh)
-    shared, packed = _shipped(mesh, said, shared, packed)
-    runs = [Item(worker=worker) for worker in _each(mesh, options)] if said.each else packed
-    running = CellRun(mesh, cell, shared, runs, options, screen, notebook.title_of)
+    options = _build_options(args, mesh)
+    shared, packed = _upload_inputs(mesh, args, shared, packed)
+    runs = [RunInput(worker=worker) for worker in _available_workers(mesh, options)] if args.each else packed
+    execution = CellExecution(mesh, cell, shared, runs, options, renderer, caller.format_filename)
     job = MeshJob(
-        running,
-        lambda found: settled(found, names, said, notebook, running.kept, job.names),
+        execution,
+        lambda outcomes: apply_outcomes(outcomes, names, args, caller, execution.kept, job.names),
         line.strip() or raw.strip().splitlines()[0],
     )
-    if notebook.interactive:
-        notebook.home["_mesh"] = job
-    if not said.no_wait:
-        return job.run_here()
-    behind.renewed = job.renew
-    job.run_behind(lambda bundle, identity: behind.display(bundle, {}, identity, True))
-    if said.output:
-        notebook.home[said.output] = job
+    if caller.interactive:
+        caller.namespace["_mesh"] = job
+    if not args.no_wait:
+        return job._run_blocking()
+    background.on_progress = job._refresh
+    job._run_in_background(lambda bundle, display_id: background.display(bundle, {}, display_id, True))
+    if args.output:
+        caller.namespace[args.output] = job
         return None
     return job
 
@@ -270,18 +288,18 @@ def run(source: str, options: str = "") -> Any:
     """
     import textwrap
 
-    from computemesh.kernel.display.renderers import screen_here
+    from computemesh.kernel.display.renderers import create_renderer
 
     frame = sys._getframe(1)
-    home = frame.f_globals
-    inside = None if frame.f_locals is home else dict(frame.f_locals)
-    number = uuid.uuid4().hex[:6]
+    namespace = frame.f_globals
+    local_variables = None if frame.f_locals is namespace else dict(frame.f_locals)
+    source_id = uuid.uuid4().hex[:6]
     text = textwrap.dedent(source)
-    cell = CellSource(text, f"<mesh.run {number}>", text, first_line=1)
-    cell.remember()
-    notebook = Notebook(home, screen_here(), str, inside, home is _notebook_home())
+    cell = CellSource(text, f"<mesh.run {source_id}>", text, first_line=1)
+    cell.add_to_linecache()
+    caller = CallerContext(namespace, create_renderer(), str, local_variables, namespace is _notebook_home())
     try:
-        return run_text(options, text, cell, notebook)
+        return execute_cell(options, text, cell, caller)
     except InvalidCellError as error:
         raise InvalidRequirementError(str(error)) from None
 
@@ -289,87 +307,89 @@ def run(source: str, options: str = "") -> Any:
 def _notebook_home() -> dict[str, Any] | None:
     module = sys.modules.get("IPython")
     shell = module.get_ipython() if module is not None else None
-    home: dict[str, Any] | None = shell.user_ns if shell is not None else None
-    return home
+    namespace: dict[str, Any] | None = shell.user_ns if shell is not None else None
+    return namespace
 
 
 # ---------------------------------------------------------------- in
 
 
-def _checked_names(said: Line, raw: str, source: CellSource, notebook: Notebook) -> CellNames:
+def _validate_cell(args: CellArguments, raw: str, source: CellSource, caller: CallerContext) -> CellNames:
     """Return what goes in and comes back, after all that can be refused or warned about from the text alone."""
     try:
-        compiled(source)
+        compile_cell(source)
     except SyntaxError as error:
-        raise CellSyntaxError(error, notebook.title_of(source.filename)) from None
-    names = cell_names(source.text, said.target)
-    known = {**notebook.home, **(notebook.local or {})}
-    check_plain(raw, source.text, frozenset(known) | names.binds)
-    if said.ship is not None:
-        for name in said.ship:
-            if name not in known:
+        raise CellSyntaxError(error, caller.format_filename(source.filename)) from None
+    names = analyze_cell(source.text, args.target)
+    visible = {**caller.namespace, **(caller.local_variables or {})}
+    check_source(raw, source.text, frozenset(visible) | names.binds)
+    if args.inputs is not None:
+        for name in args.inputs:
+            if name not in visible:
                 raise InvalidCellError(f"%%mesh --input {name}: the notebook has no `{name}`")
-        names = replace(names, reads=frozenset(said.ship))
-    loop_names = frozenset(target_names(said.target)) if said.target else frozenset()
-    sent = {name: known[name] for name in names.reads - loop_names if name in known}
-    changed = changed_in_place(source.text, sent, names.binds | loop_names | frozenset(said.returns or ()))
+        names = replace(names, reads=frozenset(args.inputs))
+    loop_names = frozenset(parse_target_names(args.target)) if args.target else frozenset()
+    inputs = {name: visible[name] for name in names.reads - loop_names if name in visible}
+    changed = find_mutated_names(source.text, inputs, names.binds | loop_names | frozenset(args.returns or ()))
     if changed:
-        notebook.screen.text("stderr", warning_text(changed))
-    if said.returns is not None:
-        names = replace(names, binds=frozenset(said.returns), star=False)
+        caller.renderer.text("stderr", format_mutation_warning(changed))
+    if args.returns is not None:
+        names = replace(names, binds=frozenset(args.returns), has_star_import=False)
     return replace(names, reads=names.reads - loop_names)
 
 
-def _items(said: Line, notebook: Notebook) -> list[Any] | None:
-    if not said.target:
+def _evaluate_items(args: CellArguments, caller: CallerContext) -> list[Any] | None:
+    if not args.target:
         return None
-    found = eval(said.items, notebook.home)  # noqa: S307 - the user's own expression, in the notebook
+    iterable = eval(args.items, caller.namespace)  # noqa: S307 - the user's own expression, in the notebook
     try:
-        return list(found)
+        return list(iterable)
     except TypeError:
         raise InvalidCellError(
-            f"%%mesh for {said.target} in {said.items}: {type(found).__name__} cannot be gone over"
+            f"%%mesh for {args.target} in {args.items}: {type(iterable).__name__} cannot be gone over"
         ) from None
 
 
-def _packed(
-    said: Line, names: CellNames, code: CodeType, items: Sequence[Any] | None, notebook: Notebook
-) -> tuple[Packed, list[Item]]:
+def _serialize_inputs(
+    args: CellArguments, names: CellNames, code: CodeType, items: Sequence[Any] | None, caller: CallerContext
+) -> tuple[Packed, list[RunInput]]:
     """Pack what goes in: the names that all runs share, and each run's item."""
-    limit = config.get_bytes("notebook.max-input-size") if said.ship_limit is None else said.ship_limit
-    check_names(names.reads, notebook.home)
+    limit = config.get_bytes("notebook.max-input-size") if args.max_input_size is None else args.max_input_size
+    check_inputs(names.reads, caller.namespace)
     try:
-        shared = pack_names(names.reads, notebook.home, limit, code)
+        shared = pack_names(names.reads, caller.namespace, limit, code)
     except SerializationError as error:
-        raise with_culprit(error, notebook.home) from None
+        raise locate_error(error, caller.namespace) from None
     if items is None:
-        return shared, [Item()]
-    return shared, [Item(packed) for packed in pack_items(items, notebook.home)]
+        return shared, [RunInput()]
+    return shared, [RunInput(packed) for packed in pack_items(items, caller.namespace)]
 
 
-def _shipped(mesh: Mesh, said: Line, shared: Packed, items: list[Item]) -> tuple[Packed, list[Item]]:
+def _upload_inputs(
+    mesh: Mesh, args: CellArguments, shared: Packed, items: list[RunInput]
+) -> tuple[Packed, list[RunInput]]:
     """Put futures in place of what is large, and files beside the names: each is sent to a node once."""
-    shipment = Shipment(mesh)
-    shared = with_files(shared, uploads_for(mesh, said.files, limit=said.ship_limit))
-    return shipment.shipped(shared), [
-        replace(item, packed=shipment.shipped(item.packed)) if item.packed else item for item in items
+    uploader = Shipment(mesh)
+    shared = with_files(shared, uploads_for(mesh, args.files, limit=args.max_input_size))
+    return uploader.shipped(shared), [
+        replace(item, packed=uploader.shipped(item.packed)) if item.packed else item for item in items
     ]
 
 
-def _installed_modules(names: Iterable[str], home: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
+def _installed_modules(names: Iterable[str], namespace: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
     """Return the names of modules that every machine has or may have installed; the user's own travel by value."""
-    found = []
+    modules = []
     for name in sorted(names):
-        module = home.get(name)
+        module = namespace.get(name)
         if isinstance(module, ModuleType):
             file = str(getattr(module, "__file__", None) or "")
             root = module.__name__.partition(".")[0]
             if root in sys.stdlib_module_names or {"site-packages", "dist-packages"} & set(Path(file).parts):
-                found.append((name, module.__name__))
-    return tuple(found)
+                modules.append((name, module.__name__))
+    return tuple(modules)
 
 
-def _each(mesh: Mesh, options: Options) -> list[str]:
+def _available_workers(mesh: Mesh, options: CellOptions) -> list[str]:
     workers = [row.worker for row in mesh.nodes() if row.available and row.worker]
     if options.workers:
         workers = [worker for worker in workers if worker in options.workers]
@@ -378,19 +398,25 @@ def _each(mesh: Mesh, options: Options) -> list[str]:
     return workers
 
 
-def _options(said: Line, mesh: Mesh) -> Options:
-    after = config.get_seconds("notebook.progress-after") if said.progress_after is None else said.progress_after
-    return Options(
-        requirement=said.requirement,
-        checkpoint=said.checkpoint,
-        migrate=said.migrate,
-        retries=said.retries,
-        replicas=said.replicas,
-        timeout=said.timeout,
+def _build_options(args: CellArguments, mesh: Mesh) -> CellOptions:
+    progress_after = (
+        config.get_seconds("notebook.progress-after") if args.progress_after is None else args.progress_after
+    )
+    return CellOptions(
+        requirement=args.requirement,
+        checkpoint=args.checkpoint,
+        migrate=args.migrate,
+        retries=args.retries,
+        replicas=args.replicas,
+        timeout=args.timeout,
         # A handle shows progress from the beginning.
-        progress_after=0.0 if said.no_wait else after,
-        workers=tuple(matching(said.where, mesh.nodes())) if said.where else (),
-        cap_lines=config.get("notebook.max-output-lines") if said.cap is None else said.cap,
-        cap_characters=config.get_bytes("notebook.max-output-size") if said.cap is None else sys.maxsize,
-        handle=(said.output or "job") if said.no_wait else "_mesh",
+        progress_after=0.0 if args.no_wait else progress_after,
+        workers=tuple(select_workers(args.where, mesh.nodes())) if args.where else (),
+        max_output_lines=config.get("notebook.max-output-lines")
+        if args.max_output_lines is None
+        else args.max_output_lines,
+        max_output_characters=config.get_bytes("notebook.max-output-size")
+        if args.max_output_lines is None
+        else sys.maxsize,
+        job_variable=(args.output or "job") if args.no_wait else "_mesh",
     )

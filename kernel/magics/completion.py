@@ -12,13 +12,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-FRESH_SECONDS = 10.0
-PATIENCE_SECONDS = 0.25
+CACHE_TTL = 10.0
+FETCH_TIMEOUT = 0.25
 """How long the first Tab waits for an answer that is on its way."""
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class MeshNames:
     """What is known of the mesh."""
 
     pools: tuple[str, ...] = ()
@@ -26,36 +26,36 @@ class Known:
     sites: tuple[str, ...] = ()
 
 
-class MeshWords:
+class MeshNamesCache:
     """The newest answer about pools and nodes, renewed in the background."""
 
-    def __init__(self, ask: Callable[[], Known]) -> None:
-        self._ask = ask
-        self._known = Known()
-        self._asked_at = float("-inf")
-        self._answered = threading.Event()
+    def __init__(self, fetch: Callable[[], MeshNames]) -> None:
+        self._fetch = fetch
+        self._names = MeshNames()
+        self._last_fetch = float("-inf")
+        self._fetched = threading.Event()
         self._lock = threading.Lock()
 
-    def now(self) -> Known:
+    def get(self) -> MeshNames:
         """Return what is known, after at most `PATIENCE_SECONDS`."""
         with self._lock:
-            if time.monotonic() - self._asked_at > FRESH_SECONDS:
-                self._asked_at = time.monotonic()
-                self._answered.clear()
-                threading.Thread(target=self._renew, name="computemesh-completion", daemon=True).start()
-        self._answered.wait(PATIENCE_SECONDS)
-        return self._known
+            if time.monotonic() - self._last_fetch > CACHE_TTL:
+                self._last_fetch = time.monotonic()
+                self._fetched.clear()
+                threading.Thread(target=self._refresh, name="computemesh-completion", daemon=True).start()
+        self._fetched.wait(FETCH_TIMEOUT)
+        return self._names
 
-    def _renew(self) -> None:
+    def _refresh(self) -> None:
         try:
-            self._known = self._ask()
+            self._names = self._fetch()
         except Exception:  # no mesh, or one that does not answer: there is nothing to complete
-            self._known = Known()
+            self._names = MeshNames()
         finally:
-            self._answered.set()
+            self._fetched.set()
 
 
-def ask_mesh() -> Known:
+def fetch_mesh_names() -> MeshNames:
     """Ask the mesh that is connected, before the first cell the driver that is known here; connects nobody to Dask.
 
     Raises:
@@ -64,22 +64,24 @@ def ask_mesh() -> Known:
     connection = sys.modules.get("computemesh.kernel.client.connection")
     mesh = connection._current if connection is not None else None
     if mesh is None:
-        from computemesh.kernel.display.reports import nodes_of_mesh
+        from computemesh.kernel.display.reports import fetch_nodes
         from computemesh.security.credentials import find_identity, home_directory
 
-        rows = nodes_of_mesh(find_identity(home_directory(None)))
+        rows = fetch_nodes(find_identity(home_directory(None)))
     elif mesh.local or mesh.closed:
-        return Known()
+        return MeshNames()
     else:
         rows = mesh.nodes()
-    return Known(
+    return MeshNames(
         tuple(sorted({pool for row in rows for pool in row.pools})),
         rows.names,
         tuple(sorted({row.site for row in rows if row.site})),
     )
 
 
-def completions(text: str, token: str, names: Mapping[str, Any], known: Callable[[], Known]) -> Sequence[str] | None:
+def get_completions(
+    text: str, token: str, namespace: Mapping[str, Any], get_mesh_names: Callable[[], MeshNames]
+) -> Sequence[str] | None:
     """Return what may stand where `token` is being typed; None when the line is not ours.
 
     `text` is everything before the cursor, `names` are the notebook's.
@@ -90,72 +92,75 @@ def completions(text: str, token: str, names: Mapping[str, Any], known: Callable
         return None
     words = line[: len(line) - len(token)].split()
     if start.startswith("%mesh "):
-        return _after_line_magic(words, token)
+        return _complete_line_magic(words, token)
     before = words[-1] if words else ""
     if token.startswith("-"):
         # Imported at the first Tab: a kernel loads this module at its start.
-        from computemesh.kernel.magics.arguments import option_names
+        from computemesh.kernel.magics.arguments import list_options
 
-        return _starting(option_names(), token)
-    found: Sequence[str] | None = None
+        return _filter_by_prefix(list_options(), token)
+    candidates: Sequence[str] | None = None
     if before == "--pool":
-        found = known().pools
-    elif _option_of(words) in {"--input", "--return"}:
-        found = ["none", *(name for name in names if not name.startswith("_"))]
-    elif _option_of(words) == "--where":
-        from computemesh.kernel.magics.arguments import FACTS
+        candidates = get_mesh_names().pools
+    elif _last_option(words) in {"--input", "--return"}:
+        candidates = ["none", *(name for name in namespace if not name.startswith("_"))]
+    elif _last_option(words) == "--where":
+        from computemesh.kernel.magics.arguments import WHERE_VARIABLES
 
-        about = known()
-        found = [*FACTS, *(f"'{each}'" for each in (*about.nodes, *about.sites, *about.pools))]
+        mesh_names = get_mesh_names()
+        candidates = [
+            *WHERE_VARIABLES,
+            *(f"'{candidate}'" for candidate in (*mesh_names.nodes, *mesh_names.sites, *mesh_names.pools)),
+        ]
         token = token.lstrip('"(')
-    return None if found is None else _starting(found, token)
+    return None if candidates is None else _filter_by_prefix(candidates, token)
 
 
-def _option_of(words: Sequence[str]) -> str:
+def _last_option(words: Sequence[str]) -> str:
     """Return the option that the next word belongs to; several words may follow one option."""
     return next((word for word in reversed(words) if word.startswith("--")), "")
 
 
-def _after_line_magic(words: Sequence[str], token: str) -> Sequence[str] | None:
+def _complete_line_magic(words: Sequence[str], token: str) -> Sequence[str] | None:
     if len(words) == 1:
         from computemesh.kernel.magics.line import COMMANDS
 
-        return _starting(COMMANDS, token)
+        return _filter_by_prefix(COMMANDS, token)
     handles = sys.modules.get(f"{__package__}.handle")
     if words[1] in {"cancel", "task", "why"} and handles is not None:
-        jobs = handles.jobs
-        return _starting([str(job.number) for job in jobs() if words[1] != "cancel" or not job.done()], token)
+        jobs = handles.list_cell_jobs
+        return _filter_by_prefix([str(job.number) for job in jobs() if words[1] != "cancel" or not job.done()], token)
     return None
 
 
-def _starting(found: Sequence[str] | Mapping[str, Any], token: str) -> list[str]:
-    return [each for each in found if each.startswith(token)]
+def _filter_by_prefix(candidates: Sequence[str] | Mapping[str, Any], token: str) -> list[str]:
+    return [candidate for candidate in candidates if candidate.startswith(token)]
 
 
-def matcher_for(shell: Any, words: MeshWords) -> Any:
+def create_matcher(shell: Any, cache: MeshNamesCache) -> Any:
     """Return a matcher for IPython's completer."""
     from IPython.core.completer import SimpleCompletion, context_matcher
 
     @context_matcher(identifier="computemesh")
     def mesh_matcher(context: Any) -> dict[str, Any]:
-        before = context.full_text[: _offset(context)]
+        before = context.full_text[: _cursor_offset(context)]
         line = before.rsplit("\n", 1)[-1]
         # IPython cuts tokens where Python does; ours end at spaces.
         token = "" if not line or line[-1].isspace() else line.split()[-1].rsplit(",", 1)[-1]
-        found = completions(before, token, shell.user_ns, words.now)
-        if found is None:
+        candidates = get_completions(before, token, shell.user_ns, cache.get)
+        if candidates is None:
             return {"completions": []}
         token = token.lstrip('"(') if not token.startswith("-") else token
         return {
-            "completions": [SimpleCompletion(text=each, type="mesh") for each in found],
+            "completions": [SimpleCompletion(text=candidate, type="mesh") for candidate in candidates],
             "matched_fragment": token,
             # Beside our options Python's own names only confuse.
-            "suppress": bool(found),
+            "suppress": bool(candidates),
         }
 
     return mesh_matcher
 
 
-def _offset(context: Any) -> int:
+def _cursor_offset(context: Any) -> int:
     lines = context.full_text.split("\n")
     return sum(len(line) + 1 for line in lines[: context.cursor_line]) + int(context.cursor_position)

@@ -13,26 +13,26 @@ import dask
 
 from computemesh.kernel.client.connection import sending_cell, sent_by
 from computemesh.kernel.client.futures import mesh_future
-from computemesh.kernel.remote.cell import Cell, outcome_of, run_and_keep, run_cell, run_stretch, value_of
-from computemesh.kernel.remote.source import VALUE
+from computemesh.kernel.remote.cell import CellSpec, get_outcome, load_kept_value, run_and_keep, run_cell, run_chunk
+from computemesh.kernel.remote.source import VALUE_KEY
 from computemesh.kernel.serialization.blobs import SHARED_BYTES, once_a_node
 from computemesh.kernel.serialization.pickler import Packed
 from computemesh.models.requirements import Requirement
 from computemesh.models.task_options import CheckpointOption
 from computemesh.protocol.dask_extensions import REUSE_GROUP_ANNOTATION
 
-MANY_RUNS = 32
+MIN_RUNS_TO_CHUNK = 32
 """Fewer runs than that are each a task of their own."""
-LEFT_PER_SLOT = 2
+CHUNKS_PER_SLOT = 2
 """Stretches of its size that each slot could still take when one is cut: so the last are short, and all slots end
 together (guided self-scheduling, Polychronopoulos and Kuck 1987)."""
-LONGEST_STRETCH, SHORTEST_STRETCH = 50, 4
+MAX_CHUNK_SIZE, MIN_CHUNK_SIZE = 50, 4
 """Items; shorter ones only where each slot would not get one else. A stretch costs as much as an item of some
 milliseconds, and one that takes long is cut on its node and spread."""
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class CellOptions:
     """How a cell is to run."""
 
     requirement: Requirement = field(default_factory=Requirement)
@@ -45,19 +45,19 @@ class Options:
     priority: int = 0
     workers: tuple[str, ...] = ()
     """The workers that may run it, by ``--where``; empty for all."""
-    cap_lines: int = -1
+    max_output_lines: int = -1
     """Lines shown of each run when there are several; negative for all."""
-    cap_characters: int = 64_000
+    max_output_characters: int = 64_000
     checkpoint: CheckpointOption = False
     """As in `TaskSpec`."""
     migrate: bool = False
     """Each run may move to another node."""
-    handle: str = "_mesh"
+    job_variable: str = "_mesh"
     """How the user reaches the job, for what is not shown."""
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
+class RunInput:
     """One run of a cell."""
 
     packed: Packed | None = None
@@ -66,17 +66,19 @@ class Item:
     """The worker that it must run on, for ``--each``."""
 
 
-class Tasks:
+class CellGraph:
     """The runs of one cell as Dask tasks; a task may run a stretch of several short ones."""
 
-    def __init__(self, client: Any, cell: Cell, shared: Packed, items: Sequence[Item], options: Options) -> None:
+    def __init__(
+        self, client: Any, cell: CellSpec, shared: Packed, items: Sequence[RunInput], options: CellOptions
+    ) -> None:
         self._client, self._cell, self._shared = client, cell, shared
         self._items, self._options = items, options
         self._prefix = f"cell_{_short_hash(cell.source.text)}-{cell.run}"
         self._data: Any = shared.data
-        self._sent = 0
-        self._sender = sending_cell()
-        self._series = uuid.uuid4().hex
+        self._submissions = 0
+        self._origin = sending_cell()
+        self._reuse_group = uuid.uuid4().hex
         """Not to be guessed: whoever knows it could have a task run in the same process."""
         self.runs: list[Any] = [None] * len(items)
         """The future of each run's task."""
@@ -87,105 +89,105 @@ class Tasks:
         self.indices: dict[Any, tuple[int, ...]] = {}
         """The runs of each outcome's future, by its key."""
 
-    def send(self) -> list[Any]:
+    def submit(self) -> list[Any]:
         """Send all runs; return the futures of their outcomes."""
         several = len(self._items) > 1
-        with self._annotated():
+        with self._annotate():
             if several and len(self._data) > SHARED_BYTES:
                 self._data = once_a_node(self._client, self._data, self._prefix.replace("-", "_names-", 1))
-            if self._in_stretches():
-                sizes = stretch_sizes(len(self._items), max(1, sum(self._client.nthreads().values())))
+            if self._can_chunk():
+                sizes = chunk_sizes(len(self._items), max(1, sum(self._client.nthreads().values())))
                 if sizes[0] > 1:
                     self.keys = [""] * len(self._items)
-                    return self._stretches(range(len(self._items)), sizes)
+                    return self._submit_chunks(range(len(self._items)), sizes)
             arguments = (self._client, self._prefix, self._cell, self._shared, self._data, self._items)
             if several and not any(item.worker for item in self._items):
-                runs = _mapped(*arguments, self._options)
+                runs = _map_runs(*arguments, self._options)
             else:
-                runs = [_one(*arguments, index, self._options) for index in range(len(self._items))]
+                runs = [_submit_run(*arguments, index, self._options) for index in range(len(self._items))]
         self.runs = self.outcomes = runs
         self.keys = [future.key for future in runs]
         if self._cell.keep:
             with dask.annotate(mesh={}):
                 keys = [f"{self._prefix.replace('-', '_outcome-', 1)}-{index}" for index in range(len(runs))]
-                self.outcomes = self._client.map(outcome_of, runs, key=keys, pure=False)
+                self.outcomes = self._client.map(get_outcome, runs, key=keys, pure=False)
         self.indices = {future.key: (index,) for index, future in enumerate(self.outcomes)}
         return self.outcomes
 
-    def send_again(self, indices: Sequence[int], size: int) -> list[Any]:
+    def resubmit(self, indices: Sequence[int], size: int) -> list[Any]:
         """Send some runs anew, in stretches of `size`; return the futures of their outcomes."""
-        with self._annotated():
-            whole, rest = divmod(len(indices), size)
-            return self._stretches(indices, [size] * whole + [rest] * bool(rest))
+        with self._annotate():
+            full_chunks, rest = divmod(len(indices), size)
+            return self._submit_chunks(indices, [size] * full_chunks + [rest] * bool(rest))
 
-    def forget(self) -> None:
+    def release(self) -> None:
         """Let go of all futures, and of what was sent."""
         self.runs, self.outcomes = [], []
         self._data, self._items = b"", ()
 
     @contextmanager
-    def _annotated(self) -> Iterator[None]:
-        series = {REUSE_GROUP_ANNOTATION: self._series} if len(self._items) > 1 else {}
-        with sent_by(self._sender), dask.annotate(mesh=_annotation(self._options), **series):
+    def _annotate(self) -> Iterator[None]:
+        reuse = {REUSE_GROUP_ANNOTATION: self._reuse_group} if len(self._items) > 1 else {}
+        with sent_by(self._origin), dask.annotate(mesh=_build_annotation(self._options), **reuse):
             yield
 
-    def _in_stretches(self) -> bool:
+    def _can_chunk(self) -> bool:
         """Return whether a task may run several items."""
         options = self._options
-        alone = options.retries or options.replicas > 1 or options.timeout is not None
-        alone = alone or bool(options.checkpoint) or options.migrate
-        if self._cell.keep or alone or any(item.packed is None or item.packed.futures for item in self._items):
+        needs_own_task = options.retries or options.replicas > 1 or options.timeout is not None
+        needs_own_task = needs_own_task or bool(options.checkpoint) or options.migrate
+        if self._cell.keep or needs_own_task or any(item.packed is None or item.packed.futures for item in self._items):
             return False
-        return len(self._items) >= MANY_RUNS
+        return len(self._items) >= MIN_RUNS_TO_CHUNK
 
-    def _stretches(self, indices: Sequence[int], sizes: Sequence[int]) -> list[Any]:
+    def _submit_chunks(self, indices: Sequence[int], sizes: Sequence[int]) -> list[Any]:
         ends = list(accumulate(sizes))
-        parts = [tuple(indices[end - size : end]) for size, end in zip(sizes, ends, strict=True)]
-        self._sent += 1
+        chunks = [tuple(indices[end - size : end]) for size, end in zip(sizes, ends, strict=True)]
+        self._submissions += 1
         futures: list[Any] = self._client.map(
-            run_stretch,
-            [self._cell] * len(parts),
-            [self._data] * len(parts),
-            [[self._packed(index) for index in part] for part in parts],
-            parts,
-            [list(self._shared.futures)] * len(parts),
-            key=[f"{self._prefix}-{part[0]}.{self._sent}" for part in parts],
+            run_chunk,
+            [self._cell] * len(chunks),
+            [self._data] * len(chunks),
+            [[self._item_data(index) for index in chunk] for chunk in chunks],
+            chunks,
+            [list(self._shared.futures)] * len(chunks),
+            key=[f"{self._prefix}-{chunk[0]}.{self._submissions}" for chunk in chunks],
             workers=list(self._options.workers) or None,
             priority=self._options.priority,
             pure=False,
         )
-        for part, future in zip(parts, futures, strict=True):
-            self.indices[future.key] = part
-            for index in part:
+        for chunk, future in zip(chunks, futures, strict=True):
+            self.indices[future.key] = chunk
+            for index in chunk:
                 self.runs[index] = self.outcomes[index] = future
                 self.keys[index] = future.key
         return futures
 
-    def _packed(self, index: int) -> bytes:
+    def _item_data(self, index: int) -> bytes:
         packed = self._items[index].packed
         return packed.data if packed is not None else b""
 
 
-def stretch_sizes(items: int, slots: int) -> list[int]:
+def chunk_sizes(items: int, slots: int) -> list[int]:
     """Return into stretches of how many items a loop is cut: long ones first."""
     sizes: list[int] = []
     while items:
-        fair = max(1, items // slots)
-        size = min(LONGEST_STRETCH, max(items // (slots * LEFT_PER_SLOT), min(SHORTEST_STRETCH, fair)))
+        fair_share = max(1, items // slots)
+        size = min(MAX_CHUNK_SIZE, max(items // (slots * CHUNKS_PER_SLOT), min(MIN_CHUNK_SIZE, fair_share)))
         sizes.append(size)
         items -= size
     return sizes
 
 
-def kept_future(client: Any, run: Any, name: str) -> Any:
+def submit_kept_value(client: Any, run: Any, name: str) -> Any:
     """Return a `MeshFuture` of a name that `run` has kept."""
-    shown = "value" if name == VALUE else name
+    label = "value" if name == VALUE_KEY else name
     with dask.annotate(mesh={}):
-        return mesh_future(client.submit(value_of, run, name, key=f"{shown}-of-{run.key}", pure=False))
+        return mesh_future(client.submit(load_kept_value, run, name, key=f"{label}-of-{run.key}", pure=False))
 
 
-def _mapped(
-    client: Any, prefix: str, cell: Cell, shared: Packed, data: Any, items: Sequence[Item], options: Options
+def _map_runs(
+    client: Any, prefix: str, cell: CellSpec, shared: Packed, data: Any, items: Sequence[RunInput], options: CellOptions
 ) -> list[Any]:
     count = len(items)
     futures: list[Any] = client.map(
@@ -206,15 +208,15 @@ def _mapped(
     return futures
 
 
-def _one(
+def _submit_run(
     client: Any,
     prefix: str,
-    cell: Cell,
+    cell: CellSpec,
     shared: Packed,
     data: Any,
-    items: Sequence[Item],
+    items: Sequence[RunInput],
     index: int,
-    options: Options,
+    options: CellOptions,
 ) -> Any:
     item = items[index]
     return client.submit(
@@ -233,18 +235,18 @@ def _one(
     )
 
 
-def _annotation(options: Options) -> dict[str, Any]:
-    asked: dict[str, Any] = {**options.requirement.to_spec(), "executor": "process"}
+def _build_annotation(options: CellOptions) -> dict[str, Any]:
+    annotation: dict[str, Any] = {**options.requirement.to_spec(), "executor": "process"}
     if options.checkpoint:
-        asked["checkpoint"] = options.checkpoint
+        annotation["checkpoint"] = options.checkpoint
     if options.migrate:
-        asked["migrate"] = True
+        annotation["migrate"] = True
     if options.replicas > 1:
-        asked["replicas"] = options.replicas
+        annotation["replicas"] = options.replicas
     if options.timeout is not None:
         # The cell interrupts itself in time and keeps what it has; this limit is for one that does not.
-        asked["timeout"] = options.timeout + 1.0
-    return asked
+        annotation["timeout"] = options.timeout + 1.0
+    return annotation
 
 
 def _short_hash(text: str) -> str:

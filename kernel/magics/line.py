@@ -28,19 +28,19 @@ COMMANDS = {
 class JobTable:
     """A notebook's cells on the mesh, and what `mesh.jobs` knows; shows itself as text."""
 
-    def __init__(self, cells: Sequence[MeshJob], others: Sequence[Any]) -> None:
+    def __init__(self, cells: Sequence[MeshJob], submitted: Sequence[Any]) -> None:
         self.cells = tuple(cells)
-        self.others = others
+        self.submitted = submitted
 
     def __repr__(self) -> str:
-        lines = [f"{job.number:>4}  {job.status:<9}  {job.title[:50]:<50}  {job._said()}" for job in self.cells]
+        lines = [f"{job.number:>4}  {job.status:<9}  {job.title[:50]:<50}  {job._describe()}" for job in self.cells]
         parts = ["\n".join(["Cells of this notebook:", *lines])] if lines else []
-        if self.others:
-            parts.append(f"Submitted with mesh.submit and mesh.map (`mesh.jobs()`):\n{self.others!r}")
+        if self.submitted:
+            parts.append(f"Submitted with mesh.submit and mesh.map (`mesh.jobs()`):\n{self.submitted!r}")
         return "\n\n".join(parts) or "Nothing of this notebook is on the mesh."
 
 
-def answer(line: str, names: Mapping[str, Any] = MappingProxyType({})) -> Any:
+def run_command(line: str, namespace: Mapping[str, Any] = MappingProxyType({})) -> Any:
     """Do what stands after ``%mesh`` and return what is to be shown; `names` are the notebook's.
 
     Raises:
@@ -52,16 +52,16 @@ def answer(line: str, names: Mapping[str, Any] = MappingProxyType({})) -> Any:
     except ValueError as error:
         raise InvalidCellError(f"%mesh {line}: {error}") from None
     if command in {"help", "-h", "--help"}:
-        print(help_of_line())
+        print(format_line_help())
         return None
     if command not in COMMANDS:
         raise InvalidCellError(
             f"%mesh {line}: there is no `{command}`; there are {', '.join(COMMANDS)}. A cell that is to run on the "
             "mesh begins with two percent signs: `%%mesh`"
         )
-    _check_count(command, arguments)
+    _check_argument_count(command, arguments)
     from computemesh.kernel.client.connection import connect, current
-    from computemesh.kernel.magics.handle import jobs
+    from computemesh.kernel.magics.handle import list_cell_jobs
 
     if command == "status":
         return current()
@@ -72,34 +72,34 @@ def answer(line: str, names: Mapping[str, Any] = MappingProxyType({})) -> Any:
     if command == "jobs":
         from computemesh.kernel.client.jobs import jobs as submitted
 
-        return JobTable(jobs(), submitted())
+        return JobTable(list_cell_jobs(), submitted())
     if command == "why":
-        return current().why(_task(command, arguments, names))
+        return current().why(_resolve_task(command, arguments, namespace))
     if command == "task":
         from computemesh.kernel.display.reports import executions
 
-        return executions(_task(command, arguments, names))
-    return _cancelled(arguments, names)
+        return executions(_resolve_task(command, arguments, namespace))
+    return _cancel_job(arguments, namespace)
 
 
-def help_of_line() -> str:
+def format_line_help() -> str:
     """Return the help of both magics."""
-    from computemesh.kernel.magics.arguments import help_text
+    from computemesh.kernel.magics.arguments import format_help
 
     width = max(map(len, COMMANDS))
     lines = [f"  %mesh {name:<{width}}  {text}" for name, text in COMMANDS.items()]
-    return "\n".join(["The line magic:", *lines, "", "The cell magic:", help_text()])
+    return "\n".join(["The line magic:", *lines, "", "The cell magic:", format_help()])
 
 
-def _check_count(command: str, arguments: Sequence[str]) -> None:
+def _check_argument_count(command: str, arguments: Sequence[str]) -> None:
     least, most = {"why": (0, 1), "task": (0, 1), "connect": (0, 1), "cancel": (0, 1)}.get(command, (0, 0))
     if not least <= len(arguments) <= most:
         raise InvalidCellError(f"%mesh {command}: {COMMANDS[command]}; {len(arguments)} arguments were given")
 
 
-def _task(command: str, arguments: Sequence[str], names: Mapping[str, Any]) -> Any:
+def _resolve_task(command: str, arguments: Sequence[str], namespace: Mapping[str, Any]) -> Any:
     """Return what the mesh is to be asked about: a future or job by its variable, a job by its number, a key."""
-    cells = _cells()
+    cells = _list_cell_jobs()
     if not arguments:
         if not cells:
             raise InvalidCellError(
@@ -107,18 +107,18 @@ def _task(command: str, arguments: Sequence[str], names: Mapping[str, Any]) -> A
             )
         return cells[-1]
     text = arguments[0]
-    if _is_work(names.get(text)):
-        return names[text]
+    if _is_future_or_job(namespace.get(text)):
+        return namespace[text]
     return next((job for job in cells if text == str(job.number)), text)
 
 
-def _cells() -> list[MeshJob]:
-    from computemesh.kernel.magics.handle import jobs
+def _list_cell_jobs() -> list[MeshJob]:
+    from computemesh.kernel.magics.handle import list_cell_jobs
 
-    return jobs()
+    return list_cell_jobs()
 
 
-def _is_work(value: Any) -> bool:
+def _is_future_or_job(value: Any) -> bool:
     from distributed import Future
 
     from computemesh.kernel.magics.handle import is_job
@@ -126,25 +126,25 @@ def _is_work(value: Any) -> bool:
     return isinstance(value, Future | list) or is_job(value)
 
 
-def _job(text: str, names: Mapping[str, Any]) -> MeshJob:
-    known = {job.number: job for job in _cells()}
-    text = next((str(number) for number, job in known.items() if job is names.get(text)), text)
-    if not text.isdecimal() or int(text) not in known:
-        numbers = ", ".join(map(str, known)) or "none"
+def _resolve_job(text: str, namespace: Mapping[str, Any]) -> MeshJob:
+    jobs = {job.number: job for job in _list_cell_jobs()}
+    text = next((str(number) for number, job in jobs.items() if job is namespace.get(text)), text)
+    if not text.isdecimal() or int(text) not in jobs:
+        numbers = ", ".join(map(str, jobs)) or "none"
         raise InvalidCellError(
             f"%mesh: no cell of this notebook has job {text!r}; there are {numbers}: see `%mesh jobs`. What "
             f"mesh.submit and mesh.map have sent ends with `mesh.job({text!r}).cancel()`"
         )
-    return known[int(text)]
+    return jobs[int(text)]
 
 
-def _cancelled(arguments: Sequence[str], names: Mapping[str, Any]) -> Any:
+def _cancel_job(arguments: Sequence[str], namespace: Mapping[str, Any]) -> Any:
     if arguments:
-        job = _job(arguments[0], names)
+        job = _resolve_job(arguments[0], namespace)
         if job.done():
             raise InvalidCellError(f"%mesh cancel {job.number}: job {job.number} has ended already ({job.status})")
     else:
-        running = [job for job in _cells() if not job.done()]
+        running = [job for job in _list_cell_jobs() if not job.done()]
         if not running:
             raise InvalidCellError("%mesh cancel: no cell of this notebook has a job that runs")
         job = running[-1]

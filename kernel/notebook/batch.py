@@ -20,22 +20,22 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from computemesh.exceptions import ConfigurationError
-from computemesh.kernel.notebook.files import advice_on
+from computemesh.kernel.notebook.files import missing_file_hint
 
 if TYPE_CHECKING:
     from rich.table import Table
 
 
-SUMMARY = "summary.json"
-PAGE = "index.html"
-MOST_AT_ONCE = 64
+SUMMARY_FILE = "summary.json"
+REPORT_FILE = "index.html"
+DEFAULT_CONCURRENCY = 64
 """Notebooks that are handed to the mesh at a time unless said otherwise; the mesh queues what it has no room for."""
-TICK = 0.25
+POLL_INTERVAL = 0.25
 """Seconds between looks at what has changed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class BatchItem:
     """One notebook to run."""
 
     source: Path
@@ -50,14 +50,14 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True)
-class Wishes:
+class BatchOptions:
     """How all of them are run."""
 
     parameters: Mapping[str, Any] = field(default_factory=dict)
     kernel: str | None = None
     timeout: int | None = None
     """Seconds for each cell."""
-    at_once: int = MOST_AT_ONCE
+    concurrency: int = DEFAULT_CONCURRENCY
     retries: int = 0
     checkpoint: bool = False
     files: Sequence[str] | None = None
@@ -65,7 +65,7 @@ class Wishes:
 
 
 @dataclass(slots=True)
-class Row:
+class NotebookStatus:
     """How one notebook goes; `state` is waiting, running, done, failed or stopped."""
 
     name: str
@@ -80,23 +80,23 @@ class Row:
     seconds: float = 0.0
     attempts: int = 0
     error: str = ""
-    earlier: bool = False
+    skipped: bool = False
     """It was done by an earlier batch."""
     digest: str = ""
 
 
-def plans_of(notebooks: Sequence[Path], out: Path, parameters: Mapping[str, Any]) -> list[Plan]:
+def plan_batch(notebooks: Sequence[Path], out: Path, parameters: Mapping[str, Any]) -> list[BatchItem]:
     """Return what is to be run.
 
     Raises:
         ConfigurationError: a notebook cannot be read, two would write the same output, or one would overwrite itself.
     """
-    plans: dict[Path, Plan] = {}
+    items: dict[Path, BatchItem] = {}
     for source in notebooks:
         target = out / source.name
-        if target in plans:
+        if target in items:
             raise ConfigurationError(
-                f"{plans[target].source} and {source} would both be written to {target}: run them with different --out"
+                f"{items[target].source} and {source} would both be written to {target}: run them with different --out"
             )
         if target.resolve() == source.resolve():
             raise ConfigurationError(f"{source} would be overwritten by its own output: choose another --out")
@@ -107,32 +107,37 @@ def plans_of(notebooks: Sequence[Path], out: Path, parameters: Mapping[str, Any]
             raise ConfigurationError(f"{source} cannot be read: {error.strerror}") from None
         except (ValueError, KeyError, TypeError):
             raise ConfigurationError(f"{source} is no notebook") from None
-        asked = json.dumps(parameters, sort_keys=True, default=str).encode()
-        plans[target] = Plan(source, target, hashlib.sha256(text + asked).hexdigest()[:32])
-    return list(plans.values())
+        encoded_parameters = json.dumps(parameters, sort_keys=True, default=str).encode()
+        items[target] = BatchItem(source, target, hashlib.sha256(text + encoded_parameters).hexdigest()[:32])
+    return list(items.values())
 
 
-def done_before(out: Path, plans: Sequence[Plan]) -> dict[Path, Row]:
+def load_completed(out: Path, items: Sequence[BatchItem]) -> dict[Path, NotebookStatus]:
     """Return by output what an earlier batch in `out` has done of the same notebooks with the same parameters."""
     try:
-        rows = [Row(**entry) for entry in json.loads((out / SUMMARY).read_text("utf-8"))["notebooks"]]
+        rows = [NotebookStatus(**entry) for entry in json.loads((out / SUMMARY_FILE).read_text("utf-8"))["notebooks"]]
     except (OSError, ValueError, KeyError, TypeError):
         return {}
     by_digest = {(row.output, row.digest): row for row in rows if row.state == "done"}
-    found = {plan.target: by_digest.get((plan.target.name, plan.digest)) for plan in plans if plan.target.exists()}
-    return {target: row for target, row in found.items() if row is not None}
+    matches = {item.target: by_digest.get((item.target.name, item.digest)) for item in items if item.target.exists()}
+    return {target: row for target, row in matches.items() if row is not None}
 
 
-class Batch:
+class NotebookBatch:
     """Runs plans; `watch` is called with all rows whenever something has changed, in the thread of `run`."""
 
     def __init__(
-        self, plans: Sequence[Plan], wishes: Wishes, out: Path, earlier: Mapping[Path, Row], watch: Callable[[], None]
+        self,
+        items: Sequence[BatchItem],
+        options: BatchOptions,
+        out: Path,
+        completed: Mapping[Path, NotebookStatus],
+        on_update: Callable[[], None],
     ) -> None:
-        self._plans, self._wishes, self._out, self._watch = plans, wishes, out, watch
-        self.rows = [earlier.get(plan.target) or _waiting(plan) for plan in plans]
+        self._items, self._options, self._out, self._on_update = items, options, out, on_update
+        self.rows = [completed.get(item.target) or _initial_status(item) for item in items]
         for row in self.rows:
-            row.earlier = row.state == "done"
+            row.skipped = row.state == "done"
         self.stop = threading.Event()
 
     def run(self) -> None:
@@ -143,9 +148,9 @@ class Batch:
         """
         self._out.mkdir(parents=True, exist_ok=True)
         logging.getLogger("papermill").setLevel(logging.ERROR)
-        todo = [(plan, row) for plan, row in zip(self._plans, self.rows, strict=True) if not row.earlier]
-        with ThreadPoolExecutor(max(1, min(self._wishes.at_once, len(todo))), "notebook") as pool:
-            running = [pool.submit(self._one, plan, row) for plan, row in todo]
+        todo = [(item, row) for item, row in zip(self._items, self.rows, strict=True) if not row.skipped]
+        with ThreadPoolExecutor(max(1, min(self._options.concurrency, len(todo))), "notebook") as pool:
+            running = [pool.submit(self._run_with_retries, item, row) for item, row in todo]
             try:
                 self._wait(running)
             except BaseException:
@@ -155,93 +160,93 @@ class Batch:
                 wait(running)
                 raise
             finally:
-                self._save()
-                self._watch()
+                self._save_summary()
+                self._on_update()
         for future in running:
             future.result()
 
     def _wait(self, running: Sequence[Any]) -> None:
-        left = set(running)
-        while left:
-            ended, left = wait(left, timeout=TICK)
-            if ended:
-                self._save()
-            self._watch()
+        pending = set(running)
+        while pending:
+            done, pending = wait(pending, timeout=POLL_INTERVAL)
+            if done:
+                self._save_summary()
+            self._on_update()
 
-    def _one(self, plan: Plan, row: Row) -> None:
-        from computemesh.kernel.notebook.monitor import Stopped
+    def _run_with_retries(self, item: BatchItem, row: NotebookStatus) -> None:
+        from computemesh.kernel.notebook.monitor import NotebookInterrupt
 
         row.started = time.monotonic()
-        for attempt in range(1, self._wishes.retries + 2):
+        for attempt in range(1, self._options.retries + 2):
             row.attempts, row.cell, row.error = attempt, 0, ""
             try:
-                self._papermill(plan, row)
-            except Stopped:
+                self._execute(item, row)
+            except NotebookInterrupt:
                 row.state = "stopped"
             except Exception as error:  # whatever it was, it is this notebook's
-                row.state, row.error = "failed", error_text(error)
+                row.state, row.error = "failed", format_error(error)
             else:
                 row.state = "done"
             row.seconds = time.monotonic() - row.started
             if row.state != "failed" or self.stop.is_set():
                 return
 
-    def _papermill(self, plan: Plan, row: Row) -> None:
+    def _execute(self, item: BatchItem, row: NotebookStatus) -> None:
         import papermill
 
-        def watch(message: Mapping[str, Any]) -> None:
+        def on_message(message: Mapping[str, Any]) -> None:
             if message["kind"] == "start":
                 row.state = "running"
                 row.nodes.append(message["node"])
             elif message["kind"] in ("cell-start", "cell-end"):
                 row.cell = message["cell"] + (message["kind"] == "cell-end")
 
-        row.cells = len(json.loads(plan.source.read_text("utf-8"))["cells"]) + bool(self._wishes.parameters)
+        row.cells = len(json.loads(item.source.read_text("utf-8"))["cells"]) + bool(self._options.parameters)
         papermill.execute_notebook(
-            plan.source,
-            plan.target,
-            dict(self._wishes.parameters),
+            item.source,
+            item.target,
+            dict(self._options.parameters),
             engine_name="mesh",
-            kernel_name=self._wishes.kernel,
+            kernel_name=self._options.kernel,
             progress_bar=False,
-            execution_timeout=self._wishes.timeout,
-            checkpoint=self._wishes.checkpoint,
-            files=self._wishes.files,
-            watch=watch,
+            execution_timeout=self._options.timeout,
+            checkpoint=self._options.checkpoint,
+            files=self._options.files,
+            watch=on_message,
             stop=self.stop,
         )
 
-    def _save(self) -> None:
+    def _save_summary(self) -> None:
 
         for name, text in (
-            (SUMMARY, json.dumps({"notebooks": plain_rows(self.rows)}, indent=1)),
-            (PAGE, page(self.rows)),
+            (SUMMARY_FILE, json.dumps({"notebooks": rows_to_dicts(self.rows)}, indent=1)),
+            (REPORT_FILE, render_report(self.rows)),
         ):
-            unfinished = self._out / f".{name}.part"
-            unfinished.write_text(text, "utf-8")
-            unfinished.replace(self._out / name)
+            temporary = self._out / f".{name}.part"
+            temporary.write_text(text, "utf-8")
+            temporary.replace(self._out / name)
 
 
-def error_text(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """Return one line for the table: what the notebook's own code raised, or what stopped it."""
     name = getattr(error, "ename", "")
     if name:
-        said = str(getattr(error, "evalue", ""))
-        first = f"cell {getattr(error, 'exec_count', '?')}: {name}: {said}".splitlines()[0]
-        advice = advice_on(name, said, Path.cwd())
-        return f"{first}. {advice}" if advice else first
+        message = str(getattr(error, "evalue", ""))
+        first = f"cell {getattr(error, 'exec_count', '?')}: {name}: {message}".splitlines()[0]
+        hint = missing_file_hint(name, message, Path.cwd())
+        return f"{first}. {hint}" if hint else first
     first = (str(error).strip().splitlines() or [""])[0]
     return f"{type(error).__name__}: {first}"
 
 
-def _waiting(plan: Plan) -> Row:
-    return Row(plan.name, plan.target.name, digest=plan.digest)
+def _initial_status(item: BatchItem) -> NotebookStatus:
+    return NotebookStatus(item.name, item.target.name, digest=item.digest)
 
 
 # The summary of a batch: a page for people, plain data for programs.
 
 
-_PAGE = """<!doctype html>
+_PAGE_TEMPLATE = """<!doctype html>
 <html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">
 <title>{title}</title>
 <style>
@@ -262,13 +267,13 @@ code {{ font-size: .9em; overflow-wrap: anywhere; }}
 </tbody></table>
 </html>
 """
-_ROW = (
+_ROW_TEMPLATE = (
     '<tr><td><a href="{link}">{name}</a><td class="{state}">{state}<td class="number">{cell}/{cells}'
     '<td class="number">{seconds:.1f}<td class="number">{attempts}<td>{nodes}<td><code>{error}</code></tr>'
 )
 
 
-def in_words(rows: Sequence[Row]) -> str:
+def format_counts(rows: Sequence[NotebookStatus]) -> str:
     """Return how many notebooks are in which state, such as ``6 notebooks: 5 done, 1 failed``."""
     counts = Counter(row.state for row in rows)
     order = ("done", "failed", "stopped", "running", "waiting")
@@ -276,10 +281,10 @@ def in_words(rows: Sequence[Row]) -> str:
     return f"{len(rows)} notebook{'s' * (len(rows) != 1)}: {parts}"
 
 
-def page(rows: Sequence[Row]) -> str:
+def render_report(rows: Sequence[NotebookStatus]) -> str:
     """Return the summary as a page that needs nothing else."""
     lines = (
-        _ROW.format(
+        _ROW_TEMPLATE.format(
             link=html.escape(quote(row.output)),
             name=html.escape(row.name),
             state=html.escape(row.state),
@@ -292,10 +297,10 @@ def page(rows: Sequence[Row]) -> str:
         )
         for row in rows
     )
-    return _PAGE.format(title=html.escape(in_words(rows)), rows="\n".join(lines))
+    return _PAGE_TEMPLATE.format(title=html.escape(format_counts(rows)), rows="\n".join(lines))
 
 
-def plain_rows(rows: Sequence[Row]) -> list[dict[str, Any]]:
+def rows_to_dicts(rows: Sequence[NotebookStatus]) -> list[dict[str, Any]]:
     """Return the rows as plain data; a time of this process's clock means nothing to others and is left out."""
     return [{**asdict(row), "started": 0.0} for row in rows]
 
@@ -306,12 +311,12 @@ def plain_rows(rows: Sequence[Row]) -> list[dict[str, Any]]:
 _STYLES = {"done": "green", "failed": "red", "running": "bold", "waiting": "dim", "stopped": "yellow"}
 
 
-def table(rows: Sequence[Row], now: float) -> Table:
+def render_table(rows: Sequence[NotebookStatus], now: float) -> Table:
     """Return the table of all rows; `now` in monotonic seconds."""
     from rich.table import Table
     from rich.text import Text
 
-    made = Table(title=in_words(rows), title_justify="left", box=None, pad_edge=False)
+    table = Table(title=format_counts(rows), title_justify="left", box=None, pad_edge=False)
     for title, justify in (
         ("Notebook", "left"),
         ("State", "left"),
@@ -319,51 +324,51 @@ def table(rows: Sequence[Row], now: float) -> Table:
         ("Time", "right"),
         ("Node", "left"),
     ):
-        made.add_column(title, justify=justify)  # type: ignore[arg-type]
-    made.add_column("", overflow="ellipsis", no_wrap=True, ratio=1)
+        table.add_column(title, justify=justify)  # type: ignore[arg-type]
+    table.add_column("", overflow="ellipsis", no_wrap=True, ratio=1)
     for row in rows:
-        again = f" (attempt {row.attempts})" if row.attempts > 1 else ""
+        attempt = f" (attempt {row.attempts})" if row.attempts > 1 else ""
         seconds = now - row.started if row.state == "running" else row.seconds
-        said = "done before" if row.earlier else f"{row.state}{again}"
-        made.add_row(
-            Text(row.name), Text(said, _STYLES[row.state]), f"{row.cell}/{row.cells}" if row.cells else "",
+        message = "done before" if row.skipped else f"{row.state}{attempt}"
+        table.add_row(
+            Text(row.name), Text(message, _STYLES[row.state]), f"{row.cell}/{row.cells}" if row.cells else "",
             f"{seconds:.0f} s" if row.attempts else "", Text(row.nodes[-1] if row.nodes else ""),
             Text(row.error, "red"),
         )  # fmt: skip
-    return made
+    return table
 
 
-def line(row: Row) -> str:
+def format_status(row: NotebookStatus) -> str:
     """Return what one row has come to, for a log."""
-    where = f" on {row.nodes[-1]}" if row.nodes else ""
-    took = f" after {row.seconds:.1f} s" if row.state in ("done", "failed", "stopped") else ""
-    return f"{row.name}: {row.state}{where}{took}" + (f": {row.error}" if row.error else "")
+    node = f" on {row.nodes[-1]}" if row.nodes else ""
+    elapsed = f" after {row.seconds:.1f} s" if row.state in ("done", "failed", "stopped") else ""
+    return f"{row.name}: {row.state}{node}{elapsed}" + (f": {row.error}" if row.error else "")
 
 
 @contextmanager
-def shown(rows: Callable[[], Sequence[Row]], console: Any) -> Iterator[Callable[[], None]]:
+def progress_display(rows: Callable[[], Sequence[NotebookStatus]], console: Any) -> Iterator[Callable[[], None]]:
     """Yield what is to be called whenever something may have changed."""
     if not console.is_terminal:
-        told: dict[str, str] = {}
+        logged: dict[str, str] = {}
 
-        def tell() -> None:
+        def log_changes() -> None:
             for row in rows():
-                if row.state != "waiting" and told.get(row.output) != f"{row.state} {row.attempts}":
-                    told[row.output] = f"{row.state} {row.attempts}"
-                    console.print(line(row), highlight=False, markup=False, soft_wrap=True)
+                if row.state != "waiting" and logged.get(row.output) != f"{row.state} {row.attempts}":
+                    logged[row.output] = f"{row.state} {row.attempts}"
+                    console.print(format_status(row), highlight=False, markup=False, soft_wrap=True)
 
-        yield tell
+        yield log_changes
         return
     from rich.live import Live
 
     with Live(console=console, refresh_per_second=4, transient=False) as live:
-        yield lambda: live.update(table(rows(), time.monotonic()))
+        yield lambda: live.update(render_table(rows(), time.monotonic()))
 
 
 # The command ``mesh batch``: from what was typed to the exit code.
 
 
-def parameters_of(given: Sequence[tuple[str, str]], file: Path | None) -> dict[str, Any]:
+def parse_parameters(pairs: Sequence[tuple[str, str]], file: Path | None) -> dict[str, Any]:
     """Return the parameters of ``-p`` and ``--parameters``, read as papermill reads its own; the former count over
     the latter.
 
@@ -372,23 +377,23 @@ def parameters_of(given: Sequence[tuple[str, str]], file: Path | None) -> dict[s
     """
     import yaml
 
-    found: dict[str, Any] = {}
+    parameters: dict[str, Any] = {}
     if file is not None:
         try:
-            read = yaml.safe_load(file.read_text("utf-8"))
+            content = yaml.safe_load(file.read_text("utf-8"))
         except (OSError, ValueError, yaml.YAMLError) as error:
             raise ConfigurationError(f"The parameters in {file} cannot be read: {error}") from None
-        if not isinstance(read, dict):
+        if not isinstance(content, dict):
             raise ConfigurationError(f"{file} holds no parameters: write one `name: value` a line")
-        found.update(read)
-    found.update({name: _typed(value) for name, value in given})
-    return found
+        parameters.update(content)
+    parameters.update({name: _parse_value(value) for name, value in pairs})
+    return parameters
 
 
-def _typed(text: str) -> Any:
-    words = {"True": True, "False": False, "None": None}
-    if text in words:
-        return words[text]
+def _parse_value(text: str) -> Any:
+    constants = {"True": True, "False": False, "None": None}
+    if text in constants:
+        return constants[text]
     for kind in (int, float):
         try:
             return kind(text)
@@ -397,7 +402,7 @@ def _typed(text: str) -> Any:
     return text
 
 
-def run_batch(notebooks: Sequence[Path], out: Path, wishes: Wishes, resume: bool) -> int:
+def run_batch(notebooks: Sequence[Path], out: Path, options: BatchOptions, resume: bool) -> int:
     """Run notebooks and show how they go; return the exit code.
 
     Raises:
@@ -408,20 +413,20 @@ def run_batch(notebooks: Sequence[Path], out: Path, wishes: Wishes, resume: bool
 
     from computemesh.kernel.client.connection import current
 
-    plans = plans_of(notebooks, out, wishes.parameters)
-    earlier = done_before(out, plans) if resume else {}
+    items = plan_batch(notebooks, out, options.parameters)
+    completed = load_completed(out, items) if resume else {}
     current()
     _import_nbformat()
     console = Console()
-    signal.signal(signal.SIGTERM, _as_interrupt)
+    signal.signal(signal.SIGTERM, _handle_sigterm)
     code = 0
-    with shown(lambda: batch.rows, console) as watch:
-        batch = Batch(plans, wishes, out, earlier, watch)
+    with progress_display(lambda: batch.rows, console) as on_update:
+        batch = NotebookBatch(items, options, out, completed, on_update)
         try:
             batch.run()
         except KeyboardInterrupt as error:
-            code = 128 + (signal.SIGTERM if isinstance(error, _Terminated) else signal.SIGINT)
-    console.print(f"{in_words(batch.rows)}; see {out / PAGE}", highlight=False, soft_wrap=True)
+            code = 128 + (signal.SIGTERM if isinstance(error, _SigtermInterrupt) else signal.SIGINT)
+    console.print(f"{format_counts(batch.rows)}; see {out / REPORT_FILE}", highlight=False, soft_wrap=True)
     return code or int(any(row.state != "done" for row in batch.rows))
 
 
@@ -440,9 +445,9 @@ def _import_nbformat() -> None:
         del sys.modules[grammar]
 
 
-class _Terminated(KeyboardInterrupt):
+class _SigtermInterrupt(KeyboardInterrupt):
     """SIGTERM stops a batch as Ctrl-C does."""
 
 
-def _as_interrupt(number: int, frame: Any) -> None:
-    raise _Terminated
+def _handle_sigterm(signum: int, frame: Any) -> None:
+    raise _SigtermInterrupt

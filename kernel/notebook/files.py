@@ -15,7 +15,7 @@ from typing import Any
 
 from computemesh import config
 from computemesh.kernel.client.uploads import uploads_for
-from computemesh.kernel.remote.context import RunFiles, SentFile
+from computemesh.kernel.remote.context import InputFile, RunFiles
 from computemesh.kernel.serialization.blobs import SHARED_BYTES, digest_of, once_a_node
 from computemesh.kernel.serialization.modules import bundle_of
 
@@ -23,7 +23,7 @@ _IMPORT = re.compile(r"^\s*(?:from\s+([A-Za-z_]\w*)[\w.]*\s+import\b|import\s+([
 _MISSING = re.compile(r"No such file or directory: '(.+)'$")
 
 
-def packed_files(mesh: Any, notebook: Any, paths: Iterable[str], here: Path) -> bytes:
+def pack_files(mesh: Any, notebook: Any, paths: Iterable[str], cwd: Path) -> bytes:
     """Return what goes along with `notebook`, packed; empty when it needs nothing.
 
     Args:
@@ -36,9 +36,9 @@ def packed_files(mesh: Any, notebook: Any, paths: Iterable[str], here: Path) -> 
         SerializationError: a file cannot go along, or all are too big; names it.
     """
     uploads = uploads_for(mesh, tuple(paths))
-    sources = bundle_of(imports_of(notebook), _folders(notebook, here))
+    sources = bundle_of(find_imports(notebook), _module_search_path(notebook, cwd))
     # What was named counts over what was found.
-    files = {path: SentFile(path, content) for path, content in (sources.files if sources else ())}
+    files = {path: InputFile(path, content) for path, content in (sources.files if sources else ())}
     files.update({file.path: file for file in uploads.files})
     return pickle.dumps(RunFiles(tuple(files.values()), uploads.folders)) if files or uploads.folders else b""
 
@@ -48,34 +48,34 @@ def configured_files() -> tuple[str, ...]:
     return config.get_list("notebook.files")
 
 
-def sent_once(client: Any, files: bytes) -> Any:
+def to_task_argument(client: Any, files: bytes) -> Any:
     """Return `files` as an argument for a task; large ones as a future, which notebooks with the same files share."""
     return files if len(files) < SHARED_BYTES else once_a_node(client, files, f"notebook_files-{digest_of(files)}")
 
 
-def imports_of(notebook: Any) -> frozenset[str]:
+def find_imports(notebook: Any) -> frozenset[str]:
     """Return the top-level modules that a notebook's cells import.
 
     Line by line: cells with magics are no Python, and a module too many does no harm.
     """
-    found: set[str] = set()
+    modules: set[str] = set()
     for cell in notebook.cells:
         if cell.cell_type != "code":
             continue
         for match in _IMPORT.finditer(cell.source):
             names = [match[1]] if match[1] else match[2].split(",")
-            found |= {name.split()[0].partition(".")[0] for name in names if name.strip()}
-    return frozenset(name for name in found if name.isidentifier())
+            modules |= {name.split()[0].partition(".")[0] for name in names if name.strip()}
+    return frozenset(name for name in modules if name.isidentifier())
 
 
-def advice_on(kind: str, message: str, here: Path) -> str:
+def missing_file_hint(error_name: str, message: str, cwd: Path) -> str:
     """Return what to do about a file that a notebook missed on its node and that is here; empty for all else."""
-    match = _MISSING.search(message) if kind == "FileNotFoundError" else None
+    match = _MISSING.search(message) if error_name == "FileNotFoundError" else None
     if match is None:
         return ""
     name = match[1]
     try:
-        if not (here / name).exists():
+        if not (cwd / name).exists():
             return ""
     except OSError:
         return ""
@@ -85,7 +85,7 @@ def advice_on(kind: str, message: str, here: Path) -> str:
     )
 
 
-def _folders(notebook: Any, here: Path) -> list[Path]:
+def _module_search_path(notebook: Any, cwd: Path) -> list[Path]:
     """Return where the notebook's own modules may be: where it is run, as for papermill, and beside it, as in Lab."""
     source = str(notebook.metadata.get("papermill", {}).get("input_path") or "")
-    return [here] if not source or "://" in source else [here, (here / source).resolve().parent]
+    return [cwd] if not source or "://" in source else [cwd, (cwd / source).resolve().parent]

@@ -17,8 +17,8 @@ from typing import Any
 
 from computemesh.kernel.remote.context import node_name
 
-GRANTED, REFUSED = "go", "do not"
-CAME_ALONG = "came-along.json"
+GRANTED, DENIED = "go", "do not"
+INPUT_MANIFEST = "came-along.json"
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,9 +34,9 @@ class NotebookJob:
     """Send what cells print as it comes, for ``--log-output``."""
     options: Mapping[str, Any] = field(default_factory=dict)
     """nbclient's own: ``timeout``, ``startup_timeout`` and so on."""
-    first: int = 0
+    first_cell: int = 0
     """The first cell to run; those before it have run, and the kernel is brought to where they left it."""
-    state_limit: int = 0
+    max_state_size: int = 0
     """Save the kernel's state after cells, up to so many bytes; 0: not at all."""
 
 
@@ -67,46 +67,46 @@ def run_notebook(job: NotebookJob, state: bytes | None = None, files: bytes = b"
     return execute(job, state, files)
 
 
-def put_files(files: bytes, folder: Path, states: Path) -> None:
+def write_inputs(files: bytes, directory: Path, state_directory: Path) -> None:
     """Put the files that came along into the notebook's folder, and note in the folder of its states that they did."""
     if not files:
         return
     from computemesh.kernel.remote.context import RunFiles, write_files
 
-    found: RunFiles = pickle.loads(files)  # noqa: S301 - sent by the notebook's own user
-    write_files(found, folder)
-    times = {file.path: (folder / file.path).stat().st_mtime_ns for file in found.files}
-    (states / CAME_ALONG).write_text(json.dumps(times), "utf-8")
+    inputs: RunFiles = pickle.loads(files)  # noqa: S301 - sent by the notebook's own user
+    write_files(inputs, directory)
+    mtimes = {file.path: (directory / file.path).stat().st_mtime_ns for file in inputs.files}
+    (state_directory / INPUT_MANIFEST).write_text(json.dumps(mtimes), "utf-8")
 
 
-def came_along(states: Path) -> dict[str, int]:
+def read_input_manifest(state_directory: Path) -> dict[str, int]:
     """Return the files that came along by their paths, with the times (ns) at which they were written here."""
-    noted = states / CAME_ALONG
-    found: dict[str, int] = json.loads(noted.read_text("utf-8")) if noted.exists() else {}
-    return found
+    manifest = state_directory / INPUT_MANIFEST
+    mtimes: dict[str, int] = json.loads(manifest.read_text("utf-8")) if manifest.exists() else {}
+    return mtimes
 
 
-def answer_leave(leave: str, granted: bool) -> None:
+def write_start_permit(permit: str, granted: bool) -> None:
     """Let a notebook on this node begin, or end it before it begins; called by its owner."""
-    unfinished = Path(f"{leave}.part")
+    temporary = Path(f"{permit}.part")
     with contextlib.suppress(FileNotFoundError):  # it has ended meanwhile
-        unfinished.write_text(GRANTED if granted else REFUSED)
-        unfinished.replace(leave)
+        temporary.write_text(GRANTED if granted else DENIED)
+        temporary.replace(permit)
 
 
-def read_part(file: str, offset: int, size: int) -> bytes:
+def read_chunk(file: str, offset: int, size: int) -> bytes:
     """Return a part of a file on this node; the notebook's owner fetches states with it.
 
     The last part leaves a mark beside the file.
     """
     with Path(file).open("rb") as stream:
         stream.seek(offset)
-        part = stream.read(size)
+        chunk = stream.read(size)
         if stream.tell() == Path(file).stat().st_size:
-            mark_of(Path(file)).touch()
-        return part
+            fetched_marker(Path(file)).touch()
+        return chunk
 
 
-def mark_of(file: Path) -> Path:
+def fetched_marker(file: Path) -> Path:
     """Return where it shows that a file has been fetched."""
     return file.with_name(f"{file.name}.read")

@@ -18,19 +18,19 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from computemesh.kernel.notebook.job import came_along
+from computemesh.kernel.notebook.job import read_input_manifest
 from computemesh.kernel.serialization.pickler import module_names, pack, unpack
 
 _HISTORY = re.compile(r"_+|_i+|_[iod]h|_i?\d+|In|Out|__warningregistry__")
 """Names by which IPython keeps what was typed and shown."""
-NAMES, RANDOM, FILES = "names", "random", "files/"
+VARIABLES_ENTRY, RANDOM_ENTRY, FILES_PREFIX = "names", "random", "files/"
 
 
-def ready() -> None:
+def preload() -> None:
     """Be imported: what that takes is no part of saving a state."""
 
 
-def save(file: str, folder: str, limit: int) -> dict[str, Any]:
+def save(file: str, directory: str, limit: int) -> dict[str, Any]:
     """Write this kernel's state to `file`, whole or not at all.
 
     Args:
@@ -41,55 +41,55 @@ def save(file: str, folder: str, limit: int) -> dict[str, Any]:
     Returns:
         `bytes`, the size of what was written (0: nothing was), and `unsaved`, by name why not.
     """
-    shell = _shell()
-    names = _user_names(shell)
+    shell = _get_shell()
+    names = _user_variables(shell)
     modules = module_names(names)
     values = {name: value for name, value in names.items() if name not in modules}
     unsaved: dict[str, str] = {}
     try:
         data = pack((values, modules, shell.execution_count), shell.user_ns).data
     except Exception:  # pickling runs the user's own code
-        data, unsaved = b"", _culprits(values, shell.user_ns)
-    files = _files_of(Path(folder), came_along(Path(file).parent))
+        data, unsaved = b"", _find_unserializable(values, shell.user_ns)
+    files = _changed_files(Path(directory), read_input_manifest(Path(file).parent))
     size = len(data) + sum(path.stat().st_size for path in files)
     if not unsaved and size > limit:
-        most = f"{size:,} bytes are more than the {limit:,} of computemesh.notebook.max-checkpoint-size"
-        unsaved = {"(everything)": most}
+        reason = f"{size:,} bytes are more than the {limit:,} of computemesh.notebook.max-checkpoint-size"
+        unsaved = {"(everything)": reason}
     if unsaved:
         return {"bytes": 0, "unsaved": unsaved}
-    unfinished = Path(f"{file}.part")
-    with zipfile.ZipFile(unfinished, "w", zipfile.ZIP_STORED) as archive:
-        archive.writestr(NAMES, data)
-        archive.writestr(RANDOM, pickle.dumps(_random_states()))
+    temporary = Path(f"{file}.part")
+    with zipfile.ZipFile(temporary, "w", zipfile.ZIP_STORED) as archive:
+        archive.writestr(VARIABLES_ENTRY, data)
+        archive.writestr(RANDOM_ENTRY, pickle.dumps(_get_random_states()))
         for path in files:
-            archive.write(path, FILES + path.relative_to(folder).as_posix())
-    unfinished.replace(file)
+            archive.write(path, FILES_PREFIX + path.relative_to(directory).as_posix())
+    temporary.replace(file)
     return {"bytes": Path(file).stat().st_size, "unsaved": {}}
 
 
-def restore(file: str, folder: str) -> None:
+def restore(file: str, directory: str) -> None:
     """Bring this kernel to the state in `file`; its files go to `folder`."""
-    shell = _shell()
+    shell = _get_shell()
     with zipfile.ZipFile(file) as archive:
         for entry in archive.namelist():
-            if entry.startswith(FILES):
-                target = Path(folder, entry.removeprefix(FILES))
+            if entry.startswith(FILES_PREFIX):
+                target = Path(directory, entry.removeprefix(FILES_PREFIX))
                 target.parent.mkdir(parents=True, exist_ok=True)
                 target.write_bytes(archive.read(entry))
-        values, modules, shell.execution_count = unpack(archive.read(NAMES), shell.user_ns)
+        values, modules, shell.execution_count = unpack(archive.read(VARIABLES_ENTRY), shell.user_ns)
         for name, module in modules.items():
             shell.user_ns[name] = importlib.import_module(module)
         shell.user_ns.update(values)
-        _set_random_states(pickle.loads(archive.read(RANDOM)))  # noqa: S301 - this kernel's own state
+        _set_random_states(pickle.loads(archive.read(RANDOM_ENTRY)))  # noqa: S301 - this kernel's own state
 
 
-def _shell() -> Any:
+def _get_shell() -> Any:
     from IPython import get_ipython
 
     return get_ipython()
 
 
-def _user_names(shell: Any) -> dict[str, Any]:
+def _user_variables(shell: Any) -> dict[str, Any]:
     hidden = shell.user_ns_hidden
     return {
         name: value
@@ -98,29 +98,31 @@ def _user_names(shell: Any) -> dict[str, Any]:
     }
 
 
-def _culprits(values: dict[str, Any], home: dict[str, Any]) -> dict[str, str]:
-    found = {}
+def _find_unserializable(values: dict[str, Any], namespace: dict[str, Any]) -> dict[str, str]:
+    errors = {}
     for name, value in values.items():
         try:
-            pack(value, home)
+            pack(value, namespace)
         except Exception as error:  # pickling runs the user's own code
-            found[name] = f"{type(value).__name__}: {error}".splitlines()[0]
-    return found or {"(everything)": "the names cannot be saved together"}
+            errors[name] = f"{type(value).__name__}: {error}".splitlines()[0]
+    return errors or {"(everything)": "the names cannot be saved together"}
 
 
-def _files_of(folder: Path, known: Mapping[str, int]) -> list[Path]:
+def _changed_files(directory: Path, input_mtimes: Mapping[str, int]) -> list[Path]:
     """Return the notebook's files, but for those that came along and are as they came: they come along again."""
-    found = sorted(path for path in folder.rglob("*") if path.is_file() and not path.is_symlink())
-    return [path for path in found if known.get(path.relative_to(folder).as_posix()) != path.stat().st_mtime_ns]
+    paths = sorted(path for path in directory.rglob("*") if path.is_file() and not path.is_symlink())
+    return [
+        path for path in paths if input_mtimes.get(path.relative_to(directory).as_posix()) != path.stat().st_mtime_ns
+    ]
 
 
-def _random_states() -> dict[str, Any]:
-    found: dict[str, Any] = {"random": random.getstate()}
+def _get_random_states() -> dict[str, Any]:
+    states: dict[str, Any] = {"random": random.getstate()}
     if (numpy := sys.modules.get("numpy")) is not None:
-        found["numpy"] = numpy.random.get_state()
+        states["numpy"] = numpy.random.get_state()
     if (torch := sys.modules.get("torch")) is not None:
-        found["torch"] = torch.get_rng_state()
-    return found
+        states["torch"] = torch.get_rng_state()
+    return states
 
 
 def _set_random_states(states: dict[str, Any]) -> None:

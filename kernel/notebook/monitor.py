@@ -22,9 +22,9 @@ from typing import Any
 
 from computemesh import config
 from computemesh.exceptions import ConfigurationError
-from computemesh.kernel.notebook.files import advice_on, sent_once
-from computemesh.kernel.notebook.job import NotebookJob, NotebookOutcome, answer_leave, read_part, run_notebook
-from computemesh.kernel.remote.context import shown_name
+from computemesh.kernel.notebook.files import missing_file_hint, to_task_argument
+from computemesh.kernel.notebook.job import NotebookJob, NotebookOutcome, read_chunk, run_notebook, write_start_permit
+from computemesh.kernel.remote.context import format_worker_name
 
 logger = logging.getLogger("papermill")
 
@@ -34,7 +34,7 @@ logger = logging.getLogger("papermill")
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class NotebookCheckpoint:
     """Where a notebook stood."""
 
     cell: int
@@ -44,32 +44,36 @@ class Kept:
     state: bytes
 
     @classmethod
-    def of(cls, notebook: Any, cell: int, state: bytes) -> Kept:
+    def from_notebook(cls, notebook: Any, cell: int, state: bytes) -> NotebookCheckpoint:
         """Return where `notebook` stands before `cell`."""
         import nbformat
 
         return cls(cell, nbformat.writes(notebook), state)
 
-    def notebook(self) -> Any:
+    def parse_notebook(self) -> Any:
         """Return the notebook."""
         import nbformat
 
         return nbformat.reads(self.text, as_version=4)
 
 
-def keep(kept: Kept, file: Path) -> None:
+def write_checkpoint(checkpoint: NotebookCheckpoint, file: Path) -> None:
     """Write `kept` to `file`, whole or not at all."""
-    unfinished = file.with_name(f"{file.name}.part")
-    about = {"cell": kept.cell, "cells": _print_of(kept.notebook()), "python": _python()}
-    with zipfile.ZipFile(unfinished, "w", zipfile.ZIP_STORED) as archive:
-        unfinished.chmod(0o600)
-        archive.writestr("about.json", json.dumps(about))
-        archive.writestr("notebook.ipynb", kept.text)
-        archive.writestr("state", kept.state)
-    unfinished.replace(file)
+    temporary = file.with_name(f"{file.name}.part")
+    metadata = {
+        "cell": checkpoint.cell,
+        "cells": _fingerprint(checkpoint.parse_notebook()),
+        "python": _python_version(),
+    }
+    with zipfile.ZipFile(temporary, "w", zipfile.ZIP_STORED) as archive:
+        temporary.chmod(0o600)
+        archive.writestr("about.json", json.dumps(metadata))
+        archive.writestr("notebook.ipynb", checkpoint.text)
+        archive.writestr("state", checkpoint.state)
+    temporary.replace(file)
 
 
-def read_kept(file: Path, notebook: Any) -> Kept | None:
+def read_checkpoint(file: Path, notebook: Any) -> NotebookCheckpoint | None:
     """Return what was kept in `file` of `notebook`; None when there is no such file.
 
     Raises:
@@ -77,72 +81,76 @@ def read_kept(file: Path, notebook: Any) -> Kept | None:
     """
     try:
         with zipfile.ZipFile(file) as archive:
-            about = json.loads(archive.read("about.json"))
-            kept = Kept(int(about["cell"]), archive.read("notebook.ipynb").decode(), archive.read("state"))
+            metadata = json.loads(archive.read("about.json"))
+            checkpoint = NotebookCheckpoint(
+                int(metadata["cell"]), archive.read("notebook.ipynb").decode(), archive.read("state")
+            )
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, zipfile.BadZipFile) as error:
         raise ConfigurationError(f"The kept state {file} cannot be read ({error}): delete it to start anew") from None
-    if about.get("python") != _python():
-        raise ConfigurationError(f"The kept state {file} is of Python {about.get('python')}, this is {_python()}")
-    if about.get("cells") != _print_of(notebook):
+    if metadata.get("python") != _python_version():
+        raise ConfigurationError(
+            f"The kept state {file} is of Python {metadata.get('python')}, this is {_python_version()}"
+        )
+    if metadata.get("cells") != _fingerprint(notebook):
         raise ConfigurationError(f"The notebook or its parameters are not those of the kept state {file}: delete it")
-    return kept
+    return checkpoint
 
 
-def _print_of(notebook: Any) -> str:
+def _fingerprint(notebook: Any) -> str:
     sources = json.dumps([[cell.cell_type, cell.source] for cell in notebook.cells])
     return hashlib.sha256(sources.encode()).hexdigest()
 
 
-def _python() -> str:
+def _python_version() -> str:
     return f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
-PART = 16 * 2**20
+CHUNK_SIZE = 16 * 2**20
 """Bytes of a kernel's state that are fetched at a time."""
-ENDING = 8.0
+SHUTDOWN_TIMEOUT = 8.0
 """Seconds beyond the grace period in which a stopped notebook's kernel ends and what it had shown comes here."""
-STARTS = 5
+MAX_NODE_RESTARTS = 5
 """How often a notebook goes on from the same state because its node was lost."""
-KERNEL_DEATHS = 2
+MAX_KERNEL_RESTARTS = 2
 """How often a notebook goes on after its kernel died in the same cell; a third time is the cell's own doing."""
 
 
-class StartsAgain(Exception):
+class NotebookNodeLostError(Exception):
     """The node that ran the notebook is gone, and Dask has begun it anew on another."""
 
 
-class Stopped(BaseException):
+class NotebookInterrupt(BaseException):
     """The notebook is to be stopped."""
 
 
-class Terminated(Stopped):
+class NotebookTermination(NotebookInterrupt):
     """By SIGTERM."""
 
 
 @dataclass(slots=True)
-class Replayed:
+class PapermillRelay:
     """papermill's side of a running notebook: its manager, its log and its files."""
 
     manager: Any
     log_output: bool = False
     files: Mapping[str, Any] = field(default_factory=dict)
-    watch: Callable[[Mapping[str, Any]], None] = lambda message: None
+    on_message: Callable[[Mapping[str, Any]], None] = lambda message: None
     """Called with each message from the node."""
 
-    def replay(self, message: Mapping[str, Any]) -> None:
+    def handle_message(self, message: Mapping[str, Any]) -> None:
         """Show one message of the node."""
         kind = message["kind"]
         if kind == "cell-start":
             self.manager.cell_start(self.manager.nb.cells[message["cell"]], message["cell"])
         elif kind == "cell-end":
-            self._cell_ended(message)
+            self._handle_cell_end(message)
         elif kind == "text":
-            self._text(message["stream"], message["text"])
-        self.watch(message)
+            self._handle_text(message["stream"], message["text"])
+        self.on_message(message)
 
-    def _cell_ended(self, message: Mapping[str, Any]) -> None:
+    def _handle_cell_end(self, message: Mapping[str, Any]) -> None:
         import nbformat
 
         index = message["cell"]
@@ -153,7 +161,7 @@ class Replayed:
             self.manager.cell_exception(cell, cell_index=index, exception=message["error"])
         self.manager.cell_complete(cell, cell_index=index)
 
-    def _text(self, stream: str, text: str) -> None:
+    def _handle_text(self, stream: str, text: str) -> None:
         if self.log_output:
             (logger.warning if stream == "stderr" else logger.info)(text)
         file = self.files.get(stream)
@@ -161,40 +169,40 @@ class Replayed:
             file.write(text)
             file.flush()
 
-    def take_over(self, outcome: NotebookOutcome) -> None:
+    def apply_outcome(self, outcome: NotebookOutcome) -> None:
         """Copy a notebook's results to papermill's."""
         import nbformat
 
-        done = nbformat.reads(outcome.notebook, as_version=4)
-        ours = self.manager.nb
-        for found, cell in zip(done.cells, ours.cells, strict=True):
-            copy_results(found, cell)
-        ours.metadata.update(
-            {name: done.metadata[name] for name in ("language_info", "widgets") if name in done.metadata}
+        executed = nbformat.reads(outcome.notebook, as_version=4)
+        notebook = self.manager.nb
+        for source, cell in zip(executed.cells, notebook.cells, strict=True):
+            copy_results(source, cell)
+        notebook.metadata.update(
+            {name: executed.metadata[name] for name in ("language_info", "widgets") if name in executed.metadata}
         )
-        ours.metadata.setdefault("computemesh", {})["node"] = outcome.node
+        notebook.metadata.setdefault("computemesh", {})["node"] = outcome.node
 
 
-def copy_results(found: Any, cell: Any) -> None:
+def copy_results(source: Any, cell: Any) -> None:
     """Take a cell's results over; papermill's own metadata on it stays."""
-    if found.cell_type != "code":
+    if source.cell_type != "code":
         return
-    cell.outputs = [_advised(output) for output in found.outputs]
-    cell.execution_count = found.execution_count
-    if "execution" in found.metadata:
-        cell.metadata["execution"] = found.metadata["execution"]
+    cell.outputs = [_add_missing_file_hint(output) for output in source.outputs]
+    cell.execution_count = source.execution_count
+    if "execution" in source.metadata:
+        cell.metadata["execution"] = source.metadata["execution"]
 
 
-def _advised(output: Any) -> Any:
+def _add_missing_file_hint(output: Any) -> Any:
     """Add to the error of a file that is missing on the node what to do about it."""
     if output.output_type == "error":
-        advice = advice_on(output.ename, output.evalue, Path.cwd())
-        if advice and advice not in output.traceback:
-            output.traceback.append(advice)
+        hint = missing_file_hint(output.ename, output.evalue, Path.cwd())
+        if hint and hint not in output.traceback:
+            output.traceback.append(hint)
     return output
 
 
-class Follower:
+class NotebookMonitor:
     """Runs one notebook on the mesh and sees it through.
 
     Args:
@@ -209,21 +217,21 @@ class Follower:
     def __init__(
         self,
         mesh: Any,
-        replayed: Replayed,
+        relay: PapermillRelay,
         state_file: Path | None = None,
-        kept: Kept | None = None,
+        checkpoint: NotebookCheckpoint | None = None,
         stop: threading.Event | None = None,
         files: bytes = b"",
     ) -> None:
-        self._mesh, self._replayed = mesh, replayed
-        self._state_file, self._kept = state_file, kept
+        self._mesh, self._relay = mesh, relay
+        self._state_file, self._checkpoint = state_file, checkpoint
         self._stop = stop or threading.Event()
         self._files = files
         self._node = ""
         self._received = 0
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
 
-    def follow(self, job: NotebookJob) -> NotebookOutcome:
+    def run(self, job: NotebookJob) -> NotebookOutcome:
         """Run `job`, replay its messages, and return how it ended.
 
         Raises:
@@ -236,44 +244,46 @@ class Follower:
         from computemesh.exceptions import TaskInterruptedError
 
         if self._state_file is not None:
-            job = replace(job, state_limit=config.get_bytes("notebook.max-checkpoint-size"))
-        deaths: dict[int, int] = {}
-        starts: dict[int, int] = {}
-        with _terminable():
+            job = replace(job, max_state_size=config.get_bytes("notebook.max-checkpoint-size"))
+        kernel_restarts: dict[int, int] = {}
+        node_restarts: dict[int, int] = {}
+        with _stop_on_sigterm():
             while True:
-                job = self._prepared(job)
+                job = self._prepare_attempt(job)
                 try:
-                    return self._once(job)
-                except StartsAgain:
-                    cell = self._kept.cell if self._kept else 0
-                    starts[cell] = starts.get(cell, 0) + 1
-                    if starts[cell] > STARTS:
+                    return self._run_attempt(job)
+                except NotebookNodeLostError:
+                    cell = self._checkpoint.cell if self._checkpoint else 0
+                    node_restarts[cell] = node_restarts.get(cell, 0) + 1
+                    if node_restarts[cell] > MAX_NODE_RESTARTS:
                         raise TaskInterruptedError(
-                            f"The notebook lost its node {STARTS} times after cell {cell}"
+                            f"The notebook lost its node {MAX_NODE_RESTARTS} times after cell {cell}"
                         ) from None
                     logger.warning("The notebook goes on after cell %d", cell)
-                except DeadKernelError as death:
-                    cell = self._kept.cell if self._kept else -1
-                    deaths[cell] = deaths.get(cell, 0) + 1
-                    if self._kept is None or deaths[cell] > KERNEL_DEATHS:
+                except DeadKernelError as error:
+                    cell = self._checkpoint.cell if self._checkpoint else -1
+                    kernel_restarts[cell] = kernel_restarts.get(cell, 0) + 1
+                    if self._checkpoint is None or kernel_restarts[cell] > MAX_KERNEL_RESTARTS:
                         raise
-                    logger.warning("The kernel died (%s); the notebook goes on after cell %d", death, cell)
+                    logger.warning("The kernel died (%s); the notebook goes on after cell %d", error, cell)
 
-    def _prepared(self, job: NotebookJob) -> NotebookJob:
+    def _prepare_attempt(self, job: NotebookJob) -> NotebookJob:
         """Return `job` as it is to start: after the last finished cell whose state is kept."""
         import nbformat
 
         self._node, self._received = "", 0
-        if self._kept is None:
+        if self._checkpoint is None:
             return job
-        ours = self._replayed.manager.nb
-        for found, cell in zip(self._kept.notebook().cells, ours.cells, strict=True):
-            copy_results(found, cell)
-        for cell in ours.cells[: self._kept.cell]:
+        notebook = self._relay.manager.nb
+        for source, cell in zip(self._checkpoint.parse_notebook().cells, notebook.cells, strict=True):
+            copy_results(source, cell)
+        for cell in notebook.cells[: self._checkpoint.cell]:
             cell.metadata.papermill["status"] = "completed"
-        return replace(job, run=uuid.uuid4().hex[:12], first=self._kept.cell, notebook=nbformat.writes(ours))
+        return replace(
+            job, run=uuid.uuid4().hex[:12], first_cell=self._checkpoint.cell, notebook=nbformat.writes(notebook)
+        )
 
-    def _once(self, job: NotebookJob) -> NotebookOutcome:
+    def _run_attempt(self, job: NotebookJob) -> NotebookOutcome:
         import dask
         from distributed import CancelledError
 
@@ -281,141 +291,145 @@ class Follower:
         from computemesh.kernel.client.futures import scheduler_gone
 
         client = self._mesh.client
-        state = client.scatter(self._kept.state, hash=False) if self._kept is not None else None
-        files = sent_once(client, self._files)
-        with self._mesh.outputs.listening(client, job.run) as messages:
+        state = client.scatter(self._checkpoint.state, hash=False) if self._checkpoint is not None else None
+        files = to_task_argument(client, self._files)
+        with self._mesh.outputs.subscribe(client, job.run) as messages:
             with dask.annotate(mesh={"executor": "process", "speculation": False}):
                 future = client.submit(run_notebook, job, state, files, key=f"notebook-{job.run}", pure=False)
             try:
                 while not future.done():
-                    self._take(messages, 0.2)
+                    self._receive(messages, 0.2)
                     self._check_stop()
                 outcome: NotebookOutcome = future.result()
-            except (KeyboardInterrupt, Stopped):
-                self._stopped(job, future, messages)
+            except (KeyboardInterrupt, NotebookInterrupt):
+                self._interrupt(job, future, messages)
                 raise
-            except StartsAgain:
+            except NotebookNodeLostError:
                 future.cancel()
                 raise
             except CancelledError as error:
-                gone = scheduler_gone(error, self._mesh.lost_at)
-                if gone is None and self._kept is not None:
+                connection_error = scheduler_gone(error, self._mesh.lost_at)
+                if connection_error is None and self._checkpoint is not None:
                     # The node that held the state has died with the one copy that Dask had of it; here is another.
-                    raise StartsAgain from None
-                raise gone or TaskInterruptedError("The notebook was cancelled") from None
+                    raise NotebookNodeLostError from None
+                raise connection_error or TaskInterruptedError("The notebook was cancelled") from None
             while self._received < outcome.messages:
-                if not self._take(messages, 2.0):
+                if not self._receive(messages, 2.0):
                     break
         if outcome.interrupted:
             raise TaskInterruptedError(f"The notebook was interrupted on node {outcome.node}")
-        self._replayed.take_over(outcome)
+        self._relay.apply_outcome(outcome)
         return outcome
 
     # ------------------------------------------------------------ what the node reports
 
-    def _take(self, messages: SimpleQueue[dict[str, Any]], seconds: float) -> bool:
+    def _receive(self, messages: SimpleQueue[dict[str, Any]], timeout: float) -> bool:
         try:
-            message = messages.get(timeout=seconds)
+            message = messages.get(timeout=timeout)
         except Empty:
             return False
         self._received += 1
         if message["kind"] == "start":
-            self._started(message["node"], message.get("leave", ""))
+            self._handle_start(message["node"], message.get("permit", ""))
         elif message["kind"] == "state":
-            self._keep(message)
-        elif message.get("large"):
-            message = {**message, "content": self._large(message["large"])}
-        self._replayed.replay(message)
+            self._fetch_checkpoint(message)
+        elif message.get("content_file"):
+            message = {**message, "content": self._fetch_large_cell(message["content_file"])}
+        self._relay.handle_message(message)
         return True
 
-    def _started(self, node: str, leave: str) -> None:
+    def _handle_start(self, node: str, permit: str) -> None:
         if self._node:
             logger.warning("The notebook starts again, on node %s; it was on %s", node, self._node)
         else:
             logger.info("The notebook runs on node %s", node)
-        again = bool(self._node) and self._kept is not None
+        should_resume = bool(self._node) and self._checkpoint is not None
         self._node, self._received = node, 1
-        if leave:
-            self._mesh.client.run(answer_leave, leave, not again, workers=[self._address()], on_error="ignore")
-        if again:
-            raise StartsAgain
+        if permit:
+            self._mesh.client.run(
+                write_start_permit, permit, not should_resume, workers=[self._worker_address()], on_error="ignore"
+            )
+        if should_resume:
+            raise NotebookNodeLostError
 
-    def _keep(self, message: Mapping[str, Any]) -> None:
+    def _fetch_checkpoint(self, message: Mapping[str, Any]) -> None:
         """Fetch the state that the node has saved; when that fails, the one before it stays."""
-        for name, why in message["unsaved"].items():
-            if name not in self._told:
-                self._told.add(name)
-                logger.warning("The notebook's state is not kept while it has `%s`: %s", name, why)
+        for name, reason in message["unsaved"].items():
+            if name not in self._warned:
+                self._warned.add(name)
+                logger.warning("The notebook's state is not kept while it has `%s`: %s", name, reason)
         if not message["bytes"] or self._state_file is None:
             return
         try:
-            state = self._fetched(message["file"])
+            state = self._fetch_file(message["file"])
             if len(state) != message["bytes"]:
                 raise OSError(f"{len(state)} of {message['bytes']} bytes came")  # noqa: TRY301 - as any other failure
         except Exception as error:  # whatever it was, the notebook goes on without this state
             logger.info("The state after cell %d could not be fetched: %s", message["cell"], error)
             return
-        self._kept = Kept.of(self._replayed.manager.nb, message["cell"], state)
-        keep(self._kept, self._state_file)
+        self._checkpoint = NotebookCheckpoint.from_notebook(self._relay.manager.nb, message["cell"], state)
+        write_checkpoint(self._checkpoint, self._state_file)
 
-    def _large(self, file: str) -> str:
+    def _fetch_large_cell(self, file: str) -> str:
         """Fetch a finished cell that was too large for a message; without it no state from here on is whole."""
         try:
-            return self._fetched(file).decode()
+            return self._fetch_file(file).decode()
         except Exception as error:  # the node may be gone, or the file
             logger.info("A large output could not be fetched, so the notebook's state is not kept further: %s", error)
             self._state_file = None
             return ""
 
-    def _fetched(self, file: str) -> bytes:
+    def _fetch_file(self, file: str) -> bytes:
         """Return a file of the node's, part by part; a part that is not full is the last."""
-        address, parts = self._address(), list[bytes]()
-        while not parts or len(parts[-1]) == PART:
-            start = PART * len(parts)
-            parts.append(self._mesh.client.run(read_part, file, start, PART, workers=[address])[address])
-        return b"".join(parts)
+        address, chunks = self._worker_address(), list[bytes]()
+        while not chunks or len(chunks[-1]) == CHUNK_SIZE:
+            start = CHUNK_SIZE * len(chunks)
+            chunks.append(self._mesh.client.run(read_chunk, file, start, CHUNK_SIZE, workers=[address])[address])
+        return b"".join(chunks)
 
-    def _address(self) -> str:
+    def _worker_address(self) -> str:
         """Return the address of the node's worker."""
         workers = self._mesh.client.scheduler_info(n_workers=-1)["workers"]
-        return next((address for address, about in workers.items() if shown_name(about["name"]) == self._node), "")
+        return next(
+            (address for address, metadata in workers.items() if format_worker_name(metadata["name"]) == self._node), ""
+        )
 
     # ------------------------------------------------------------ stopping
 
     def _check_stop(self) -> None:
         if self._stop.is_set():
-            raise Stopped
+            raise NotebookInterrupt
 
-    def _stopped(self, job: NotebookJob, future: Any, messages: SimpleQueue[dict[str, Any]]) -> None:
+    def _interrupt(self, job: NotebookJob, future: Any, messages: SimpleQueue[dict[str, Any]]) -> None:
         """Interrupt the running cell and take over what it had shown, within the grace period."""
         from computemesh.kernel.magics.execution import interrupt_runs
 
         if threading.current_thread() is threading.main_thread():
             print("Interrupted: stopping the notebook on its node", file=sys.stderr)
-        deadline = time.monotonic() + config.get_seconds("notebook.interrupt-grace") + ENDING
+        deadline = time.monotonic() + config.get_seconds("notebook.interrupt-grace") + SHUTDOWN_TIMEOUT
         with contextlib.suppress(Exception):  # the mesh may be gone, which stops nobody from stopping
             interrupt_runs(self._mesh, job.run, [future.key])
             while not future.done() and time.monotonic() < deadline:
-                self._take(messages, 0.1)
+                self._receive(messages, 0.1)
             if future.done() and future.status == "finished":
-                self._replayed.take_over(future.result())
+                self._relay.apply_outcome(future.result())
             future.cancel()
 
 
 @contextlib.contextmanager
-def _terminable() -> Iterator[None]:
+def _stop_on_sigterm() -> Iterator[None]:
     """Let SIGTERM stop the notebook as Ctrl-C does, where signals come to this thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
 
-    def terminate(number: int, frame: Any) -> None:
-        raise Terminated
+    def terminate(signum: int, frame: Any) -> None:
+        raise NotebookTermination
 
-    before = signal.signal(signal.SIGTERM, terminate)
+    previous = signal.signal(signal.SIGTERM, terminate)
     try:
         yield
-    except Terminated:
+    except NotebookTermination:
         raise SystemExit(128 + signal.SIGTERM) from None
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous)

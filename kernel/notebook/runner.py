@@ -27,8 +27,8 @@ from nbclient.exceptions import CellExecutionError
 
 from computemesh.exceptions import RequestRejectedError
 from computemesh.kernel.client.renewal import Renewal
-from computemesh.kernel.notebook.job import REFUSED, NotebookJob, NotebookOutcome, mark_of, put_files
-from computemesh.kernel.remote.context import Interruptible, in_own_process, node_name
+from computemesh.kernel.notebook.job import DENIED, NotebookJob, NotebookOutcome, fetched_marker, write_inputs
+from computemesh.kernel.remote.context import InterruptScope, in_own_process, node_name
 from computemesh.runtime import multiprocessing_pickle
 from computemesh.runtime.output import current_emitter
 from computemesh.security.credentials import HOME_VARIABLE
@@ -42,39 +42,39 @@ logger = logging.getLogger("computemesh.kernel")
 # descriptors, and the modules that hold such state are forgotten there and imported anew when they are wanted.
 
 
-OWN_INTERPRETER = re.compile(r"python(3(\.\d+)?)?")
+PYTHON_COMMAND = re.compile(r"python(3(\.\d+)?)?")
 """What a kernelspec may call the interpreter that runs it."""
-SETS_UP_TASKS = frozenset({"computemesh", "dask", "distributed"})
+TASK_STATE_PACKAGES = frozenset({"computemesh", "dask", "distributed"})
 """Packages whose modules know of the task that forks."""
 
 
-def forkable(command: Sequence[str]) -> list[str] | None:
+def parse_kernel_command(command: Sequence[str]) -> list[str] | None:
     """Return the arguments of an IPython kernel that `command` starts with this interpreter; None for any other."""
     if not command:
         return None
-    own = command[0] == sys.executable or OWN_INTERPRETER.fullmatch(command[0])
-    options = [word for word in command[1:3] if word.startswith("-X")]
+    same_interpreter = command[0] == sys.executable or PYTHON_COMMAND.fullmatch(command[0])
+    options = [argument for argument in command[1:3] if argument.startswith("-X")]
     rest = list(command[1 + len(options) :])
-    if not own or rest[:2] != ["-m", "ipykernel_launcher"]:
+    if not same_interpreter or rest[:2] != ["-m", "ipykernel_launcher"]:
         return None
     return rest[2:]
 
 
-class ForkedKernel(LocalProvisioner):
+class ForkProvisioner(LocalProvisioner):
     """Starts kernels like jupyter_client's own provisioner, by a fork where it can."""
 
     async def launch_kernel(self, cmd: list[str], **kwargs: Any) -> Any:
         """Start the kernel; called by jupyter_client."""
-        arguments = forkable(cmd) if hasattr(os, "fork") else None
+        arguments = parse_kernel_command(cmd) if hasattr(os, "fork") else None
         if arguments is None:
             return await super().launch_kernel(cmd, **kwargs)
-        self.process = Forked.start(arguments, kwargs["env"], str(kwargs.get("cwd") or "."))
+        self.process = ForkedKernelProcess.start(arguments, kwargs["env"], str(kwargs.get("cwd") or "."))
         self.pid = self.pgid = self.process.pid
         self.cwd = kwargs.get("cwd")
         return self.connection_info
 
 
-class Forked:
+class ForkedKernelProcess:
     """A forked child, with what jupyter_client asks of a `subprocess.Popen`."""
 
     stdin = stdout = stderr = None
@@ -84,14 +84,14 @@ class Forked:
         self.returncode: int | None = None
 
     @classmethod
-    def start(cls, arguments: Sequence[str], environment: Mapping[str, str], folder: str) -> Forked:
+    def start(cls, arguments: Sequence[str], environment: Mapping[str, str], directory: str) -> ForkedKernelProcess:
         """Fork a kernel that works in `folder`."""
         # The kernel would otherwise write the task's buffered output a second time.
         sys.stdout.flush()
         sys.stderr.flush()
         pid = os.fork()
         if pid == 0:
-            _be_kernel(arguments, environment, folder)
+            _kernel_main(arguments, environment, directory)
         return cls(pid)
 
     def poll(self) -> int | None:
@@ -116,10 +116,10 @@ class Forked:
             time.sleep(0.01)
         return code
 
-    def send_signal(self, number: int) -> None:
+    def send_signal(self, signum: int) -> None:
         """Send it a signal, if it is still there."""
         if self.poll() is None:
-            os.kill(self.pid, number)
+            os.kill(self.pid, signum)
 
     def terminate(self) -> None:
         """Ask it to end."""
@@ -130,16 +130,16 @@ class Forked:
         self.send_signal(signal.SIGKILL)
 
 
-def _be_kernel(arguments: Sequence[str], environment: Mapping[str, str], folder: str) -> NoReturn:
+def _kernel_main(arguments: Sequence[str], environment: Mapping[str, str], directory: str) -> NoReturn:
     parent = os.getppid()
     code = 1
     try:
         os.setsid()
-        _give_up_descriptors()
-        _forget_the_task()
+        _detach_descriptors()
+        _reset_process_state()
         os.environ.clear()
         os.environ.update(environment)
-        os.chdir(folder)
+        os.chdir(directory)
         sys.argv = ["ipykernel_launcher", *arguments]
         from ipykernel.kernelapp import IPKernelApp
 
@@ -148,8 +148,8 @@ def _be_kernel(arguments: Sequence[str], environment: Mapping[str, str], folder:
         app.initialize(list(arguments))
         app.start()
         code = 0
-    except SystemExit as end:
-        code = end.code if isinstance(end.code, int) else int(end.code is not None)
+    except SystemExit as error:
+        code = error.code if isinstance(error.code, int) else int(error.code is not None)
     except BaseException:  # nothing may unwind into the frames of the task
         sys.excepthook(*sys.exc_info())
     finally:
@@ -158,22 +158,22 @@ def _be_kernel(arguments: Sequence[str], environment: Mapping[str, str], folder:
         os._exit(code)
 
 
-def _give_up_descriptors() -> None:
+def _detach_descriptors() -> None:
     """Let all but the standard streams lead nowhere.
 
     They are not closed: their numbers would be given out anew, and closed by objects of the task that believe them
     theirs.
     """
-    nothing = os.open(os.devnull, os.O_RDWR)
-    os.dup2(nothing, 0)
-    for number in [int(entry.name) for entry in Path("/dev/fd").iterdir()]:
-        if number > 2:
+    devnull = os.open(os.devnull, os.O_RDWR)
+    os.dup2(devnull, 0)
+    for descriptor in [int(entry.name) for entry in Path("/dev/fd").iterdir()]:
+        if descriptor > 2:
             with contextlib.suppress(OSError):  # the listing's own is closed by now
-                os.fstat(number)
-                os.dup2(nothing, number, inheritable=False)
+                os.fstat(descriptor)
+                os.dup2(devnull, descriptor, inheritable=False)
 
 
-def _forget_the_task() -> None:
+def _reset_process_state() -> None:
     atexit._clear()
     multiprocessing_pickle.uninstall()
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -182,36 +182,36 @@ def _forget_the_task() -> None:
     asyncio._set_running_loop(None)
     asyncio.set_event_loop(asyncio.new_event_loop())
     for name in list(sys.modules):
-        if name.partition(".")[0] in SETS_UP_TASKS:
+        if name.partition(".")[0] in TASK_STATE_PACKAGES:
             del sys.modules[name]
     if "numpy.random" in sys.modules:
         # A fork inherits the generator's state; two kernels of one task would draw the same numbers.
         sys.modules["numpy.random"].seed()
 
 
-LIVE_BYTES = 256_000
+MAX_MESSAGE_BYTES = 256_000
 """A finished cell with larger outputs is reported without them; they come with the notebook."""
-SAVING_SECONDS, SAVING_SHARE = 5.0, 1 / 3
+SAVE_BUDGET_SECONDS, SAVE_BUDGET_FRACTION = 5.0, 1 / 3
 """What keeping a notebook's state may take of its time: some seconds at once, and a share of what has passed."""
-FETCH_SECONDS = 10.0
+FETCH_TIMEOUT = 10.0
 """How long a cell waits at most for its owner to have the state before it. A large one takes longer; what was waited
 counts as time that saving took."""
-LEAVE_SECONDS = 30.0
-SETTINGS = ("load_ext", "matplotlib", "config", "autoreload", "aimport", "env", "set_env", "precision")
+START_PERMIT_TIMEOUT = 30.0
+SETUP_MAGICS = ("load_ext", "matplotlib", "config", "autoreload", "aimport", "env", "set_env", "precision")
 """Line magics that set something up in the kernel which its state does not hold: run again on resuming."""
 
 
-class _Reporter(NotebookClient):
+class _ReportingClient(NotebookClient):
     """Executes like nbclient and reports each cell."""
 
-    def __init__(self, job: NotebookJob, folder: Path, environment: dict[str, str], **options: Any) -> None:
+    def __init__(self, job: NotebookJob, directory: Path, environment: dict[str, str], **options: Any) -> None:
         import nbformat
 
         super().__init__(nbformat.reads(job.notebook, as_version=4), raise_on_iopub_timeout=True, **options)
         self._job = job
         self._emit = current_emitter()
         self._environment = environment
-        self._states = _States(folder, job.state_limit)
+        self._states = _StateFiles(directory, job.max_state_size)
         self.sent = 0
 
     def report(self, **message: Any) -> None:
@@ -224,12 +224,12 @@ class _Reporter(NotebookClient):
         self.reset_execution_trackers()
         self._prepare_kernel()
         with self.setup_kernel(env=self._environment):
-            if self._job.state_limit:
-                self._ask("ready()")
+            if self._job.max_state_size:
+                self._call_in_kernel("preload()")
             if state is not None:
                 self._restore(state)
             for index, cell in enumerate(self.nb.cells):
-                if index < self._job.first:
+                if index < self._job.first_cell:
                     continue
                 self.report(kind="cell-start", cell=index)
                 error = ""
@@ -237,7 +237,7 @@ class _Reporter(NotebookClient):
                     self.execute_cell(cell, index, execution_count=None)
                 except CellExecutionError as failure:
                     error = str(failure)
-                self._finished(index, error)
+                self._report_cell_end(index, error)
                 if error:
                     break
                 if cell.cell_type == "code":
@@ -254,62 +254,62 @@ class _Reporter(NotebookClient):
         """
         self.create_kernel_manager()
         if in_own_process():
-            self.km.provisioner = ForkedKernel(
+            self.km.provisioner = ForkProvisioner(
                 kernel_id=self.km.kernel_id, kernel_spec=self.km.kernel_spec, parent=self.km
             )
         if os.name == "posix":
             self.km.transport = "ipc"
             self.km.ip = str(self._states.socket_prefix)
 
-    def _finished(self, index: int, error: str) -> None:
+    def _report_cell_end(self, index: int, error: str) -> None:
         text = json.dumps(self.nb.cells[index])
-        large = ""
-        if len(text) > LIVE_BYTES and self._job.state_limit:
+        content_file = ""
+        if len(text) > MAX_MESSAGE_BYTES and self._job.max_state_size:
             # A notebook that goes on elsewhere needs it there.
-            large = str(self._states.cell_file(index))
-            Path(large).write_text(text, "utf-8")
-        content = text if len(text) <= LIVE_BYTES else ""
-        self.report(kind="cell-end", cell=index, error=error, content=content, large=large)
+            content_file = str(self._states.cell_file(index))
+            Path(content_file).write_text(text, "utf-8")
+        content = text if len(text) <= MAX_MESSAGE_BYTES else ""
+        self.report(kind="cell-end", cell=index, error=error, content=content, content_file=content_file)
 
     # ------------------------------------------------------------ the kernel's state
 
     def _save_state(self, index: int) -> None:
-        if not self._states.due(time.monotonic()):
+        if not self._states.is_due(time.monotonic()):
             return
-        begun = time.monotonic()
+        start = time.monotonic()
         file = self._states.next_file()
-        said = self._ask(f"save({str(file)!r}, {self._folder!r}, {self._job.state_limit})")
-        self.report(kind="state", cell=index + 1, file=str(file), **said)
-        if said["bytes"]:
+        reply = self._call_in_kernel(f"save({str(file)!r}, {self._directory!r}, {self._job.max_state_size})")
+        self.report(kind="state", cell=index + 1, file=str(file), **reply)
+        if reply["bytes"]:
             self._states.wait_until_read(file)
-        self._states.took(time.monotonic() - begun)
+        self._states.record_duration(time.monotonic() - start)
 
     def _restore(self, state: bytes) -> None:
-        for cell in self.nb.cells[: self._job.first]:
-            for line in _settings_of(cell):
+        for cell in self.nb.cells[: self._job.first_cell]:
+            for line in _find_setup_magics(cell):
                 self.wait_for_reply(self.kc.execute(line, silent=True, store_history=False))
         file = self._states.next_file()
         file.write_bytes(state)
-        self._ask(f"restore({str(file)!r}, {self._folder!r})")
+        self._call_in_kernel(f"restore({str(file)!r}, {self._directory!r})")
 
     @property
-    def _folder(self) -> str:
+    def _directory(self) -> str:
         return str(self.resources["metadata"]["path"])
 
-    def _ask(self, call: str) -> dict[str, Any]:
+    def _call_in_kernel(self, call: str) -> dict[str, Any]:
         """Call a function of `notebook_state` in the kernel and return what it returns.
 
         Raises:
             RuntimeError: it raised, or the kernel has no ComputeMesh.
         """
         expression = f"__import__('computemesh.kernel.notebook.kernel_state', fromlist=['save']).{call}"
-        sent = self.kc.execute("", silent=True, store_history=False, user_expressions={"said": expression})
-        said = self.wait_for_reply(sent)["content"].get("user_expressions", {}).get("said", {})
-        if said.get("status") != "ok":
+        message_id = self.kc.execute("", silent=True, store_history=False, user_expressions={"result": expression})
+        reply = self.wait_for_reply(message_id)["content"].get("user_expressions", {}).get("result", {})
+        if reply.get("status") != "ok":
             raise RuntimeError(
-                f"The kernel's state cannot be kept: {said.get('ename', 'no answer')}: {said.get('evalue', '')}"
+                f"The kernel's state cannot be kept: {reply.get('ename', 'no answer')}: {reply.get('evalue', '')}"
             )
-        return dict(ast.literal_eval(said["data"]["text/plain"]) or {})
+        return dict(ast.literal_eval(reply["data"]["text/plain"]) or {})
 
     def process_message(self, msg: Any, cell: Any, cell_index: int) -> Any:
         """Take one message of the kernel; pass printed text on when it is wanted live."""
@@ -323,126 +323,126 @@ class _Reporter(NotebookClient):
         return output
 
 
-class _States:
+class _StateFiles:
     """The files of saved states, of which the newest two are kept, and when it is time for another."""
 
-    def __init__(self, folder: Path, limit: int) -> None:
-        self._folder, self._limit = folder, limit
+    def __init__(self, directory: Path, limit: int) -> None:
+        self._directory, self._limit = directory, limit
         self._count = 0
-        self._since = time.monotonic()
+        self._start_time = time.monotonic()
         self._spent = 0.0
 
-    def due(self, now: float) -> bool:
-        return self._limit > 0 and self._spent <= SAVING_SECONDS + SAVING_SHARE * (now - self._since)
+    def is_due(self, now: float) -> bool:
+        return self._limit > 0 and self._spent <= SAVE_BUDGET_SECONDS + SAVE_BUDGET_FRACTION * (now - self._start_time)
 
-    def took(self, seconds: float) -> None:
+    def record_duration(self, seconds: float) -> None:
         self._spent += seconds
 
     def wait_until_read(self, file: Path) -> None:
         """Wait for the owner to have the state, so that not even the next cell's crash loses it."""
-        deadline = time.monotonic() + FETCH_SECONDS
-        while not mark_of(file).exists() and time.monotonic() < deadline:
+        deadline = time.monotonic() + FETCH_TIMEOUT
+        while not fetched_marker(file).exists() and time.monotonic() < deadline:
             time.sleep(0.005)
 
     @property
     def socket_prefix(self) -> Path:
-        return self._folder / "k"
+        return self._directory / "k"
 
     def cell_file(self, index: int) -> Path:
-        return self._folder / f"cell-{index}"
+        return self._directory / f"cell-{index}"
 
     def next_file(self) -> Path:
         self._count += 1
         # The newest may just be read from elsewhere.
-        (self._folder / f"state-{self._count - 2}").unlink(missing_ok=True)
-        return self._folder / f"state-{self._count}"
+        (self._directory / f"state-{self._count - 2}").unlink(missing_ok=True)
+        return self._directory / f"state-{self._count}"
 
 
-def _settings_of(cell: Any) -> list[str]:
+def _find_setup_magics(cell: Any) -> list[str]:
     if cell.cell_type != "code":
         return []
     lines = (line.strip() for line in cell.source.splitlines())
-    return [line for line in lines if line.startswith("%") and line[1:].split(" ", 1)[0] in SETTINGS]
+    return [line for line in lines if line.startswith("%") and line[1:].split(" ", 1)[0] in SETUP_MAGICS]
 
 
 def execute(job: NotebookJob, state: bytes | None, files: bytes) -> NotebookOutcome:
     """Do what `notebook_job.run_notebook` says."""
     node = node_name()
-    running = Interruptible(job.run)
+    scope = InterruptScope(job.run)
     with (
-        tempfile.TemporaryDirectory(prefix="computemesh-notebook-") as folder,
-        tempfile.TemporaryDirectory(prefix="computemesh-states-") as states,
+        tempfile.TemporaryDirectory(prefix="computemesh-notebook-") as directory,
+        tempfile.TemporaryDirectory(prefix="computemesh-states-") as state_directory,
     ):
-        put_files(files, Path(folder), Path(states))
-        client = _Reporter(
+        write_inputs(files, Path(directory), Path(state_directory))
+        client = _ReportingClient(
             job,
-            Path(states),
-            _environment(Path(states)),
-            kernel_name=_kernel_here(job.kernel_name),
-            resources={"metadata": {"path": folder}},
+            Path(state_directory),
+            _kernel_environment(Path(state_directory)),
+            kernel_name=_resolve_kernel_name(job.kernel_name),
+            resources={"metadata": {"path": directory}},
             # Not asked to save anything: a stopped notebook must leave no kernel behind.
             shutdown_kernel="immediate",
             **job.options,
         )
-        leave = Path(states, "leave")
-        client.report(kind="start", node=node, index=0, leave=str(leave) if job.state_limit else "")
+        permit = Path(state_directory, "permit")
+        client.report(kind="start", node=node, index=0, permit=str(permit) if job.max_state_size else "")
         interrupted = False
         try:
-            with running.interruptible(None):
-                if job.state_limit:
-                    _await(leave)
+            with scope.activate(None):
+                if job.max_state_size:
+                    _wait_for_permit(permit)
                 client.run_cells(state)
         except KeyboardInterrupt:
             interrupted = True
         finally:
-            running.finish()
-            _end_kernel(client)
+            scope.finish()
+            _kill_kernel(client)
     import nbformat
 
     return NotebookOutcome(nbformat.writes(client.nb), node, client.sent, interrupted)
 
 
-def _environment(folder: Path) -> dict[str, str]:
+def _kernel_environment(directory: Path) -> dict[str, str]:
     """Return the kernel's environment, in which it uses the mesh as the user that it runs for.
 
     Where that is refused it finds no mesh at all, never the identity of this machine's owner.
     """
     if not in_task():
         return dict(os.environ)
-    home = folder
+    home = directory
     try:
         identity = delegated_identity()
-    except RequestRejectedError as refusal:
-        logger.warning("The notebook cannot use the mesh itself: %s", refusal)
+    except RequestRejectedError as error:
+        logger.warning("The notebook cannot use the mesh itself: %s", error)
     else:
         home = identity.directory.parent
         Renewal(identity, request_delegated_identity).start()
     return {**os.environ, HOME_VARIABLE: str(home)}
 
 
-def _await(leave: Path) -> None:
+def _wait_for_permit(permit: Path) -> None:
     """Wait until the notebook's owner lets it begin.
 
     When a node dies Dask runs the task again from its top, where the owner may have a state to go on from: then it
     cancels this run and starts another. Nothing must have run by then.
     """
-    deadline = time.monotonic() + LEAVE_SECONDS
-    while not leave.exists():
+    deadline = time.monotonic() + START_PERMIT_TIMEOUT
+    while not permit.exists():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"Whoever started this notebook did not answer within {LEAVE_SECONDS:g} s")
+            raise TimeoutError(f"Whoever started this notebook did not answer within {START_PERMIT_TIMEOUT:g} s")
         time.sleep(0.01)
-    if leave.read_text() == REFUSED:
+    if permit.read_text() == DENIED:
         raise RuntimeError("The notebook goes on in another run")
 
 
-def _kernel_here(name: str) -> str:
+def _resolve_kernel_name(name: str) -> str:
     """Return the kernel of that name, or Python's own where the node has none of that name."""
     from jupyter_client.kernelspec import KernelSpecManager
 
     return name if name in KernelSpecManager().find_kernel_specs() else "python3"
 
 
-def _end_kernel(client: Any) -> None:
+def _kill_kernel(client: Any) -> None:
     if client.km is None:
         return
     provisioner = getattr(client.km, "provisioner", None)

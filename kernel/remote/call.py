@@ -13,13 +13,13 @@ from typing import Any
 from computemesh.exceptions import InvalidRequirementError, SerializationError
 from computemesh.kernel.client.upload_cache import Shipment
 from computemesh.kernel.client.uploads import Uploads, with_files
-from computemesh.kernel.remote.context import FILES, in_working_directory
+from computemesh.kernel.remote.context import FILES_KEY, in_working_directory
 from computemesh.kernel.remote.tracebacks import first_line
 from computemesh.kernel.serialization.pickler import Packed, Packer, unpack
 
-FUNCTION = "__mesh_function__"
+FUNCTION_KEY = "__mesh_function__"
 """The name under which the function travels among the keywords of its call."""
-_ARGUMENTS = "__mesh_arguments__"
+_ARGUMENTS_KEY = "__mesh_arguments__"
 
 
 def run_call(function: bytes, values: Sequence[Any], arguments: bytes, argument_values: Sequence[Any]) -> Any:
@@ -33,13 +33,13 @@ def run_call(function: bytes, values: Sequence[Any], arguments: bytes, argument_
     """
     keywords = unpack(function, {"__name__": "__main__"}, values)
     keywords |= unpack(arguments, {"__name__": "__main__"}, argument_values)
-    args, kwargs = keywords.pop(_ARGUMENTS)
-    called = keywords.pop(FUNCTION)
-    with in_working_directory(keywords.pop(FILES, None)):
-        return finished(called(*args, **keywords, **kwargs))
+    args, kwargs = keywords.pop(_ARGUMENTS_KEY)
+    func = keywords.pop(FUNCTION_KEY)
+    with in_working_directory(keywords.pop(FILES_KEY, None)):
+        return resolve_result(func(*args, **keywords, **kwargs))
 
 
-def finished(result: Any) -> Any:
+def resolve_result(result: Any) -> Any:
     """Return what a call came to, once a coroutine has been awaited and a generator run to its end."""
     if inspect.iscoroutine(result):
         # A loop of its own, so that it does not hold up the worker's.
@@ -49,8 +49,8 @@ def finished(result: Any) -> Any:
     return result
 
 
-def packed_function(
-    function: Callable[..., Any], keywords: Mapping[str, Any], shipment: Shipment, uploads: Uploads
+def pack_function(
+    function: Callable[..., Any], keywords: Mapping[str, Any], uploader: Shipment, uploads: Uploads
 ) -> Packed:
     """Pack what all calls of one submission share.
 
@@ -60,12 +60,12 @@ def packed_function(
     """
     if inspect.isasyncgenfunction(function):
         raise InvalidRequirementError(
-            f"{named(function)} is an async generator, which cannot run as a task: return a list"
+            f"{get_function_name(function)} is an async generator, which cannot run as a task: return a list"
         )
-    return shipment.shipped(with_files(_packer_with(function, keywords).packed(named=True), uploads))
+    return uploader.shipped(with_files(_create_packer(function, keywords).packed(named=True), uploads))
 
 
-def packed_arguments(
+def pack_arguments(
     function: Callable[..., Any],
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
@@ -94,17 +94,17 @@ def packed_arguments(
     SerializationError
         An argument cannot be serialized.
     """
-    row = _add_arguments(Packer({}, local_modules=True), function, args, kwargs)
-    if row.mutable_globals & shared.copied_globals or shared.mutable_globals & row.copied_globals:
-        return _add_arguments(_packer_with(function, shared_keywords), function, args, kwargs)
-    return row
+    packed = _add_arguments(Packer({}, local_modules=True), function, args, kwargs)
+    if packed.mutable_globals & shared.copied_globals or shared.mutable_globals & packed.copied_globals:
+        return _add_arguments(_create_packer(function, shared_keywords), function, args, kwargs)
+    return packed
 
 
-def _packer_with(function: Callable[..., Any], keywords: Mapping[str, Any]) -> Packer:
+def _create_packer(function: Callable[..., Any], keywords: Mapping[str, Any]) -> Packer:
     packer = Packer({}, local_modules=True)
-    _add(packer, FUNCTION, function, f"the function `{named(function)}`")
+    _add(packer, FUNCTION_KEY, function, f"the function `{get_function_name(function)}`")
     for name, value in keywords.items():
-        _add(packer, name, value, f"the argument `{name}` of `{named(function)}`")
+        _add(packer, name, value, f"the argument `{name}` of `{get_function_name(function)}`")
     return packer
 
 
@@ -112,52 +112,54 @@ def _add_arguments(
     packer: Packer, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Packed:
     try:
-        packer.add(_ARGUMENTS, (tuple(args), dict(kwargs)))
+        packer.add(_ARGUMENTS_KEY, (tuple(args), dict(kwargs)))
     except Exception as error:  # pickling runs the user's own code
-        raise _culprit(function, args, kwargs, error) from None
+        raise _argument_error(function, args, kwargs, error) from None
     return packer.packed(named=True)
 
 
-def named(target: Any) -> str:
+def get_function_name(target: Any) -> str:
     """Return what a function is called, for a sentence."""
     while hasattr(target, "func"):
         target = target.func
     return getattr(target, "__qualname__", None) or repr(target)
 
 
-def _add(packer: Packer, name: str, value: Any, what: str) -> None:
+def _add(packer: Packer, name: str, value: Any, description: str) -> None:
     try:
         packer.add(name, value)
     except Exception as error:  # pickling runs the user's own code
-        raise SerializationError(f"Cannot send {what} to the mesh: {first_line(error)}") from None
+        raise SerializationError(f"Cannot send {description} to the mesh: {first_line(error)}") from None
 
 
-def _culprit(
+def _argument_error(
     function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], error: Exception
 ) -> SerializationError:
-    for name, value in [*((f"number {place + 1}", each) for place, each in enumerate(args)), *kwargs.items()]:
+    for name, value in [*((f"number {index + 1}", arg) for index, arg in enumerate(args)), *kwargs.items()]:
         try:
             Packer({}, local_modules=True).add("", value)
-        except Exception as own:  # pickling runs the user's own code
+        except Exception as argument_error:  # pickling runs the user's own code
             kind = type(value).__qualname__
             return SerializationError(
-                f"Cannot send argument {name} of `{named(function)}`, a {kind}, to the mesh: {first_line(own)}. Make "
+                f"Cannot send argument {name} of `{get_function_name(function)}`, a {kind}, to the mesh: {first_line(argument_error)}. Make "
                 "it inside the function, or send what it is made from"
             )
-    return SerializationError(f"Cannot send the arguments of `{named(function)}` to the mesh: {first_line(error)}")
+    return SerializationError(
+        f"Cannot send the arguments of `{get_function_name(function)}` to the mesh: {first_line(error)}"
+    )
 
 
-def run_here(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+def run_locally(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Run a call in this process as a node would: on copies, and with a copy of the result.
 
     Raises:
         SerializationError: the function, an argument or the result cannot travel.
     """
-    home: dict[str, Any] = {"__name__": "__main__"}
-    packed = _add_arguments(_packer_with(function, {}), function, args, kwargs)
-    call = unpack(packed.data, home, [future.result() for future in packed.futures])
-    own_args, own_kwargs = call[_ARGUMENTS]
-    result = finished(call[FUNCTION](*own_args, **own_kwargs))
-    back = Packer({}, local_modules=True)
-    _add(back, "", result, f"the result of `{named(function)}`, a {type(result).__qualname__},")
-    return unpack(back.packed(named=False).data, home)
+    namespace: dict[str, Any] = {"__name__": "__main__"}
+    packed = _add_arguments(_create_packer(function, {}), function, args, kwargs)
+    call = unpack(packed.data, namespace, [future.result() for future in packed.futures])
+    copied_args, copied_kwargs = call[_ARGUMENTS_KEY]
+    result = resolve_result(call[FUNCTION_KEY](*copied_args, **copied_kwargs))
+    result_packer = Packer({}, local_modules=True)
+    _add(result_packer, "", result, f"the result of `{get_function_name(function)}`, a {type(result).__qualname__},")
+    return unpack(result_packer.packed(named=False).data, namespace)

@@ -25,7 +25,7 @@ from functools import cache
 from typing import Any, TextIO
 
 from computemesh.kernel.remote.context import in_own_process
-from computemesh.kernel.remote.mime import WIDGET, mime_of
+from computemesh.kernel.remote.mime import WIDGET_MIME_TYPE, format_mime
 from computemesh.runtime.checkpoints import format_progress
 from computemesh.utils.import_hooks import when_imported
 
@@ -34,25 +34,25 @@ from computemesh.utils.import_hooks import when_imported
 # thread; outside cells they do what they always did.
 
 
-_MODULE = "IPython.core.display_functions"
+_DISPLAY_MODULE = "IPython.core.display_functions"
 
 
 @functools.cache
-def watch_ipython() -> None:
+def patch_ipython() -> None:
     """Replace IPython's display functions in this process now, or as soon as somebody imports them."""
-    when_imported(_MODULE, _replace)
+    when_imported(_DISPLAY_MODULE, _replace_display_functions)
 
 
 @functools.cache
-def watch_tqdm() -> None:
+def patch_tqdm() -> None:
     """Let ``tqdm.notebook`` draw its bars as text in this process: its widgets would need a kernel beside them.
 
     The notebook shows such bars live. Not for the notebook's own process, where widgets work.
     """
-    when_imported("tqdm.notebook", _draw_as_text)
+    when_imported("tqdm.notebook", _use_text_bars)
 
 
-def _draw_as_text() -> None:
+def _use_text_bars() -> None:
     module, plain = sys.modules["tqdm.notebook"], importlib.import_module("tqdm.std")
     for name in ("tqdm", "tqdm_notebook"):
         setattr(module, name, plain.tqdm)
@@ -60,16 +60,16 @@ def _draw_as_text() -> None:
         setattr(module, name, plain.trange)
 
 
-def _replace() -> None:
-    module = sys.modules[_MODULE]
+def _replace_display_functions() -> None:
+    module = sys.modules[_DISPLAY_MODULE]
     if getattr(module.display, "of_mesh", False):
         return
 
-    def publish(data: Any, metadata: Any = None, *, transient: Any = None, **extra: Any) -> Any:
-        return display(data, raw=True, metadata=metadata, transient=transient, update=bool(extra.get("update")))
+    def publish(data: Any, metadata: Any = None, *, transient: Any = None, **kwargs: Any) -> Any:
+        return display(data, raw=True, metadata=metadata, transient=transient, update=bool(kwargs.get("update")))
 
-    def update_display(value: Any, *, display_id: str, **extra: Any) -> Any:
-        return display(value, display_id=display_id, update=True, **extra)
+    def update_display(value: Any, *, display_id: str, **kwargs: Any) -> Any:
+        return display(value, display_id=display_id, update=True, **kwargs)
 
     def clear_output(wait: bool = False) -> None:
         sink = current_sink()
@@ -82,37 +82,37 @@ def _replace() -> None:
         "update_display": update_display,
         "clear_output": clear_output,
     }
-    for name, ours in replacements.items():
-        stock = getattr(module, name)
-        chosen = _either(stock, ours)
+    for name, replacement in replacements.items():
+        original = getattr(module, name)
+        wrapper = _dispatch_on_sink(original, replacement)
         for holder in (module, sys.modules.get("IPython.display"), sys.modules.get("IPython.core.display")):
-            if holder is not None and getattr(holder, name, None) is stock:
-                setattr(holder, name, chosen)
+            if holder is not None and getattr(holder, name, None) is original:
+                setattr(holder, name, wrapper)
 
 
-def _either(stock: Callable[..., Any], ours: Callable[..., Any]) -> Callable[..., Any]:
+def _dispatch_on_sink(original: Callable[..., Any], replacement: Callable[..., Any]) -> Callable[..., Any]:
 
-    @functools.wraps(stock)
-    def chosen(*args: Any, **kwargs: Any) -> Any:
-        return (stock if current_sink() is None else ours)(*args, **kwargs)
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return (original if current_sink() is None else replacement)(*args, **kwargs)
 
-    chosen.of_mesh = True  # type: ignore[attr-defined]
-    return chosen
+    wrapper.of_mesh = True  # type: ignore[attr-defined]
+    return wrapper
 
 
 # Catches what a capsule's process writes past Python: C libraries and subprocesses, on descriptors 1 and 2.  Only for
 # a process that has one task: the descriptors belong to the whole process.
 
 
-_CHUNK = 65_536
+_READ_SIZE = 65_536
 _LINE_BUFFERED = 1
 
 
 class DescriptorCapture:
     """Passes what is written to descriptors 1 and 2 to `text`, as (``stdout`` or ``stderr``, text)."""
 
-    def __init__(self, text: Callable[[str, str], None]) -> None:
-        self._text = text
+    def __init__(self, on_text: Callable[[str, str], None]) -> None:
+        self._on_text = on_text
         self._lock = threading.RLock()
         self._saved: dict[int, int] = {}
         self._pipes: dict[int, str] = {}
@@ -137,8 +137,8 @@ class DescriptorCapture:
         """Pass on what has been written so far; called before Python's own text, so that the order stays."""
         with self._lock:
             for pipe, stream in self._pipes.items():
-                while data := _available(pipe):
-                    self._text(stream, self._decoders[stream].decode(data))
+                while data := _read_available(pipe):
+                    self._on_text(stream, self._decoders[stream].decode(data))
 
     def flush(self) -> None:
         """Pass on all that has been written, C's own buffers too."""
@@ -167,9 +167,9 @@ class DescriptorCapture:
             self.drain()
 
 
-def _available(pipe: int) -> bytes:
+def _read_available(pipe: int) -> bytes:
     try:
-        return os.read(pipe, _CHUNK)
+        return os.read(pipe, _READ_SIZE)
     except BlockingIOError:
         return b""
 
@@ -193,10 +193,10 @@ def _libc() -> ctypes.CDLL:
 # Sends Python's warnings from a cell to the notebook as such, so that it can show each once however many runs.
 
 
-def watch_warnings() -> None:
+def patch_warnings() -> None:
     """Replace `warnings.showwarning` once for this process; outside cells it does what it always did."""
-    stock: Any = warnings.showwarning
-    if getattr(stock, "of_mesh", False):
+    original: Any = warnings.showwarning
+    if getattr(original, "of_mesh", False):
         return
 
     def show(
@@ -210,7 +210,7 @@ def watch_warnings() -> None:
 
         sink = current_sink()
         if sink is None or file is not None:
-            stock(message, category, filename, lineno, file, line)
+            original(message, category, filename, lineno, file, line)
             return
         source = linecache.getline(filename, lineno) if line is None else line
         sink.send(
@@ -235,7 +235,7 @@ def watch_warnings() -> None:
 
 
 @functools.cache
-def watch_widgets() -> None:
+def patch_widgets() -> None:
     """Do so in this process, once widgets are imported. Not for the notebook's own, where they have a kernel."""
     when_imported("comm", _replace_comms)
 
@@ -243,22 +243,22 @@ def watch_widgets() -> None:
 def _replace_comms() -> None:
 
     comm: Any = sys.modules["comm"]
-    stock = comm.create_comm
+    original = comm.create_comm
 
     class NodeComm(comm.BaseComm):
         """A comm whose messages go with the output of the run that says them."""
 
         def publish_msg(
-            self, msg_type: str, data: Any = None, metadata: Any = None, buffers: Any = None, **about: Any
+            self, msg_type: str, data: Any = None, metadata: Any = None, buffers: Any = None, **keys: Any
         ) -> None:
             sink = current_sink()
             if sink is not None:
                 sink.widget(
                     {
                         "kind": "widget",
-                        "says": msg_type,
+                        "msg_type": msg_type,
                         "comm": self.comm_id,
-                        "target": about.get("target_name") or self.target_name,
+                        "target": keys.get("target_name") or self.target_name,
                         "data": data or {},
                         "metadata": metadata or {},
                         "buffers": [base64.b64encode(buffer).decode() for buffer in buffers or ()],
@@ -266,7 +266,7 @@ def _replace_comms() -> None:
                 )
 
     def create_comm(*args: Any, **kwargs: Any) -> Any:
-        return (stock if current_sink() is None else NodeComm)(*args, **kwargs)
+        return (original if current_sink() is None else NodeComm)(*args, **kwargs)
 
     comm.create_comm = create_comm
 
@@ -274,15 +274,15 @@ def _replace_comms() -> None:
 BATCH_SECONDS = 0.05
 BATCH_CHARACTERS = 16_000
 """A live message is at most about this long, since the scheduler keeps the last thousand of a topic."""
-LIVE_BYTES = 64_000
+MAX_MESSAGE_BYTES = 64_000
 """A larger display travels with the result instead."""
 
-_sink: ContextVar[Sink | None] = ContextVar("computemesh_sink", default=None)
-_process_sink: Sink | None = None
+_sink: ContextVar[OutputSink | None] = ContextVar("computemesh_sink", default=None)
+_process_sink: OutputSink | None = None
 _process_descriptors: DescriptorCapture | None = None
 
 
-class Sink:
+class OutputSink:
     """Where the output of one run goes."""
 
     def __init__(
@@ -290,29 +290,29 @@ class Sink:
     ) -> None:
         self._emit = emit
         self._node = node
-        self.process = os.getpid()
+        self.pid = os.getpid()
         self._topic = topic
-        self._about = {"run": run, "index": index}
+        self._header = {"run": run, "index": index}
         self._lock = threading.RLock()
         self._pending: list[tuple[str, str]] = []
         self._characters = 0
         self._timer: threading.Timer | None = None
         self._sent_at = 0.0
-        self._said_start = False
+        self._start_sent = False
         self._figures_before: frozenset[int] = _open_figures()
         self.sent = 0
-        self._said: Counter[str] = Counter()
+        self._offsets: Counter[str] = Counter()
         """Characters of each stream, and displays: by that it is known what comes twice (`said_again`)."""
-        self.late: list[dict[str, Any]] = []
-        self._renewed: dict[str, dict[str, Any]] = {}
+        self.deferred: list[dict[str, Any]] = []
+        self._widget_updates: dict[str, dict[str, Any]] = {}
         """The newest states of widgets that were not sent yet, by comm."""
-        self._late_widgets = False
+        self._defer_widgets = False
         """A widget was too large to be sent live: what follows it comes after it."""
 
     def start(self) -> None:
         """Say that the run has begun, unless that is known."""
         with self._lock:
-            self._say_start()
+            self._send_start()
 
     def send(self, message: dict[str, Any]) -> None:
         """Send one message now, after what was printed before it."""
@@ -343,35 +343,35 @@ class Sink:
         message: dict[str, Any] = {"kind": "display", "data": data, "metadata": metadata}
         if display_id:
             message |= {"display_id": display_id, "update": update}
-        if _size(data) > LIVE_BYTES or (self._late_widgets and WIDGET in data):
+        if _estimate_size(data) > MAX_MESSAGE_BYTES or (self._defer_widgets and WIDGET_MIME_TYPE in data):
             with self._lock:
-                self.late.append(message)
+                self.deferred.append(message)
         else:
-            self.send({**message, "at": self._said["display"]})
-            self._said["display"] += 1
+            self.send({**message, "offset": self._offsets["display"]})
+            self._offsets["display"] += 1
 
     def widget(self, message: dict[str, Any]) -> None:
         """Send what a widget says; of states that follow each other quickly, the newest."""
         with self._lock:
             data = message["data"]
-            if message["says"] != "comm_msg" or data.get("method") != "update" or message["buffers"]:
+            if message["msg_type"] != "comm_msg" or data.get("method") != "update" or message["buffers"]:
                 self._flush()
-                self._say_widget(message)
+                self._send_widget(message)
                 return
-            waiting = self._renewed.get(message["comm"])
-            if waiting is not None:
-                data["state"] = {**waiting["data"]["state"], **data["state"]}
-            self._renewed[message["comm"]] = message
+            previous = self._widget_updates.get(message["comm"])
+            if previous is not None:
+                data["state"] = {**previous["data"]["state"], **data["state"]}
+            self._widget_updates[message["comm"]] = message
             self._flush_soon()
 
-    def _say_widget(self, message: dict[str, Any]) -> None:
-        said = {**message, "data": json.dumps(message["data"], default=str)}
-        size = len(said["data"]) + sum(map(len, said["buffers"]))
-        self._late_widgets = self._late_widgets or size > LIVE_BYTES
-        if self._late_widgets:
-            self.late.append(said)
+    def _send_widget(self, message: dict[str, Any]) -> None:
+        encoded = {**message, "data": json.dumps(message["data"], default=str)}
+        size = len(encoded["data"]) + sum(map(len, encoded["buffers"]))
+        self._defer_widgets = self._defer_widgets or size > MAX_MESSAGE_BYTES
+        if self._defer_widgets:
+            self.deferred.append(encoded)
         else:
-            self._put(said)
+            self._put(encoded)
 
     def clear(self, wait: bool) -> None:
         """Clear the cell's output."""
@@ -385,14 +385,14 @@ class Sink:
         """Tell how far the run is."""
         self.send({"kind": "progress", "text": format_progress(done, total)})
 
-    def figures(self) -> None:
+    def show_figures(self) -> None:
         """Display and close the matplotlib figures that the cell has left open."""
         pyplot = sys.modules.get("matplotlib.pyplot")
         if pyplot is None:
             return
         for number in sorted(_open_figures() - self._figures_before):
             figure = pyplot.figure(number)
-            self.display(*mime_of(figure))
+            self.display(*format_mime(figure))
             pyplot.close(figure)
 
     def close(self) -> None:
@@ -410,31 +410,31 @@ class Sink:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        renewed, self._renewed = self._renewed, {}
-        for message in renewed.values():
-            self._say_widget(message)
+        updates, self._widget_updates = self._widget_updates, {}
+        for message in updates.values():
+            self._send_widget(message)
         if not self._pending:
             return
         pending, self._pending, self._characters = self._pending, [], 0
-        for stream, text in _merged(pending):
+        for stream, text in _merge_adjacent(pending):
             for start in range(0, len(text), BATCH_CHARACTERS):
                 part = text[start : start + BATCH_CHARACTERS]
-                self._put({"kind": "text", "stream": stream, "text": part, "at": self._said[stream]})
-                self._said[stream] += len(part)
+                self._put({"kind": "text", "stream": stream, "text": part, "offset": self._offsets[stream]})
+                self._offsets[stream] += len(part)
         self._sent_at = time.monotonic()
 
-    def _say_start(self) -> None:
-        if not self._said_start:
-            self._said_start = True
+    def _send_start(self) -> None:
+        if not self._start_sent:
+            self._start_sent = True
             self._put({"kind": "start", "node": self._node})
 
     def _put(self, message: dict[str, Any]) -> None:
-        self._say_start()
-        self._emit(self._topic, {**self._about, "number": self.sent, **message})
+        self._send_start()
+        self._emit(self._topic, {**self._header, "number": self.sent, **message})
         self.sent += 1
 
 
-def _merged(pending: list[tuple[str, str]]) -> list[tuple[str, str]]:
+def _merge_adjacent(pending: list[tuple[str, str]]) -> list[tuple[str, str]]:
     """Join neighbouring pieces of the same stream."""
     merged: list[tuple[str, list[str]]] = []
     for stream, text in pending:
@@ -445,7 +445,7 @@ def _merged(pending: list[tuple[str, str]]) -> list[tuple[str, str]]:
     return [(stream, "".join(pieces)) for stream, pieces in merged]
 
 
-def _size(data: Mapping[str, Any]) -> int:
+def _estimate_size(data: Mapping[str, Any]) -> int:
     return sum(len(value) if isinstance(value, str | bytes) else 1000 for value in data.values())
 
 
@@ -457,18 +457,18 @@ def _open_figures() -> frozenset[int]:
 # ---------------------------------------------------------------- streams
 
 
-class _Stream(io.TextIOBase):
+class _SinkStream(io.TextIOBase):
     """Stands for ``sys.stdout`` or ``sys.stderr``: a task's text goes to its sink, all else where it went before."""
 
-    def __init__(self, name: str, stock: Any) -> None:
+    def __init__(self, name: str, original: Any) -> None:
         self._name = name
-        self._rest = ""
-        self.stock = stock
+        self._partial_line = ""
+        self.original = original
 
     def write(self, text: str) -> int:
         sink = current_sink()
         if sink is None:
-            self._write_past(text)
+            self._write_original(text)
         elif text:
             if _process_descriptors is not None:
                 _process_descriptors.drain()
@@ -477,20 +477,20 @@ class _Stream(io.TextIOBase):
 
     def flush(self) -> None:
         if current_sink() is None:
-            rest, self._rest = self._rest, ""
-            self.stock.write(rest)
-            self.stock.flush()
+            rest, self._partial_line = self._partial_line, ""
+            self.original.write(rest)
+            self.original.flush()
 
-    def _write_past(self, text: str) -> None:
+    def _write_original(self, text: str) -> None:
         """Write outside a cell, or in a process that a cell has forked: there whole lines, as others write too."""
         if _process_descriptors is None:
-            self.stock.write(text)
+            self.original.write(text)
             return
-        lines, end, rest = (self._rest + text).rpartition("\n")
-        self._rest = rest
+        lines, end, rest = (self._partial_line + text).rpartition("\n")
+        self._partial_line = rest
         if end:
-            self.stock.write(lines + end)
-            self.stock.flush()
+            self.original.write(lines + end)
+            self.original.flush()
 
     def writable(self) -> bool:
         return True
@@ -499,7 +499,7 @@ class _Stream(io.TextIOBase):
         return False
 
     def fileno(self) -> int:
-        return int(self.stock.fileno())
+        return int(self.original.fileno())
 
     @property
     def encoding(self) -> str:  # type: ignore[override]
@@ -507,102 +507,102 @@ class _Stream(io.TextIOBase):
 
     @property
     def buffer(self) -> Any:
-        return self.stock.buffer
+        return self.original.buffer
 
 
 _captures = 0
 _captures_lock = threading.Lock()
 
 
-def current_sink() -> Sink | None:
+def current_sink() -> OutputSink | None:
     """Return the sink of the run that this thread belongs to.
 
     A process that the cell has forked has none: its copy would write into the middle of the parent's messages. What
     it prints goes to its descriptors, which the parent reads.
     """
-    found = _sink.get() or _process_sink
-    return found if found is None or found.process == os.getpid() else None
+    sink = _sink.get() or _process_sink
+    return sink if sink is None or sink.pid == os.getpid() else None
 
 
 @contextmanager
-def one_capture() -> Iterator[None]:
+def shared_capture() -> Iterator[None]:
     """Let the runs within the block take the process's descriptors over once, not each for itself."""
     global _process_descriptors  # as in `capturing`
     if not in_own_process():
         yield
         return
     # Before anybody notes the environment, or each run would seem to have changed it.
-    _headless_figures(alone=True)
-    _process_descriptors = DescriptorCapture(_to_current)
+    _configure_plotting(own_process=True)
+    _process_descriptors = DescriptorCapture(_write_to_process_sink)
     _process_descriptors.start()
-    ended = threading.Event()
-    threading.Thread(target=_say_starts, args=(ended,), name="computemesh-starts", daemon=True).start()
+    stop = threading.Event()
+    threading.Thread(target=_report_starts, args=(stop,), name="computemesh-starts", daemon=True).start()
     try:
         yield
     finally:
-        ended.set()
+        stop.set()
         _process_descriptors.stop()
         _process_descriptors = None
 
 
-def _say_starts(ended: threading.Event) -> None:
+def _report_starts(stop: threading.Event) -> None:
     """Say of the run that is going on that it has begun; most have ended before the notebook would care."""
-    while not ended.wait(BATCH_SECONDS):
+    while not stop.wait(BATCH_SECONDS):
         sink = _process_sink
         if sink is not None:
             sink.start()
 
 
-def _to_current(stream: str, text: str) -> None:
+def _write_to_process_sink(stream: str, text: str) -> None:
     sink = _process_sink
     if sink is not None:
         sink.text(stream, text)
 
 
 @contextmanager
-def capturing(sink: Sink) -> Iterator[None]:
+def capture_output(sink: OutputSink) -> Iterator[None]:
     """Send what is printed and displayed within the block to `sink`.
 
     In a process of its own, all threads' output counts, and that of C libraries and subprocesses; in a shared one,
     only this thread's.
     """
     global _process_sink, _process_descriptors  # one process, one task: that is what a capsule is
-    alone = in_own_process()
+    own_process = in_own_process()
     token = _sink.set(sink)
     shared = _process_descriptors
-    if alone:
+    if own_process:
         _process_sink = sink
         if shared is None:
             _process_descriptors = DescriptorCapture(sink.text)
             _process_descriptors.start()
     _replace_streams()
-    _headless_figures(alone)
-    watch_ipython()
+    _configure_plotting(own_process)
+    patch_ipython()
     if not _in_a_notebook():
-        watch_tqdm()
-        watch_widgets()
-    watch_warnings()
+        patch_tqdm()
+        patch_widgets()
+    patch_warnings()
     try:
         yield
     finally:
-        if _process_descriptors is not None and alone:
-            _flush_stock()
+        if _process_descriptors is not None and own_process:
+            _flush_original_streams()
             if shared is None:
                 _process_descriptors.stop()
                 _process_descriptors = None
             else:
                 _process_descriptors.flush()
         _restore_streams()
-        if alone:
+        if own_process:
             _process_sink = None
         _sink.reset(token)
 
 
-def _flush_stock() -> None:
+def _flush_original_streams() -> None:
     """Send what went past us into Python's own streams, such as ``sys.stdout.buffer``."""
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError, AttributeError):
-            (stream.stock if isinstance(stream, _Stream) else stream).flush()
+            (stream.original if isinstance(stream, _SinkStream) else stream).flush()
 
 
 def _replace_streams() -> None:
@@ -610,8 +610,8 @@ def _replace_streams() -> None:
     with _captures_lock:
         _captures += 1
         if _captures == 1:
-            sys.stdout = _Stream("stdout", sys.stdout)
-            sys.stderr = _Stream("stderr", sys.stderr)
+            sys.stdout = _SinkStream("stdout", sys.stdout)
+            sys.stderr = _SinkStream("stderr", sys.stderr)
 
 
 def _restore_streams() -> None:
@@ -619,10 +619,10 @@ def _restore_streams() -> None:
     with _captures_lock:
         _captures -= 1
         if _captures == 0:
-            if isinstance(sys.stdout, _Stream):
-                sys.stdout = sys.stdout.stock
-            if isinstance(sys.stderr, _Stream):
-                sys.stderr = sys.stderr.stock
+            if isinstance(sys.stdout, _SinkStream):
+                sys.stdout = sys.stdout.original
+            if isinstance(sys.stderr, _SinkStream):
+                sys.stderr = sys.stderr.original
 
 
 def _in_a_notebook() -> bool:
@@ -631,9 +631,9 @@ def _in_a_notebook() -> bool:
     return module is not None and module.get_ipython() is not None
 
 
-def _headless_figures(alone: bool) -> None:
+def _configure_plotting(own_process: bool) -> None:
     """Let matplotlib draw for the notebook, unless this process has chosen its backend already."""
-    if alone or ("matplotlib.pyplot" not in sys.modules and not _in_a_notebook()):
+    if own_process or ("matplotlib.pyplot" not in sys.modules and not _in_a_notebook()):
         os.environ["MPLBACKEND"] = "module://computemesh.kernel.remote.mpl_backend"
     if "plotly" not in sys.modules:
         # Else `fig.show()` would look for a browser on the node.
@@ -663,19 +663,19 @@ def display(
         return None
     if clear:
         sink.clear(wait=True)
-    identity = None
+    resolved_id = None
     if display_id is not None:
-        identity = os.urandom(8).hex() if display_id is True else str(display_id)
+        resolved_id = os.urandom(8).hex() if display_id is True else str(display_id)
     elif transient:
-        identity = transient.get("display_id")
+        resolved_id = transient.get("display_id")
     for value in values:
-        data, own = (dict(value), {}) if raw else mime_of(value)
+        data, value_metadata = (dict(value), {}) if raw else format_mime(value)
         if include:
-            data = {mime: shown for mime, shown in data.items() if mime in include}
+            data = {mime: content for mime, content in data.items() if mime in include}
         if exclude:
-            data = {mime: shown for mime, shown in data.items() if mime not in exclude}
-        sink.display(data, {**own, **(metadata or {})}, identity, update)
-    return DisplayHandle(identity) if identity and not update else None
+            data = {mime: content for mime, content in data.items() if mime not in exclude}
+        sink.display(data, {**value_metadata, **(metadata or {})}, resolved_id, update)
+    return DisplayHandle(resolved_id) if resolved_id and not update else None
 
 
 class DisplayHandle:
@@ -684,16 +684,16 @@ class DisplayHandle:
     def __init__(self, display_id: str) -> None:
         self.display_id = display_id
 
-    def display(self, value: Any, **extra: Any) -> None:
+    def display(self, value: Any, **kwargs: Any) -> None:
         """Show `value` anew under the same id."""
-        display(value, display_id=self.display_id, **extra)
+        display(value, display_id=self.display_id, **kwargs)
 
-    def update(self, value: Any, **extra: Any) -> None:
+    def update(self, value: Any, **kwargs: Any) -> None:
         """Show `value` in place of what was shown."""
-        display(value, display_id=self.display_id, update=True, **extra)
+        display(value, display_id=self.display_id, update=True, **kwargs)
 
 
-def builtins_for_cell() -> dict[str, Any]:
+def create_cell_builtins() -> dict[str, Any]:
     """Return the builtins that a cell sees: Python's, `display` as in a notebook, and nothing that waits for keys."""
     return {**vars(builtins), "display": display, "input": _no_input, "breakpoint": _no_breakpoint}
 

@@ -20,20 +20,20 @@ from typing import Any
 
 from computemesh.kernel.checkpoint.api import begin
 from computemesh.kernel.magics.analysis import CellNames
-from computemesh.kernel.remote.capture import Sink, builtins_for_cell, capturing, one_capture
-from computemesh.kernel.remote.context import FILES, Interruptible, in_own_process, in_working_directory, node_name
-from computemesh.kernel.remote.mime import WIDGET_NOTE, is_widget, mime_bundle
-from computemesh.kernel.remote.source import VALUE, CellSource, compiled
-from computemesh.kernel.remote.tracebacks import Failure, failure_from, first_line
+from computemesh.kernel.remote.capture import OutputSink, capture_output, create_cell_builtins, shared_capture
+from computemesh.kernel.remote.context import FILES_KEY, InterruptScope, in_own_process, in_working_directory, node_name
+from computemesh.kernel.remote.mime import WIDGET_ERROR, is_widget, safe_mime_bundle
+from computemesh.kernel.remote.source import VALUE_KEY, CellSource, compile_cell
+from computemesh.kernel.remote.tracebacks import RemoteFailure, capture_failure, first_line
 from computemesh.kernel.serialization.pickler import Packed, module_names, pack, unpack
 from computemesh.runtime.output import current_emitter
 from computemesh.runtime.process_state import SavedProcessState
 
-STRETCH_SECONDS = 0.6
+CHUNK_TIME_LIMIT = 0.6
 
 
 @dataclass(frozen=True, slots=True)
-class Cell:
+class CellSpec:
     """What all runs of one cell have in common."""
 
     source: CellSource
@@ -53,7 +53,7 @@ class Cell:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class RunOutcome:
     """What one run of a cell came to."""
 
     index: int
@@ -65,52 +65,52 @@ class Outcome:
     deleted: tuple[str, ...] = ()
     value: bytes | None = None
     """The value of the last expression, packed; None without one."""
-    value_shown: dict[str, Any] | None = None
+    value_display: dict[str, Any] | None = None
     """How the value shows where it cannot travel."""
-    left: dict[str, str] = field(default_factory=dict)
+    skipped: dict[str, str] = field(default_factory=dict)
     """Names that stayed on the node, and why."""
     kept: dict[str, Packed | None] = field(default_factory=dict)
     """What is kept on the node, by ``--keep``, under its name; the value of the last expression as `VALUE`.
 
     The notebook learns the names alone.
     """
-    late: tuple[dict[str, Any], ...] = ()
+    deferred: tuple[dict[str, Any], ...] = ()
     """Displays too large to be sent live."""
     messages: int = 0
     """How many messages were sent live; they may arrive after this."""
-    failure: Failure | None = None
+    failure: RemoteFailure | None = None
     interrupted: bool = False
     timed_out: bool = False
 
 
-class CellFailed(Exception):
+class CellFailedError(Exception):
     """A run of a cell raised; carries the outcome through Dask, so that Dask counts it as failed and can retry."""
 
     @property
-    def outcome(self) -> Outcome:
+    def outcome(self) -> RunOutcome:
         """What the run came to."""
-        found: Outcome = self.args[0]
-        return found
+        outcome: RunOutcome = self.args[0]
+        return outcome
 
     def __str__(self) -> str:
         failure = self.outcome.failure
-        return f"{failure.kind}: {failure.message}" if failure else "a cell failed"
+        return f"{failure.type_name}: {failure.message}" if failure else "a cell failed"
 
     def __repr__(self) -> str:
         # Dask writes this into the worker's log, where the cell's values have no business.
         failure = self.outcome.failure
-        return f"{failure.kind}({failure.message!r})" if failure else "CellFailed()"
+        return f"{failure.type_name}({failure.message!r})" if failure else "CellFailed()"
 
 
 def run_cell(
-    cell: Cell,
+    cell: CellSpec,
     shared: bytes,
     item: bytes | None,
     index: int,
     shared_values: Sequence[Any] = (),
     item_values: Sequence[Any] = (),
-    quietly: bool = False,
-) -> Outcome:
+    defer_start: bool = False,
+) -> RunOutcome:
     """Run `cell` in this process and return what it came to.
 
     Args:
@@ -127,87 +127,87 @@ def run_cell(
     """
     node = node_name()
     begin(index)
-    sink = Sink(current_emitter(), cell.topic, cell.run, index, node)
-    if not quietly:
+    sink = OutputSink(current_emitter(), cell.topic, cell.run, index, node)
+    if not defer_start:
         sink.start()
-    running = Interruptible(cell.run)
-    outcome = Outcome(index, node)
+    scope = InterruptScope(cell.run)
+    outcome = RunOutcome(index, node)
     failure: BaseException | None = None
-    namespace = _namespace()
-    before: frozenset[str] = frozenset()
+    namespace = _create_namespace()
+    input_names: frozenset[str] = frozenset()
     try:
         try:
-            with capturing(sink), running.interruptible(cell.timeout), _own_main(namespace):
-                cell.source.remember()
+            with capture_output(sink), scope.activate(cell.timeout), _as_main_module(namespace):
+                cell.source.add_to_linecache()
                 _import_modules(cell.modules, namespace)
                 namespace.update(unpack(shared, namespace, shared_values))
                 if item is not None:
                     _bind_target(cell.target, unpack(item, namespace, item_values), namespace)
-                files = namespace.pop(FILES, None)
-                before = frozenset(namespace)
+                files = namespace.pop(FILES_KEY, None)
+                input_names = frozenset(namespace)
                 try:
                     with in_working_directory(files):
-                        _execute(compiled(cell.source), namespace)
+                        _execute(compile_cell(cell.source), namespace)
                 finally:
-                    sink.figures()
+                    sink.show_figures()
         except BaseException as error:  # sys.exit() and an interrupt end a cell, not the process
             failure = error
         finally:
-            running.finish()
-        outcome = _collected(outcome, cell, namespace, before, keep=cell.keep and failure is None)
-    except KeyboardInterrupt as late:
+            scope.finish()
+        outcome = _collect_results(outcome, cell, namespace, input_names, keep=cell.keep and failure is None)
+    except KeyboardInterrupt as interrupt:
         # The interrupt came while results were being packed: they are lost.
-        running.finish()
-        failure = failure or late
+        scope.finish()
+        failure = failure or interrupt
     sink.close()
     outcome = replace(
         outcome,
-        late=tuple(sink.late),
+        deferred=tuple(sink.deferred),
         messages=sink.sent,
-        timed_out=running.timed_out,
+        timed_out=scope.timed_out,
         interrupted=isinstance(failure, KeyboardInterrupt),
     )
     if failure is None:
         return outcome
-    outcome = replace(outcome, failure=failure_from(failure, cell.source, node, namespace))
+    outcome = replace(outcome, failure=capture_failure(failure, cell.source, node, namespace))
     if outcome.interrupted:
         # Not raised: Dask would retry what the user has just stopped.
         return outcome
-    raise CellFailed(outcome)
+    raise CellFailedError(outcome)
 
 
-def run_stretch(
-    cell: Cell, shared: bytes, items: Sequence[bytes], indices: Sequence[int], shared_values: Sequence[Any] = ()
-) -> list[Outcome]:
+def run_chunk(
+    cell: CellSpec, shared: bytes, items: Sequence[bytes], indices: Sequence[int], shared_values: Sequence[Any] = ()
+) -> list[RunOutcome]:
     """Run several items one after another and return what they came to.
 
     Short runs cost their own time so, and not that of a task each. When `STRETCH_SECONDS` are over it returns what it
     has, and the notebook sends the rest anew: long runs are spread as though each had been sent alone. So it does when
     a run has left a thread or a child process behind, which the next must not meet.
     """
-    began = time.monotonic()
-    found: list[Outcome] = []
-    with one_capture():
-        around = SavedProcessState() if in_own_process() else None
+    start = time.monotonic()
+    outcomes: list[RunOutcome] = []
+    with shared_capture():
+        process_state = SavedProcessState() if in_own_process() else None
         for index, item in zip(indices, items, strict=True):
             try:
-                outcome = run_cell(cell, shared, item, index, shared_values, quietly=bool(found))
-            except CellFailed as failed:
+                outcome = run_cell(cell, shared, item, index, shared_values, defer_start=bool(outcomes))
+            except CellFailedError as failed:
                 outcome = failed.outcome
             except KeyboardInterrupt:
                 break
-            found.append(outcome)
-            if around is not None:
-                around.restore()
-            left_behind = around is not None and not around.is_clean()
-            if outcome.interrupted or left_behind or time.monotonic() - began > STRETCH_SECONDS:
+            outcomes.append(outcome)
+            if process_state is not None:
+                process_state.restore()
+            leaked = process_state is not None and not process_state.is_clean()
+            if outcome.interrupted or leaked or time.monotonic() - start > CHUNK_TIME_LIMIT:
                 break
-    return found
+    return outcomes
 
 
-def _namespace() -> dict[str, Any]:
+def _create_namespace() -> dict[str, Any]:
     namespace = vars(types.ModuleType("__main__"))
-    namespace["__builtins__"] = builtins_for_cell()
+    namespace["__builtins__"] = create_cell_builtins()
     return namespace
 
 
@@ -221,12 +221,12 @@ def _import_modules(modules: Sequence[tuple[str, str]], namespace: dict[str, Any
 
 def _bind_target(target: str, item: Any, namespace: dict[str, Any]) -> None:
     namespace["__mesh_item__"] = item
-    exec(_binding(target), namespace)  # noqa: S102 - the user's own loop target
+    exec(_compile_binding(target), namespace)  # noqa: S102 - the user's own loop target
     del namespace["__mesh_item__"]
 
 
 @lru_cache(maxsize=8)
-def _binding(target: str) -> types.CodeType:
+def _compile_binding(target: str) -> types.CodeType:
     return compile(f"{target} = __mesh_item__", "<item>", "exec")
 
 
@@ -236,81 +236,85 @@ def _execute(code: types.CodeType, namespace: dict[str, Any]) -> None:
         asyncio.run(result)
 
 
-def _collected(
-    outcome: Outcome, cell: Cell, namespace: dict[str, Any], before: frozenset[str], *, keep: bool
-) -> Outcome:
+def _collect_results(
+    outcome: RunOutcome, cell: CellSpec, namespace: dict[str, Any], input_names: frozenset[str], *, keep: bool
+) -> RunOutcome:
     """Pack what the cell bound and the value of its last expression, or `keep` each by itself."""
     names = cell.names.binds
-    if cell.names.star:
-        names = names | {name for name in namespace if name not in before and not name.startswith("_")}
-    found = {name: namespace[name] for name in sorted(names) if name in namespace}
-    modules = module_names(found)
+    if cell.names.has_star_import:
+        names = names | {name for name in namespace if name not in input_names and not name.startswith("_")}
+    variables = {name: namespace[name] for name in sorted(names) if name in namespace}
+    modules = module_names(variables)
     deleted = tuple(sorted(name for name in cell.names.deletes if name not in namespace))
     if keep:
-        if VALUE in namespace:
-            found[VALUE] = namespace[VALUE]
-        kept, left = _kept({name: found[name] for name in found if name not in modules}, namespace)
-        return replace(outcome, kept=kept, modules=modules, left=left, deleted=deleted)
-    data, left = _packed_names({name: found[name] for name in found if name not in modules}, namespace)
-    value, value_shown = None, None
-    if VALUE in namespace:
+        if VALUE_KEY in namespace:
+            variables[VALUE_KEY] = namespace[VALUE_KEY]
+        kept, skipped = _pack_separately(
+            {name: variables[name] for name in variables if name not in modules}, namespace
+        )
+        return replace(outcome, kept=kept, modules=modules, skipped=skipped, deleted=deleted)
+    data, skipped = _pack_together({name: variables[name] for name in variables if name not in modules}, namespace)
+    value, value_display = None, None
+    if VALUE_KEY in namespace:
         try:
-            value = _travelling(namespace[VALUE], namespace)
+            value = _pack_value(namespace[VALUE_KEY], namespace)
         except Exception as error:  # pickling runs the user's own code
-            value_shown = mime_bundle(namespace[VALUE])
-            left = {**left, "the last expression's value": first_line(error)}
+            value_display = safe_mime_bundle(namespace[VALUE_KEY])
+            skipped = {**skipped, "the last expression's value": first_line(error)}
     return replace(
-        outcome, names=data, modules=modules, left=left, value=value, value_shown=value_shown, deleted=deleted
+        outcome, names=data, modules=modules, skipped=skipped, value=value, value_display=value_display, deleted=deleted
     )
 
 
-def _packed_names(found: dict[str, Any], home: dict[str, Any]) -> tuple[bytes, dict[str, str]]:
+def _pack_together(variables: dict[str, Any], namespace: dict[str, Any]) -> tuple[bytes, dict[str, str]]:
     """Pack names together, so that what they share stays shared; leave out those that cannot travel."""
-    left: dict[str, str] = {}
-    for name in [name for name, value in found.items() if is_widget(value)]:
-        left[name] = WIDGET_NOTE
-        del found[name]
-    if not found:
-        return b"", left
+    skipped: dict[str, str] = {}
+    for name in [name for name, value in variables.items() if is_widget(value)]:
+        skipped[name] = WIDGET_ERROR
+        del variables[name]
+    if not variables:
+        return b"", skipped
     try:
-        return pack(found, home).data, left
+        return pack(variables, namespace).data, skipped
     except Exception:  # pickling runs the user's own code
-        for name, value in list(found.items()):
+        for name, value in list(variables.items()):
             try:
-                _travelling(value, home)
+                _pack_value(value, namespace)
             except Exception as error:
-                left[name] = first_line(error)
-                del found[name]
-    return pack(found, home).data, left
+                skipped[name] = first_line(error)
+                del variables[name]
+    return pack(variables, namespace).data, skipped
 
 
-def _kept(found: dict[str, Any], home: dict[str, Any]) -> tuple[dict[str, Packed | None], dict[str, str]]:
+def _pack_separately(
+    variables: dict[str, Any], namespace: dict[str, Any]
+) -> tuple[dict[str, Packed | None], dict[str, str]]:
     """Pack each name by itself, since each may be wanted elsewhere."""
     kept: dict[str, Packed | None] = {}
-    left: dict[str, str] = {}
-    for name, value in found.items():
+    skipped: dict[str, str] = {}
+    for name, value in variables.items():
         try:
             if is_widget(value):
-                raise TypeError(WIDGET_NOTE)  # noqa: TRY301 - told as what cannot be pickled is
-            kept[name] = pack(value, home)
+                raise TypeError(WIDGET_ERROR)  # noqa: TRY301 - told as what cannot be pickled is
+            kept[name] = pack(value, namespace)
         except Exception as error:  # pickling runs the user's own code
-            left["the last expression's value" if name == VALUE else name] = first_line(error)
-    return kept, left
+            skipped["the last expression's value" if name == VALUE_KEY else name] = first_line(error)
+    return kept, skipped
 
 
-def _travelling(value: Any, home: dict[str, Any]) -> bytes:
+def _pack_value(value: Any, namespace: dict[str, Any]) -> bytes:
     if is_widget(value):
-        raise TypeError(WIDGET_NOTE)
-    return pack(value, home).data
+        raise TypeError(WIDGET_ERROR)
+    return pack(value, namespace).data
 
 
 @contextmanager
-def _own_main(namespace: dict[str, Any]) -> Iterator[None]:
+def _as_main_module(namespace: dict[str, Any]) -> Iterator[None]:
     """In a process of its own, let ``__main__`` be the cell, so that pickle finds the classes it defines."""
     if not in_own_process():
         yield
         return
-    stock = sys.modules["__main__"]
+    original = sys.modules["__main__"]
     main = types.ModuleType("__main__")
     # A module's dictionary cannot be replaced; one that looks names up in the cell's serves as well.
     main.__class__ = _CellMain
@@ -319,7 +323,7 @@ def _own_main(namespace: dict[str, Any]) -> Iterator[None]:
     try:
         yield
     finally:
-        sys.modules["__main__"] = stock
+        sys.modules["__main__"] = original
 
 
 class _CellMain(types.ModuleType):
@@ -340,7 +344,7 @@ class _CellMain(types.ModuleType):
 class KeptRun:
     """The result of a run whose names are kept."""
 
-    outcome: Outcome
+    outcome: RunOutcome
     names: dict[str, bytes]
     needs: dict[str, frozenset[str]]
     """For each name the globals that functions in its value use."""
@@ -351,7 +355,7 @@ class KeptRun:
 
 
 def run_and_keep(
-    cell: Cell,
+    cell: CellSpec,
     shared: Any,
     item: bytes | None,
     index: int,
@@ -364,28 +368,28 @@ def run_and_keep(
         CellFailed: the cell raised; then nothing is kept.
     """
     outcome = run_cell(cell, shared, item, index, shared_values, item_values)
-    packed = {name: each for name, each in outcome.kept.items() if each is not None}
+    packed = {name: value for name, value in outcome.kept.items() if value is not None}
     return KeptRun(
         replace(outcome, kept=dict.fromkeys(packed)),
-        {name: each.data for name, each in packed.items()},
-        {name: each.needs for name, each in packed.items()},
+        {name: value.data for name, value in packed.items()},
+        {name: value.needs for name, value in packed.items()},
     )
 
 
-def outcome_of(kept: KeptRun) -> Outcome:
+def get_outcome(kept: KeptRun) -> RunOutcome:
     """Return how the run went, without what it bound."""
     return kept.outcome
 
 
-def value_of(kept: KeptRun, name: str) -> Any:
+def load_kept_value(kept: KeptRun, name: str) -> Any:
     """Return the value of one name; functions find the names beside them that they use."""
-    home: dict[str, Any] = {"__name__": "__main__"}
-    for each, module in kept.outcome.modules.items():
-        home[each] = import_module(module)
-    waiting = [name]
-    while waiting:
-        each = waiting.pop()
-        if each in kept.names and each not in home:
-            home[each] = unpack(kept.names[each], home)
-            waiting += kept.needs[each]
-    return home[name]
+    namespace: dict[str, Any] = {"__name__": "__main__"}
+    for variable, module in kept.outcome.modules.items():
+        namespace[variable] = import_module(module)
+    pending = [name]
+    while pending:
+        variable = pending.pop()
+        if variable in kept.names and variable not in namespace:
+            namespace[variable] = unpack(kept.names[variable], namespace)
+            pending += kept.needs[variable]
+    return namespace[name]

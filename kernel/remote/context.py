@@ -29,21 +29,21 @@ def in_own_process() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
-_threads: dict[str, set[Interruptible]] = {}
-_threads_lock = threading.Lock()
+_scopes: dict[str, set[InterruptScope]] = {}
+_scopes_lock = threading.Lock()
 
 
-class Interruptible:
+class InterruptScope:
     """One run that can be interrupted from another thread."""
 
     def __init__(self, run: str) -> None:
         self.run = run
         self.thread = threading.get_ident()
-        self.main = in_own_process()
+        self.is_main_thread = in_own_process()
         self.timed_out = False
 
     @contextmanager
-    def interruptible(self, timeout: float | None) -> Iterator[None]:
+    def activate(self, timeout: float | None) -> Iterator[None]:
         """Let `interrupt`, and the end of `timeout` seconds, stop what runs in the block."""
         timer = None
         if timeout is not None:
@@ -51,8 +51,8 @@ class Interruptible:
             timer.daemon = True
             timer.name = "computemesh-timeout"
             timer.start()
-        with _threads_lock:
-            _threads.setdefault(self.run, set()).add(self)
+        with _scopes_lock:
+            _scopes.setdefault(self.run, set()).add(self)
         try:
             yield
         finally:
@@ -61,27 +61,27 @@ class Interruptible:
 
     def finish(self) -> None:
         """From here on no interrupt reaches the thread; it may already run something else."""
-        with _threads_lock:
-            runs = _threads.get(self.run)
-            if runs is None or self not in runs:
+        with _scopes_lock:
+            scopes = _scopes.get(self.run)
+            if scopes is None or self not in scopes:
                 return
-            runs.discard(self)
-            if not runs:
-                del _threads[self.run]
-            if not self.main:
+            scopes.discard(self)
+            if not scopes:
+                del _scopes[self.run]
+            if not self.is_main_thread:
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self.thread), None)
 
     def interrupt(self) -> None:
         """Stop it now."""
-        if self.main and hasattr(signal, "pthread_kill"):
+        if self.is_main_thread and hasattr(signal, "pthread_kill"):
             # A signal, unlike an asynchronous exception, also ends a blocking system call.
             signal.pthread_kill(self.thread, signal.SIGINT)
         else:
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self.thread), ctypes.py_object(TaskInterrupt))
 
     def _time_out(self) -> None:
-        with _threads_lock:
-            if self in _threads.get(self.run, ()):
+        with _scopes_lock:
+            if self in _scopes.get(self.run, ()):
                 self.timed_out = True
                 self.interrupt()
 
@@ -91,19 +91,19 @@ def interrupt(run: str) -> int:
 
     The notebook calls it through Dask on clusters without capsules. A blocking call into C ends first.
     """
-    with _threads_lock:
-        runs = tuple(_threads.get(run, ()))
-        for running in runs:
-            running.interrupt()
-    return len(runs)
+    with _scopes_lock:
+        scopes = tuple(_scopes.get(run, ()))
+        for scope in scopes:
+            scope.interrupt()
+    return len(scopes)
 
 
-FILES = "__mesh_files__"
+FILES_KEY = "__mesh_files__"
 """The name under which files travel among a cell's names."""
 
 
 @dataclass(frozen=True, slots=True)
-class SentFile:
+class InputFile:
     """One file: where it belongs, its content and whether it may be executed."""
 
     path: str
@@ -113,15 +113,15 @@ class SentFile:
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
         content = pickle.PickleBuffer(self.content) if int(protocol) >= 5 else bytes(self.content)
-        return SentFile, (self.path, content, self.executable)
+        return InputFile, (self.path, content, self.executable)
 
 
 @dataclass(frozen=True, slots=True)
 class RunFiles:
     """All files of one run, and folders that are empty."""
 
-    files: tuple[SentFile, ...] = ()
-    folders: tuple[str, ...] = ()
+    files: tuple[InputFile, ...] = ()
+    directories: tuple[str, ...] = ()
     digest: str = ""
 
 
@@ -136,74 +136,74 @@ def in_working_directory(files: RunFiles | None) -> Iterator[None]:
     if files is None:
         yield
     elif in_own_process():
-        with _fresh_folder(files) as folder, _inside(folder):
+        with _temporary_directory(files) as directory, _change_directory(directory):
             yield
     else:
-        with _shared.using(files):
+        with _shared_directory.use(files):
             yield
 
 
-def write_files(files: RunFiles, folder: Path) -> None:
+def write_files(files: RunFiles, directory: Path) -> None:
     """Write `files` below `folder`.
 
     Raises:
         ValueError: a path would lead out of the folder; whoever sent it is not our own notebook.
     """
-    for name in files.folders:
-        _below(folder, name).mkdir(parents=True, exist_ok=True)
+    for name in files.directories:
+        _safe_join(directory, name).mkdir(parents=True, exist_ok=True)
     for file in files.files:
-        target = _below(folder, file.path)
+        target = _safe_join(directory, file.path)
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_bytes(file.content)
         if file.executable:
             target.chmod(0o755)
 
 
-def _below(folder: Path, name: str) -> Path:
+def _safe_join(directory: Path, name: str) -> Path:
     parts = Path(name).parts
     if not parts or Path(name).is_absolute() or ".." in parts or "\\" in name or ":" in parts[0]:
         raise ValueError(f"A file cannot be put at {name!r}: paths are relative and without '..'")
-    return folder.joinpath(*parts)
+    return directory.joinpath(*parts)
 
 
 @contextmanager
-def _fresh_folder(files: RunFiles) -> Iterator[Path]:
-    folder = Path(tempfile.mkdtemp(prefix="mesh-files-"))
+def _temporary_directory(files: RunFiles) -> Iterator[Path]:
+    directory = Path(tempfile.mkdtemp(prefix="mesh-files-"))
     try:
-        write_files(files, folder)
-        yield folder
+        write_files(files, directory)
+        yield directory
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 @contextmanager
-def _inside(folder: Path) -> Iterator[None]:
-    before = Path.cwd()
-    os.chdir(folder)
+def _change_directory(directory: Path) -> Iterator[None]:
+    previous = Path.cwd()
+    os.chdir(directory)
     # A script finds modules beside it; so does a run.
-    sys.path.insert(0, str(folder))
+    sys.path.insert(0, str(directory))
     try:
         yield
     finally:
-        sys.path.remove(str(folder))
-        os.chdir(before)
+        sys.path.remove(str(directory))
+        os.chdir(previous)
 
 
-class _SharedFolder:
+class _SharedDirectory:
     """The working directory of all threads of this process, for one set of files at a time."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._digest = ""
         self._users = 0
-        self._open: Any = None
+        self._cleanup: Any = None
 
     @contextmanager
-    def using(self, files: RunFiles) -> Iterator[None]:
+    def use(self, files: RunFiles) -> Iterator[None]:
         with self._changed:
             self._changed.wait_for(lambda: self._users == 0 or self._digest == files.digest)
             if self._users == 0:
-                self._open = _entered(files)
+                self._cleanup = _enter_directory(files)
                 self._digest = files.digest
             self._users += 1
         try:
@@ -212,19 +212,19 @@ class _SharedFolder:
             with self._changed:
                 self._users -= 1
                 if self._users == 0:
-                    self._open.close()
+                    self._cleanup.close()
                     self._changed.notify_all()
 
 
-def _entered(files: RunFiles) -> Any:
+def _enter_directory(files: RunFiles) -> Any:
     from contextlib import ExitStack
 
     with ExitStack() as stack:
-        stack.enter_context(_inside(stack.enter_context(_fresh_folder(files))))
+        stack.enter_context(_change_directory(stack.enter_context(_temporary_directory(files))))
         return stack.pop_all()
 
 
-_shared = _SharedFolder()
+_shared_directory = _SharedDirectory()
 
 
 # What a node is called, where its tasks ask and where a person reads it.
@@ -236,17 +236,17 @@ NODE_VARIABLE = "COMPUTEMESH_NODE"
 
 def node_name() -> str:
     """Return what this machine is called in the mesh."""
-    named = os.environ.get(NODE_VARIABLE)
-    if named:
-        return named
+    name = os.environ.get(NODE_VARIABLE)
+    if name:
+        return name
     distributed = sys.modules.get("distributed")
     if distributed is not None:
         # In a capsule there is no worker, and asking for it raises an error of the agent's own.
         with suppress(Exception):
-            return shown_name(distributed.get_worker().name)
+            return format_worker_name(distributed.get_worker().name)
     return platform.node() or "this machine"
 
 
-def shown_name(name: Any) -> str:
+def format_worker_name(name: Any) -> str:
     """Return a worker's name for people: a plain Dask cluster numbers its workers."""
     return name if isinstance(name, str) else f"worker {name}"

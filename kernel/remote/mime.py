@@ -7,12 +7,12 @@ import io
 import sys
 from typing import Any
 
-WIDGET = "application/vnd.jupyter.widget-view+json"
-WIDGET_NOTE = (
+WIDGET_MIME_TYPE = "application/vnd.jupyter.widget-view+json"
+WIDGET_ERROR = (
     "Widgets live in the process that makes them: one that the notebook is to hold is made there, of data from here"
 )
 
-_METHODS = (
+_REPR_METHODS = (
     ("_repr_html_", "text/html"),
     ("_repr_markdown_", "text/markdown"),
     ("_repr_svg_", "image/svg+xml"),
@@ -24,43 +24,43 @@ _METHODS = (
 )
 
 
-def mime_of(value: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+def format_mime(value: Any) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return how `value` shows, as data and metadata by MIME type; needs no IPython."""
     data: dict[str, Any] = {}
     metadata: dict[str, Any] = {}
-    bundle = getattr(value, "_repr_mimebundle_", None)
-    if bundle is not None and not isinstance(value, type):
-        found = bundle(include=None, exclude=None)
-        if isinstance(found, tuple):
-            data, metadata = dict(found[0]), dict(found[1])
-        elif found:
-            data = dict(found)
-    for method, mime in _METHODS:
+    repr_bundle = getattr(value, "_repr_mimebundle_", None)
+    if repr_bundle is not None and not isinstance(value, type):
+        bundle = repr_bundle(include=None, exclude=None)
+        if isinstance(bundle, tuple):
+            data, metadata = dict(bundle[0]), dict(bundle[1])
+        elif bundle:
+            data = dict(bundle)
+    for method, mime in _REPR_METHODS:
         if mime in data or isinstance(value, type):
             continue
-        shown = _shown(value, method)
-        if isinstance(shown, tuple):
-            shown, metadata[mime] = shown
-        if shown is not None:
-            data[mime] = base64.b64encode(shown).decode() if isinstance(shown, bytes) else shown
+        content = _call_repr(value, method)
+        if isinstance(content, tuple):
+            content, metadata[mime] = content
+        if content is not None:
+            data[mime] = base64.b64encode(content).decode() if isinstance(content, bytes) else content
     if not data and _is_figure(value):
         data["image/png"] = _figure_png(value)
     data.setdefault("text/plain", repr(value))
     return data, metadata
 
 
-def _shown(value: Any, method: str) -> Any:
+def _call_repr(value: Any, method: str) -> Any:
     try:
-        found = getattr(value, method, None)
-        return found() if callable(found) else None
+        function = getattr(value, method, None)
+        return function() if callable(function) else None
     except Exception:  # as IPython does: a broken repr leaves the others
         return None
 
 
-def mime_bundle(value: Any) -> dict[str, Any]:
+def safe_mime_bundle(value: Any) -> dict[str, Any]:
     """Return the data of `mime_of`, or a plain note when `value` cannot even be shown."""
     try:
-        return mime_of(value)[0]
+        return format_mime(value)[0]
     except Exception as error:  # a user's repr may raise anything
         return {"text/plain": f"<{type(value).__name__} whose repr failed: {error}>"}
 

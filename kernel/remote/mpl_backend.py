@@ -18,7 +18,7 @@ class FigureManager(FigureManagerBase):
         """Display the open figures and close them."""
         sink = current_sink()
         if sink is not None:
-            sink.figures()
+            sink.show_figures()
 
 
 class FigureCanvas(FigureCanvasAgg):

@@ -11,9 +11,9 @@ from functools import lru_cache
 from types import CodeType
 from typing import Any
 
-from computemesh.kernel.magics.analysis import target_names
+from computemesh.kernel.magics.analysis import parse_target_names
 
-VALUE = "__mesh_value__"
+VALUE_KEY = "__mesh_value__"
 """Under this name the value of a cell's last expression waits to be fetched."""
 
 _FLAGS = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
@@ -30,8 +30,8 @@ class CellSyntaxError(InvalidCellError):
     def __init__(self, error: SyntaxError, title: str) -> None:
         lines = "".join(traceback.format_exception_only(error)).splitlines()
         super().__init__(lines[-1])
-        place = re.sub(r'^  File ".*", line', f"  {title}, line", lines[0])
-        self._lines = [place, *lines[1:]]
+        location = re.sub(r'^  File ".*", line', f"  {title}, line", lines[0])
+        self._lines = [location, *lines[1:]]
 
     def _render_traceback_(self) -> list[str]:
         return self._lines
@@ -45,23 +45,23 @@ class CellSource:
     """The body, plain Python."""
     filename: str
     """What tracebacks call it, the same on node and notebook."""
-    shown: str
+    full_text: str
     """The cell as the user sees it, magic line included."""
     first_line: int = 2
     """The line of `shown` at which the body starts."""
 
     def lines(self) -> list[str]:
         """Return the lines as `linecache` wants them."""
-        return [line + "\n" for line in self.shown.splitlines()]
+        return [line + "\n" for line in self.full_text.splitlines()]
 
-    def remember(self) -> None:
+    def add_to_linecache(self) -> None:
         """Let tracebacks in this process show the cell's lines."""
         # A modification time of None keeps linecache from looking for a file.
-        linecache.cache[self.filename] = (len(self.shown), None, self.lines(), self.filename)
+        linecache.cache[self.filename] = (len(self.full_text), None, self.lines(), self.filename)
 
 
 @lru_cache(maxsize=8)
-def compiled(source: CellSource) -> CodeType:
+def compile_cell(source: CellSource) -> CodeType:
     """Return the body's code, which leaves the value of a last expression under `VALUE`.
 
     Raises:
@@ -71,13 +71,13 @@ def compiled(source: CellSource) -> CodeType:
     tree = ast.parse(padded, source.filename)
     if tree.body and isinstance(tree.body[-1], ast.Expr):
         last = tree.body[-1]
-        keep = ast.Assign(targets=[ast.Name(VALUE, ast.Store())], value=last.value)
-        tree.body[-1] = ast.fix_missing_locations(ast.copy_location(keep, last))
+        assignment = ast.Assign(targets=[ast.Name(VALUE_KEY, ast.Store())], value=last.value)
+        tree.body[-1] = ast.fix_missing_locations(ast.copy_location(assignment, last))
     code: CodeType = compile(tree, source.filename, "exec", flags=_FLAGS, dont_inherit=True)
     return code
 
 
-def loop_parts(line: str) -> tuple[str, str] | None:
+def parse_loop(line: str) -> tuple[str, str] | None:
     """Split ``for NAME in EXPR`` into its two parts; None when `line` is no loop.
 
     Raises:
@@ -89,7 +89,7 @@ def loop_parts(line: str) -> tuple[str, str] | None:
     try:
         loop: Any = ast.parse(f"{text}: pass").body[0]
         target, items = ast.unparse(loop.target), ast.unparse(loop.iter)
-        names = target_names(target)
+        names = parse_target_names(target)
     except SyntaxError:
         raise InvalidCellError(f"%%mesh {line}: this is no loop; write it as `%%mesh for seed in range(8)`") from None
     if not names:

@@ -26,7 +26,7 @@ from typing import Any
 
 import cloudpickle
 
-from computemesh.kernel.magics.analysis import assigned_globals, globals_of
+from computemesh.kernel.magics.analysis import assigned_globals, referenced_globals
 from computemesh.kernel.serialization.blobs import LARGE, Blob
 
 # Sends what pickle knows only by its name, or not at all: the notebook's functions under ``@cache`` and its kin.
@@ -345,7 +345,7 @@ class _HomePickler(cloudpickle.Pickler):
             # A relative import inside it needs the package that it comes from; an installed one is left out later.
             self.imports.add(str(obj.__module__))
         if type(obj) is FunctionType and obj.__globals__ is self._own_home:
-            self.needs |= globals_of(obj.__code__)
+            self.needs |= referenced_globals(obj.__code__)
             return _reduced_function(obj)
         if type(obj) is CodeType:
             self.imports |= imported_by(obj)
@@ -357,7 +357,7 @@ class _HomePickler(cloudpickle.Pickler):
             return _filled_place, (len(self.futures) - 1,)
         reduction = super().reducer_override(obj)
         if type(obj) is FunctionType and reduction is not NotImplemented:
-            used = globals_of(obj.__code__)
+            used = referenced_globals(obj.__code__)
             self.copied_globals |= used
             self.mutable_globals |= assigned_globals(obj.__code__)
             self.mutable_globals |= {name for name in used if not isinstance(obj.__globals__.get(name), _CONSTANTS)}

@@ -24,7 +24,7 @@ BRANCHES = 10
 def tell_users(scheduler: Scheduler, ts: TaskState, text: str) -> None:
     """Say something of a task in the notebooks that want its result."""
     for client in ts.who_wants or ():
-        scheduler.log_event(output_topic(client.client_key), {"of": str(ts.key), "text": text})
+        scheduler.log_event(output_topic(client.client_key), {"task_key": str(ts.key), "text": text})
 
 
 class ClientUsers:

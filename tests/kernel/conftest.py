@@ -62,7 +62,7 @@ class Notebook:
     def running(self) -> int:
         """Return how many runs of the latest ``%%mesh`` cell the notebook shows as running."""
         job = self.names.get("_mesh")
-        return len(job._run.progress().running) if job is not None else 0
+        return len(job._execution.progress().running) if job is not None else 0
 
 
 def blocked_on(file: Path) -> str:

@@ -17,7 +17,7 @@ from jupyter_client.manager import start_new_kernel
 from nbclient import NotebookClient
 from nbclient.exceptions import CellExecutionError
 
-from computemesh.kernel.magics.completion import ask_mesh
+from computemesh.kernel.magics.completion import fetch_mesh_names
 from computemesh.security.credentials import HOME_VARIABLE
 from computemesh.testing import MeshHarness, run_cli, wait_for
 
@@ -89,7 +89,7 @@ def test_the_quickstart_fans_out_over_all_nodes(shared_cluster: MeshHarness):
 
 def test_tab_knows_the_nodes_before_a_cell_has_run(shared_cluster: MeshHarness, monkeypatch):
     monkeypatch.setenv(HOME_VARIABLE, str(shared_cluster.home))
-    assert ask_mesh().nodes == ("desk", "rack")
+    assert fetch_mesh_names().nodes == ("desk", "rack")
 
 
 def test_a_remote_error_shows_the_cells_own_line(shared_cluster: MeshHarness):

@@ -525,9 +525,9 @@ class CapsuleExecutor(Executor):
             return
         message["key"] = str(run.key)
         if place is not None:
-            message["place"] = (*place, self.node)
+            message["position"] = (*place, self.node)
         if run.shadow:
-            message["shadow"] = self.node
+            message["duplicate_node"] = self.node
         self.worker.log_event(topic, message)
 
     # ------------------------------------------------------------ Dask's messages

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from computemesh.kernel.display.reports import executions_of
+from computemesh.kernel.display.reports import parse_executions
 from computemesh.utils.formatting import COLUMNS, format_attempt, format_outcome
 
 LOST: dict[str, Any] = {
@@ -64,10 +64,10 @@ def test_notebook_table_shows_time_lost():
         "attempts": [LOST, SUCCEEDED],
         "newer": 1,
     }
-    report = executions_of(response)
+    report = parse_executions(response)
     assert [attempt.node for attempt in report] == ["laptop", "desk"]
     assert repr(report).splitlines()[0] == "fit-1 ran on <desk>"
     assert repr(report).endswith("3.0 s lost in all")
     assert "&lt;desk&gt;" in report._repr_html_()
     assert report._repr_html_().count("<tr>") == 3
-    assert repr(executions_of({**response, "time_lost": 0.0, "attempts": []})) == "fit-1 ran on <desk>"
+    assert repr(parse_executions({**response, "time_lost": 0.0, "attempts": []})) == "fit-1 ran on <desk>"

@@ -14,7 +14,7 @@ import pytest
 import computemesh as mesh
 from computemesh.exceptions import InvalidRequirementError, TaskInterruptedError
 from computemesh.kernel.client.decorator import spec_of, split_keywords
-from computemesh.kernel.remote.call import FUNCTION, packed_arguments, run_here
+from computemesh.kernel.remote.call import FUNCTION_KEY, pack_arguments, run_locally
 from computemesh.kernel.serialization.pickler import pack
 from computemesh.models.task_options import parse_task_options
 from computemesh.testing import wait_for
@@ -412,11 +412,11 @@ def task_reads(callback, value): callback(value); return state
     for task, callback in ((names["task_writes"], names["read"]), (names["task_reads"], names["write"])):
         futures = [sdk.submit(task, callback, 5), *sdk.map(task, [callback] * 2, value=mesh.client.submit(abs, -5))]
         assert sdk.gather(futures) == [expected] * 3
-        assert run_here(task, [callback, 5], {}) == expected
+        assert run_locally(task, [callback, 5], {}) == expected
 
 
 def test_shared_constant_sends_function_once():
     names = {"__name__": "__main__", "factor": 2}
     exec("def task(callback): return callback() * factor\ndef callback(): return factor", names)
-    row = packed_arguments(names["task"], [names["callback"]], {}, {}, pack(names["task"], {}))
-    assert FUNCTION not in [part.name for part in row.parts]
+    row = pack_arguments(names["task"], [names["callback"]], {}, {}, pack(names["task"], {}))
+    assert FUNCTION_KEY not in [part.name for part in row.parts]

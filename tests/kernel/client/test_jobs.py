@@ -162,7 +162,7 @@ def test_a_bar_in_a_notebook_is_one_display_that_is_renewed(mesh, monkeypatch, g
     from computemesh.kernel.display import renderers as screens
 
     shown = []
-    screen = screens.NotebookScreen()
+    screen = screens.NotebookRenderer()
 
     def display(data, metadata, identity, update):
         shown.append((data, identity, update))
@@ -170,7 +170,7 @@ def test_a_bar_in_a_notebook_is_one_display_that_is_renewed(mesh, monkeypatch, g
             gate.touch()
 
     monkeypatch.setattr(screen, "display", display)
-    monkeypatch.setattr(map_progress, "screen_here", lambda: screen)
+    monkeypatch.setattr(map_progress, "create_renderer", lambda: screen)
 
     def slow(x):
         wait_for(gate.exists)

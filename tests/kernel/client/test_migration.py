@@ -14,7 +14,7 @@ from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.client.submit import tell_if_fixed, why_fixed
 from computemesh.kernel.display.stream import LiveOutput, OutputRouter
 from computemesh.kernel.magics.arguments import parse_line
-from computemesh.kernel.magics.graph import Options, _annotation
+from computemesh.kernel.magics.graph import CellOptions, _build_annotation
 from tests.kernel.remote.test_cell_output import Page
 
 
@@ -24,7 +24,7 @@ def test_it_is_asked_for_on_functions_and_cells():
     assert moving.options(migrate=None).__mesh__ == {}
     assert parse_line("for x in items --migrate").migrate
     assert not parse_line("for x in items").migrate
-    assert _annotation(Options(migrate=True)) == {"migrate": True, "executor": "process"}
+    assert _build_annotation(CellOptions(migrate=True)) == {"migrate": True, "executor": "process"}
     saved = mesh.task(checkpoint="5 min")(lambda: 1)
     assert saved.__mesh__ == {"checkpoint": 300.0, "executor": "process"}
     assert saved.options(checkpoint=None).__mesh__ == {}
@@ -72,12 +72,12 @@ class Topics:
 def test_each_line_names_the_node_that_it_came_from():
     page = Page()
     output = LiveOutput(page, prefixed=True)
-    output.show({"index": 0, "kind": "start", "node": "a", "place": ["m-1", 1, "a"]})
+    output.show({"index": 0, "kind": "start", "node": "a", "position": ["m-1", 1, "a"]})
     for number, node in enumerate(("a", "b"), start=2):
         said = {"index": 0, "kind": "text", "stream": "stdout", "text": f"{number}\n"}
-        output.show({**said, "place": ["m-1", number, node]})
+        output.show({**said, "position": ["m-1", number, node]})
     assert page.out == "[a] 2\n[b] 3\n"
-    assert output.received(0, "a") == 3
+    assert output.count_received(0, "a") == 3
 
 
 @given(st.text(max_size=30), st.data())
@@ -89,17 +89,17 @@ def test_what_a_task_says_again_that_went_on_from_an_image_is_shown_once(text: s
     for start, end in ((0, until), (image, len(text))):
         edges = [start, *sorted(data.draw(st.lists(st.integers(start, end), max_size=3))), end]
         for number, (first, last) in enumerate(itertools.pairwise(edges), start=1):
-            said = {"index": 0, "kind": "text", "stream": "stdout", "text": text[first:last], "at": first}
+            said = {"index": 0, "kind": "text", "stream": "stdout", "text": text[first:last], "offset": first}
             output.show({**said, "number": number})
     assert page.out == text
-    assert output.received(0, "a") == len(edges), "it counts on from the image, as its process does"
+    assert output.count_received(0, "a") == len(edges), "it counts on from the image, as its process does"
 
 
 def test_a_figure_that_is_shown_again_is_shown_once():
     page = Page()
     output = LiveOutput(page, prefixed=False)
     for at in (0, 1, 0, 1, 2):
-        output.show({"index": 0, "kind": "display", "data": {"text/plain": str(at)}, "metadata": {}, "at": at})
+        output.show({"index": 0, "kind": "display", "data": {"text/plain": str(at)}, "metadata": {}, "offset": at})
     assert [data["text/plain"] for data, _, _ in page.shown] == ["0", "1", "2"]
 
 
@@ -107,9 +107,9 @@ def test_what_comes_again_after_a_move_is_shown_once():
     router = OutputRouter()
 
     def said(text: str, place: int, capsule: str = "m-1") -> None:
-        router.receive((0.0, {"run": "r", "text": text, "place": [capsule, place, "b"]}))
+        router.receive((0.0, {"run": "r", "text": text, "position": [capsule, place, "b"]}))
 
-    with router.listening(Topics(), "r") as messages:
+    with router.subscribe(Topics(), "r") as messages:
         for text, place in [("a", 10), ("b", 20), ("c", 30)]:
             said(text, place)
         for text, place in [("b", 20), ("c", 30), ("d", 40)]:
@@ -117,5 +117,5 @@ def test_what_comes_again_after_a_move_is_shown_once():
         said("c", 30)
         said("a", 10, "m-2")
         router.receive((0.0, {"run": "r", "text": "e"}))
-        router.receive((0.0, {"of": "cell_1-r-0", "text": "f"}))
+        router.receive((0.0, {"task_key": "cell_1-r-0", "text": "f"}))
         assert [messages.get_nowait()["text"] for _ in range(messages.qsize())] == ["a", "b", "c", "d", "a", "e", "f"]

@@ -12,7 +12,7 @@ import computemesh as face
 from computemesh.exceptions import SerializationError
 from computemesh.kernel.client.upload_cache import shipped
 from computemesh.kernel.client.uploads import upload_paths, uploads_for, with_files
-from computemesh.kernel.remote.context import FILES, RunFiles, SentFile, in_working_directory, write_files
+from computemesh.kernel.remote.context import FILES_KEY, InputFile, RunFiles, in_working_directory, write_files
 from computemesh.kernel.serialization.pickler import pack, unpack
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
@@ -149,12 +149,12 @@ def test_what_is_too_big_is_refused_by_name_and_allowed_by_name(mesh, folder):
 def test_the_node_puts_nothing_outside_the_folder(folder):
     for path in ("../x", "/tmp/x", "a/../../x"):
         with pytest.raises(ValueError, match=r"cannot be put"):
-            write_files(RunFiles((SentFile(path, b""),)), folder)
+            write_files(RunFiles((InputFile(path, b""),)), folder)
 
 
 def test_the_folder_is_gone_after_the_run_and_the_current_directory_is_back(folder):
     before = Path.cwd()
-    with in_working_directory(RunFiles((SentFile("x/y.txt", b"1"),))):
+    with in_working_directory(RunFiles((InputFile("x/y.txt", b"1"),))):
         where = Path.cwd()
         assert where != before
         assert read("x/y.txt") == b"1"
@@ -169,7 +169,7 @@ def test_files_travel_beside_a_cells_names(mesh):
 
     packed = shipped(mesh, with_files(pack_names({"x"}, {"x": [1]}, 1_000_000), uploads))
     names = unpack(packed.data, {}, [future.result() for future in packed.futures])
-    files = names.pop(FILES)
+    files = names.pop(FILES_KEY)
     assert names == {"x": [1]}
     assert [(file.path, bytes(file.content)) for file in files.files] == [("data/a.csv", b"1,2\n")]
     assert with_files(pack(1, {}), mesh.uploads).parts == pack(1, {}).parts, "no files, nothing added"
@@ -181,7 +181,7 @@ def test_runs_with_other_files_wait_for_their_turn_on_a_shared_process(folder):
     seen, inside, leave = [], threading.Event(), threading.Event()
 
     def run(content, wait):
-        with in_working_directory(RunFiles((SentFile("name", content),), digest=str(content))):
+        with in_working_directory(RunFiles((InputFile("name", content),), digest=str(content))):
             if wait:
                 inside.set()
                 leave.wait(DEFAULT_TIMEOUT)

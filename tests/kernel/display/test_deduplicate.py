@@ -14,12 +14,12 @@ from tests.kernel.remote.test_cell_output import Page
 
 
 def said(text: str, shadow: str = "", stream: str = "stdout") -> dict[str, Any]:
-    about = {"shadow": shadow} if shadow else {}
+    about = {"duplicate_node": shadow} if shadow else {}
     return {"index": 0, "kind": "text", "stream": stream, "text": text, **about}
 
 
 def begun(node: str, shadow: bool = False) -> dict[str, Any]:
-    return {"index": 0, "kind": "start", "node": node, **({"shadow": node} if shadow else {})}
+    return {"index": 0, "kind": "start", "node": node, **({"duplicate_node": node} if shadow else {})}
 
 
 def shown(official: list[str], shadow: list[str], winner: str) -> str:
@@ -31,9 +31,9 @@ def shown(official: list[str], shadow: list[str], winner: str) -> str:
         output.show(said(text))
     for text in shadow:
         output.show(said(text, "b"))
-    assert output.received(0, "a") == 1 + len(official)
-    assert output.received(0, "b") == 1 + len(shadow)
-    output.ended(0, winner)
+    assert output.count_received(0, "a") == 1 + len(official)
+    assert output.count_received(0, "b") == 1 + len(shadow)
+    output.accept_attempt(0, winner)
     return page.out
 
 

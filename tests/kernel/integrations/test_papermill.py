@@ -15,7 +15,8 @@ import pytest
 from nbformat.v4 import new_code_cell, new_notebook
 
 from computemesh.kernel.client.connection import connect
-from computemesh.kernel.notebook.job import NotebookJob, run_notebook
+from computemesh.kernel.notebook.job import NotebookJob
+from computemesh.kernel.notebook.task import run_notebook
 from computemesh.models.jobs import find_source_cell
 from computemesh.testing import wait_for
 

@@ -19,7 +19,7 @@ from nbclient.exceptions import DeadKernelError
 
 from computemesh.exceptions import ConfigurationError
 from computemesh.kernel.notebook import monitor as notebook_follow
-from computemesh.kernel.notebook.monitor import Kept, keep, read_kept
+from computemesh.kernel.notebook.monitor import NotebookCheckpoint, read_checkpoint, write_checkpoint
 from computemesh.testing import wait_for
 from tests.kernel.conftest import blocked_on
 from tests.kernel.integrations.test_papermill import kernels_of, written
@@ -156,7 +156,7 @@ def test_one_that_is_stopped_by_its_owner_ends_at_once(mesh, tmp_path):
         if message["kind"] == "cell-start" and message["cell"] == 1:
             stop.set()
 
-    with pytest.raises(notebook_follow.Stopped):
+    with pytest.raises(notebook_follow.NotebookInterrupt):
         run(source, tmp_path / "out.ipynb", stop=stop, watch=watch)
 
 
@@ -164,15 +164,15 @@ def test_a_state_of_another_notebook_or_a_damaged_one_is_refused(tmp_path):
     one = nbformat.read(written(tmp_path / "one.ipynb", "x = 1"), as_version=4)
     other = nbformat.read(written(tmp_path / "other.ipynb", "x = 2"), as_version=4)
     file = tmp_path / "state"
-    assert read_kept(file, one) is None
-    keep(Kept.of(one, 1, b"state"), file)
+    assert read_checkpoint(file, one) is None
+    write_checkpoint(NotebookCheckpoint.from_notebook(one, 1, b"state"), file)
     assert file.stat().st_mode & 0o077 == 0
-    assert read_kept(file, one).cell == 1
+    assert read_checkpoint(file, one).cell == 1
     with pytest.raises(ConfigurationError, match="not those of the kept state"):
-        read_kept(file, other)
+        read_checkpoint(file, other)
     file.write_bytes(file.read_bytes()[:-30])
     with pytest.raises(ConfigurationError, match="cannot be read"):
-        read_kept(file, one)
+        read_checkpoint(file, one)
 
 
 def _draws():

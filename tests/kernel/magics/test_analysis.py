@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from computemesh.kernel.magics import analysis as cell_names_module
-from computemesh.kernel.magics.analysis import cell_names, target_names
+from computemesh.kernel.magics.analysis import analyze_cell, parse_target_names
 
 CONSTRUCTS = {
     "plain read": ("a + b", "a b", "", ""),
@@ -151,7 +151,7 @@ def wrong_names(found: dict[str, list[list[str]]]) -> list[str]:
 
 
 def names_here() -> dict[str, list[list[str]]]:
-    found = {name: cell_names(source) for name, (source, *_) in CONSTRUCTS.items()}
+    found = {name: analyze_cell(source) for name, (source, *_) in CONSTRUCTS.items()}
     return {name: [sorted(each.reads), sorted(each.binds), sorted(each.deletes)] for name, each in found.items()}
 
 
@@ -182,7 +182,7 @@ def test_every_other_python_here_finds_the_same(python):
     script = (
         "import json, sys, types\nmodule = types.ModuleType('cell_names'); sys.modules['cell_names'] = module\n"
         "text, sources = json.load(sys.stdin)\nexec(text, vars(module))\n"
-        "found = {name: module.cell_names(source) for name, source in sources.items()}\n"
+        "found = {name: module.analyze_cell(source) for name, source in sources.items()}\n"
         "print(json.dumps({n: [sorted(f.reads), sorted(f.binds), sorted(f.deletes)] for n, f in found.items()}))"
     )
     given = json.dumps([source, {name: text for name, (text, *_) in CONSTRUCTS.items()}])
@@ -195,16 +195,16 @@ def test_the_table_is_long_enough():
 
 
 def test_star_import_is_known_to_bind_unknown_names():
-    assert cell_names("from math import *").star
-    assert not cell_names("import math").star
+    assert analyze_cell("from math import *").has_star_import
+    assert not analyze_cell("import math").has_star_import
 
 
 def test_the_loop_target_is_no_read():
-    assert cell_names("x + k", "x").reads == {"k"}
+    assert analyze_cell("x + k", "x").reads == {"k"}
 
 
 @pytest.mark.parametrize(
     ("target", "names"), [("x", ("x",)), ("a, b", ("a", "b")), ("(a, (b, c))", ("a", "b", "c")), ("d[k]", ())]
 )
 def test_target_names(target, names):
-    assert sorted(target_names(target)) == sorted(names)
+    assert sorted(parse_target_names(target)) == sorted(names)

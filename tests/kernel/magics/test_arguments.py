@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.kernel.magics.arguments import help_text, parse_line
+from computemesh.kernel.magics.arguments import format_help, parse_line
 from computemesh.kernel.remote.source import InvalidCellError
 
 
@@ -64,11 +64,11 @@ def test_more_options():
         "--no-wait --keep --where 'ram > 32' --input a b,c --return none --max-output-lines 5 --file x.csv data"
     )
     assert (found.no_wait, found.keep, found.where) == (True, True, "ram > 32")
-    assert (found.ship, found.returns, found.cap) == (("a", "b", "c"), (), 5)
+    assert (found.inputs, found.returns, found.max_output_lines) == (("a", "b", "c"), (), 5)
     assert found.files == ("x.csv", "data")
-    assert parse_line("--show-all").cap == -1
+    assert parse_line("--show-all").max_output_lines == -1
     plain = parse_line("")
-    assert (plain.ship, plain.returns, plain.cap) == (None, None, None)
+    assert (plain.inputs, plain.returns, plain.max_output_lines) == (None, None, None)
     assert parse_line("for x in y --where \"ram > 32 and site == 'berlin'\"").where == "ram > 32 and site == 'berlin'"
 
 
@@ -98,7 +98,7 @@ def test_a_bad_requirement_names_the_value():
 
 
 def test_help_reads_well():
-    text = help_text()
+    text = format_help()
     assert text.startswith("usage: %%mesh [for NAME in ITEMS] [options]")
     assert "%%mesh for seed in range(8)" in text
     assert max(map(len, text.splitlines())) <= 110

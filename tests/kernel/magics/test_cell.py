@@ -10,7 +10,7 @@ from distributed import KilledWorker, Status
 from distributed.scheduler import WorkerState
 
 from computemesh.exceptions import MultipleTasksFailedError, SerializationError, TaskDiedError, TaskInterruptedError
-from computemesh.kernel.magics.failures import raised_from
+from computemesh.kernel.magics.failures import build_exception
 from computemesh.testing import wait_for
 from tests.kernel.conftest import blocked_on
 
@@ -325,12 +325,12 @@ def test_interrupt_cancels_what_waits_and_stops_what_runs(notebook, interrupt_wh
 def test_a_cell_that_ends_every_worker_says_how_many_and_where_to_look():
     about = {"pid": 1, "memory_limit": 1, "local_directory": "", "nanny": None, "server_id": ""}
     last = WorkerState(address="tcp://10.0.0.5:1", status=Status.running, name="desk", **about)
-    error = raised_from([(0, KilledWorker("cell-1", last, 3))], 1, str, {}, None)
+    error = build_exception([(0, KilledWorker("cell-1", last, 3))], 1, str, {}, None)
     assert isinstance(error, TaskDiedError)
     assert "4 in a row. The last one was on node desk" in str(error)
     assert "`mesh task cell-1`" in str(error)
     killed = KilledWorker("cell-1", last, 0)
     killed.add_note("How they ended: the worker of desk was killed by SIGSEGV.")
     assert "1 in a row. How they ended: the worker of desk was killed by SIGSEGV. `mesh" in str(
-        raised_from([(0, killed)], 1, str, {}, None)
+        build_exception([(0, killed)], 1, str, {}, None)
     )

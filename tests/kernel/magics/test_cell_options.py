@@ -135,7 +135,7 @@ def test_jobs_are_gathered_and_cancelled_like_futures(notebook):
     assert notebook.value("mesh.gather(job)") == [0, 1, 4]
     notebook.value("%%mesh --no-wait -o job\nimport time\nfor _ in range(3000): time.sleep(0.01)")
     notebook.value("mesh.cancel(job)")
-    assert notebook.names["job"]._ended.wait(DEFAULT_TIMEOUT)
+    assert notebook.names["job"]._done.wait(DEFAULT_TIMEOUT)
     assert notebook.names["job"].status == "cancelled"
 
 
@@ -149,7 +149,7 @@ def test_connect_to_nobody_is_one_sentence(notebook):
 def test_cancel_by_number(notebook):
     job = notebook.value("%%mesh --no-wait\nimport time\nfor _ in range(3000): time.sleep(0.01)")
     assert "is being cancelled" in notebook.cell(f"%mesh cancel {job.number}").out
-    assert job._ended.wait(DEFAULT_TIMEOUT)
+    assert job._done.wait(DEFAULT_TIMEOUT)
     assert job.status == "cancelled"
     assert "has ended already" in notebook.cell(f"%mesh cancel {job.number}").err
 

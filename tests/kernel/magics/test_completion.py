@@ -6,16 +6,16 @@ import subprocess
 import sys
 import threading
 
-from computemesh.kernel.magics.completion import Known, MeshWords, completions
+from computemesh.kernel.magics.completion import MeshNames, MeshNamesCache, get_completions
 from computemesh.testing import wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
-KNOWN = Known(("big", "gpu"), ("anna", "bert"), ("berlin",))
+KNOWN = MeshNames(("big", "gpu"), ("anna", "bert"), ("berlin",))
 
 
 def complete(text: str) -> list[str]:
     token = "" if text[-1:].isspace() else text.split()[-1]
-    return list(completions(text, token, {"data": 1, "_hidden": 2}, lambda: KNOWN) or ())
+    return list(get_completions(text, token, {"data": 1, "_hidden": 2}, lambda: KNOWN) or ())
 
 
 def test_options():
@@ -33,9 +33,9 @@ def test_pools_nodes_names_and_commands():
 
 
 def test_other_lines_are_left_alone():
-    assert completions("x = --p", "--p", {}, lambda: KNOWN) is None
-    assert completions("%%mesh --p\nx = y.fo", "y.fo", {}, lambda: KNOWN) is None
-    assert completions("%%mesh for x in da", "da", {}, lambda: KNOWN) is None
+    assert get_completions("x = --p", "--p", {}, lambda: KNOWN) is None
+    assert get_completions("%%mesh --p\nx = y.fo", "y.fo", {}, lambda: KNOWN) is None
+    assert get_completions("%%mesh for x in da", "da", {}, lambda: KNOWN) is None
 
 
 def test_ipython_asks_us(notebook):
@@ -48,21 +48,21 @@ def test_ipython_asks_us(notebook):
 def test_a_mesh_that_does_not_answer_holds_nobody_up():
     answer = threading.Event()
 
-    def ask() -> Known:
+    def ask() -> MeshNames:
         answer.wait(DEFAULT_TIMEOUT)
         return KNOWN
 
-    words = MeshWords(ask)
-    assert words.now() == Known()
+    words = MeshNamesCache(ask)
+    assert words.get() == MeshNames()
     answer.set()
-    wait_for(lambda: words.now() == KNOWN, "the answer")
+    wait_for(lambda: words.get() == KNOWN, "the answer")
 
 
 def test_no_mesh_means_no_words():
-    def ask() -> Known:
+    def ask() -> MeshNames:
         raise OSError("nobody")
 
-    assert MeshWords(ask).now() == Known()
+    assert MeshNamesCache(ask).get() == MeshNames()
 
 
 def test_loading_the_extension_does_not_load_dasks_client():

@@ -5,16 +5,16 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.kernel.magics.graph import LONGEST_STRETCH, stretch_sizes
+from computemesh.kernel.magics.graph import MAX_CHUNK_SIZE, chunk_sizes
 from computemesh.testing import wait_for
 
 
 @given(st.integers(1, 5000), st.integers(1, 300))
 def test_long_stretches_come_first_and_single_runs_last(items, slots):
-    sizes = stretch_sizes(items, slots)
+    sizes = chunk_sizes(items, slots)
     assert sum(sizes) == items
     assert sizes == sorted(sizes, reverse=True)
-    assert sizes[0] <= LONGEST_STRETCH
+    assert sizes[0] <= MAX_CHUNK_SIZE
     assert sizes[-1] == 1 or slots == 1, "nobody else waits for the last"
     left = items
     for size in sizes:
@@ -33,7 +33,7 @@ n
 """
     job = capsules.value(code)
     try:
-        wait_for(lambda: 1 in job._run.progress().running, "the long run to show as running")
+        wait_for(lambda: 1 in job._execution.progress().running, "the long run to show as running")
     finally:
         gate.touch()
     assert job.result() == list(range(64))

@@ -7,7 +7,7 @@ import types
 
 import pytest
 
-from computemesh.kernel.magics.analysis import cell_names, changed_in_place
+from computemesh.kernel.magics.analysis import analyze_cell, find_mutated_names
 
 
 class Thing:
@@ -50,7 +50,7 @@ HOME = {
     ],
 )
 def test_seen(text, names):
-    assert changed_in_place(text, HOME, cell_names(text).binds) == tuple(names.split())
+    assert find_mutated_names(text, HOME, analyze_cell(text).binds) == tuple(names.split())
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_seen(text, names):
     ],
 )
 def test_no_false_alarm(text):
-    assert changed_in_place(text, HOME, cell_names(text).binds) == ()
+    assert find_mutated_names(text, HOME, analyze_cell(text).binds) == ()
 
 
 def test_the_cell_says_so_once_and_what_to_do(notebook):

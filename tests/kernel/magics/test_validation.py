@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from computemesh.exceptions import SerializationError
-from computemesh.kernel.magics.validation import check_names, check_plain
+from computemesh.kernel.magics.validation import check_inputs, check_source
 from computemesh.kernel.remote.source import InvalidCellError
 
 
@@ -71,7 +71,7 @@ def test_values_that_belong_to_this_process_or_its_gpu(make, said):
     value = make()
     try:
         with pytest.raises(SerializationError, match=f"Cannot send `it`.*{said}"):
-            check_names({"it"}, {"it": value})
+            check_inputs({"it"}, {"it": value})
     finally:
         if hasattr(value, "close"):
             value.close()
@@ -80,7 +80,7 @@ def test_values_that_belong_to_this_process_or_its_gpu(make, said):
 def test_ordinary_values_pass():
     import io
 
-    check_names(
+    check_inputs(
         {"a", "b", "c", "e"}, {"a": [1], "b": io.StringIO("x"), "c": lambda: 1, "d": threading.Lock(), "e": OnGpu}
     )
 
@@ -100,20 +100,20 @@ def test_ordinary_values_pass():
 )
 def test_questions_to_the_keyboard(text, said):
     with pytest.raises(InvalidCellError, match=f"^{said} cannot ask on a node"):
-        check_plain(text, text, frozenset())
+        check_source(text, text, frozenset())
 
 
 def test_what_only_looks_like_a_question_passes():
     for text in ("import getpass\ngetpass.getuser()", "getpass()", "form.input()", "'input()'"):
-        check_plain(text, text, frozenset())
-    check_plain("input(1)", "input(1)", frozenset({"input"}))
+        check_source(text, text, frozenset())
+    check_source("input(1)", "input(1)", frozenset({"input"}))
 
 
 def test_a_notebook_function_that_asks_is_named():
     home: dict[str, object] = {}
     exec("def ask():\n    return input('?')", home)
     with pytest.raises(InvalidCellError, match=r"`ask` calls input\(\)"):
-        check_names({"ask"}, home)
+        check_inputs({"ask"}, home)
 
 
 def test_the_place_inside_a_variable_is_named(notebook):

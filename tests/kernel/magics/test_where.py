@@ -6,7 +6,7 @@ import pytest
 
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.kernel.display.reports import NodeRow
-from computemesh.kernel.magics.arguments import check_where, matching
+from computemesh.kernel.magics.arguments import parse_where, select_workers
 from computemesh.kernel.remote.source import InvalidCellError
 
 ROWS = [
@@ -42,7 +42,7 @@ ROWS = [
     ],
 )
 def test_conditions(text, workers):
-    assert matching(text, ROWS) == [f"tcp://{letter}" for letter in workers]
+    assert select_workers(text, ROWS) == [f"tcp://{letter}" for letter in workers]
 
 
 @pytest.mark.parametrize(
@@ -65,16 +65,16 @@ def test_conditions(text, workers):
 )
 def test_anything_else_is_refused_by_name(text, said):
     with pytest.raises(InvalidCellError, match=said):
-        check_where(text)
+        parse_where(text)
 
 
 def test_a_text_is_not_compared_with_a_number():
     with pytest.raises(InvalidCellError, match="numbers in GB"):
-        matching("ram > '32GB'", ROWS)
+        select_workers("ram > '32GB'", ROWS)
 
 
 def test_no_match_says_what_the_nodes_have():
     with pytest.raises(
         InvalidRequirementError, match=r"No node meets .*anna \(ram 16, site berlin/floor1\).*cleo \(ram unknown"
     ):
-        matching("ram > 500 and site == 'oslo'", ROWS)
+        select_workers("ram > 500 and site == 'oslo'", ROWS)

@@ -14,16 +14,16 @@ from click.testing import CliRunner
 from computemesh.exceptions import ConfigurationError
 from computemesh.kernel.cli import commands
 from computemesh.kernel.notebook.batch import (
-    Batch,
-    Row,
-    Wishes,
-    done_before,
-    in_words,
-    line,
-    page,
-    parameters_of,
-    plain_rows,
-    plans_of,
+    BatchOptions,
+    NotebookBatch,
+    NotebookStatus,
+    format_counts,
+    format_status,
+    load_completed,
+    parse_parameters,
+    plan_batch,
+    render_report,
+    rows_to_dicts,
     run_batch,
 )
 from computemesh.testing import wait_for
@@ -44,7 +44,7 @@ def test_each_is_executed_and_one_that_fails_fails_the_batch_but_no_other(mesh, 
         written(tmp_path / "bad.ipynb", "{}['missing']", "print('never')"),
         written(tmp_path / "late.ipynb", "n + 1"),
     ]
-    assert run_batch(notebooks, out, Wishes(parameters={"n": 5}, at_once=2), resume=False) == 1
+    assert run_batch(notebooks, out, BatchOptions(parameters={"n": 5}, concurrency=2), resume=False) == 1
     assert states(out) == {"good.ipynb": "done", "bad.ipynb": "failed", "late.ipynb": "done"}
     assert nbformat.read(out / "good.ipynb", as_version=4).cells[-1].outputs[0]["text"] == "n is 5\n"
     said = capsys.readouterr().out
@@ -58,12 +58,12 @@ def test_a_resumed_batch_runs_what_is_not_done_or_has_changed(mesh, tmp_path, ca
     out, log, flag = tmp_path / "out", tmp_path / "log", tmp_path / "flag"
     once = written(tmp_path / "once.ipynb", f"open({str(log)!r}, 'a').write('once ')")
     flaky = written(tmp_path / "flaky.ipynb", f"import os\nassert os.path.exists({str(flag)!r})")
-    assert run_batch([once, flaky], out, Wishes(), resume=False) == 1
+    assert run_batch([once, flaky], out, BatchOptions(), resume=False) == 1
     flag.touch()
-    assert run_batch([once, flaky], out, Wishes(), resume=True) == 0
+    assert run_batch([once, flaky], out, BatchOptions(), resume=True) == 0
     assert log.read_text() == "once "
     assert states(out) == {"once.ipynb": "done", "flaky.ipynb": "done"}
-    assert run_batch([once], out, Wishes(parameters={"n": 2}), resume=True) == 0
+    assert run_batch([once], out, BatchOptions(parameters={"n": 2}), resume=True) == 0
     assert log.read_text() == "once once "
 
 
@@ -73,7 +73,7 @@ def test_one_that_failed_is_run_again_as_often_as_was_asked(mesh, tmp_path):
         tmp_path / "flaky.ipynb",
         f"open({str(count)!r}, 'a').write('x')\nassert len(open({str(count)!r}).read()) > 1",
     )
-    assert run_batch([flaky], tmp_path / "out", Wishes(retries=1), resume=False) == 0
+    assert run_batch([flaky], tmp_path / "out", BatchOptions(retries=1), resume=False) == 0
     assert count.read_text() == "xx"
 
 
@@ -86,10 +86,10 @@ def test_a_signal_stops_all_saves_them_and_a_resumed_batch_ends_them(cluster, me
     ]
     script = (
         "import computemesh as mesh\nfrom pathlib import Path\n"
-        "from computemesh.kernel.notebook.batch import Wishes, run_batch\n"
+        "from computemesh.kernel.notebook.batch import BatchOptions, run_batch\n"
         f"mesh.connect({cluster.scheduler_address!r})\n"
         f"raise SystemExit(run_batch([Path(p) for p in {[str(n) for n in notebooks]!r}], Path({str(out)!r}), "
-        "Wishes(checkpoint=True), resume=True))"
+        "BatchOptions(checkpoint=True), resume=True))"
     )
     process = subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE, text=True)
     kept = [out / f"{name}.ipynb.mesh-state" for name in "ab"]
@@ -108,15 +108,15 @@ def test_bad_input_is_refused_before_anything_runs(tmp_path):
     (tmp_path / "a").mkdir()
     first, second = written(tmp_path / "x.ipynb", "1"), written(tmp_path / "a" / "x.ipynb", "2")
     with pytest.raises(ConfigurationError, match="would both be written to"):
-        plans_of([first, second], tmp_path / "out", {})
+        plan_batch([first, second], tmp_path / "out", {})
     with pytest.raises(ConfigurationError, match="overwritten by its own output"):
-        plans_of([first], tmp_path, {})
+        plan_batch([first], tmp_path, {})
     (tmp_path / "no.ipynb").write_text("hello")
     with pytest.raises(ConfigurationError, match=r"no\.ipynb is no notebook"):
-        plans_of([tmp_path / "no.ipynb"], tmp_path / "out", {})
+        plan_batch([tmp_path / "no.ipynb"], tmp_path / "out", {})
     (tmp_path / "list.yaml").write_text("- 1")
     with pytest.raises(ConfigurationError, match="holds no parameters"):
-        parameters_of([], tmp_path / "list.yaml")
+        parse_parameters([], tmp_path / "list.yaml")
     assert CliRunner().invoke(commands, ["batch", str(tmp_path / "none.ipynb"), "--out", "o"]).exit_code == 2
 
 
@@ -124,7 +124,7 @@ def test_parameters_are_read_as_papermill_reads_them(tmp_path):
     file = tmp_path / "p.yaml"
     file.write_text("n: 1\nwords: [a, b]\n")
     given = [("n", "5"), ("x", "1e-3"), ("on", "True"), ("none", "None"), ("text", "five")]
-    assert parameters_of(given, file) == {
+    assert parse_parameters(given, file) == {
         "n": 5,
         "words": ["a", "b"],
         "x": 1e-3,
@@ -135,23 +135,23 @@ def test_parameters_are_read_as_papermill_reads_them(tmp_path):
 
 
 def test_the_page_shows_what_was_raised_as_text(tmp_path):
-    rows = [Row("a <b>.ipynb", "a <b>.ipynb", state="failed", error="ValueError: <script>alert(1)</script>")]
-    text = page(rows)
+    rows = [NotebookStatus("a <b>.ipynb", "a <b>.ipynb", state="failed", error="ValueError: <script>alert(1)</script>")]
+    text = render_report(rows)
     assert "<script>" not in text
     assert "&lt;script&gt;" in text
     assert 'href="a%20%3Cb%3E.ipynb"' in text
-    assert in_words(rows) == "1 notebook: 1 failed"
-    assert line(rows[0]) == "a <b>.ipynb: failed after 0.0 s: ValueError: <script>alert(1)</script>"
+    assert format_counts(rows) == "1 notebook: 1 failed"
+    assert format_status(rows[0]) == "a <b>.ipynb: failed after 0.0 s: ValueError: <script>alert(1)</script>"
 
 
 def test_what_an_earlier_batch_did_counts_only_with_its_output(tmp_path):
-    plan = plans_of([written(tmp_path / "x.ipynb", "1")], tmp_path / "out", {})[0]
-    batch = Batch([plan], Wishes(), tmp_path / "out", {}, lambda: None)
+    plan = plan_batch([written(tmp_path / "x.ipynb", "1")], tmp_path / "out", {})[0]
+    batch = NotebookBatch([plan], BatchOptions(), tmp_path / "out", {}, lambda: None)
     batch.rows[0].state = "done"
     (tmp_path / "out").mkdir()
-    (tmp_path / "out" / "summary.json").write_text(json.dumps({"notebooks": plain_rows(batch.rows)}))
-    assert done_before(tmp_path / "out", [plan]) == {}
+    (tmp_path / "out" / "summary.json").write_text(json.dumps({"notebooks": rows_to_dicts(batch.rows)}))
+    assert load_completed(tmp_path / "out", [plan]) == {}
     plan.target.write_text("{}")
-    assert done_before(tmp_path / "out", [plan])[plan.target].state == "done"
+    assert load_completed(tmp_path / "out", [plan])[plan.target].state == "done"
     (tmp_path / "out" / "summary.json").write_text("damaged")
-    assert done_before(tmp_path / "out", [plan]) == {}
+    assert load_completed(tmp_path / "out", [plan]) == {}

@@ -12,9 +12,9 @@ import pytest
 
 from computemesh.exceptions import ConfigurationError, SerializationError
 from computemesh.kernel.notebook import kernel_state as notebook_state
-from computemesh.kernel.notebook.batch import Wishes, run_batch
-from computemesh.kernel.notebook.files import advice_on, configured_files, imports_of, packed_files
-from computemesh.kernel.notebook.job import put_files
+from computemesh.kernel.notebook.batch import BatchOptions, run_batch
+from computemesh.kernel.notebook.files import configured_files, find_imports, missing_file_hint, pack_files
+from computemesh.kernel.notebook.job import write_inputs
 from tests.kernel.integrations.test_papermill import written
 
 
@@ -67,18 +67,22 @@ def test_a_file_that_is_missing_there_and_is_here_says_what_to_do(mesh, project,
         run(source, project / "out.ipynb")
     saved = nbformat.read(project / "out.ipynb", as_version=4)
     assert "NOTEBOOK__FILES=data/sales.csv" in saved.cells[-1].outputs[0].traceback[-1]
-    assert run_batch([source], project / "done", Wishes(), resume=False) == 1
+    assert run_batch([source], project / "done", BatchOptions(), resume=False) == 1
     assert "mesh batch --file data/sales.csv" in capsys.readouterr().out
-    assert run_batch([source], project / "done", Wishes(files=["data/sales.csv"]), resume=False) == 0
+    assert run_batch([source], project / "done", BatchOptions(files=["data/sales.csv"]), resume=False) == 0
 
 
 def test_no_advice_where_it_would_not_help(project):
     missing = "[Errno 2] No such file or directory: '{}'"
-    assert "--file 'data/two words'" not in advice_on("FileNotFoundError", missing.format("data/two words"), project)
+    assert "--file 'data/two words'" not in missing_file_hint(
+        "FileNotFoundError", missing.format("data/two words"), project
+    )
     (project / "data" / "two words").touch()
-    assert "--file 'data/two words'" in advice_on("FileNotFoundError", missing.format("data/two words"), project)
-    assert advice_on("ValueError", missing.format("data"), project) == ""
-    assert advice_on("FileNotFoundError", "something else", project) == ""
+    assert "--file 'data/two words'" in missing_file_hint(
+        "FileNotFoundError", missing.format("data/two words"), project
+    )
+    assert missing_file_hint("ValueError", missing.format("data"), project) == ""
+    assert missing_file_hint("FileNotFoundError", "something else", project) == ""
 
 
 def test_imports_are_found_in_cells_that_are_no_python():
@@ -89,7 +93,7 @@ def test_imports_are_found_in_cells_that_are_no_python():
     ]
     notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(text) for text in cells])
     notebook.cells.append(nbformat.v4.new_markdown_cell("import k"))
-    assert imports_of(notebook) == {"a", "b", "e", "i"}
+    assert find_imports(notebook) == {"a", "b", "e", "i"}
 
 
 def test_what_cannot_go_along_is_refused_before_anything_runs(mesh, project):
@@ -108,7 +112,7 @@ def test_a_saved_state_leaves_out_what_comes_along_again(mesh, shell, project, t
     there, states = tmp_path / "there", tmp_path / "states"
     there.mkdir()
     states.mkdir()
-    put_files(packed_files(mesh, notebook, ["data"], project), there, states)
+    write_inputs(pack_files(mesh, notebook, ["data"], project), there, states)
     (there / "own.txt").write_text("made by the notebook")
     (there / "data" / "sales.csv").write_text("changed by the notebook")
     os.utime(there / "data" / "sales.csv", (1e9, 1e9))

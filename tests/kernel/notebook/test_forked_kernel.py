@@ -7,14 +7,15 @@ import sys
 
 import pytest
 
-from computemesh.kernel.notebook.runner import Forked, forkable
+from computemesh.kernel.notebook.runner import ForkedKernelProcess, parse_kernel_command
 
 TASK = """
 import json, os, sys
 import nbformat
 import numpy as np
 import computemesh.runtime.output
-from computemesh.kernel.notebook.job import NotebookJob, run_notebook
+from computemesh.kernel.notebook.job import NotebookJob
+from computemesh.kernel.notebook.task import run_notebook
 
 class Channel:
     def emit(self, topic, message):
@@ -95,7 +96,7 @@ def test_a_kernel_that_exits_ends_the_notebook_with_that(tmp_path):
     ],
 )
 def test_only_this_interpreters_own_kernel_is_forked(command, arguments):
-    assert forkable(command) == arguments
+    assert parse_kernel_command(command) == arguments
 
 
 def test_a_forked_process_is_waited_for_like_any_other():
@@ -104,7 +105,7 @@ def test_a_forked_process_is_waited_for_like_any_other():
     pid = os.fork()
     if pid == 0:
         os._exit(3)
-    process = Forked(pid)
+    process = ForkedKernelProcess(pid)
     assert process.wait(timeout=30) == 3
     assert process.poll() == 3
     process.kill()  # it has ended: no error

@@ -104,7 +104,7 @@ def test_a_line_that_is_being_rewritten_is_a_bar_until_it_ends():
     output.show(text(0, "\r100%\nnext\r\n"))
     assert output.bars == {1: " 5%"}
     assert page.out == "[n0] 100%\n[n0] next\n"
-    output.finish(1)
+    output.flush(1)
     assert page.out.endswith("[n1]  5%\n")
 
 

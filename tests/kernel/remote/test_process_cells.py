@@ -215,13 +215,13 @@ def test_each_run_of_a_cell_goes_on_by_itself(capsules, when_copied):
 
 
 def test_how_far_a_run_is_shows_in_its_progress():
-    from computemesh.kernel.display.progress import Progress, progress_html, progress_text
+    from computemesh.kernel.display.progress import Progress, format_progress_html, format_progress_text
     from computemesh.kernel.display.stream import LiveOutput
 
-    output = LiveOutput(screen=None, prefixed=False)
+    output = LiveOutput(renderer=None, prefixed=False)
     output.show({"index": 0, "kind": "start", "node": "desk"})
     output.show({"index": 0, "kind": "progress", "text": "65 of 100 (65 %)"})
     shown = Progress(1, 0, 0, output.nodes, 4.0, bars=output.bars)
-    assert progress_text(shown) == "running on desk, 65 of 100 (65 %), 4.0 s"
-    several = progress_html(Progress(2, 0, 0, output.nodes, 4.0, bars=output.bars))
+    assert format_progress_text(shown) == "running on desk, 65 of 100 (65 %), 4.0 s"
+    several = format_progress_html(Progress(2, 0, 0, output.nodes, 4.0, bars=output.bars))
     assert "[desk] 65 of 100 (65 %)" in several

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 
-from computemesh.kernel.remote.source import compiled
+from computemesh.kernel.remote.source import compile_cell
 from computemesh.kernel.serialization.pickler import pack, unpack
 
 DEFINED = """
@@ -75,4 +75,4 @@ def test_a_closure_may_hold_its_own_cache():
 
 
 def test_installed_ones_go_by_name():
-    assert unpack(pack(compiled, {}).data, {}) is compiled
+    assert unpack(pack(compile_cell, {}).data, {}) is compile_cell

@@ -86,7 +86,7 @@ async def test_it_runs_a_task_as_any_capsule_does(travelling: Travelling) -> Non
     await async_wait_for(lambda: len(travelling.scheduler.get_events("talk")) == 1000, "the newest thousand are kept")
     events = [message for _, message in travelling.scheduler.get_events("talk")]
     assert [message["count"] for message in events] == list(range(1000, 2000))
-    assert [message["place"][1] for message in events] == sorted({message["place"][1] for message in events})
+    assert [message["position"][1] for message in events] == sorted({message["position"][1] for message in events})
     large, died = travelling.moving(lambda: np.ones(3_000_000)), travelling.moving(lambda: os._exit(3))
     assert float((await large).sum()) == 3_000_000
     with pytest.raises(TaskDiedError, match=r"ended with exit code 3"):
@@ -171,8 +171,8 @@ async def test_another_worker_goes_on_with_it_and_nothing_that_it_said_is_lost(
     told = [message for _, message in scheduler.get_events("count")]
     news, place = [], 0
     for message in told:
-        if message["place"][1] > place:
-            place = message["place"][1]
+        if message["position"][1] > place:
+            place = message["position"][1]
             news.append(message["number"])
     assert news == list(range(40)), "what was told twice is known by its place"
 
