@@ -13,14 +13,14 @@ from .kernel.client.jobs import jobs as jobs
 from .kernel.client.jobs import keep as keep
 from .kernel.client.submit import as_completed as as_completed
 from .kernel.client.submit import cancel as cancel
+from .kernel.client.submit import executions as executions
 from .kernel.client.submit import gather as gather
 from .kernel.client.submit import map as map  # noqa: A004
 from .kernel.client.submit import nodes as nodes
 from .kernel.client.submit import persist as persist
 from .kernel.client.submit import submit as submit
+from .kernel.client.submit import upload as upload
 from .kernel.client.submit import why as why
-from .kernel.client.uploads import upload as upload
-from .kernel.display.reports import executions as executions
 from .kernel.integrations.concurrent import Executor as Executor
 from .kernel.integrations.joblib_hook import register_joblib as register_joblib
 from .kernel.magics.cell import run as run

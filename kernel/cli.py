@@ -129,7 +129,7 @@ LOGOS = ("logo-32x32.png", "logo-64x64.png", "logo-svg.svg")
 """What Jupyter's launcher shows; beside ``kernel.json`` in ``kernelspec/``."""
 
 
-def spec_for(executable: str) -> dict[str, object]:
+def build_kernelspec(executable: str) -> dict[str, object]:
     """Return the kernelspec that starts `executable`."""
     return {
         "argv": [executable, "-m", "ipykernel_launcher", "-f", "{connection_file}", "--ext=computemesh"],
@@ -149,7 +149,7 @@ def install_kernelspec(*, user: bool, executable: str = sys.executable) -> Path:
     folder = _kernels_folder(user) / NAME
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / "kernel.json").write_text(json.dumps(spec_for(executable), indent=2) + "\n", "utf-8")
+        (folder / "kernel.json").write_text(json.dumps(build_kernelspec(executable), indent=2) + "\n", "utf-8")
         for logo in LOGOS:
             shutil.copyfile(Path(__file__).with_name("kernelspec") / logo, folder / logo)
     except OSError as error:

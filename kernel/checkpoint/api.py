@@ -15,7 +15,7 @@ from types import CodeType
 from typing import Any, TypeVar
 
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.kernel.checkpoint.loop_tracker import Track
+from computemesh.kernel.checkpoint.loop_tracker import LoopTracker
 from computemesh.runtime import checkpoints
 from computemesh.utils.time import parse_duration
 
@@ -93,21 +93,21 @@ def progress(done: float, total: float = 0) -> None:
     _track().progress(done, total)
 
 
-def begin(run: int) -> None:
+def start_run(run: int) -> None:
     """Forget the loops of the run before this one in the same task; what it had saved is not this one's."""
     keeper = checkpoints.current()
     if keeper is None:
         _outside.tracker = None
     elif keeper.tracker is not None or run:
-        keeper.tracker = Track(keeper, run, keeper.tracker)
+        keeper.tracker = LoopTracker(keeper, run, keeper.tracker)
 
 
-def _track() -> Track:
+def _track() -> LoopTracker:
     keeper = checkpoints.current()
     home: Any = _outside if keeper is None else keeper
     if getattr(home, "tracker", None) is None:
-        home.tracker = Track(keeper)
-    found: Track = home.tracker
+        home.tracker = LoopTracker(keeper)
+    found: LoopTracker = home.tracker
     return found
 
 

@@ -24,7 +24,7 @@ from computemesh.runtime.checkpoints import Buffer, CheckpointBackend
 
 SHARE = 0.03
 """Most of a task's time that may go into saving."""
-FIRST, LONGEST = 1.0, 10.0
+FIRST, MAX_INTERVAL = 1.0, 10.0
 """Seconds until the first checkpoint, and between two where saving costs little."""
 LOST = 0.05
 """Of a short run so much may be lost, so that many short tasks do not save all the time."""
@@ -97,14 +97,14 @@ class _Loop:
     """How often the user wants it saved, in seconds."""
 
 
-def seconds_to_next(worked: float, cost: float, every: float | None) -> float:
+def checkpoint_interval(worked: float, cost: float, every: float | None) -> float:
     """Return how long to wait after a checkpoint, for a task that has worked so long, when saving took `cost`.
 
     `every` is what the user has asked for, which counts whatever it costs. All in seconds.
     """
     if every is not None:
         return every
-    return max(cost / SHARE, min(LONGEST, max(FIRST, worked * LOST)))
+    return max(cost / SHARE, min(MAX_INTERVAL, max(FIRST, worked * LOST)))
 
 
 class _Nobody:
@@ -127,14 +127,14 @@ class _Nobody:
         """Nobody reads it."""
 
 
-class Track:
+class LoopTracker:
     """One execution of a task, or one run of a cell within it. `keeper` None keeps nothing."""
 
     def __init__(
         self,
         keeper: CheckpointBackend | None,
         run: int = 0,
-        before: Track | None = None,
+        before: LoopTracker | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._keeper: CheckpointBackend = keeper or _Nobody()
@@ -196,7 +196,7 @@ class Track:
             # Nothing here is done for each item that can wait for its time: items may be short.
             for item in self._continued(loop, mark, items, frame):
                 if keeps:
-                    loop.order = in_order(loop.order, item)
+                    loop.order = update_checksum(loop.order, item)
                 yield item
                 loop.done += 1
                 now = clock()
@@ -246,7 +246,7 @@ class Track:
         held: list[Any] | None = [] if rest is items else None
         done = order = 0
         for item in islice(rest, mark.done):
-            done, order = done + 1, in_order(order, item)
+            done, order = done + 1, update_checksum(order, item)
             if held is not None:
                 held.append(item)
         try:
@@ -339,7 +339,7 @@ class Track:
         cost = self._cost + spent
         if cost:
             every = next((loop.every for loop in reversed(self._loops) if loop.every is not None), None)
-            self._due = self._saved_at + seconds_to_next(self._saved_at - self._began, cost, every)
+            self._due = self._saved_at + checkpoint_interval(self._saved_at - self._began, cost, every)
         return now >= self._due
 
     def _keep(self, record: Record, began: float) -> None:
@@ -389,13 +389,13 @@ def _held(mark: Mark) -> Mark | None:
     return replace(mark, variables=[bytearray(part) for part in mark.variables])
 
 
-def in_order(before: int, item: Any) -> int:
+def update_checksum(before: int, item: Any) -> int:
     """Return a running check of items in their order; of one that has no plain form only its type counts."""
     if type(item) is int:
         return (before * 1_000_003 + item) & 0xFFFF_FFFF
     if isinstance(item, tuple):
         for each in item[:4]:
-            before = in_order(before, each)
+            before = update_checksum(before, each)
         return before
     plain = type(item) in _PLAIN or isinstance(item, PurePath)
     text = repr(item)[:1000] if plain else type(item).__name__

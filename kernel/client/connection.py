@@ -25,8 +25,8 @@ from computemesh.exceptions import (
 )
 from computemesh.kernel.client import dask_compat
 from computemesh.kernel.client.dashboard import client_html, dashboard_url, sign_in_url
-from computemesh.kernel.client.renewal import Renewal
-from computemesh.kernel.client.upload_cache import ShipCache
+from computemesh.kernel.client.renewal import CertificateRenewer
+from computemesh.kernel.client.upload_cache import UploadCache
 from computemesh.kernel.client.uploads import Uploads
 from computemesh.kernel.display.reports import (
     NodeList,
@@ -38,7 +38,7 @@ from computemesh.kernel.display.reports import (
     rows_from_plugin,
 )
 from computemesh.kernel.display.stream import OutputRouter
-from computemesh.kernel.serialization.modules import as_own_pickle
+from computemesh.kernel.serialization.modules import wrap_graph
 from computemesh.models.jobs import CELL_FILENAME_PREFIX
 from computemesh.security.credentials import Identity, find_identity, home_directory
 from computemesh.security.delegation import delegated_identity, in_task, request_delegated_identity
@@ -53,7 +53,7 @@ Cell = tuple[SourceCode, ...]
 _told: ContextVar[Cell | None] = ContextVar("told", default=None)
 
 
-def sending_cell() -> Cell:
+def current_job_label() -> Cell:
     """Return the cell that runs, or the one that `sent_by` names."""
     if (told := _told.get()) is not None:
         return told
@@ -62,16 +62,16 @@ def sending_cell() -> Cell:
     # What IPython keeps as the input of the cell that runs; Dask reads it there too.
     text = str(getattr(getattr(shell, "history_manager", None), "_i00", ""))
     first = text.lstrip()[:LONGEST].partition("\n")[0].rstrip()
-    return named(shell.execution_count, first) if first else ()
+    return make_job_label(shell.execution_count, first) if first else ()
 
 
-def named(cell: object, title: str) -> Cell:
+def make_job_label(cell: object, title: str) -> Cell:
     """Return a cell by its number, or a whole notebook by its run."""
     return (SourceCode(title[:LONGEST], 0, 0, f"{CELL_FILENAME_PREFIX}{cell}"),)
 
 
 @contextmanager
-def sent_by(cell: Cell) -> Iterator[None]:
+def use_job_label(cell: Cell) -> Iterator[None]:
     """Let what is sent here be `cell`'s: threads go on with its work while other cells run."""
     before = _told.set(cell)
     try:
@@ -127,7 +127,7 @@ SUBMITTED_WITHIN = 2.0
 class MeshClient(Client):
     """Dask's client, which remembers when its scheduler went away."""
 
-    lost_at: float | None = None
+    disconnected_at: float | None = None
 
     def __init__(self, *args: Any, identity: Identity | None = None, **kwargs: Any) -> None:
         self._mesh_identity = identity
@@ -167,17 +167,17 @@ class MeshClient(Client):
         return client_html(identity.name, self.status, dashboard_url(identity), info)
 
     def _graph_to_futures(self, expr: Any, *args: Any, **kwargs: Any) -> Any:
-        return super()._graph_to_futures(as_own_pickle(expr), *args, **kwargs)  # type: ignore[no-untyped-call]
+        return super()._graph_to_futures(wrap_graph(expr), *args, **kwargs)  # type: ignore[no-untyped-call]
 
     @staticmethod
     def _get_computation_code(stacklevel: int | None = None, nframes: int = 1) -> Any:
         """Tell with each graph which cell sends it; called by Dask, for its reports with a `stacklevel`."""
         if stacklevel is not None:
             return Client._get_computation_code(stacklevel + 1, nframes)
-        return (*sending_cell(), *Client._get_computation_code(None, nframes))
+        return (*current_job_label(), *Client._get_computation_code(None, nframes))
 
     async def _reconnect(self) -> None:
-        self.lost_at = time.time()
+        self.disconnected_at = time.time()
         # Dask's own is wrapped to print a traceback when it is called off, as it is each time a new client takes over.
         await getattr(Client._reconnect, "__wrapped__", Client._reconnect)(self)
 
@@ -204,12 +204,12 @@ class Mesh:
         self._pid = os.getpid()
         self._client = client
         self._lock = threading.Lock()
-        self._renewal: Renewal | None = None
+        self._renewal: CertificateRenewer | None = None
         self._without_plugin = ""
-        self.told_fixed = False
+        self.warned_no_migration = False
         """Whether the user knows that running tasks cannot move."""
         self.outputs = OutputRouter()
-        self.shipped = ShipCache()
+        self.upload_cache = UploadCache()
         self.uploads: Any = Uploads()
         if identity is not None:
             self._renewal = _renewal_of(identity)
@@ -237,9 +237,9 @@ class Mesh:
             return self._client
 
     @property
-    def lost_at(self) -> float | None:
+    def disconnected_at(self) -> float | None:
         """When the scheduler last went away (seconds since the epoch), None if it never did."""
-        return getattr(self._client, "lost_at", None)
+        return getattr(self._client, "disconnected_at", None)
 
     @property
     def closed(self) -> bool:
@@ -256,7 +256,7 @@ class Mesh:
     def _nodes(self) -> NodeList:
         if self.identity is not None:
             return fetch_nodes(self.identity)
-        answer = self.ask("mesh_nodes")
+        answer = self.call_plugin("mesh_nodes")
         info = self.client.scheduler_info(n_workers=-1)
         if answer is not None:
             return NodeList(rows_from_plugin(answer, info))
@@ -269,7 +269,7 @@ class Mesh:
             return self
         return Mesh(client, owned=False)
 
-    def about(self, task: Any, question: str) -> Any:
+    def query_task(self, task: Any, question: str) -> Any:
         """Ask the plugin about the task of a key, future or job; None where there is no plugin."""
         if isinstance(task, list):
             raise InvalidRequirementError(
@@ -277,13 +277,13 @@ class Mesh:
             )
         key, deadline = str(getattr(task, "key", task)), time.monotonic() + SUBMITTED_WITHIN
         owner = self._owner_of(task)
-        while _on_its_way(task, answer := owner.ask(question, key=key)) and time.monotonic() < deadline:
+        while _on_its_way(task, answer := owner.call_plugin(question, key=key)) and time.monotonic() < deadline:
             time.sleep(0.02)
         return answer
 
     def why(self, task: Any) -> Placement:
         """Explain where the task of a key, future or job runs, or why it does not."""
-        answer, key = self.about(task, "mesh_why"), str(getattr(task, "key", task))
+        answer, key = self.query_task(task, "mesh_why"), str(getattr(task, "key", task))
         if answer is not None:
             return placement_from_plugin(key, answer)
         owner = self._owner_of(task)
@@ -294,7 +294,7 @@ class Mesh:
         info = client.scheduler_info(n_workers=-1)
         return placement_from_dask(key, [where for place in holders.values() for where in place], info)
 
-    def ask(self, question: str, **arguments: Any) -> Any:
+    def call_plugin(self, question: str, **arguments: Any) -> Any:
         """Ask the plugin in the scheduler; None where there is no plugin."""
         client = self.client
         scheduler = client.scheduler.address
@@ -314,7 +314,7 @@ class Mesh:
         """Close the connection; what others opened stays open."""
         if self._renewal is not None:
             self._renewal.stop()
-        self.shipped.clear()
+        self.upload_cache.clear()
         # `Client.shutdown` of a `LocalMesh` calls this on the client's event loop, and then closes the client itself.
         if self._owned and self._client.status != "closing":
             self._client.close()
@@ -326,18 +326,18 @@ class Mesh:
                 self._client = _local_client()
                 return
             if self._address:
-                lost_at = self.lost_at
+                disconnected_at = self.disconnected_at
                 self._client = _open_address(self._address, RECONNECT_SECONDS)
-                self._client.lost_at = lost_at
+                self._client.disconnected_at = disconnected_at
                 return
             raise NotConnectedError(
                 "The connection to this Dask cluster was closed: connect again with `mesh.connect(...)`"
             )
         if self._renewal is not None:
             self._renewal.stop()
-        old, lost_at = self._client, self.lost_at
+        old, disconnected_at = self._client, self.disconnected_at
         self._client = _open(self.identity, RECONNECT_SECONDS)
-        self._client.lost_at, self._client.cluster = lost_at, old.cluster
+        self._client.disconnected_at, self._client.cluster = disconnected_at, old.cluster
         dask_compat.inherit_default_config(old, self._client)
         # Its futures are lost already and say so; closing waits for a scheduler that is gone, so not here.
         threading.Thread(target=_closed, args=(old,), name="computemesh-close", daemon=True).start()
@@ -378,8 +378,8 @@ def _on_its_way(task: Any, answer: Any) -> bool:
     return bool(answer) and answer.get("state") == "unknown" and getattr(task, "status", None) == "pending"
 
 
-def _renewal_of(identity: Identity) -> Renewal:
-    return Renewal(identity, request_delegated_identity if identity.delegated and in_task() else None)
+def _renewal_of(identity: Identity) -> CertificateRenewer:
+    return CertificateRenewer(identity, request_delegated_identity if identity.delegated and in_task() else None)
 
 
 _lock = threading.RLock()
@@ -430,17 +430,17 @@ def connect(
         return found
 
 
-def current() -> Mesh:
+def get_mesh() -> Mesh:
     """Return the mesh in use: as `known`, else threads of this process."""
     global _current
     with _lock:
-        found = known()
+        found = find_mesh()
         if found is None:
             _current = found = Mesh(_local_client(), local=True)
         return found
 
 
-def known() -> Mesh | None:
+def find_mesh() -> Mesh | None:
     """Return the connected mesh, Dask's default client, or the mesh known on this machine.
 
     Where there is none, says so once, and why, and returns None; a failed search is remembered for a while.

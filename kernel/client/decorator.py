@@ -10,7 +10,7 @@ from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.requirements import REQUIREMENT_FIELDS
 from computemesh.models.task_options import OPTION_FIELDS, parse_task_options
 
-KNOWN = frozenset({*REQUIREMENT_FIELDS, *OPTION_FIELDS, "priority"})
+OPTION_NAMES = frozenset({*REQUIREMENT_FIELDS, *OPTION_FIELDS, "priority"})
 ATTRIBUTE = "__mesh__"
 """Where a decorated function carries what it asks; the scheduler plugin reads it there."""
 PRIORITY = "__mesh_priority__"
@@ -185,7 +185,7 @@ class Options(_Verb):
             raise InvalidRequirementError(
                 f"{_named(original)} is no Python function: decorate it anew with other fields"
             )
-        asked = {**spec_of(original), **fields}
+        asked = {**get_options(original), **fields}
         taken = fields.get("timeout", 0) is None or not (fields.get("checkpoint", True) and fields.get("migrate", True))
         if taken and "executor" not in fields:
             # It was asked for on their account.
@@ -207,7 +207,7 @@ class Options(_Verb):
 # ---------------------------------------------------------------- what is asked
 
 
-def spec_of(function: Any) -> dict[str, Any]:
+def get_options(function: Any) -> dict[str, Any]:
     """Return what ``@mesh.task`` wrote on `function`, through partials and bound methods."""
     while hasattr(function, "func") and not hasattr(function, ATTRIBUTE):
         function = function.func
@@ -220,7 +220,7 @@ def spec_of(function: Any) -> dict[str, Any]:
 def split_keywords(function: Any, kwargs: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the keywords that are for the mesh, and those that are for `function`."""
     own = parameters_of(function)
-    asked = {name: value for name, value in kwargs.items() if name in KNOWN and name not in own}
+    asked = {name: value for name, value in kwargs.items() if name in OPTION_NAMES and name not in own}
     passed = {name: value for name, value in kwargs.items() if name not in asked}
     return asked, passed
 
@@ -244,9 +244,11 @@ def checked(asked: Mapping[str, Any]) -> dict[str, Any]:
     asked = {name: value for name, value in asked.items() if value is not None}
     if "priority" in asked:
         _check_priority(asked["priority"])
-    unknown = sorted(set(asked) - KNOWN)
+    unknown = sorted(set(asked) - OPTION_NAMES)
     if unknown:
-        raise InvalidRequirementError(f"Unknown option {unknown[0]!r}: a task can ask for {', '.join(sorted(KNOWN))}")
+        raise InvalidRequirementError(
+            f"Unknown option {unknown[0]!r}: a task can ask for {', '.join(sorted(OPTION_NAMES))}"
+        )
     spec = parse_task_options({name: value for name, value in asked.items() if name != "priority"})
     if spec.timeout and spec.executor == "thread":
         raise InvalidRequirementError(

@@ -25,7 +25,7 @@ class MeshFuture(Future):  # type: ignore[type-arg]
         try:
             return await super()._result(raiseit)  # type: ignore[no-untyped-call]
         except CancelledError as error:
-            raise _clear(error, getattr(self.client, "lost_at", None)) from None
+            raise _clear(error, getattr(self.client, "disconnected_at", None)) from None
         except FileNotFoundError as error:
             note_file(error)
             raise
@@ -50,26 +50,28 @@ class MeshFuture(Future):  # type: ignore[type-arg]
         show_live(self, lambda: self, lambda future: future.status == "pending", LIVE_SECONDS)
 
 
-def mesh_future(future: Any) -> MeshFuture:
+def as_mesh_future(future: Any) -> MeshFuture:
     """Return a `MeshFuture` for the same result."""
     return MeshFuture(future.key, future.client)
 
 
-def scheduler_gone(error: BaseException, lost_at: float | None) -> TaskInterruptedError | None:
+def scheduler_lost_error(error: BaseException, disconnected_at: float | None) -> TaskInterruptedError | None:
     """Return the one error for a result that was lost with its scheduler; None when `error` says something else."""
     # A single future's error names its reason, the one for several only in its text.
     reasons = f"{getattr(error, 'reason', '')} {error}"
     if not isinstance(error, CancelledError) or "scheduler-connection-lost" not in reasons:
         return None
-    when = time.strftime("%H:%M:%S", time.localtime(lost_at)) if lost_at else "a moment ago"
+    when = time.strftime("%H:%M:%S", time.localtime(disconnected_at)) if disconnected_at else "a moment ago"
     return TaskInterruptedError(
         f"The mesh's scheduler was restarted at {when} (or the connection to it was lost), and what was running "
         "there is lost: submit again"
     )
 
 
-def _clear(error: CancelledError, lost_at: float | None) -> BaseException:
-    return scheduler_gone(error, lost_at) or TaskInterruptedError(f"The task {getattr(error, 'key', '')} was cancelled")
+def _clear(error: CancelledError, disconnected_at: float | None) -> BaseException:
+    return scheduler_lost_error(error, disconnected_at) or TaskInterruptedError(
+        f"The task {getattr(error, 'key', '')} was cancelled"
+    )
 
 
 def note_file(error: FileNotFoundError) -> None:
@@ -84,7 +86,7 @@ def gather_all(client: Any, futures: Any, errors: str = "raise") -> Any:
     try:
         return client.gather(futures, errors=errors)
     except CancelledError as error:
-        raise _clear(error, getattr(client, "lost_at", None)) from None
+        raise _clear(error, getattr(client, "disconnected_at", None)) from None
     except FileNotFoundError as error:
         note_file(error)
         raise

@@ -139,8 +139,8 @@ class Job:
         self.id = id
         self.kind = kind
         self.title = title
-        self.since = since
-        self.kept = kept
+        self.created_at = since
+        self.expires_at = kept
         self._keys = list(keys)
         self._client = client
         self._futures: list[Any] | None = None
@@ -206,19 +206,21 @@ class Job:
         _records.pop(self.id, None)
 
     def _release(self) -> None:
-        if self.kept is not None:
+        if self.expires_at is not None:
             mine = [each for each in records(self._client) if (each.user, each.id) == (_user(), self.id)]
             delete(self._client, mine)
-            self.kept = None
+            self.expires_at = None
 
     def __repr__(self) -> str:
-        return f"<Job {self.id}: {self.kind} {self.title}, {_said(self.counts)}, {_ago(self.since)}{_kept(self.kept)}>"
+        return f"<Job {self.id}: {self.kind} {self.title}, {_said(self.counts)}, {_ago(self.created_at)}{_kept(self.expires_at)}>"
 
     def _repr_html_(self) -> str:
         counts = self.counts
         total, done = sum(counts.values()), counts.get("finished", 0) + counts.get("failed", 0)
         bar = f"<progress max='{total}' value='{done}' style='width:16em'></progress> " if total > 1 else ""
-        text = f"Job {self.id}: {self.kind} {self.title}, {_said(counts)}, {_ago(self.since)}{_kept(self.kept)}"
+        text = (
+            f"Job {self.id}: {self.kind} {self.title}, {_said(counts)}, {_ago(self.created_at)}{_kept(self.expires_at)}"
+        )
         link = format_panel_link(key_split(self.key)) if _status(counts) in _OPEN else ""
         return f"<div role='status'>{bar}<small>{escape(text)}</small>{link}</div>"
 
@@ -235,7 +237,14 @@ class JobList(tuple[Job, ...]):
 
     def _rows(self) -> list[tuple[str, ...]]:
         return [
-            (job.id, f"{job.kind} {job.title}", job.status, _said(job.counts), _ago(job.since), _kept(job.kept, "-"))
+            (
+                job.id,
+                f"{job.kind} {job.title}",
+                job.status,
+                _said(job.counts),
+                _ago(job.created_at),
+                _kept(job.expires_at, "-"),
+            )
             for job in self
         ]
 
@@ -275,15 +284,15 @@ class JobList(tuple[Job, ...]):
 _HEADINGS = ("job", "what", "state", "tasks", "since", "kept")
 
 
-def next_number() -> int:
+def next_job_number() -> int:
     """Return a number that no other job of this process has, cells' included."""
     return next(_numbers)
 
 
 def register(kind: str, title: str, futures: Sequence[Any]) -> Job:
     """Make work known to `jobs`, under a number. Only its keys are remembered: the futures are the caller's to hold."""
-    job = Job(str(next_number()), kind, title, [future.key for future in futures], time.time(), futures[0].client)
-    _records[job.id] = _Record(job.id, kind, title, tuple(job._keys), job.since)
+    job = Job(str(next_job_number()), kind, title, [future.key for future in futures], time.time(), futures[0].client)
+    _records[job.id] = _Record(job.id, kind, title, tuple(job._keys), job.created_at)
     while len(_records) > REMEMBERED:
         _records.popitem(last=False)
     job._futures = list(futures)
@@ -320,16 +329,16 @@ def keep(futures: Any, name: str, *, ttl: float | str | None = None, kind: str =
 
 def jobs() -> JobList:
     """Return this user's jobs: those of this process whose results the mesh still has, and those that are kept."""
-    from computemesh.kernel.client.connection import current
+    from computemesh.kernel.client.connection import get_mesh
 
-    client = current().client
+    client = get_mesh().client
     found = [Job(each.id, each.kind, each.title, each.keys, each.since, client) for each in list(_records.values())]
     present = [job for job in found if set(_states(client, job._keys)) != {"gone"}]
     kept = [
         Job(each.id, each.kind, each.title, keys_of(client, each), each.created_at, client, each.expires_at)
         for each in _live(client)
     ]
-    return JobList(sorted([*present, *kept], key=lambda job: job.since, reverse=True))
+    return JobList(sorted([*present, *kept], key=lambda job: job.created_at, reverse=True))
 
 
 def job(id: str | int) -> Job:  # noqa: A002 - what users call it
@@ -338,9 +347,9 @@ def job(id: str | int) -> Job:  # noqa: A002 - what users call it
     Raises:
         JobNotFoundError: there is none; names those that there are.
     """
-    from computemesh.kernel.client.connection import current
+    from computemesh.kernel.client.connection import get_mesh
 
-    client = current().client
+    client = get_mesh().client
     live = _live(client)
     for each in live:
         if each.id == str(id):
@@ -388,9 +397,9 @@ def _live(client: Any) -> list[DetachedJobRecord]:
 
 
 def _user() -> str:
-    from computemesh.kernel.client.connection import current
+    from computemesh.kernel.client.connection import get_mesh
 
-    identity = current().identity
+    identity = get_mesh().identity
     return identity.name if identity is not None else getpass.getuser()
 
 

@@ -16,7 +16,7 @@ logger = logging.getLogger("computemesh.kernel")
 CHECK_SECONDS = 600.0
 
 
-class Renewal:
+class CertificateRenewer:
     """A daemon thread that renews `identity` when half of its life is over.
 
     Connections pick the new certificate up by themselves. Several notebooks share one identity: whichever comes
@@ -27,13 +27,13 @@ class Renewal:
         self,
         identity: Identity,
         renew: Callable[[Identity], object] | None = None,
-        every: float = CHECK_SECONDS,
-        now: Callable[[], float] = time.time,
+        interval: float = CHECK_SECONDS,
+        clock: Callable[[], float] = time.time,
     ) -> None:
         self._identity = identity
         self._renew = renew
-        self._every = every
-        self._now = now
+        self._every = interval
+        self._now = clock
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="computemesh-renewal", daemon=True)
 

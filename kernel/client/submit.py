@@ -6,11 +6,13 @@ import sys
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from computemesh.kernel.client.connection import Mesh
-from computemesh.kernel.client.decorator import checked, parameters_of, spec_of, split_keywords
+from computemesh.kernel.client.decorator import checked, get_options, parameters_of, split_keywords
+from computemesh.kernel.client.uploads import Paths, Uploads, upload_paths
+from computemesh.kernel.display.reports import Executions, parse_executions
 from computemesh.models.task_options import parse_replica_count, serialize_comparator
 from computemesh.protocol.dask_extensions import MIGRATABLE_EXECUTOR
 
@@ -65,7 +67,7 @@ def gather(futures: Any, errors: str = "raise") -> Any:
         futures: a future, or lists, tuples, sets and dicts of futures; a job gives its own result.
         errors: ``"raise"``, or ``"skip"`` to leave failed ones out.
     """
-    from computemesh.kernel.client.connection import current
+    from computemesh.kernel.client.connection import get_mesh
     from computemesh.kernel.client.futures import flat, gather_all
     from computemesh.kernel.magics.handle import is_job
 
@@ -73,7 +75,7 @@ def gather(futures: Any, errors: str = "raise") -> Any:
         return futures.result()
     found = flat(futures)
     # Their own client knows why they are lost, even while a new one is being opened.
-    return gather_all(found[0].client if found else current().client, futures, errors)
+    return gather_all(found[0].client if found else get_mesh().client, futures, errors)
 
 
 def persist(collection: Any, copies: int = 2) -> Any:
@@ -93,14 +95,14 @@ def persist(collection: Any, copies: int = 2) -> Any:
     """
     from dask.base import is_dask_collection
 
-    from computemesh.kernel.client.connection import current
+    from computemesh.kernel.client.connection import get_mesh
     from computemesh.kernel.client.futures import flat
 
     copies = parse_replica_count("copies", copies)
-    mesh = current()
+    mesh = get_mesh()
     several = isinstance(collection, list | tuple) and any(map(is_dask_collection, collection))
     kept = mesh.client.persist(collection) if several or is_dask_collection(collection) else collection
-    mesh.ask("mesh_keep", keys=[future.key for future in flat(kept)], copies=copies)
+    mesh.call_plugin("mesh_keep", keys=[future.key for future in flat(kept)], copies=copies)
     return kept
 
 
@@ -120,28 +122,28 @@ def as_completed(futures: Iterable[Any], *, with_results: bool = False) -> Itera
 
 def cancel(futures: Any) -> None:
     """Cancel futures, or a job: what waits does not start, what runs in a capsule is ended, in a thread dropped."""
-    from computemesh.kernel.client.connection import current
+    from computemesh.kernel.client.connection import get_mesh
     from computemesh.kernel.client.futures import flat
     from computemesh.kernel.magics.handle import is_job
 
     if is_job(futures):
         futures.cancel()
         return
-    current().client.cancel(list(flat(futures)) or [futures], force=True)
+    get_mesh().client.cancel(list(flat(futures)) or [futures], force=True)
 
 
 def nodes() -> Any:
     """Return the mesh's nodes, as a list that shows itself as a table."""
-    from computemesh.kernel.client.connection import current
+    from computemesh.kernel.client.connection import get_mesh
 
-    return current().nodes()
+    return get_mesh().nodes()
 
 
 def why(task: Any) -> Any:
     """Explain where the task of a future or key runs and why there, or why it does not run."""
-    from computemesh.kernel.client.connection import current
+    from computemesh.kernel.client.connection import get_mesh
 
-    return current().why(task)
+    return get_mesh().why(task)
 
 
 # ---------------------------------------------------------------- how a call is sent
@@ -197,31 +199,31 @@ class Call:
     def of(cls, function: Callable[..., Any], asked: Mapping[str, Any]) -> Call:
         """Check what is asked, then connect."""
         from computemesh import config
-        from computemesh.kernel.client.connection import current
-        from computemesh.kernel.client.upload_cache import Shipment
+        from computemesh.kernel.client.connection import get_mesh
+        from computemesh.kernel.client.upload_cache import Uploader
 
         usual = {name: value for name, value in config.get_section("tasks").items() if value}
-        spec = checked({**usual, **spec_of(function), **asked})
-        mesh = current()
+        spec = checked({**usual, **get_options(function), **asked})
+        mesh = get_mesh()
         if spec.get("migrate") or not isinstance(spec.get("checkpoint", False), bool):
-            tell_if_fixed(mesh)
-        return cls(function, _key_name(function), spec, Shipment(mesh), mesh.client, mesh.uploads)
+            warn_if_cannot_migrate(mesh)
+        return cls(function, _key_name(function), spec, Uploader(mesh), mesh.client, mesh.uploads)
 
     def sent(
         self, rows: Sequence[Sequence[Any]], shared: Mapping[str, Any], own: Sequence[Mapping[str, Any]] | None
     ) -> list[Any]:
         """Send one call for each row of arguments; `own` are each call's own keywords."""
-        from computemesh.kernel.client.futures import mesh_future
+        from computemesh.kernel.client.futures import as_mesh_future
         from computemesh.kernel.remote.call import pack_arguments, pack_function, run_call
-        from computemesh.kernel.serialization.modules import by_value
+        from computemesh.kernel.serialization.modules import local_modules_by_value
 
         if not rows:
             return []
         keywords = own or [{}] * len(rows)
-        with by_value():
+        with local_modules_by_value():
             function = pack_function(self.function, shared, self.shipment, self.uploads)
             calls = [
-                self.shipment.shipped(pack_arguments(self.function, row, each, shared, function))
+                self.shipment.upload(pack_arguments(self.function, row, each, shared, function))
                 for row, each in zip(rows, keywords, strict=True)
             ]
         run = uuid.uuid4().hex[:16]
@@ -249,16 +251,16 @@ class Call:
                     key=keys,
                     **options,
                 )
-        return [mesh_future(future) for future in futures]
+        return [as_mesh_future(future) for future in futures]
 
     def _function_data(self, function: Any, run: str, calls: int) -> Any:
         """Return the packed function, or for many calls of a large one a task whose result it is."""
-        from computemesh.kernel.serialization.blobs import SHARED_BYTES, once_a_node
+        from computemesh.kernel.serialization.blobs import MIN_SHARED_SIZE, submit_shared
 
         data = function.data
-        if calls == 1 or len(data) < SHARED_BYTES:
+        if calls == 1 or len(data) < MIN_SHARED_SIZE:
             return data
-        return once_a_node(self.client, data, f"{self.name}_function-{run}")
+        return submit_shared(self.client, data, f"{self.name}_function-{run}")
 
 
 def _key_name(function: Any) -> str:
@@ -274,7 +276,7 @@ def _key_name(function: Any) -> str:
 def _annotated(spec: Mapping[str, Any]) -> Iterator[None]:
     import dask
 
-    from computemesh.kernel.serialization.modules import by_value
+    from computemesh.kernel.serialization.modules import local_modules_by_value
 
     # Dask has its own words for these two; the plugin reads the rest.
     rest = {name: value for name, value in spec.items() if name not in {"retries", "priority"}}
@@ -282,7 +284,7 @@ def _annotated(spec: Mapping[str, Any]) -> Iterator[None]:
         yield
         return
     if "agree" in rest:
-        with by_value():
+        with local_modules_by_value():
             rest["agree"] = serialize_comparator(rest["agree"])
     with dask.annotate(mesh=rest):
         yield
@@ -291,7 +293,7 @@ def _annotated(spec: Mapping[str, Any]) -> Iterator[None]:
 # Says it when tasks that are to move or to be saved while they run cannot: they run all the same, where they begin.
 
 
-def why_fixed(places: list[dict[str, Any]] | None) -> str:
+def migration_warning(places: list[dict[str, Any]] | None) -> str:
     """Return in one line why no running task can leave its node, from what is said of workers; else empty."""
     able = [str(place["node"]) for place in places or () if MIGRATABLE_EXECUTOR in place.get("executors", ())]
     if len(able) > 1:
@@ -303,8 +305,53 @@ def why_fixed(places: list[dict[str, Any]] | None) -> str:
     )
 
 
-def tell_if_fixed(mesh: Mesh) -> None:
+def warn_if_cannot_migrate(mesh: Mesh) -> None:
     """Tell the user once if what is to move, or to outlive its node, cannot."""
-    if not mesh.told_fixed and (why := why_fixed(None if mesh.local else mesh.ask("mesh_nodes"))):
-        mesh.told_fixed = True
+    if not mesh.warned_no_migration and (
+        why := migration_warning(None if mesh.local else mesh.call_plugin("mesh_nodes"))
+    ):
+        mesh.warned_no_migration = True
         print(why, file=sys.stderr)
+
+
+def executions(task: Any) -> Executions:
+    """Return all executions of the task of a future, job or key: where, for how long, and how each ended.
+
+    Raises:
+        InvalidRequirementError: it is a list of several.
+        DriverError: the mesh cannot be reached.
+    """
+    from computemesh.kernel.client.connection import get_mesh
+
+    mesh = get_mesh()
+    answer = mesh.query_task(task, "mesh_task")
+    if answer is not None:
+        return parse_executions(answer)
+    return Executions((), str(getattr(task, "key", task)), mesh.why(task).message)
+
+
+def upload(paths: Paths, to: str | None = None, *, limit: int | str | None = None) -> Uploads:
+    """Send files and folders along with everything that runs on the mesh from now on.
+
+    On a node they lie in the run's working directory, under the path they have here relative to the notebook's
+    folder, so that ``open("data/x.csv")`` works there as here. They are taken as they are now: upload again after a
+    change; only what changed is sent. Cells, `mesh.submit`, `mesh.map`, `mesh.Executor` and joblib's backend have
+    them; plain `dask.delayed` and `client.submit` do not.
+
+    Args:
+        paths: a file or folder, or several; in a folder ``.git``, ``__pycache__`` and their like stay here.
+        to: a folder on the node to put them in, by their own names.
+        limit: bytes in all that may go, such as ``"2GB"`` (``notebook.max-input-size``).
+
+    Returns:
+        What was uploaded; ``.forget()`` ends it.
+
+    Raises:
+        SerializationError: a path does not exist, leads out of its folder, is no file or folder, or all is too big; names it.
+    """
+    from computemesh.kernel.client.connection import get_mesh
+
+    mesh = get_mesh()
+    found = replace(upload_paths(mesh, paths, to, limit=limit), mesh=mesh)
+    mesh.uploads = mesh.uploads.merge(found) if mesh.uploads else replace(found, mesh=None)
+    return found

@@ -18,7 +18,7 @@ from typing import Any
 import dask
 
 from computemesh import config
-from computemesh.kernel.serialization.blobs import LARGE, Blob, as_is, digest_of
+from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE, Blob, as_is, hash_content
 from computemesh.kernel.serialization.pickler import Packed, Part
 from computemesh.protocol.dask_extensions import SHARED_INPUT_ANNOTATION
 
@@ -32,7 +32,7 @@ class _Kept:
     size: int
 
 
-class ShipCache:
+class UploadCache:
     """What one connection has sent, by content."""
 
     def __init__(self, limit: int | None = None) -> None:
@@ -43,7 +43,7 @@ class ShipCache:
         # Keys must not be guessable: whoever knew one could put another content in its place.
         self._salt = secrets.token_hex(6)
         self._made = 0
-        self.sent = 0
+        self.bytes_sent = 0
         """Bytes sent so far."""
 
     @property
@@ -52,7 +52,7 @@ class ShipCache:
         with self._lock:
             return sum(each.size for each in self._kept.values())
 
-    def future(self, client: Any, content: Any, writable: bool, digest: str) -> Any:
+    def get_or_upload(self, client: Any, content: Any, writable: bool, digest: str) -> Any:
         """Return the future of a content, sent now if the mesh does not have it."""
         name = f"{digest}{'w' * writable}"
         with self._lock:
@@ -71,11 +71,11 @@ class ShipCache:
                 key = f"mesh_blob-{self._salt}-{name}-{self._made}"
                 future = client.submit(as_is, blob, key=key, pure=False, priority=1)
             self._kept[name] = _Kept(future, size)
-            self.sent += size
+            self.bytes_sent += size
             self._shrink(keep=name)
             return future
 
-    def renew(self, name: str, digests: Iterable[str]) -> None:
+    def update_variable(self, name: str, digests: Iterable[str]) -> None:
         """Let go what the variable `name` held before, unless it or another variable still holds it."""
         with self._lock:
             before, now = self._of_name.get(name, frozenset()), frozenset(digests)
@@ -110,17 +110,17 @@ class ShipCache:
 _USABLE = frozenset({"pending", "finished"})
 
 
-class Shipment:
+class Uploader:
     """Everything that is sent for one cell, `map` or submission: each object in it is hashed once."""
 
     def __init__(self, mesh: Any) -> None:
         self._client = mesh.client
-        self._cache: ShipCache = mesh.shipped
+        self._cache: UploadCache = mesh.upload_cache
         self._digests: dict[tuple[int, int, bool], tuple[str, Any]] = {}
 
-    def shipped(self, packed: Packed) -> Packed:
+    def upload(self, packed: Packed) -> Packed:
         """Return `packed` with futures in place of what is large."""
-        if packed.size < LARGE and not packed.variables:
+        if packed.size < MIN_BLOB_SIZE and not packed.variables:
             return self._with_modules(packed)
         futures = list(packed.futures)
         places: dict[str, int] = {}
@@ -129,7 +129,7 @@ class Shipment:
             part, digests = self._part(part, futures, places)
             parts.append(part)
             if packed.variables:
-                self._cache.renew(part.name, digests)
+                self._cache.update_variable(part.name, digests)
         return self._with_modules(replace(packed, parts=tuple(parts), futures=tuple(futures)))
 
     def _part(self, part: Part, futures: list[Any], places: dict[str, int]) -> tuple[Part, list[str]]:
@@ -141,11 +141,11 @@ class Shipment:
             name = f"{digest}{writable}"
             if name not in places:
                 places[name] = len(futures)
-                futures.append(self._cache.future(self._client, content, writable, digest))
+                futures.append(self._cache.get_or_upload(self._client, content, writable, digest))
             return places[name]
 
         stream: bytes | int = part.stream
-        if isinstance(stream, bytes) and len(stream) >= LARGE:
+        if isinstance(stream, bytes) and len(stream) >= MIN_BLOB_SIZE:
             stream = place(stream, False)
         buffers = []
         for each in part.buffers:
@@ -159,7 +159,7 @@ class Shipment:
         identity = (_address(view), view.nbytes, writable)
         known = self._digests.get(identity)
         if known is None:
-            known = (digest_of(view), content)
+            known = (hash_content(view), content)
             if len(self._digests) < KNOWN_ITEMS:
                 self._digests[identity] = known
         return known[0]
@@ -167,15 +167,15 @@ class Shipment:
     def _with_modules(self, packed: Packed) -> Packed:
         if packed.modules is not None or not packed.imports:
             return packed
-        from computemesh.kernel.serialization.modules import bundle_of
+        from computemesh.kernel.serialization.modules import bundle_modules
 
-        bundle = bundle_of(packed.imports)
+        bundle = bundle_modules(packed.imports)
         if bundle is None:
             return packed
         data = bundle.data
-        if len(data) < LARGE:
+        if len(data) < MIN_BLOB_SIZE:
             return replace(packed, modules=data)
-        futures = (*packed.futures, self._cache.future(self._client, data, False, digest_of(data)))
+        futures = (*packed.futures, self._cache.get_or_upload(self._client, data, False, hash_content(data)))
         return replace(packed, modules=len(futures) - 1, futures=futures)
 
 
@@ -190,4 +190,4 @@ def _address(view: memoryview) -> int:
 
 def shipped(mesh: Any, packed: Packed) -> Packed:
     """Return `packed` with what is large behind futures, sent to each node once across cells; see `Shipment`."""
-    return Shipment(mesh).shipped(packed)
+    return Uploader(mesh).upload(packed)

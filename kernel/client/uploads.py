@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from computemesh import config
 from computemesh.exceptions import SerializationError
 from computemesh.kernel.remote.context import FILES_KEY, InputFile, RunFiles
-from computemesh.kernel.serialization.blobs import digest_of
+from computemesh.kernel.serialization.blobs import hash_content
 from computemesh.kernel.serialization.pickler import Packed, Packer
 from computemesh.placement.filters import format_size
 
@@ -40,7 +40,7 @@ class Uploads:
     """Files that go with runs. Shows itself as a list; `forget` ends that they go along."""
 
     files: tuple[InputFile, ...] = ()
-    folders: tuple[str, ...] = ()
+    directories: tuple[str, ...] = ()
     mesh: Mesh | None = None
 
     @property
@@ -59,16 +59,16 @@ class Uploads:
             paths = set(self.paths)
             mine = self.mesh.uploads
             kept = tuple(file for file in mine.files if file.path not in paths)
-            folders = tuple(name for name in mine.folders if name not in self.folders)
-            self.mesh.uploads = replace(mine, files=kept, folders=folders)
+            folders = tuple(name for name in mine.directories if name not in self.directories)
+            self.mesh.uploads = replace(mine, files=kept, directories=folders)
 
-    def merged(self, other: Uploads) -> Uploads:
+    def merge(self, other: Uploads) -> Uploads:
         """Return both; for the same path `other` counts."""
         files = {file.path: file for file in (*self.files, *other.files)}
-        return Uploads(tuple(files.values()), tuple(dict.fromkeys((*self.folders, *other.folders))))
+        return Uploads(tuple(files.values()), tuple(dict.fromkeys((*self.directories, *other.directories))))
 
     def __bool__(self) -> bool:
-        return bool(self.files or self.folders)
+        return bool(self.files or self.directories)
 
     def __repr__(self) -> str:
         shown = [f"{file.path}  {format_size(len(file.content))}" for file in self.files[:20]]
@@ -79,33 +79,6 @@ class Uploads:
         return f"<pre>{escape(repr(self))}</pre>"
 
 
-def upload(paths: Paths, to: str | None = None, *, limit: int | str | None = None) -> Uploads:
-    """Send files and folders along with everything that runs on the mesh from now on.
-
-    On a node they lie in the run's working directory, under the path they have here relative to the notebook's
-    folder, so that ``open("data/x.csv")`` works there as here. They are taken as they are now: upload again after a
-    change; only what changed is sent. Cells, `mesh.submit`, `mesh.map`, `mesh.Executor` and joblib's backend have
-    them; plain `dask.delayed` and `client.submit` do not.
-
-    Args:
-        paths: a file or folder, or several; in a folder ``.git``, ``__pycache__`` and their like stay here.
-        to: a folder on the node to put them in, by their own names.
-        limit: bytes in all that may go, such as ``"2GB"`` (``notebook.max-input-size``).
-
-    Returns:
-        What was uploaded; ``.forget()`` ends it.
-
-    Raises:
-        SerializationError: a path does not exist, leads out of its folder, is no file or folder, or all is too big; names it.
-    """
-    from computemesh.kernel.client.connection import current
-
-    mesh = current()
-    found = replace(upload_paths(mesh, paths, to, limit=limit), mesh=mesh)
-    mesh.uploads = mesh.uploads.merged(found) if mesh.uploads else replace(found, mesh=None)
-    return found
-
-
 def upload_paths(mesh: Mesh, paths: Paths, to: str | None = None, *, limit: int | str | None = None) -> Uploads:
     """Read files and folders for one run, without making them go with others. Arguments and errors as `upload`."""
     from dask.utils import parse_bytes
@@ -114,18 +87,18 @@ def upload_paths(mesh: Mesh, paths: Paths, to: str | None = None, *, limit: int 
     return read_paths(paths, to, allowed, Path.cwd())
 
 
-def uploads_for(mesh: Mesh, paths: Paths = (), *, limit: int | str | None = None) -> Uploads:
+def collect_uploads(mesh: Mesh, paths: Paths = (), *, limit: int | str | None = None) -> Uploads:
     """Return what goes with a run: what `upload` made known, and these paths of its own."""
     always: Uploads = mesh.uploads
-    return always.merged(upload_paths(mesh, paths, limit=limit)) if paths else always
+    return always.merge(upload_paths(mesh, paths, limit=limit)) if paths else always
 
 
 def with_files(packed: Packed, uploads: Uploads) -> Packed:
     """Return `packed` with `uploads` among its names, as `run_files.FILES`."""
     if not uploads:
         return packed
-    files = RunFiles(uploads.files, uploads.folders, _tree_digest(uploads))
-    part = replace(Packer({}).add(FILES_KEY, files), alone=True)
+    files = RunFiles(uploads.files, uploads.directories, _tree_digest(uploads))
+    part = replace(Packer({}).add(FILES_KEY, files), standalone=True)
     return replace(packed, parts=(*packed.parts, part))
 
 
@@ -220,7 +193,7 @@ def _content(source: Path, given: str) -> bytes:
 def _tree_digest(uploads: Uploads) -> str:
     tree = hashlib.sha256()
     for file in sorted(uploads.files, key=lambda each: each.path):
-        tree.update(f"{file.path}\0{file.executable}\0{digest_of(file.content)}\n".encode())
-    for folder in sorted(uploads.folders):
+        tree.update(f"{file.path}\0{file.executable}\0{hash_content(file.content)}\n".encode())
+    for folder in sorted(uploads.directories):
         tree.update(f"{folder}/\n".encode())
     return tree.hexdigest()

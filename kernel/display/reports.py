@@ -267,22 +267,6 @@ def parse_executions(response: Mapping[str, Any]) -> Executions:
     return Executions(rows, str(response["key"]), str(response["message"]), float(response["time_lost"]))
 
 
-def executions(task: Any) -> Executions:
-    """Return all executions of the task of a future, job or key: where, for how long, and how each ended.
-
-    Raises:
-        InvalidRequirementError: it is a list of several.
-        DriverError: the mesh cannot be reached.
-    """
-    from computemesh.kernel.client.connection import current
-
-    mesh = current()
-    response = mesh.about(task, "mesh_task")
-    if response is not None:
-        return parse_executions(response)
-    return Executions((), str(getattr(task, "key", task)), mesh.why(task).message)
-
-
 # What ``mesh.why()`` returns: why a task runs where it does, or why it does not run.
 
 

@@ -37,11 +37,11 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         """Return how many calls run at once: the mesh's slots, or fewer when fewer were asked for."""
-        from computemesh.kernel.client.connection import current
+        from computemesh.kernel.client.connection import get_mesh
 
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
-        slots: int = max(1, sum(current().client.nthreads().values()))
+        slots: int = max(1, sum(get_mesh().client.nthreads().values()))
         if n_jobs is None or n_jobs == 1:
             return 1
         return slots if n_jobs < 0 else min(n_jobs, slots)

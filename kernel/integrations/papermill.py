@@ -61,13 +61,13 @@ class MeshEngine(Engine):
         import nbformat
 
         from computemesh import config
-        from computemesh.kernel.client.connection import current, named, sent_by
+        from computemesh.kernel.client.connection import get_mesh, make_job_label, use_job_label
         from computemesh.kernel.display.stream import get_output_topic
         from computemesh.kernel.notebook.files import configured_files, pack_files
         from computemesh.kernel.notebook.job import NotebookJob
         from computemesh.kernel.notebook.monitor import NotebookMonitor, PapermillRelay
 
-        mesh = current()
+        mesh = get_mesh()
         keeps = config.get("notebook.checkpoint") if checkpoint is None else checkpoint
         state_file = _state_file(nb_man.output_path) if keeps else None
         replayed = PapermillRelay(nb_man, log_output, {"stdout": stdout_file, "stderr": stderr_file})
@@ -88,7 +88,7 @@ class MeshEngine(Engine):
             },
         )
         title = nb_man.nb.metadata.get("papermill", {}).get("input_path") or "A notebook"
-        with sent_by(named(job.run, str(title))):
+        with use_job_label(make_job_label(job.run, str(title))):
             follower.run(job)
         if state_file is not None:
             state_file.unlink(missing_ok=True)

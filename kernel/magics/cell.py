@@ -19,10 +19,10 @@ from computemesh.exceptions import (
     NotConnectedError,
     SerializationError,
 )
-from computemesh.kernel.client.connection import Mesh, current
-from computemesh.kernel.client.submit import tell_if_fixed
-from computemesh.kernel.client.upload_cache import Shipment
-from computemesh.kernel.client.uploads import uploads_for, with_files
+from computemesh.kernel.client.connection import Mesh, get_mesh
+from computemesh.kernel.client.submit import warn_if_cannot_migrate
+from computemesh.kernel.client.upload_cache import Uploader
+from computemesh.kernel.client.uploads import collect_uploads, with_files
 from computemesh.kernel.display.renderers import create_background_renderer
 from computemesh.kernel.display.stream import Renderer, get_output_topic
 from computemesh.kernel.magics.analysis import (
@@ -238,9 +238,9 @@ def execute_cell(line: str, raw: str, source: CellSource, caller: CallerContext)
         if items is not None and not items:
             return apply_outcomes([], names, args, caller, {})
         shared, packed = _serialize_inputs(args, names, compile_cell(source), items, caller)
-    mesh = current()
+    mesh = get_mesh()
     if args.migrate or not isinstance(args.checkpoint, bool):
-        tell_if_fixed(mesh)
+        warn_if_cannot_migrate(mesh)
     background = create_background_renderer()
     renderer = background if args.no_wait else caller.renderer
     cell = CellSpec(
@@ -251,7 +251,7 @@ def execute_cell(line: str, raw: str, source: CellSource, caller: CallerContext)
         target=args.target,
         timeout=args.timeout,
         keep=args.keep,
-        modules=_installed_modules(names.reads | shared.needs, caller.namespace),
+        modules=_installed_modules(names.reads | shared.required_globals, caller.namespace),
     )
     options = _build_options(args, mesh)
     shared, packed = _upload_inputs(mesh, args, shared, packed)
@@ -275,16 +275,37 @@ def execute_cell(line: str, raw: str, source: CellSource, caller: CallerContext)
 
 
 def run(source: str, options: str = "") -> Any:
-    """Run code on the mesh as `%%mesh` runs a cell, and return the value of its last expression.
+    """Run code on the mesh, like a ``%%mesh`` cell.
 
-    Names are read from and bound in the notebook, or the calling module. Inside a function its local variables are
-    read too; what the code binds is then not bound anywhere, but is in ``_mesh.names`` in a notebook. `options` is
-    what would stand on the line after ``%%mesh``: ``mesh.run("simulate(seed)", "for seed in range(8) --retries 2")``.
+    The code reads and assigns variables of the notebook or the calling module. If `run` is called inside a function,
+    the code can also read that function's local variables, but its assignments are not applied. In a notebook, they are
+    available in ``_mesh.names``.
 
-    Raises:
-        InvalidRequirementError: the code or the options cannot be used as they are.
-        SerializationError: a variable cannot travel.
-        Exception: what the code raised; `MultipleTasksFailedError` when several runs did.
+    Parameters
+    ----------
+    source : str
+        Python code. Common indentation is removed.
+    options : str, optional
+        The text that would follow ``%%mesh``, such as ``"for seed in range(8) --retries 2"``.
+
+    Returns
+    -------
+    object
+        The value of the last expression, or a list of values for a ``for`` loop. With ``--no-wait``, a job handle.
+
+    Raises
+    ------
+    InvalidRequirementError
+        If the code or the options are invalid.
+    SerializationError
+        If a variable cannot be serialized.
+    MultipleTasksFailedError
+        If several iterations fail. A single failure raises its original exception.
+
+    Examples
+    --------
+    >>> mesh.run("n ** 2", "for n in range(4)")  # doctest: +SKIP
+    [0, 1, 4, 9]
     """
     import textwrap
 
@@ -369,10 +390,10 @@ def _upload_inputs(
     mesh: Mesh, args: CellArguments, shared: Packed, items: list[RunInput]
 ) -> tuple[Packed, list[RunInput]]:
     """Put futures in place of what is large, and files beside the names: each is sent to a node once."""
-    uploader = Shipment(mesh)
-    shared = with_files(shared, uploads_for(mesh, args.files, limit=args.max_input_size))
-    return uploader.shipped(shared), [
-        replace(item, packed=uploader.shipped(item.packed)) if item.packed else item for item in items
+    uploader = Uploader(mesh)
+    shared = with_files(shared, collect_uploads(mesh, args.files, limit=args.max_input_size))
+    return uploader.upload(shared), [
+        replace(item, packed=uploader.upload(item.packed)) if item.packed else item for item in items
     ]
 
 

@@ -17,7 +17,7 @@ from distributed import KilledWorker
 from computemesh import config
 from computemesh.exceptions import ComputeMeshError, TaskDiedError, TaskInterruptedError
 from computemesh.kernel.client.connection import Mesh
-from computemesh.kernel.client.futures import scheduler_gone
+from computemesh.kernel.client.futures import scheduler_lost_error
 from computemesh.kernel.display.progress import Progress, format_interrupted, format_summary
 from computemesh.kernel.display.stream import LiveOutput, Renderer
 from computemesh.kernel.magics.graph import CellGraph, CellOptions, RunInput, submit_kept_value
@@ -226,7 +226,7 @@ class CellExecution:
         except CellFailedError as failed:
             return failed.outcome
         except Exception as error:  # whatever ended it is this run's error
-            return scheduler_gone(error, self._mesh.lost_at) or error
+            return scheduler_lost_error(error, self._mesh.disconnected_at) or error
 
     def _drain(self, index: int, outcome: RunOutcome) -> None:
         """Wait for the messages that the result has overtaken; a bound, since a node may die between them."""
@@ -260,7 +260,7 @@ class CellExecution:
     def _explain_pending(self) -> str:
         """Return why nothing has started, so that a request that cannot be met is not waited for in silence."""
         try:
-            response = self._mesh.ask("mesh_why", key=self._tasks.keys[0])
+            response = self._mesh.call_plugin("mesh_why", key=self._tasks.keys[0])
         except (OSError, ComputeMeshError, ValueError, KeyError):
             return ""
         return str(response.get("message", "")) if response else ""
@@ -311,6 +311,6 @@ def _select_outcome(result: Any, index: int) -> RunOutcome | BaseException:
 
 def interrupt_runs(mesh: Mesh, run: str, keys: list[str]) -> None:
     """Interrupt tasks: the plugin signals their capsules; those in threads get an exception."""
-    signaled = mesh.ask("mesh_capsule_signal", keys=keys, how="interrupt") or ()
+    signaled = mesh.call_plugin("mesh_capsule_signal", keys=keys, how="interrupt") or ()
     if set(keys) - set(signaled):
         mesh.client.run(interrupt, run, on_error="ignore")

@@ -27,9 +27,9 @@ class LazyMeshClient:
     @property
     def get(self) -> Callable[..., Any]:
         """The mesh's `get`, or local threads' where there is no mesh."""
-        from computemesh.kernel.client.connection import known
+        from computemesh.kernel.client.connection import find_mesh
 
-        mesh = known()
+        mesh = find_mesh()
         if mesh is None or mesh.local:
             import dask.threaded
 

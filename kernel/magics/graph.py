@@ -11,11 +11,11 @@ from typing import Any
 
 import dask
 
-from computemesh.kernel.client.connection import sending_cell, sent_by
-from computemesh.kernel.client.futures import mesh_future
+from computemesh.kernel.client.connection import current_job_label, use_job_label
+from computemesh.kernel.client.futures import as_mesh_future
 from computemesh.kernel.remote.cell import CellSpec, get_outcome, load_kept_value, run_and_keep, run_cell, run_chunk
 from computemesh.kernel.remote.source import VALUE_KEY
-from computemesh.kernel.serialization.blobs import SHARED_BYTES, once_a_node
+from computemesh.kernel.serialization.blobs import MIN_SHARED_SIZE, submit_shared
 from computemesh.kernel.serialization.pickler import Packed
 from computemesh.models.requirements import Requirement
 from computemesh.models.task_options import CheckpointOption
@@ -77,7 +77,7 @@ class CellGraph:
         self._prefix = f"cell_{_short_hash(cell.source.text)}-{cell.run}"
         self._data: Any = shared.data
         self._submissions = 0
-        self._origin = sending_cell()
+        self._origin = current_job_label()
         self._reuse_group = uuid.uuid4().hex
         """Not to be guessed: whoever knows it could have a task run in the same process."""
         self.runs: list[Any] = [None] * len(items)
@@ -93,8 +93,8 @@ class CellGraph:
         """Send all runs; return the futures of their outcomes."""
         several = len(self._items) > 1
         with self._annotate():
-            if several and len(self._data) > SHARED_BYTES:
-                self._data = once_a_node(self._client, self._data, self._prefix.replace("-", "_names-", 1))
+            if several and len(self._data) > MIN_SHARED_SIZE:
+                self._data = submit_shared(self._client, self._data, self._prefix.replace("-", "_names-", 1))
             if self._can_chunk():
                 sizes = chunk_sizes(len(self._items), max(1, sum(self._client.nthreads().values())))
                 if sizes[0] > 1:
@@ -128,7 +128,7 @@ class CellGraph:
     @contextmanager
     def _annotate(self) -> Iterator[None]:
         reuse = {REUSE_GROUP_ANNOTATION: self._reuse_group} if len(self._items) > 1 else {}
-        with sent_by(self._origin), dask.annotate(mesh=_build_annotation(self._options), **reuse):
+        with use_job_label(self._origin), dask.annotate(mesh=_build_annotation(self._options), **reuse):
             yield
 
     def _can_chunk(self) -> bool:
@@ -183,7 +183,7 @@ def submit_kept_value(client: Any, run: Any, name: str) -> Any:
     """Return a `MeshFuture` of a name that `run` has kept."""
     label = "value" if name == VALUE_KEY else name
     with dask.annotate(mesh={}):
-        return mesh_future(client.submit(load_kept_value, run, name, key=f"{label}-of-{run.key}", pure=False))
+        return as_mesh_future(client.submit(load_kept_value, run, name, key=f"{label}-of-{run.key}", pure=False))
 
 
 def _map_runs(

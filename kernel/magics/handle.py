@@ -11,7 +11,7 @@ from html import escape
 from typing import Any
 
 from computemesh.exceptions import TaskInterruptedError
-from computemesh.kernel.client.jobs import Job, next_number
+from computemesh.kernel.client.jobs import Job, next_job_number
 from computemesh.kernel.display.progress import Progress, format_progress_html, format_progress_text
 from computemesh.kernel.display.stream import RunOutput
 from computemesh.kernel.magics.execution import CellCancelledError, CellExecution
@@ -34,7 +34,7 @@ class MeshJob:
     """
 
     def __init__(self, execution: CellExecution, apply: ApplyOutcomes, title: str) -> None:
-        self.number = next_number()
+        self.number = next_job_number()
         self.title = title
         self.names: dict[str, Any] = {}
         self._execution = execution

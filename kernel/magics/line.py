@@ -60,13 +60,13 @@ def run_command(line: str, namespace: Mapping[str, Any] = MappingProxyType({})) 
             "mesh begins with two percent signs: `%%mesh`"
         )
     _check_argument_count(command, arguments)
-    from computemesh.kernel.client.connection import connect, current
+    from computemesh.kernel.client.connection import connect, get_mesh
     from computemesh.kernel.magics.handle import list_cell_jobs
 
     if command == "status":
-        return current()
+        return get_mesh()
     if command == "nodes":
-        return current().nodes()
+        return get_mesh().nodes()
     if command == "connect":
         return connect(*arguments)
     if command == "jobs":
@@ -74,7 +74,7 @@ def run_command(line: str, namespace: Mapping[str, Any] = MappingProxyType({})) 
 
         return JobTable(list_cell_jobs(), submitted())
     if command == "why":
-        return current().why(_resolve_task(command, arguments, namespace))
+        return get_mesh().why(_resolve_task(command, arguments, namespace))
     if command == "task":
         from computemesh.kernel.display.reports import executions
 

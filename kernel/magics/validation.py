@@ -18,9 +18,9 @@ from computemesh.exceptions import SerializationError
 from computemesh.kernel.magics.analysis import analyze_cell, referenced_globals
 from computemesh.kernel.magics.handle import MeshJob
 from computemesh.kernel.remote.source import InvalidCellError
-from computemesh.kernel.serialization.blobs import LARGE
-from computemesh.kernel.serialization.modules import by_value
-from computemesh.kernel.serialization.pickler import Packed, Packer, Part, imported_by, pack
+from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE
+from computemesh.kernel.serialization.modules import find_imports, local_modules_by_value
+from computemesh.kernel.serialization.pickler import Packed, Packer, Part, pack
 from computemesh.kernel.serialization.process_bound import is_database, is_lock
 from computemesh.placement.filters import format_size
 
@@ -60,14 +60,16 @@ def pack_names(reads: Iterable[str], namespace: dict[str, Any], limit: int, code
     """
     names = resolve_inputs(reads, namespace)
     parts = _pack_in_order(sorted(names), namespace, limit)
-    first_small = next((index for index, part in enumerate(parts[0]) if len(part.stream) < LARGE), len(parts[0]))  # type: ignore[arg-type]
-    if any(len(part.stream) >= LARGE for part in parts[0][first_small:]):  # type: ignore[arg-type]
+    first_small = next(
+        (index for index, part in enumerate(parts[0]) if len(part.stream) < MIN_BLOB_SIZE), len(parts[0])
+    )  # type: ignore[arg-type]
+    if any(len(part.stream) >= MIN_BLOB_SIZE for part in parts[0][first_small:]):  # type: ignore[arg-type]
         # A pickle refers back by number. With the large ones first, what is small may change and they stay the same,
         # so that they need not be sent anew.
-        by_size = sorted(parts[0], key=lambda part: (len(part.stream) < LARGE, part.name))  # type: ignore[arg-type]
+        by_size = sorted(parts[0], key=lambda part: (len(part.stream) < MIN_BLOB_SIZE, part.name))  # type: ignore[arg-type]
         parts = _pack_in_order([part.name for part in by_size], namespace, limit)
-    packed = replace(parts[1].packed(named=True), variables=True)
-    return packed if code is None else replace(packed, imports=packed.imports | imported_by(code))
+    packed = replace(parts[1].finish(named=True), variables=True)
+    return packed if code is None else replace(packed, imports=packed.imports | find_imports(code))
 
 
 def _pack_in_order(names: Iterable[str], namespace: dict[str, Any], limit: int) -> tuple[list[Part], Packer]:
@@ -84,7 +86,7 @@ def _pack_in_order(names: Iterable[str], namespace: dict[str, Any], limit: int) 
             _check_total_size(parts, limit)
         # Methods and closures show what they use only when they are pickled.
         packed_names = {part.name for part in parts}
-        pending = sorted(resolve_inputs(packer.needs, namespace) - packed_names)
+        pending = sorted(resolve_inputs(packer.required_globals, namespace) - packed_names)
         _check_reported_sizes(pending, namespace, limit)
     return parts, packer
 
@@ -95,7 +97,7 @@ def pack_items(items: Iterable[Any], namespace: dict[str, Any]) -> list[Packed]:
     Raises:
         SerializationError: one cannot travel; says which it is.
     """
-    with by_value():
+    with local_modules_by_value():
         return [_pack_item(item, namespace, index) for index, item in enumerate(items)]
 
 

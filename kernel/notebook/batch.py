@@ -411,11 +411,11 @@ def run_batch(notebooks: Sequence[Path], out: Path, options: BatchOptions, resum
     """
     from rich.console import Console
 
-    from computemesh.kernel.client.connection import current
+    from computemesh.kernel.client.connection import get_mesh
 
     items = plan_batch(notebooks, out, options.parameters)
     completed = load_completed(out, items) if resume else {}
-    current()
+    get_mesh()
     _import_nbformat()
     console = Console()
     signal.signal(signal.SIGTERM, _handle_sigterm)

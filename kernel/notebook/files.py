@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from computemesh import config
-from computemesh.kernel.client.uploads import uploads_for
+from computemesh.kernel.client.uploads import collect_uploads
 from computemesh.kernel.remote.context import InputFile, RunFiles
-from computemesh.kernel.serialization.blobs import SHARED_BYTES, digest_of, once_a_node
-from computemesh.kernel.serialization.modules import bundle_of
+from computemesh.kernel.serialization.blobs import MIN_SHARED_SIZE, hash_content, submit_shared
+from computemesh.kernel.serialization.modules import bundle_modules
 
 _IMPORT = re.compile(r"^\s*(?:from\s+([A-Za-z_]\w*)[\w.]*\s+import\b|import\s+([^#;\n]+))", re.MULTILINE)
 _MISSING = re.compile(r"No such file or directory: '(.+)'$")
@@ -35,12 +35,12 @@ def pack_files(mesh: Any, notebook: Any, paths: Iterable[str], cwd: Path) -> byt
     Raises:
         SerializationError: a file cannot go along, or all are too big; names it.
     """
-    uploads = uploads_for(mesh, tuple(paths))
-    sources = bundle_of(find_imports(notebook), _module_search_path(notebook, cwd))
+    uploads = collect_uploads(mesh, tuple(paths))
+    sources = bundle_modules(find_imports(notebook), _module_search_path(notebook, cwd))
     # What was named counts over what was found.
     files = {path: InputFile(path, content) for path, content in (sources.files if sources else ())}
     files.update({file.path: file for file in uploads.files})
-    return pickle.dumps(RunFiles(tuple(files.values()), uploads.folders)) if files or uploads.folders else b""
+    return pickle.dumps(RunFiles(tuple(files.values()), uploads.directories)) if files or uploads.directories else b""
 
 
 def configured_files() -> tuple[str, ...]:
@@ -50,7 +50,9 @@ def configured_files() -> tuple[str, ...]:
 
 def to_task_argument(client: Any, files: bytes) -> Any:
     """Return `files` as an argument for a task; large ones as a future, which notebooks with the same files share."""
-    return files if len(files) < SHARED_BYTES else once_a_node(client, files, f"notebook_files-{digest_of(files)}")
+    return (
+        files if len(files) < MIN_SHARED_SIZE else submit_shared(client, files, f"notebook_files-{hash_content(files)}")
+    )
 
 
 def find_imports(notebook: Any) -> frozenset[str]:

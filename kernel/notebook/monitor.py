@@ -288,7 +288,7 @@ class NotebookMonitor:
         from distributed import CancelledError
 
         from computemesh.exceptions import TaskInterruptedError
-        from computemesh.kernel.client.futures import scheduler_gone
+        from computemesh.kernel.client.futures import scheduler_lost_error
 
         client = self._mesh.client
         state = client.scatter(self._checkpoint.state, hash=False) if self._checkpoint is not None else None
@@ -308,7 +308,7 @@ class NotebookMonitor:
                 future.cancel()
                 raise
             except CancelledError as error:
-                connection_error = scheduler_gone(error, self._mesh.lost_at)
+                connection_error = scheduler_lost_error(error, self._mesh.disconnected_at)
                 if connection_error is None and self._checkpoint is not None:
                     # The node that held the state has died with the one copy that Dask had of it; here is another.
                     raise NotebookNodeLostError from None

@@ -26,7 +26,7 @@ from nbclient import NotebookClient
 from nbclient.exceptions import CellExecutionError
 
 from computemesh.exceptions import RequestRejectedError
-from computemesh.kernel.client.renewal import Renewal
+from computemesh.kernel.client.renewal import CertificateRenewer
 from computemesh.kernel.notebook.job import DENIED, NotebookJob, NotebookOutcome, fetched_marker, write_inputs
 from computemesh.kernel.remote.context import InterruptScope, in_own_process, node_name
 from computemesh.runtime import multiprocessing_pickle
@@ -416,7 +416,7 @@ def _kernel_environment(directory: Path) -> dict[str, str]:
         logger.warning("The notebook cannot use the mesh itself: %s", error)
     else:
         home = identity.directory.parent
-        Renewal(identity, request_delegated_identity).start()
+        CertificateRenewer(identity, request_delegated_identity).start()
     return {**os.environ, HOME_VARIABLE: str(home)}
 
 

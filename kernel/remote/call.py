@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from computemesh.exceptions import InvalidRequirementError, SerializationError
-from computemesh.kernel.client.upload_cache import Shipment
+from computemesh.kernel.client.upload_cache import Uploader
 from computemesh.kernel.client.uploads import Uploads, with_files
 from computemesh.kernel.remote.context import FILES_KEY, in_working_directory
 from computemesh.kernel.remote.tracebacks import first_line
@@ -50,7 +50,7 @@ def resolve_result(result: Any) -> Any:
 
 
 def pack_function(
-    function: Callable[..., Any], keywords: Mapping[str, Any], uploader: Shipment, uploads: Uploads
+    function: Callable[..., Any], keywords: Mapping[str, Any], uploader: Uploader, uploads: Uploads
 ) -> Packed:
     """Pack what all calls of one submission share.
 
@@ -62,7 +62,7 @@ def pack_function(
         raise InvalidRequirementError(
             f"{get_function_name(function)} is an async generator, which cannot run as a task: return a list"
         )
-    return uploader.shipped(with_files(_create_packer(function, keywords).packed(named=True), uploads))
+    return uploader.upload(with_files(_create_packer(function, keywords).finish(named=True), uploads))
 
 
 def pack_arguments(
@@ -115,7 +115,7 @@ def _add_arguments(
         packer.add(_ARGUMENTS_KEY, (tuple(args), dict(kwargs)))
     except Exception as error:  # pickling runs the user's own code
         raise _argument_error(function, args, kwargs, error) from None
-    return packer.packed(named=True)
+    return packer.finish(named=True)
 
 
 def get_function_name(target: Any) -> str:
@@ -162,4 +162,4 @@ def run_locally(function: Callable[..., Any], args: Sequence[Any], kwargs: Mappi
     result = resolve_result(call[FUNCTION_KEY](*copied_args, **copied_kwargs))
     result_packer = Packer({}, local_modules=True)
     _add(result_packer, "", result, f"the result of `{get_function_name(function)}`, a {type(result).__qualname__},")
-    return unpack(result_packer.packed(named=False).data, namespace)
+    return unpack(result_packer.finish(named=False).data, namespace)

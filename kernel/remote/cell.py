@@ -18,7 +18,7 @@ from functools import lru_cache
 from importlib import import_module
 from typing import Any
 
-from computemesh.kernel.checkpoint.api import begin
+from computemesh.kernel.checkpoint.api import start_run
 from computemesh.kernel.magics.analysis import CellNames
 from computemesh.kernel.remote.capture import OutputSink, capture_output, create_cell_builtins, shared_capture
 from computemesh.kernel.remote.context import FILES_KEY, InterruptScope, in_own_process, in_working_directory, node_name
@@ -126,7 +126,7 @@ def run_cell(
         CellFailed: the cell raised.
     """
     node = node_name()
-    begin(index)
+    start_run(index)
     sink = OutputSink(current_emitter(), cell.topic, cell.run, index, node)
     if not defer_start:
         sink.start()
@@ -372,7 +372,7 @@ def run_and_keep(
     return KeptRun(
         replace(outcome, kept=dict.fromkeys(packed)),
         {name: value.data for name, value in packed.items()},
-        {name: value.needs for name, value in packed.items()},
+        {name: value.required_globals for name, value in packed.items()},
     )
 
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from computemesh.protocol.dask_extensions import SHARED_INPUT_ANNOTATION
 
-LARGE = 1 << 20
+MIN_BLOB_SIZE = 1 << 20
 """Bytes from which a buffer is sent by content, once, rather than inside what uses it."""
-SHARED_BYTES = 50_000
+MIN_SHARED_SIZE = 50_000
 """What many tasks share is sent to each node once from about here on, rather than with each of them."""
 
 
@@ -37,7 +37,7 @@ class Blob:
     def __repr__(self) -> str:
         return f"<Blob: {memoryview(self.content).nbytes} bytes>"
 
-    def own_copy(self) -> Any:
+    def private_copy(self) -> Any:
         """Return the content for one run: what it changes in place, no other run may see."""
         return bytearray(self.content) if self.writable else memoryview(self.content).toreadonly()
 
@@ -47,7 +47,7 @@ def as_is(content: Any) -> Any:
     return content
 
 
-def once_a_node(client: Any, data: bytes, key: str) -> Any:
+def submit_shared(client: Any, data: bytes, key: str) -> Any:
     """Return the future of `data`, for tasks that share it."""
     import dask
 
@@ -55,6 +55,6 @@ def once_a_node(client: Any, data: bytes, key: str) -> Any:
         return client.submit(as_is, data, key=key, pure=False)
 
 
-def digest_of(content: Any) -> str:
+def hash_content(content: Any) -> str:
     """Return the name of a content: its SHA-256, which OpenSSL computes faster than memory is copied twice."""
     return hashlib.sha256(content).hexdigest()

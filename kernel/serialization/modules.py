@@ -25,13 +25,12 @@ from dataclasses import dataclass
 from functools import lru_cache
 from importlib.machinery import PathFinder
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 import cloudpickle
 
 from computemesh.exceptions import SerializationError
-from computemesh.kernel.serialization.pickler import imported_by
 from computemesh.placement.filters import format_size
 
 # The user's own modules beside the notebook, which the nodes do not have and which therefore travel by value.
@@ -73,7 +72,7 @@ _depth = 0
 
 
 @contextmanager
-def by_value() -> Iterator[None]:
+def local_modules_by_value() -> Iterator[None]:
     """Let cloudpickle send what comes from the user's own modules by value within the block.
 
     Looking for them takes a millisecond: whoever pickles many things does so within one block around all.
@@ -100,7 +99,7 @@ def by_value() -> Iterator[None]:
                     cloudpickle.unregister_pickle_by_value(module)
 
 
-def as_own_pickle(graph: Any) -> Any:
+def wrap_graph(graph: Any) -> Any:
     """Return a Dask graph in a form that pickles what comes from the user's own modules by value.
 
     Dask's own pickling prefers plain pickle, which would send such functions as names that the nodes do not know.
@@ -116,7 +115,7 @@ class _ByValue:
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
         buffers: list[pickle.PickleBuffer] = []
-        with by_value():
+        with local_modules_by_value():
             data = cloudpickle.dumps(self._value, protocol=5, buffer_callback=buffers.append)
         return _loaded, (data, buffers)
 
@@ -125,14 +124,14 @@ def _loaded(data: bytes, buffers: list[Any]) -> Any:
     return pickle.loads(data, buffers=buffers)  # noqa: S301 - as Dask itself unpickles graphs
 
 
-PACKAGE_LIMIT = 20_000_000
+MAX_PACKAGE_SIZE = 20_000_000
 """Bytes of one package that go along; data files count."""
 _SKIPPED = frozenset({"__pycache__", ".git", ".ipynb_checkpoints", "node_modules", ".venv"})
 log = logging.getLogger("computemesh.kernel")
 
 
 @dataclass(frozen=True, slots=True)
-class Bundle:
+class ModuleBundle:
     """Sources of local modules by their paths, relative to an entry of ``sys.path``."""
 
     files: tuple[tuple[str, bytes], ...]
@@ -143,7 +142,7 @@ class Bundle:
         return pickle.dumps(self.files, protocol=5)
 
 
-def bundle_of(imports: Iterable[str], beside: Sequence[Path] = ()) -> Bundle | None:
+def bundle_modules(imports: Iterable[str], search_path: Sequence[Path] = ()) -> ModuleBundle | None:
     """Return the sources of the local ones among the imported modules, and of what they import; None without any.
 
     `beside` are folders to search before this process's own path: those of a notebook that is not run here.
@@ -156,13 +155,13 @@ def bundle_of(imports: Iterable[str], beside: Sequence[Path] = ()) -> Bundle | N
     while waiting:
         name = waiting.pop()
         seen.add(name)
-        for path, file in _sources(name, beside):
+        for path, file in _sources(name, search_path):
             content = Path(file).read_bytes()
             found[path] = content
             if path.endswith(".py"):
                 waiting |= {each.partition(".")[0] for each in _imports_in(content)} - seen
         waiting -= seen
-    return Bundle(tuple(sorted(found.items()))) if found else None
+    return ModuleBundle(tuple(sorted(found.items()))) if found else None
 
 
 def _sources(name: str, beside: Sequence[Path]) -> list[tuple[str, str]]:
@@ -195,9 +194,9 @@ def _package(name: str, folder: Path) -> list[tuple[str, str]]:
             if not file.is_file():
                 continue
             total += file.stat().st_size
-            if total > PACKAGE_LIMIT:
+            if total > MAX_PACKAGE_SIZE:
                 raise SerializationError(
-                    f"The package `{name}` in {folder} is more than {format_size(PACKAGE_LIMIT)} with its data files: "
+                    f"The package `{name}` in {folder} is more than {format_size(MAX_PACKAGE_SIZE)} with its data files: "
                     "keep data elsewhere (`mesh.upload` sends files), or install the package on the nodes"
                 )
             found.append((f"{name}/{file.relative_to(folder).as_posix()}", str(file)))
@@ -211,7 +210,7 @@ def _imports_in(source: bytes) -> frozenset[str]:
     except (SyntaxError, ValueError):
         # It fails on the node as it would here, when it is imported.
         return frozenset()
-    return imported_by(tree)
+    return find_imports(tree)
 
 
 # ---------------------------------------------------------------- on the node
@@ -219,9 +218,9 @@ def _imports_in(source: bytes) -> frozenset[str]:
 _lock = threading.Lock()
 _active: dict[str, tuple[str, str]] = {}
 """For each top-level name the bundle's digest and the folder it was imported from."""
-_folders: dict[str, str] = {}
+_directories: dict[str, str] = {}
 """Where each bundle was unpacked, by its digest; a process has few."""
-KEPT_FOLDERS = 8
+MAX_BUNDLES = 8
 
 
 def activate(data: bytes) -> None:
@@ -232,7 +231,7 @@ def activate(data: bytes) -> None:
     with _lock:
         if all(_active.get(name, ("", ""))[0] == digest for name in names):
             return
-        folder = _folders.get(digest) or _unpacked(digest, files)
+        folder = _directories.get(digest) or _unpacked(digest, files)
         for name in names:
             _forget_module(name, folder)
             _active[name] = (digest, folder)
@@ -248,7 +247,7 @@ def _unpacked(digest: str, files: tuple[tuple[str, bytes], ...]) -> str:
             raise ValueError(f"A module cannot be put at {path!r}")
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_bytes(content)
-    _folders[digest] = str(folder)
+    _directories[digest] = str(folder)
     _remove_old()
     return str(folder)
 
@@ -256,22 +255,22 @@ def _unpacked(digest: str, files: tuple[tuple[str, bytes], ...]) -> str:
 def _remove_old() -> None:
     import atexit
 
-    if len(_folders) == 1:
+    if len(_directories) == 1:
         atexit.register(_remove_all)
     in_use = {where for _, where in _active.values()}
-    for digest, folder in list(_folders.items())[:-1]:
-        if len(_folders) > KEPT_FOLDERS and folder not in in_use:
-            shutil.rmtree(_folders.pop(digest), ignore_errors=True)
+    for digest, folder in list(_directories.items())[:-1]:
+        if len(_directories) > MAX_BUNDLES and folder not in in_use:
+            shutil.rmtree(_directories.pop(digest), ignore_errors=True)
 
 
 def _remove_all() -> None:
-    for folder in _folders.values():
+    for folder in _directories.values():
         shutil.rmtree(folder, ignore_errors=True)
 
 
 def _stale() -> set[str]:
     """Return the folders on ``sys.path`` from which nothing is imported any more."""
-    return set(_folders.values()) - {folder for _, folder in _active.values()}
+    return set(_directories.values()) - {folder for _, folder in _active.values()}
 
 
 def _forget_module(name: str, folder: str) -> None:
@@ -284,3 +283,34 @@ def _forget_module(name: str, folder: str) -> None:
         log.warning("Module %s comes from the notebook, not from %s on this node", name, where)
     for each in [each for each in sys.modules if each == name or each.startswith(f"{name}.")]:
         del sys.modules[each]
+
+
+def find_imports(code: CodeType) -> frozenset[str]:
+    """Return the full names of the modules that `code`, and the code inside it, imports absolutely."""
+    import dis
+
+    found: set[str] = set()
+    waiting = [code]
+    while waiting:
+        each = waiting.pop()
+        waiting += [inner for inner in each.co_consts if isinstance(inner, CodeType)]
+        if not has_imports(each):
+            continue
+        steps = list(dis.get_instructions(each))
+        for number, step in enumerate(steps):
+            if step.opname == "IMPORT_NAME" and not _is_relative(steps[:number]):
+                found.add(str(step.argval))
+    return frozenset(found)
+
+
+def has_imports(code: CodeType) -> bool:
+    import opcode
+
+    # Reading instructions is slow, and few functions import; the code's bytes say at once that one does not.
+    return opcode.opmap["IMPORT_NAME"] in code.co_code[::2]
+
+
+def _is_relative(before: Sequence[Any]) -> bool:
+    """Return whether the import's level, the constant loaded before its list of names, is above 0."""
+    constants = [step.argval for step in before[-2:] if step.opname in {"LOAD_CONST", "LOAD_SMALL_INT"}]
+    return bool(constants) and isinstance(constants[0], int) and constants[0] > 0

@@ -18,7 +18,7 @@ import pickle
 import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType, NoneType
@@ -27,7 +27,8 @@ from typing import Any
 import cloudpickle
 
 from computemesh.kernel.magics.analysis import assigned_globals, referenced_globals
-from computemesh.kernel.serialization.blobs import LARGE, Blob
+from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE, Blob
+from computemesh.kernel.serialization.modules import activate, find_imports, has_imports, local_modules_by_value
 
 # Sends what pickle knows only by its name, or not at all: the notebook's functions under ``@cache`` and its kin.
 # What such a wrapper holds may lead back to it, as a recursive function does to its own cache. So each is made empty
@@ -143,7 +144,7 @@ class Part:
     name: str
     stream: bytes | int
     buffers: tuple[Any, ...] = ()
-    alone: bool = False
+    standalone: bool = False
     """Another packer wrote it: it shares nothing with the parts beside it."""
 
     @property
@@ -159,7 +160,7 @@ class Packed:
     """Values that can travel, with what they need from elsewhere."""
 
     parts: tuple[Part, ...]
-    needs: frozenset[str]
+    required_globals: frozenset[str]
     """Globals of the sender's home that functions among the values use."""
     futures: tuple[Any, ...] = ()
     """Dask futures among the values, in the order of their places."""
@@ -190,11 +191,11 @@ class Packed:
 class Packer:
     """Packs values one after another, so that what they share stays shared though each has bytes of its own."""
 
-    def __init__(self, home: dict[str, Any], *, local_modules: bool = False) -> None:
+    def __init__(self, namespace: dict[str, Any], *, local_modules: bool = False) -> None:
         self._file = io.BytesIO()
         self._buffers: list[pickle.PickleBuffer] = []
-        self._pickler = _HomePickler(self._file, home, self._kept_in_band)
-        self._by_value = _modules_by_value if local_modules else nullcontext
+        self._pickler = _HomePickler(self._file, namespace, self._kept_in_band)
+        self._by_value = local_modules_by_value if local_modules else nullcontext
         self._parts: list[Part] = []
 
     def add(self, name: str, value: Any) -> Part:
@@ -212,17 +213,17 @@ class Packer:
         return part
 
     @property
-    def needs(self) -> frozenset[str]:
+    def required_globals(self) -> frozenset[str]:
         """Globals of the home that functions among the values so far use."""
         return frozenset(self._pickler.needs)
 
-    def packed(self, *, named: bool) -> Packed:
+    def finish(self, *, named: bool) -> Packed:
         """Return what was added."""
         pickler = self._pickler
         imports = frozenset(pickler.imports)
         return Packed(
             tuple(self._parts),
-            self.needs,
+            self.required_globals,
             tuple(pickler.futures),
             named=named,
             imports=imports,
@@ -232,7 +233,7 @@ class Packer:
 
     def _kept_in_band(self, buffer: pickle.PickleBuffer) -> bool:
         try:
-            large = buffer.raw().nbytes >= LARGE
+            large = buffer.raw().nbytes >= MIN_BLOB_SIZE
         except BufferError:
             return True
         if large:
@@ -240,7 +241,7 @@ class Packer:
         return not large
 
 
-def pack(value: Any, home: dict[str, Any], *, local_modules: bool = False) -> Packed:
+def pack(value: Any, namespace: dict[str, Any], *, local_modules: bool = False) -> Packed:
     """Pickle `value`, whose functions live in `home`.
 
     `local_modules` sends what comes from modules beside the notebook by value, since the nodes do not have them.
@@ -248,20 +249,14 @@ def pack(value: Any, home: dict[str, Any], *, local_modules: bool = False) -> Pa
     Raises:
         Exception: whatever pickling raises; `value` holds something that cannot travel.
     """
-    packer = Packer(home, local_modules=local_modules)
+    packer = Packer(namespace, local_modules=local_modules)
     packer.add("", value)
-    return packer.packed(named=False)
+    return packer.finish(named=False)
 
 
-def _modules_by_value() -> AbstractContextManager[None]:
-    from computemesh.kernel.serialization.modules import by_value
-
-    return by_value()
-
-
-def unpack(data: bytes, home: dict[str, Any], values: Sequence[Any] = ()) -> Any:
+def unpack(data: bytes, namespace: dict[str, Any], values: Sequence[Any] = ()) -> Any:
     """Unpickle what `pack` made; functions come to live in `home`, futures become `values`."""
-    home_token, values_token = _home.set(home), _values.set(values)
+    home_token, values_token = _home.set(namespace), _values.set(values)
     try:
         return pickle.loads(data)  # noqa: S301 - ours, and sent by the job's own user
     finally:
@@ -289,7 +284,7 @@ class _Outer:
 
     def __reduce__(self) -> tuple[Any, ...]:
         packed = self.packed
-        streams = [(part.stream, part.alone) for part in packed.parts]
+        streams = [(part.stream, part.standalone) for part in packed.parts]
         buffers = [buffer for part in packed.parts for buffer in part.buffers]
         names = [part.name for part in packed.parts] if packed.named else None
         return _unpacked, (names, streams, buffers, packed.modules)
@@ -297,8 +292,6 @@ class _Outer:
 
 def _unpacked(names: list[str] | None, streams: list[tuple[Any, bool]], buffers: list[Any], modules: Any) -> Any:
     if modules is not None:
-        from computemesh.kernel.serialization.modules import activate
-
         activate(_content(modules) if isinstance(modules, int) else modules)
     file = io.BytesIO(b"".join(_content(stream) for stream, alone in streams if not alone))
     own = _own_buffers(buffers)
@@ -313,7 +306,7 @@ def _unpacked(names: list[str] | None, streams: list[tuple[Any, bool]], buffers:
 
 def _own_buffers(buffers: list[Any]) -> Iterator[Any]:
     for each in buffers:
-        yield _values.get()[each].own_copy() if isinstance(each, int) else each
+        yield _values.get()[each].private_copy() if isinstance(each, int) else each
 
 
 def _content(stream: Any) -> Any:
@@ -327,10 +320,10 @@ class _HomePickler(cloudpickle.Pickler):
     """A cloudpickler that moves functions from home to home and sets Dask futures aside."""
 
     def __init__(
-        self, file: io.BytesIO, home: dict[str, Any], buffer_callback: Callable[[pickle.PickleBuffer], bool]
+        self, file: io.BytesIO, namespace: dict[str, Any], buffer_callback: Callable[[pickle.PickleBuffer], bool]
     ) -> None:
         super().__init__(file, protocol=5, buffer_callback=buffer_callback)
-        self._own_home = home
+        self._own_home = namespace
         self.needs: set[str] = set()
         self.imports: set[str] = set()
         self.futures: list[Any] = []
@@ -341,14 +334,14 @@ class _HomePickler(cloudpickle.Pickler):
         anew = reduced(obj)
         if anew is not None:
             return anew
-        if type(obj) is FunctionType and _may_import(obj.__code__):
+        if type(obj) is FunctionType and has_imports(obj.__code__):
             # A relative import inside it needs the package that it comes from; an installed one is left out later.
             self.imports.add(str(obj.__module__))
         if type(obj) is FunctionType and obj.__globals__ is self._own_home:
             self.needs |= referenced_globals(obj.__code__)
             return _reduced_function(obj)
         if type(obj) is CodeType:
-            self.imports |= imported_by(obj)
+            self.imports |= find_imports(obj)
             # Cloudpickle would drop the file's name, and tracebacks could not show the cell's lines.
             return marshal.loads, (marshal.dumps(obj),)
         client_module = sys.modules.get("distributed.client")
@@ -362,37 +355,6 @@ class _HomePickler(cloudpickle.Pickler):
             self.mutable_globals |= assigned_globals(obj.__code__)
             self.mutable_globals |= {name for name in used if not isinstance(obj.__globals__.get(name), _CONSTANTS)}
         return reduction
-
-
-def imported_by(code: CodeType) -> frozenset[str]:
-    """Return the full names of the modules that `code`, and the code inside it, imports absolutely."""
-    import dis
-
-    found: set[str] = set()
-    waiting = [code]
-    while waiting:
-        each = waiting.pop()
-        waiting += [inner for inner in each.co_consts if isinstance(inner, CodeType)]
-        if not _may_import(each):
-            continue
-        steps = list(dis.get_instructions(each))
-        for number, step in enumerate(steps):
-            if step.opname == "IMPORT_NAME" and not _is_relative(steps[:number]):
-                found.add(str(step.argval))
-    return frozenset(found)
-
-
-def _may_import(code: CodeType) -> bool:
-    import opcode
-
-    # Reading instructions is slow, and few functions import; the code's bytes say at once that one does not.
-    return opcode.opmap["IMPORT_NAME"] in code.co_code[::2]
-
-
-def _is_relative(before: Sequence[Any]) -> bool:
-    """Return whether the import's level, the constant loaded before its list of names, is above 0."""
-    constants = [step.argval for step in before[-2:] if step.opname in {"LOAD_CONST", "LOAD_SMALL_INT"}]
-    return bool(constants) and isinstance(constants[0], int) and constants[0] > 0
 
 
 def _filled_place(number: int) -> Any:
@@ -432,11 +394,11 @@ def _annotations(function: FunctionType) -> dict[str, Any]:
 
 
 def _new_function(code: CodeType, name: str, cells: int) -> FunctionType:
-    home = _home.get()
-    if home is None:
-        home = {"__name__": "__main__"}
+    namespace = _home.get()
+    if namespace is None:
+        namespace = {"__name__": "__main__"}
     closure = tuple(CellType() for _ in range(cells)) if cells else None
-    return FunctionType(code, home, name, None, closure)
+    return FunctionType(code, namespace, name, None, closure)
 
 
 def _fill_function(function: FunctionType, state: dict[str, Any]) -> None:

@@ -149,7 +149,7 @@ def mesh_with_plugin(capsule_cluster) -> Iterator[connection.Mesh]:
     with connection.connect(capsule_cluster.scheduler_address) as made:
         # An earlier test may have killed a worker.
         wait_for(
-            lambda: sum("process" in node["executors"] for node in made.ask("mesh_nodes")) == 2,
+            lambda: sum("process" in node["executors"] for node in made.call_plugin("mesh_nodes")) == 2,
             "two workers with capsules",
         )
         yield made

@@ -12,7 +12,7 @@ import pytest
 from jupyter_client.manager import KernelManager, start_new_kernel
 from nbclient import NotebookClient
 
-from computemesh.kernel.cli import install_kernelspec, spec_for
+from computemesh.kernel.cli import build_kernelspec, install_kernelspec
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.kernel.conftest import blocked_on
 
@@ -259,4 +259,4 @@ def test_the_shipped_kernelspec_is_the_installed_one():
     import json
 
     shipped = json.loads((REPOSITORY / "kernel" / "kernelspec" / "kernel.json").read_text())
-    assert shipped == spec_for("python")
+    assert shipped == build_kernelspec("python")

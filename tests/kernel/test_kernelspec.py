@@ -22,7 +22,7 @@ def test_the_installed_spec_has_the_pictures(tmp_path, monkeypatch):
 
 def test_both_ways_of_installing_start_the_same_kernel():
     travelling = json.loads((SPEC / "kernel.json").read_text())
-    written = kernel_install.spec_for("python")
+    written = kernel_install.build_kernelspec("python")
     assert written == travelling
 
 

@@ -12,7 +12,7 @@ import pytest
 
 import computemesh as mesh
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.kernel.checkpoint.loop_tracker import LONGEST, Track, in_order, seconds_to_next
+from computemesh.kernel.checkpoint.loop_tracker import MAX_INTERVAL, LoopTracker, checkpoint_interval, update_checksum
 from computemesh.runtime import checkpoints
 
 
@@ -27,7 +27,7 @@ class Keeper:
 
     def __init__(self, kept: list[list[bytearray]]) -> None:
         self.kept, self.told = kept, []
-        self.tracker = Track(self, clock=lambda: work.done * work.seconds)
+        self.tracker = LoopTracker(self, clock=lambda: work.done * work.seconds)
         self._newest = reversed(list(kept))
 
     def load(self) -> Any:
@@ -345,14 +345,14 @@ def test_progress_is_told_by_the_loop_or_by_the_task():
 
 
 def test_saving_takes_a_small_share_of_the_time():
-    assert seconds_to_next(0.0, 0.001, None) == 1
-    assert seconds_to_next(3600.0, 0.001, None) == LONGEST
-    assert seconds_to_next(3600.0, 3.0, None) == pytest.approx(100)
-    assert seconds_to_next(3600.0, 3.0, 30.0) == 30
+    assert checkpoint_interval(0.0, 0.001, None) == 1
+    assert checkpoint_interval(3600.0, 0.001, None) == MAX_INTERVAL
+    assert checkpoint_interval(3600.0, 3.0, None) == pytest.approx(100)
+    assert checkpoint_interval(3600.0, 3.0, 30.0) == 30
 
 
 def test_the_order_of_items_is_checked_by_what_they_are():
-    assert in_order(0, "a") != in_order(0, "b")
-    assert in_order(in_order(0, 1), 2) != in_order(in_order(0, 2), 1)
+    assert update_checksum(0, "a") != update_checksum(0, "b")
+    assert update_checksum(update_checksum(0, 1), 2) != update_checksum(update_checksum(0, 2), 1)
     # Where an object lies in memory is another thing each time.
-    assert in_order(0, (1, object())) == in_order(0, (1, object()))
+    assert update_checksum(0, (1, object())) == update_checksum(0, (1, object()))

@@ -15,9 +15,9 @@ import pytest
 import computemesh as mesh
 from computemesh.exceptions import DriverUnreachableError, TaskInterruptedError
 from computemesh.kernel.client.connection import connect
-from computemesh.kernel.client.futures import scheduler_gone
-from computemesh.kernel.client.renewal import Renewal
-from computemesh.kernel.display.reports import executions
+from computemesh.kernel.client.futures import scheduler_lost_error
+from computemesh.kernel.client.renewal import CertificateRenewer
+from computemesh.kernel.client.submit import executions
 from computemesh.security.certificates import Role, certificate_pem, create_ca, create_csr, generate_key, key_pem, sign
 from computemesh.security.credentials import Identity, save_identity
 from computemesh.testing import wait_for
@@ -81,7 +81,7 @@ def test_a_restarted_scheduler_fails_open_futures_with_one_clear_error_and_new_w
 
 
 def test_only_a_lost_scheduler_counts_as_one():
-    assert scheduler_gone(ValueError("scheduler-connection-lost"), None) is None
+    assert scheduler_lost_error(ValueError("scheduler-connection-lost"), None) is None
 
 
 @pytest.fixture
@@ -107,17 +107,19 @@ def test_a_certificate_is_renewed_when_half_its_life_is_over_and_not_again(ident
         issue(which, authority)
 
     now = time.time()
-    Renewal(identity, renew, now=lambda: now + 11 * 3600).check()
+    CertificateRenewer(identity, renew, clock=lambda: now + 11 * 3600).check()
     assert asked == []
-    Renewal(identity, renew, now=lambda: now + 13 * 3600).check()
+    CertificateRenewer(identity, renew, clock=lambda: now + 13 * 3600).check()
     assert asked == [identity]
-    Renewal(identity, renew, now=lambda: now).check()
+    CertificateRenewer(identity, renew, clock=lambda: now).check()
     assert asked == [identity], "another notebook finds it fresh"
 
 
 def test_a_renewal_happens_unattended(identity):
     renewed = threading.Event()
-    renewal = Renewal(identity, lambda _identity: renewed.set(), every=0.01, now=lambda: time.time() + 13 * 3600)
+    renewal = CertificateRenewer(
+        identity, lambda _identity: renewed.set(), interval=0.01, clock=lambda: time.time() + 13 * 3600
+    )
     renewal.start()
     assert renewed.wait(DEFAULT_TIMEOUT)
     renewal.stop()
@@ -128,7 +130,7 @@ def test_a_driver_that_is_away_leaves_the_old_certificate_in_use(identity):
         raise DriverUnreachableError("away")
 
     before = identity.certificate.read_bytes()
-    Renewal(identity, renew, now=lambda: time.time() + 13 * 3600).check()
+    CertificateRenewer(identity, renew, clock=lambda: time.time() + 13 * 3600).check()
     assert identity.certificate.read_bytes() == before
 
 
@@ -153,7 +155,7 @@ def test_connecting_anew_leaves_dasks_configuration_as_it_was(cluster):
 def test_why_waits_for_a_task_that_was_submitted_just_now(mesh, monkeypatch):
     """Submissions go in batches, questions at once: the scheduler may be asked before it knows the task."""
     answers = [{"state": "unknown"}, {"state": "unknown"}, {"state": "no-worker", "message": "it waits"}]
-    monkeypatch.setattr(type(mesh), "ask", lambda self, question, **arguments: answers.pop(0))
+    monkeypatch.setattr(type(mesh), "call_plugin", lambda self, question, **arguments: answers.pop(0))
 
     class Submitted:
         key, status = "a-task", "pending"

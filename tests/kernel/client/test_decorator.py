@@ -13,7 +13,7 @@ import pytest
 
 import computemesh as mesh
 from computemesh.exceptions import InvalidRequirementError, TaskInterruptedError
-from computemesh.kernel.client.decorator import spec_of, split_keywords
+from computemesh.kernel.client.decorator import get_options, split_keywords
 from computemesh.kernel.remote.call import FUNCTION_KEY, pack_arguments, run_locally
 from computemesh.kernel.serialization.pickler import pack
 from computemesh.models.task_options import parse_task_options
@@ -64,8 +64,8 @@ def test_the_function_stays_an_ordinary_function():
     exec("import computemesh as mesh\n@mesh.task(cpu=3, priority=4)\ndef f(x): return x", by_value)
     copy = cloudpickle.loads(cloudpickle.dumps(by_value["f"]))
     assert (copy(1), copy.__mesh__) == (1, {"cpu": 3.0})
-    assert spec_of(copy) == {"cpu": 3.0, "priority": 4}
-    assert spec_of(functools.partial(demanding, 1))["cpu"] == 2.0
+    assert get_options(copy) == {"cpu": 3.0, "priority": 4}
+    assert get_options(functools.partial(demanding, 1))["cpu"] == 2.0
 
 
 @pytest.mark.parametrize(
@@ -190,10 +190,10 @@ def test_decorating_imports_nothing_heavy():
 def test_every_field_is_in_the_signature_and_documented():
     import inspect
 
-    from computemesh.kernel.client.decorator import KNOWN, task
+    from computemesh.kernel.client.decorator import OPTION_NAMES, task
 
     fields = [name for name, each in inspect.signature(task).parameters.items() if each.kind is each.KEYWORD_ONLY]
-    assert set(fields) == KNOWN
+    assert set(fields) == OPTION_NAMES
     for name in fields:
         assert f"        {name}: " in task.__doc__, f"{name} is documented"
     with pytest.raises(TypeError, match="cores"):
@@ -223,11 +223,11 @@ def test_a_decorated_function_submits_maps_and_runs_locally(mesh):
 def test_a_variant_asks_for_something_else_and_leaves_the_original():
     variant = demanding.options(cpu=8, ram=None, timeout=None, priority=3)
     assert variant.__mesh__ == {"cpu": 8.0, "gpu": 0.5, "cuda": "12.2", "packages": ["torch>=2"], "retries": 2}
-    assert spec_of(variant)["priority"] == 3
+    assert get_options(variant)["priority"] == 3
     assert demanding.__mesh__["cpu"] == 2.0
     assert variant(1) == 2
     assert variant.options(priority=None).__mesh__ == variant.__mesh__
-    assert "priority" not in spec_of(variant.options(priority=None))
+    assert "priority" not in get_options(variant.options(priority=None))
     assert cloudpickle.loads(cloudpickle.dumps(variant)).__mesh__ == variant.__mesh__
     with pytest.raises(InvalidRequirementError, match="cpu='lots'"):
         demanding.options(cpu="lots")
@@ -306,7 +306,7 @@ def test_methods_static_and_class_methods(mesh):
     assert Model.doubled.submit(2).result() == 4
     assert Model.tripled.submit(2).result() == 6
     assert face.submit(Model.made, 2).result() == 6
-    assert spec_of(Model().scaled) == spec_of(Model.doubled) == spec_of(Model.made) == {"cpu": 1.0}
+    assert get_options(Model().scaled) == get_options(Model.doubled) == get_options(Model.made) == {"cpu": 1.0}
     with pytest.raises(TypeError, match=r"for a method use `mesh.submit\(object.scaled"):
         Model().scaled.submit(2)
 

@@ -47,7 +47,7 @@ def test_a_job_outlives_its_notebook_and_is_picked_up_elsewhere(mesh, cluster):
     assert found.result(timeout=DEFAULT_TIMEOUT) == [0, 2, 4, 6]
     assert found.status == "finished"
     assert found.counts == {"finished": 4}
-    assert 3500 < found.kept - time.time() < 3601
+    assert 3500 < found.expires_at - time.time() < 3601
     assert [job.id for job in face.jobs()] == ["overnight"], "what nobody kept ended with its process"
     assert "overnight" in repr(face.jobs())
     assert "<table>" in face.jobs()._repr_html_()
@@ -120,7 +120,7 @@ def test_what_is_over_its_time_is_let_go(mesh):
 def test_another_users_jobs_are_not_mine(mesh, monkeypatch):
     face.submit(pow, 2, 3, job="mine").result()
     monkeypatch.setenv("LOGNAME", "somebody-else")
-    assert [job.id for job in face.jobs() if job.kept] == []
+    assert [job.id for job in face.jobs() if job.expires_at] == []
     with pytest.raises(JobNotFoundError, match="somebody-else"):
         face.job("mine")
 

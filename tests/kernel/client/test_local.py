@@ -56,7 +56,7 @@ def test_a_client_that_is_already_there_is_used(local, cluster):
     with Client(cluster.scheduler_address):
         assert local.value("import dask, os\ndask.delayed(os.getpid)().compute()") != os.getpid()
         assert local.value("%%mesh\nimport os\nos.getpid()") != os.getpid()
-        assert connection.current().client is not None
+        assert connection.get_mesh().client is not None
     ran = local.cell("%%mesh\nos.getpid()")
     assert ran.result == os.getpid(), "and when it is closed, cells run here again"
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 import computemesh as mesh
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.kernel.client.submit import tell_if_fixed, why_fixed
+from computemesh.kernel.client.submit import migration_warning, warn_if_cannot_migrate
 from computemesh.kernel.display.stream import LiveOutput, OutputRouter
 from computemesh.kernel.magics.arguments import parse_line
 from computemesh.kernel.magics.graph import CellOptions, _build_annotation
@@ -38,7 +38,7 @@ def test_it_is_asked_for_on_functions_and_cells():
 )
 def test_where_tasks_cannot_move_the_user_is_told(able: list[str] | None, said: str):
     places = None if able is None else [{"node": name, "executors": ["process", "migratable"]} for name in able]
-    told = why_fixed(None if places is None else [*places, {"node": "c", "executors": ["process"]}])
+    told = migration_warning(None if places is None else [*places, {"node": "c", "executors": ["process"]}])
     assert said in told
     assert bool(told) is bool(said)
 
@@ -54,8 +54,8 @@ class Fixed:
 
 def test_the_user_is_told_once(capsys: pytest.CaptureFixture[str]):
     where: Any = Fixed()
-    tell_if_fixed(where)
-    tell_if_fixed(where)
+    warn_if_cannot_migrate(where)
+    warn_if_cannot_migrate(where)
     assert capsys.readouterr().err.count("Running tasks stay where they begin") == 1
 
 

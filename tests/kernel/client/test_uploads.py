@@ -11,7 +11,7 @@ import pytest
 import computemesh as face
 from computemesh.exceptions import SerializationError
 from computemesh.kernel.client.upload_cache import shipped
-from computemesh.kernel.client.uploads import upload_paths, uploads_for, with_files
+from computemesh.kernel.client.uploads import collect_uploads, upload_paths, with_files
 from computemesh.kernel.remote.context import FILES_KEY, InputFile, RunFiles, in_working_directory, write_files
 from computemesh.kernel.serialization.pickler import pack, unpack
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -84,7 +84,7 @@ def test_a_large_file_is_sent_once(mesh, folder):
     face.gather(face.map(read, ["big.bin"] * 4))
     face.upload("big.bin")
     face.gather(face.map(read, ["big.bin"] * 4))
-    assert mesh.shipped.sent == 3_000_000
+    assert mesh.upload_cache.bytes_sent == 3_000_000
 
 
 def test_an_executable_stays_one_and_modules_in_it_can_be_imported(mesh, folder):
@@ -164,7 +164,7 @@ def test_the_folder_is_gone_after_the_run_and_the_current_directory_is_back(fold
 
 
 def test_files_travel_beside_a_cells_names(mesh):
-    uploads = uploads_for(mesh, ["data/a.csv"])
+    uploads = collect_uploads(mesh, ["data/a.csv"])
     from computemesh.kernel.magics.validation import pack_names
 
     packed = shipped(mesh, with_files(pack_names({"x"}, {"x": [1]}, 1_000_000), uploads))

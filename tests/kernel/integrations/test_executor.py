@@ -109,7 +109,7 @@ def test_a_shared_array_is_hashed_and_sent_once(mesh):
     with joblib.parallel_config(backend="mesh", n_jobs=-1):
         sums = joblib.Parallel()(joblib.delayed(np.sum)(big) for _ in range(20))
     assert len(set(sums)) == 1
-    assert mesh.shipped.sent == big.nbytes
+    assert mesh.upload_cache.bytes_sent == big.nbytes
 
 
 def test_nested_calls_run_in_their_own_slot(mesh):
@@ -137,7 +137,7 @@ def test_scikit_learns_search_runs_on_the_mesh(mesh):
     here = GridSearchCV(RandomForestClassifier(n_estimators=3, random_state=0), {"max_depth": [2, 4]}, cv=2).fit(x, y)
     assert search.best_params_ == here.best_params_
     np.testing.assert_allclose(search.cv_results_["mean_test_score"], here.cv_results_["mean_test_score"])
-    assert mesh.shipped.sent == x.nbytes, "the data once for all candidates"
+    assert mesh.upload_cache.bytes_sent == x.nbytes, "the data once for all candidates"
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ def test_a_file_that_goes_along_lies_there_as_here(mesh, project, road):
     configured = "data" if road == "configured" else []
     with dask.config.set({"computemesh.notebook.files": configured}):
         if road == "uploaded":
-            from computemesh.kernel.client.uploads import upload
+            from computemesh.kernel.client.submit import upload
 
             upload("data")
         said = run(source, project / "out.ipynb", **({"files": ["data/sales.csv"]} if road == "named" else {}))

@@ -110,7 +110,7 @@ def test_kept_values_are_made_in_capsules_and_stay_on_the_mesh(capsules):
 
 def test_what_is_persisted_is_on_several_machines(capsules):
     capsules.value("import computemesh as mesh, dask.bag\nbag = mesh.persist(dask.bag.range(10, npartitions=3))")
-    client, bag = connection.current().client, capsules.names["bag"]
+    client, bag = connection.get_mesh().client, capsules.names["bag"]
     wait_for(lambda: {len(where) for where in client.who_has(bag).values()} == {2}, "two copies of each partition")
     assert capsules.value("bag.sum().compute()") == 45
     assert isinstance(capsules.cell("mesh.persist(bag, copies=0)").error, InvalidRequirementError)

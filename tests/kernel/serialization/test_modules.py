@@ -12,8 +12,7 @@ import pytest
 import computemesh as face
 from computemesh.exceptions import SerializationError
 from computemesh.kernel.serialization import modules as module_sources
-from computemesh.kernel.serialization.modules import activate, bundle_of
-from computemesh.kernel.serialization.pickler import imported_by
+from computemesh.kernel.serialization.modules import activate, bundle_modules, find_imports
 
 
 @pytest.fixture(autouse=True)
@@ -149,13 +148,13 @@ def test_another_version_is_said_once(beside, tmp_path_factory, monkeypatch):
     theirs = tmp_path_factory.mktemp("theirs")
     write(theirs, {"said_helper.py": "WHO = 'theirs'\n"})
     monkeypatch.setattr(module_sources, "_active", {})
-    monkeypatch.setattr(module_sources, "_folders", {})
+    monkeypatch.setattr(module_sources, "_directories", {})
     monkeypatch.setattr(sys, "path", [str(theirs), *sys.path])
     assert importlib.import_module("said_helper").WHO == "theirs"
     said = []
     monkeypatch.setattr(module_sources.log, "warning", lambda text, *values: said.append(text % values))
     for text in ("first", "second"):
-        activate(module_sources.Bundle((("said_helper.py", f"WHO = {text!r}\n".encode()),)).data)
+        activate(module_sources.ModuleBundle((("said_helper.py", f"WHO = {text!r}\n".encode()),)).data)
         assert text == importlib.import_module("said_helper").WHO
     assert len(said) == 1
     assert said[0].startswith(f"Module said_helper comes from the notebook, not from {theirs}")
@@ -164,18 +163,18 @@ def test_another_version_is_said_once(beside, tmp_path_factory, monkeypatch):
 
 def test_only_local_modules_go_along_and_only_those_that_are_imported(beside):
     write(beside, {"one_helper.py": "import json, other_helper\n", "other_helper.py": "", "unused_helper.py": ""})
-    bundle = bundle_of({"one_helper", "numpy", "os.path", "computemesh.exceptions"})
+    bundle = bundle_modules({"one_helper", "numpy", "os.path", "computemesh.exceptions"})
     assert [path for path, _ in bundle.files] == ["one_helper.py", "other_helper.py"]
-    assert bundle_of({"numpy", "nowhere"}) is None
+    assert bundle_modules({"numpy", "nowhere"}) is None
     write(beside, {"one_helper.py": "import unused_helper\n"})
-    assert [path for path, _ in bundle_of({"one_helper"}).files] == ["one_helper.py", "unused_helper.py"]
+    assert [path for path, _ in bundle_modules({"one_helper"}).files] == ["one_helper.py", "unused_helper.py"]
 
 
 def test_a_package_with_too_much_in_it_is_refused_by_name(beside, monkeypatch):
-    monkeypatch.setattr(module_sources, "PACKAGE_LIMIT", 1000)
+    monkeypatch.setattr(module_sources, "MAX_PACKAGE_SIZE", 1000)
     write(beside, {"fat_package/__init__.py": "", "fat_package/data.txt": "x" * 2000})
     with pytest.raises(SerializationError, match=r"`fat_package`.*mesh.upload"):
-        bundle_of({"fat_package"})
+        bundle_modules({"fat_package"})
 
 
 @pytest.mark.parametrize(
@@ -191,4 +190,4 @@ def test_a_package_with_too_much_in_it_is_refused_by_name(beside, monkeypatch):
     ],
 )
 def test_imports_are_found_in_code(source, found):
-    assert imported_by(compile(source, "x", "exec")) == found
+    assert find_imports(compile(source, "x", "exec")) == found

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from computemesh.exceptions import SerializationError
-from computemesh.kernel.client.upload_cache import ShipCache, Shipment
+from computemesh.kernel.client.upload_cache import UploadCache, Uploader
 from computemesh.kernel.magics.validation import pack_names
-from computemesh.kernel.serialization.blobs import LARGE, Blob, digest_of
+from computemesh.kernel.serialization.blobs import MIN_BLOB_SIZE, Blob, hash_content
 from computemesh.kernel.serialization.pickler import pack, unpack
 
 LIMIT = 1_000_000_000
@@ -23,14 +23,14 @@ def arrived(packed) -> dict:
 
 
 def sent(mesh, home, names=None):
-    return Shipment(mesh).shipped(pack_names(names or home, home, LIMIT))
+    return Uploader(mesh).upload(pack_names(names or home, home, LIMIT))
 
 
 def test_large_buffers_stay_out_of_the_pickle_and_small_ones_in_it():
-    packed = pack([np.zeros(LARGE // 8), np.zeros(10)], {})
+    packed = pack([np.zeros(MIN_BLOB_SIZE // 8), np.zeros(10)], {})
     assert [len(part.buffers) for part in packed.parts] == [1]
     assert len(packed.parts[0].stream) < 2000
-    assert packed.size > LARGE
+    assert packed.size > MIN_BLOB_SIZE
     back = unpack(packed.data, {})
     back[0][0] = back[1][0] = 1
     assert (back[0].sum(), back[1].sum()) == (1, 1), "and come back writable"
@@ -47,15 +47,15 @@ def test_the_same_content_is_sent_once_and_a_changed_one_anew(mesh):
     big = np.arange(300_000)
     home = {"big": big, "small": 1}
     sent(mesh, home)
-    assert mesh.shipped.sent == big.nbytes
+    assert mesh.upload_cache.bytes_sent == big.nbytes
     for small in range(3):
         packed = sent(mesh, {**home, "small": small})
         assert len(packed.data) < 2000
     sent(mesh, {"other": big.copy()})
-    assert mesh.shipped.sent == big.nbytes, "another variable with the same content too"
+    assert mesh.upload_cache.bytes_sent == big.nbytes, "another variable with the same content too"
     big[5] = 0
     back = arrived(sent(mesh, home))
-    assert mesh.shipped.sent == 2 * big.nbytes
+    assert mesh.upload_cache.bytes_sent == 2 * big.nbytes
     assert back["big"][5] == 0
 
 
@@ -63,27 +63,27 @@ def test_what_a_variable_held_before_is_let_go(mesh):
     big = np.arange(300_000)
     home = {"big": big}
     sent(mesh, home)
-    assert mesh.shipped.size == big.nbytes
+    assert mesh.upload_cache.size == big.nbytes
     big += 1
     sent(mesh, home)
-    assert mesh.shipped.size == big.nbytes, "the former content is gone"
+    assert mesh.upload_cache.size == big.nbytes, "the former content is gone"
     home["big"] = 5
     sent(mesh, home)
-    assert mesh.shipped.size == 0
+    assert mesh.upload_cache.size == 0
 
 
 def test_a_content_that_another_variable_holds_stays(mesh):
     big = np.arange(300_000)
     sent(mesh, {"a": big, "b": big.copy()})
     sent(mesh, {"a": 1, "b": big.copy()})
-    assert mesh.shipped.size == big.nbytes
+    assert mesh.upload_cache.size == big.nbytes
 
 
 def test_the_cache_is_bounded(mesh):
-    mesh.shipped = ShipCache(limit=5_000_000)
+    mesh.upload_cache = UploadCache(limit=5_000_000)
     for number in range(6):
-        Shipment(mesh).shipped(pack(np.full(250_000, number), {}))
-    assert mesh.shipped.size <= 5_000_000
+        Uploader(mesh).upload(pack(np.full(250_000, number), {}))
+    assert mesh.upload_cache.size <= 5_000_000
 
 
 def test_large_python_objects_are_sent_once_though_small_ones_beside_them_change(mesh):
@@ -92,7 +92,7 @@ def test_large_python_objects_are_sent_once_though_small_ones_beside_them_change
         back = arrived(sent(mesh, {"a": small, "rows": rows, "z": small}))
         assert back["rows"] == rows
         assert back["a"] == small
-    assert mesh.shipped.sent < 1.5 * len(pickle.dumps(rows))
+    assert mesh.upload_cache.bytes_sent < 1.5 * len(pickle.dumps(rows))
 
 
 def test_text_and_frames_come_as_they_went(mesh):
@@ -128,7 +128,7 @@ def test_an_array_is_sent_to_each_node_once_for_all_runs_and_cells(mesh_with_plu
         assert {round(total, 3) for _, total in totals} == {round(big.sum(), 3)}
         # Every two seconds Dask drops copies that no task waits for. Our plugin keeps these for the next cell.
         mesh.client.amm.run_once()
-    assert mesh.shipped.sent == big.nbytes
+    assert mesh.upload_cache.bytes_sent == big.nbytes
     each = taken.bytes()
     assert max(each) < 1.2 * big.nbytes
     assert max(each) > 0.9 * big.nbytes, "and the counting counts"
@@ -191,14 +191,14 @@ def test_packing_and_hashing_copy_nothing_and_sending_once(mesh):
     import tracemalloc
 
     big = np.zeros(5_000_000)
-    shipment = Shipment(mesh)
+    shipment = Uploader(mesh)
     tracemalloc.start()
     packed = pack_names({"big"}, {"big": big}, LIMIT)
-    digest_of(big)
+    hash_content(big)
     assert tracemalloc.get_traced_memory()[1] < 0.1 * big.nbytes
-    assert len(shipment.shipped(packed).futures) == 1
+    assert len(shipment.upload(packed).futures) == 1
     peak = tracemalloc.get_traced_memory()[1]
-    again = shipment.shipped(packed)
+    again = shipment.upload(packed)
     again.futures[0].result()
     tracemalloc.stop()
     assert peak < 2.2 * big.nbytes, peak / big.nbytes
@@ -226,11 +226,11 @@ def test_cells_send_a_large_variable_once_and_a_changed_one_anew(notebook, mesh)
     notebook.value("import numpy as np\nbig = np.arange(300_000)")
     assert notebook.value("%%mesh\nint(big[1])") == 1
     assert notebook.value("%%mesh for n in range(6)\nint(big[n])") == [0, 1, 2, 3, 4, 5]
-    assert mesh.shipped.sent == 300_000 * 8
+    assert mesh.upload_cache.bytes_sent == 300_000 * 8
     notebook.value("big[0] = 9")
     assert notebook.value("%%mesh for n in range(2)\nbig[1] += n\nint(big[0])") == [9, 9]
-    assert mesh.shipped.sent == 2 * 300_000 * 8
-    assert mesh.shipped.size == 300_000 * 8, "what it held before is let go"
+    assert mesh.upload_cache.bytes_sent == 2 * 300_000 * 8
+    assert mesh.upload_cache.size == 300_000 * 8, "what it held before is let go"
 
 
 def test_a_cell_that_imports_a_module_beside_the_notebook_finds_it(notebook, tmp_path, monkeypatch):
