@@ -31,6 +31,7 @@ from computemesh.driver.scheduler.process import STATE_FILE, SchedulerProcess
 from computemesh.driver.scheduler.supervisor import SchedulerConfig
 from computemesh.driver.state.recovery import open_journal
 from computemesh.exceptions import ConfigurationError, DriverError
+from computemesh.net.address import format_address
 from computemesh.net.discovery import local_tailscale_address, local_tailscale_name, tailscale_status
 from computemesh.sandbox.scheduler import choose_sandbox
 from computemesh.sandbox.selection import configured_layer
@@ -109,7 +110,7 @@ def create_driver(listen: ListenConfig, now: datetime.datetime) -> Driver:
     )
     journal = open_journal(home)
     host = listen.name or _detect_address(listen.host)
-    address = _format_address(host, listen.port)
+    address = format_address(host, listen.port)
     local_host = "127.0.0.1" if listen.host in WILDCARD_HOSTS else listen.host
     driver_hosts = sorted({host, "127.0.0.1", "localhost", socket.gethostname()})
     auth = AuthConfig(
@@ -120,14 +121,14 @@ def create_driver(listen: ListenConfig, now: datetime.datetime) -> Driver:
         enrollments_per_minute=config.get("driver.enrollments-per-minute"),
         local_identities=(
             LocalIdentity(directory, Role.DRIVER, address, driver_hosts),
-            LocalIdentity(home / "admin", Role.ADMIN, f"{local_host}:{listen.port}", ["localhost"]),
+            LocalIdentity(home / "admin", Role.ADMIN, format_address(local_host, listen.port), ["localhost"]),
             # No real host name: browsers and Prometheus identify the driver by host name, not by role.
             LocalIdentity(home / "scheduler", Role.SCHEDULER, address, ["scheduler.invalid"]),
         ),
     )
     scheduler = SchedulerConfig(
         home / "scheduler",
-        "tls://" + _format_address(listen.host or "0.0.0.0", listen.scheduler_port),  # noqa: S104 - mutual TLS
+        "tls://" + format_address(listen.host or "0.0.0.0", listen.scheduler_port),  # noqa: S104 - mutual TLS
         _ensure_socket_directory(directory) / "scheduler",
         _get_scheduler_logger(home),
         sandbox,
@@ -211,8 +212,6 @@ def _detect_address(listen_host: str) -> str:
     return "127.0.0.1"
 
 
-def _format_address(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _bind(host: str, port: int, component: str, option: str) -> list[socket.socket]:

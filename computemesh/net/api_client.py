@@ -24,7 +24,7 @@ from urllib.parse import quote
 from computemesh import __version__
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
 from computemesh.net import discovery
-from computemesh.net.address import is_loopback, parse_address
+from computemesh.net.address import format_address, is_loopback, parse_address
 from computemesh.security.certificates import (
     MeshSSLContext,
     Role,
@@ -91,7 +91,7 @@ def local_versions() -> Versions:
 
 def translate_connection_error(error: OSError, host: str, port: int) -> DriverError:
     """Convert a socket or TLS error to a `DriverError` that tells the user what to check."""
-    address = f"{host}:{port}"
+    address = format_address(host, port)
     if isinstance(error, ssl.SSLCertVerificationError):
         reason = error.verify_message if getattr(error, "verify_message", "") else str(error)
         if "not yet valid" in reason:
@@ -147,7 +147,7 @@ def _request(connection: http.client.HTTPSConnection, method: str, path: str, bo
         raise translate_connection_error(error, host, port) from None
     finally:
         connection.close()
-    return _parse_response(response.status, text, f"{host}:{port}")
+    return _parse_response(response.status, text, format_address(host, port))
 
 
 def _quote_path(path: str) -> str:
@@ -237,7 +237,7 @@ def enroll(address: str, pin: str, token: str, directory: Path, name: str = "", 
         "versions": asdict(local_versions()),
     }
     response = _request(_open_connection(host, port, context, REQUEST_TIMEOUT), "POST", "/v1/enroll", body)
-    identity = Identity(directory, Role(response["role"]), response["name"], f"{host}:{port}")
+    identity = Identity(directory, Role(response["role"]), response["name"], format_address(host, port))
     save_identity(identity, ca_pem, response["certificate"].encode(), key_pem(key))
     return identity
 
@@ -335,7 +335,7 @@ class DriverClient:
             connection.request("GET", _quote_path(path))
             response = connection.getresponse()
             if response.status >= 400:
-                _parse_response(response.status, response.read(), f"{host}:{port}")
+                _parse_response(response.status, response.read(), format_address(host, port))
             while line := response.readline():
                 if line.strip():
                     yield json.loads(line)
@@ -349,7 +349,7 @@ class DriverClient:
 def with_driver_address(identity: Identity, address: str) -> Identity:
     """Return a copy of `identity` with a different driver address."""
     host, port = parse_address(address)
-    return replace(identity, driver=f"{host}:{port}")
+    return replace(identity, driver=format_address(host, port))
 
 
 def rediscover_driver(identity: Identity) -> Identity | None:
