@@ -212,8 +212,6 @@ def _detect_address(listen_host: str) -> str:
     return "127.0.0.1"
 
 
-
-
 def _bind(host: str, port: int, component: str, option: str) -> list[socket.socket]:
     try:
         return bind_sockets(port, host or None, reuse_port=False)

@@ -241,6 +241,8 @@ class WorkerSupervisor:
         self.send(self._allowlist.snapshot())
         if self._migratable_default:
             self.send(messages.SetMigratableDefault(enabled=True))
+        if not self._enabled.is_set():
+            self._resources.kill()  # the owner returned before there was a process to suspend
         stderr = cast(asyncio.StreamReader, process.stderr)
         return asyncio.gather(self._channel.serve(self._handle_message), self._log_output(stderr))
 

@@ -1,0 +1,33 @@
+"""The worker supervisor with a real worker process."""
+
+import os
+import signal
+from random import Random
+
+import dask.config
+
+from computemesh.node_agent.logs import OutputLog
+from computemesh.node_agent.monitor.accounting import Accounting
+from computemesh.node_agent.resources.allocation import Allocation, CpuShare
+from computemesh.node_agent.resources.manager import ResourceManager
+from computemesh.node_agent.resources.sandbox import select_sandbox
+from computemesh.node_agent.worker.supervisor import WorkerSupervisor
+from computemesh.security.certificates import Role
+from computemesh.security.credentials import Identity
+
+
+async def test_suspend_during_start_kills_worker(tmp_path):
+    with dask.config.set({"computemesh.agent.sandbox": "off"}):
+        sandbox = select_sandbox(tmp_path, 1 << 30)
+    events, cgroup = [], f"computemesh-test-{os.getpid()}"
+    allocation = Allocation(CpuShare(1, 1.0, threads=1), 1 << 30)
+    resources = ResourceManager("n1", cgroup, sandbox, allocation, True, Accounting(), events.append)
+    identity = Identity(tmp_path, Role.NODE, "n1", "localhost")
+    supervisor = WorkerSupervisor(identity, resources, OutputLog(tmp_path / "worker.log"), events.append, Random())
+
+    async def owner_returns():
+        supervisor.suspend()
+        return ""
+
+    supervisor.enable()
+    assert await supervisor._run_worker("tls://127.0.0.1:1", owner_returns) == -signal.SIGKILL
