@@ -117,7 +117,7 @@ class PlacementSubsystem:
 
     def _fill_slots(self) -> None:
         if self.policy.withheld:
-            self.policy.reconsider()
+            self.policy.release_withheld()
         if self._scheduler.queued:
             self._scheduler.stimulus_queue_slots_maybe_opened(stimulus_id=f"mesh-queue-{time.time()}")
         if self.constraints.waiting:
@@ -196,7 +196,7 @@ class RecoverySubsystem:
     def _get_resumable_duplicates(self, key: Key) -> Iterable[str]:
         """Return the workers whose duplicates may use the task's checkpoints. Quorum replicas must be independent."""
         constraint = self._constraints.by_key.get(key)
-        if isinstance(constraint, ConstraintClass) and constraint.spec.quorum > 1:
+        if isinstance(constraint, ConstraintClass) and constraint.options.quorum > 1:
             return ()
         return self.duplicates.by_key.get(key, ())
 

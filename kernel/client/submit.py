@@ -102,7 +102,7 @@ def persist(collection: Any, copies: int = 2) -> Any:
     mesh = get_mesh()
     several = isinstance(collection, list | tuple) and any(map(is_dask_collection, collection))
     kept = mesh.client.persist(collection) if several or is_dask_collection(collection) else collection
-    mesh.call_plugin("mesh_keep", keys=[future.key for future in flat(kept)], copies=copies)
+    mesh.call_plugin("mesh_set_replicas", keys=[future.key for future in flat(kept)], copies=copies)
     return kept
 
 

@@ -171,7 +171,7 @@ def _find_detachable(worker: Worker) -> dict[Key, DetachedAttempt]:
 async def _is_any_needed(worker: Worker, keys: list[Key]) -> bool:
     with log_and_suppress(OSError):
         async with asyncio.timeout(QUERY_TIMEOUT):
-            return bool(await worker.scheduler.mesh_still_wanted(node=worker.name, keys=keys))
+            return bool(await worker.scheduler.mesh_can_reattach(node=worker.name, keys=keys))
     return True  # an unreachable scheduler decides when the new worker registers
 
 

@@ -125,7 +125,7 @@ class AttemptHistory:
 
     def record_success(self, key: Key, details: Mapping[str, Any]) -> None:
         """`key` has its result; `details` are those of Dask's message."""
-        place = self._roster.places.get(details.get("worker", ""))
+        place = self._roster.workers.get(details.get("worker", ""))
         if place is not None:
             ts = self._scheduler.tasks[key]
             run = get_run_id(ts)
@@ -166,7 +166,7 @@ class AttemptHistory:
 
         `spent` is when it began to compute and for how long it did, where its worker has told.
         """
-        place, known = self._roster.places.get(address), self._ended.get(run)
+        place, known = self._roster.workers.get(address), self._ended.get(run)
         if place is None or (known is not None and known.end is not AttemptOutcome.LOST):
             return
         began, seconds = spent
@@ -181,7 +181,7 @@ class AttemptHistory:
     def record_cancellation(self, key: Key) -> None:
         """`key` left its worker without a result: note it if nobody wanted that any more and it had begun."""
         ts, placed = self._scheduler.tasks.get(key), self._placements.get(key)
-        place = self._roster.place_of(placed[0]) if placed is not None else None
+        place = self._roster.get_by_name(placed[0]) if placed is not None else None
         if ts is None or ts.who_wants or ts.waiters or placed is None or place is None:
             return
         ws = place.worker

@@ -12,7 +12,7 @@ from computemesh.models.requirements import Requirement
 from computemesh.placement.filters import format_size, unmet_requirements
 from computemesh.placement.scoring import NodeScore
 from computemesh.protocol.codec import to_builtins
-from computemesh.scheduler_plugin.placement.resources import FreeResources, fitting, lacking
+from computemesh.scheduler_plugin.placement.resources import FreeResources, describe_shortage, try_reserve
 
 
 def asked_in_words(requirement: Requirement) -> str:
@@ -83,8 +83,8 @@ def reasons_against(
     if node is None and requirement:
         lacks = ["nothing is known of it"]
     reasons = [*gates, *lacks]
-    if not lacks and requirement and fitting(requirement, free) is None:
-        reasons.append(lacking(requirement, free))
+    if not lacks and requirement and try_reserve(requirement, free) is None:
+        reasons.append(describe_shortage(requirement, free))
     return reasons, not lacks
 
 

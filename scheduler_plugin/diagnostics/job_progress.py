@@ -122,7 +122,7 @@ class JobTracker:
         self._erred: Key | None = None
         """The task that left the state of those that failed last."""
         self._looked = 0.0
-        people.sender = self._sender_of
+        people.get_submitter = self._sender_of
 
     def record_source(self, code: tuple[SourceCode, ...]) -> None:
         """Remember which cell submitted the next graph."""

@@ -37,7 +37,7 @@ class TaskObserver:
             speeds,
             decisions,
         )
-        self._places, self._tasks = roster.places, scheduler.tasks
+        self._places, self._tasks = roster.workers, scheduler.tasks
         self._placements = placements
         self._learned = False
         self.runtime_observed: Hook[str, float] = Hook()
@@ -49,7 +49,13 @@ class TaskObserver:
         place = self._places.get(ws.address) if ws is not None else None
         if place is not None:
             newer = self._placements.newer
-            newer[key] = (place.name, place.parts, place.penalty, metrics.time(), self._decisions.considered)
+            newer[key] = (
+                place.name,
+                place.score_values,
+                place.penalty,
+                metrics.time(),
+                self._decisions.candidate_count,
+            )
             if len(newer) >= self._placements.half:
                 self._placements.turn()
 
@@ -71,7 +77,7 @@ class TaskObserver:
         self._speeds.observe(prefix.name, place.name, seconds)
         self.runtime_observed(prefix.name, seconds)
         self._learned = True
-        if self._roster.uneven:
+        if self._roster.heterogeneous:
             # Dask's mean follows whichever node ran last; this one has the nodes' speeds taken out.
             task_state.set_expected_duration(ts, self._speeds.work[prefix.name].value / self._roster.mean_speed)
         return seconds
@@ -80,4 +86,4 @@ class TaskObserver:
         """Let what was learned count; called once a second, since it compares all nodes."""
         if self._learned:
             self._learned = False
-            self._roster.relearn()
+            self._roster.update_speeds()

@@ -30,11 +30,11 @@ from computemesh.scheduler_plugin.placement.constraints import (
     BlockedTask,
     ConstraintClass,
     ConstraintIndex,
-    terms_against,
+    check_allowlist,
 )
-from computemesh.scheduler_plugin.placement.queue import demand
-from computemesh.scheduler_plugin.recovery.checkpoints import progress_of
-from computemesh.scheduler_plugin.server.dashboard import dask_metrics
+from computemesh.scheduler_plugin.placement.queue import summarize_demand
+from computemesh.scheduler_plugin.recovery.checkpoints import describe_progress
+from computemesh.scheduler_plugin.server.dashboard import render_dask_metrics
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 SIGNALS = ("interrupt", "kill")
@@ -67,7 +67,7 @@ class SchedulerQueries:
 
     def metrics(self) -> str:
         """Return Dask's own metrics for Prometheus."""
-        return dask_metrics(self._scheduler)
+        return render_dask_metrics(self._scheduler)
 
     def placements(self, count: int) -> list[dict[str, Any]]:
         """Return the newest `count` placements that are remembered, oldest first."""
@@ -88,15 +88,15 @@ class SchedulerQueries:
             text = f"{key} {need}"
             return {"key": str(key), "state": state, "requirement": {}, "chosen": None, "eligible": [],
                     "excluded": [], "message": text}  # fmt: skip
-        requirement = need.spec.requirement if need is not None else None
+        requirement = need.options.requirement if need is not None else None
         eligible, excluded, possible = self._candidates(need)
-        progress = progress_of(ts)
+        progress = describe_progress(ts)
         more = "; ".join(filter(None, (progress, self._losses.in_words(key))))
         return {
             "key": str(key),
             "state": state,
             "progress": progress,
-            "requirement": need.spec.to_display_dict() if need is not None else {},
+            "requirement": need.options.to_display_dict() if need is not None else {},
             "chosen": None if placed is None else _chosen(placed),
             "eligible": eligible,
             "excluded": excluded,
@@ -127,16 +127,16 @@ class SchedulerQueries:
         return read
 
     def _candidates(self, need: ConstraintClass | None) -> tuple[list[dict[str, Any]], list[dict[str, Any]], bool]:
-        requirement = need.spec.requirement if need is not None else NO_REQUIREMENT
+        requirement = need.options.requirement if need is not None else NO_REQUIREMENT
         eligible: list[tuple[float, dict[str, Any]]] = []
         excluded: list[dict[str, Any]] = []
         possible = False
-        for place in self._roster.places.values():
-            reasons, could = reasons_against(requirement, place.node, place.gates, place.free)
-            if terms := terms_against(need, place.node):
+        for place in self._roster.workers.values():
+            reasons, could = reasons_against(requirement, place.node, place.unschedulable_reasons, place.free)
+            if terms := check_allowlist(need, place.node):
                 reasons.append(terms)
                 could = False
-            if need is not None and place.worker not in self._needs.eligible(need) and could:
+            if need is not None and place.worker not in self._needs.get_eligible_workers(need) and could:
                 reasons.append("has no capsules")
                 could = False
             possible = possible or could
@@ -152,11 +152,11 @@ class SchedulerQueries:
                     "scores": parts_of(place.score),
                 }
                 eligible.append((-order, {**about, "penalty": round(place.penalty, 4)}))
-        standing = {place.name for place in self._roster.places.values()}
+        standing = {place.name for place in self._roster.workers.values()}
         excluded.extend(
             {"node": name, "reasons": ["has no worker"]} for name in self._roster.nodes if name not in standing
         )
-        possible = possible or (need is not None and self._needs.possible(need))
+        possible = possible or (need is not None and self._needs.is_satisfiable(need))
         return (
             [entry for _, entry in sorted(eligible, key=lambda pair: pair[0])],
             excluded,
@@ -165,7 +165,7 @@ class SchedulerQueries:
 
     def nodes(self) -> list[dict[str, Any]]:
         """Return every worker with what is known of its node."""
-        return [self._about(place) for place in self._roster.places.values()]
+        return [self._about(place) for place in self._roster.workers.values()]
 
     def _about(self, place: WorkerInfo) -> dict[str, Any]:
         ws = place.worker
@@ -174,7 +174,7 @@ class SchedulerQueries:
             "address": place.address,
             "status": ws.status.name,
             "known": place.node is not None,
-            "unschedulable_reasons": list(place.gates),
+            "unschedulable_reasons": list(place.unschedulable_reasons),
             "score": parts_of(place.score),
             "penalty": round(place.penalty, 4),
             "slowness": round(place.slowness, 4),
@@ -182,7 +182,7 @@ class SchedulerQueries:
             "processing": len(ws.processing),
             "executors": list(place.executors),
             "free": to_builtins(place.free),
-            "reservations": {str(key): hold.requirement.to_spec() for key, hold in place.holds.items()},
+            "reservations": {str(key): hold.requirement.to_spec() for key, hold in place.reservations.items()},
         }
 
     def tasks(self) -> dict[str, Any]:
@@ -192,13 +192,13 @@ class SchedulerQueries:
             states.update(group.states)
         unschedulable = [
             {
-                "requirement": need.spec.to_display_dict(),
-                "description": asked_in_words(need.spec.requirement),
-                "tasks": need.tasks,
-                "message": unschedulable_sentence(need.spec.requirement, self._roster.nodes.values()),
+                "requirement": need.options.to_display_dict(),
+                "description": asked_in_words(need.options.requirement),
+                "tasks": need.task_count,
+                "message": unschedulable_sentence(need.options.requirement, self._roster.nodes.values()),
             }
-            for need in self._needs.kinds()
-            if need.told
+            for need in self._needs.get_classes()
+            if need.reported
         ]
         return {
             "states": {name: count for name, count in states.items() if count},
@@ -207,7 +207,7 @@ class SchedulerQueries:
 
     def demand(self) -> list[dict[str, Any]]:
         """Return what waits for a machine, by kind."""
-        return demand(self._scheduler, self._needs)
+        return summarize_demand(self._scheduler, self._needs)
 
     def running(self) -> dict[str, Any]:
         """Return how many tasks run, by node, and how many wait for a free or fitting node.
@@ -215,7 +215,7 @@ class SchedulerQueries:
         Cheap on purpose: screens have it asked once a second. What runs is known from the workers' heartbeats.
         """
         running: Counter[str] = Counter()
-        for place in self._roster.places.values():
+        for place in self._roster.workers.values():
             # A heartbeat is up to seconds old: what has ended since is not in `processing` any more.
             running[place.name] += min(len(place.worker.executing), len(place.worker.processing))
         waiting = len(self._scheduler.queued) + len(self._scheduler.unrunnable)
@@ -233,7 +233,7 @@ class SchedulerQueries:
             self.before_signal(key)
             ts = self._scheduler.tasks.get(key)
             ws = ts.processing_on if ts is not None else None
-            place = self._roster.places.get(ws.address) if ws is not None else None
+            place = self._roster.workers.get(ws.address) if ws is not None else None
             if place is not None and "process" in place.executors:
                 self._scheduler.worker_send(place.address, {"op": SIGNAL_TASK_OP, "key": key, "how": how})
                 sent.append(key)

@@ -117,10 +117,10 @@ class TaskLogFetcher:
         if ts is None or run in self._printers:
             return
         # Only an execution that goes on is taken up: a user could name another's that has ended under the same key.
-        address = next((address for address, number in self._shadows.runs(ts).items() if number == run), "")
+        address = next((address for address, number in self._shadows.get_run_ids(ts).items() if number == run), "")
         ws = self._scheduler.workers.get(address)
         if ws is not None:
-            self._printers[run] = LogSource(key, str(ws.name), ws.address, self._people.for_whom(ts))
+            self._printers[run] = LogSource(key, str(ws.name), ws.address, self._people.find_direct_users(ts))
             if len(self._printers) > REMEMBERED:
                 self._printers.popitem(last=False)
 

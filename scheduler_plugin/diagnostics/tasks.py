@@ -30,8 +30,8 @@ from computemesh.scheduler_plugin.diagnostics.rpc import SchedulerQueries
 from computemesh.scheduler_plugin.diagnostics.task_logs import TaskLogFetcher, plain
 from computemesh.scheduler_plugin.migration.coordinator import MigrationCoordinator
 from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME
-from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, in_capsule
-from computemesh.scheduler_plugin.recovery.checkpoints import progress_at
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, uses_process_executor
+from computemesh.scheduler_plugin.recovery.checkpoints import get_progress
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
 from computemesh.scheduler_plugin.server.auth import ClientUsers
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
@@ -101,7 +101,7 @@ class TaskRecords:
     def owns(self, user: str, key: Key) -> bool:
         """Return whether a task runs or ran for `user`, so that they may read what it printed and raised."""
         ts = self._scheduler.tasks.get(key)
-        return (ts is not None and user in self._people.of_task(ts)) or any(
+        return (ts is not None and user in self._people.find_all_users(ts)) or any(
             each.user == user for _, each in self._executions.of(key)
         )
 
@@ -174,7 +174,7 @@ class TaskRecords:
     def _going_on(self, ts: TaskState) -> list[dict[str, Any]]:
         workers = self._scheduler.workers
         rows = []
-        for address, run in self._shadows.runs(ts).items():
+        for address, run in self._shadows.get_run_ids(ts).items():
             ws = workers.get(address)
             if ws is not None:
                 began, seconds = self._executions.since(ts, run, ws)
@@ -251,7 +251,7 @@ class TaskDetails:
         }
 
     def _running(self, stage: str) -> Iterator[Row]:
-        for place in self._roster.places.values():
+        for place in self._roster.workers.values():
             for ts, seconds in place.worker.executing.items():
                 if ts in place.worker.processing and self._jobs.get_stage_id(ts) == stage:
                     yield ts.key, "running", place.name, round(seconds, 1)
@@ -341,14 +341,14 @@ class RunningTasks:
     ) -> None:
         self._scheduler, self._roster, self._people = scheduler, roster, people
         self._moving, self._signal = moving, signal
-        self._slowed = replication.slowed
+        self._slowed = replication.throttled
         """Tasks that somebody has slowed or paused, with Dask's number of the execution."""
 
     def running(self, node: str = "") -> dict[str, Any]:
         """Return the tasks that run now, on all nodes or on one, those that have run for longest first."""
         found = [
             (seconds, place, ts)
-            for place in self._roster.places.values()
+            for place in self._roster.workers.values()
             if node in ("", place.name)
             for ts, seconds in place.worker.executing.items()
             if ts in place.worker.processing
@@ -371,7 +371,7 @@ class RunningTasks:
             "key": str(ts.key),
             "name": ts.prefix.name,
             "node": str(ws.name),
-            "user": ", ".join(sorted(self._people.for_whom(ts))),
+            "user": ", ".join(sorted(self._people.find_direct_users(ts))),
             "seconds": round(seconds, 1),
             "isolated": self._is_confined(ts),
             "migratable": ts.key in self._moving.migratable and ts.key not in self._moving.in_progress,
@@ -381,7 +381,7 @@ class RunningTasks:
     def running_for(self, user: str) -> dict[str, int]:
         """Return how many tasks run for `user`, those whose results only others of theirs read included."""
         groups: dict[TaskGroup, list[TaskState]] = {}
-        for place in self._roster.places.values():
+        for place in self._roster.workers.values():
             for ts in place.worker.executing:
                 if ts in place.worker.processing:
                     groups.setdefault(ts.group, []).append(ts)
@@ -417,7 +417,7 @@ class RunningTasks:
 
     def _own_process(self, key: Key, user: str) -> dict[str, Any]:
         ts = self._scheduler.tasks.get(key)
-        if ts is not None and user and user not in self._people.of_task(ts):
+        if ts is not None and user and user not in self._people.find_all_users(ts):
             raise ComputeMeshError(f"{key} is not {user}'s: only they and administrators may do that")
         if ts is None or ts.processing_on is None:
             raise ComputeMeshError(f"{key} does not run at the moment: `mesh task` says what became of it")
@@ -431,9 +431,9 @@ class RunningTasks:
 
     def _is_confined(self, ts: TaskState) -> bool:
         # A node's own policy puts there also what did not ask for it.
-        return in_capsule(ts) or ts.key in self._moving.migratable
+        return uses_process_executor(ts) or ts.key in self._moving.migratable
 
     def _progress(self, ws: WorkerState, ts: TaskState) -> float | None:
         """Return which part of its work a task says that it has done."""
-        told = progress_at(ws, ts)
+        told = get_progress(ws, ts)
         return None if not told or not told[1] else round(min(1.0, told[0] / told[1]), 3)

@@ -42,10 +42,10 @@ from computemesh.scheduler_plugin.migration.state_machine import (
 from computemesh.scheduler_plugin.placement.constraints import ConstraintIndex
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.placement.queue import EventReporter
-from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, in_capsule
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, uses_process_executor
 from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointTracker
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationPolicy
-from computemesh.scheduler_plugin.server.auth import ClientUsers, tell_users
+from computemesh.scheduler_plugin.server.auth import ClientUsers, notify_clients
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 # Says which machine a running task could go to: one that takes capsules, and has a free slot and what it asks for.
@@ -101,7 +101,7 @@ class TargetSelector:
     def elsewhere(self, key: Key, must: bool = False) -> WorkerInfo | None:
         """Return where a running task could go at once, unasked, or `must` go; None if it is to stay for now."""
         capsule = self._of[key]
-        place = self._roster.places.get(capsule.address)
+        place = self._roster.workers.get(capsule.address)
         if place is None or key in self._going or self._clock() < capsule.again or self._busy()[place.name] >= AT_ONCE:
             return None
         best = self.best(self._scheduler.tasks[key], capsule, place, must)
@@ -114,10 +114,10 @@ class TargetSelector:
         """Return where a task goes on best: a machine that takes capsules, with a free slot; or one that soon has one,
         for a task that `must` go.
         """
-        places, busy, now = self._roster.places, self._busy(), self._clock()
+        places, busy, now = self._roster.workers, self._busy(), self._clock()
         able = [
             ws
-            for ws in self._decisions.sample_workers(self._decisions.open_to(ts, but=source.worker))
+            for ws in self._decisions.sample_workers(self._decisions.get_candidates(ts, exclude=source.worker))
             if (place := places.get(ws.address)) is not None
             and not self._against(ts, place, must)
             and busy[place.name] < AT_ONCE
@@ -134,16 +134,18 @@ class TargetSelector:
         ws = place.worker
         if place.node is None or not place.node.accepts_migrations:
             return "takes no running tasks: `mesh doctor` there says why"
-        if place.gates:
-            return place.gates[0]
+        if place.unschedulable_reasons:
+            return place.unschedulable_reasons[0]
         if ws not in self._scheduler.running:
             return f"has a worker that is {ws.status.name}"
-        held, given = place.shadows + place.extra_slots, len(ws.processing) - len(ws.long_running)
+        held, given = place.duplicate_slots + place.extra_slots, len(ws.processing) - len(ws.long_running)
         if held + given >= ws.nthreads and not (must and held + _long(ws) < ws.nthreads):
             return "has no free slot"
         if ts in ws.executing or ws.address in self._shadows.by_key.get(ts.key, ()):
             return "runs this task too, or still ends what it ran of it"
-        return "" if ws in self._decisions.open_to(ts) else "has not what the task asks for, or no room for it now"
+        return (
+            "" if ws in self._decisions.get_candidates(ts) else "has not what the task asks for, or no room for it now"
+        )
 
     def asked(self, ts: TaskState, capsule: MigratableTask, source: WorkerInfo, node: str) -> WorkerInfo:
         """Return the place that somebody asks for, by the name of its node; empty: the best.
@@ -158,7 +160,7 @@ class TargetSelector:
                     f"No other node can take {ts.key} now: `mesh why` shows who has what it asks for"
                 )
             return best
-        place = self._roster.place_of(node)
+        place = self._roster.get_by_name(node)
         if place is None:
             raise ComputeMeshError(f"{node} has no worker: `mesh nodes` shows the nodes")
         if place is source:
@@ -270,7 +272,7 @@ class MigrationCoordinator:
         )
         self._rebalancing = Rebalancer(adapter.scheduler, roster, needs, self._targets.where, self._targets.elsewhere)
         self._rebalances = config.get("placement.rebalance")
-        self._rebalancing.held = speculation.slowed
+        self._rebalancing.held = speculation.throttled
         adapter.add_handlers({PROCESS_STARTED_OP: self.is_at}, stream=True)
 
     # ------------------------------------------------------------ what workers say
@@ -281,7 +283,7 @@ class MigrationCoordinator:
         if ts is None or ts.run_id != run_id or ts.processing_on is None or ts.processing_on.address != worker:
             return
         self.migratable[key] = MigratableTask(name, worker, run_id)
-        self.snapshots.is_at(ts, name, self._roster.places[worker])
+        self.snapshots.is_at(ts, name, self._roster.workers[worker])
         if move is not None and move.to == worker and move.capsule.name == name:
             move.runs = self._clock()
             self._run(move)
@@ -302,7 +304,7 @@ class MigrationCoordinator:
     def before_worker_removal(self, removal: WorkerRemoval) -> None:
         """Fail the migrations to the worker, and shorten the deadline of those from it."""
         address = removal.worker.address
-        if (place := self._roster.places.get(address)) is not None:
+        if (place := self._roster.workers.get(address)) is not None:
             self.snapshots.lose(place)
         for move in list(self.in_progress.values()):
             if move.to == address:
@@ -379,7 +381,7 @@ class MigrationCoordinator:
             # First: what is done below may be heard of here again.
             del self.in_progress[move.ts.key]
             if move.phase in (MigrationPhase.TRAVELS, MigrationPhase.TRAVELS_ALONE):
-                self._shadows.free_room(move.ts.key, move.to)
+                self._shadows.release_slot(move.ts.key, move.to)
         else:
             move.phase = phase
         for act in acts:
@@ -395,9 +397,9 @@ class MigrationCoordinator:
                 ran = self._clock() - move.began
                 self._shadows.adopt(ts, move.to, {"name": move.capsule.name, "ran": ran})
             case MigrationAction.TAKE_BACK:
-                self._shadows.take_back(ts, move.to)
+                self._shadows.abandon_primary(ts, move.to)
             case MigrationAction.LET_GO:
-                self._shadows.let_go(ts, move.behind, AttemptOutcome.MIGRATED, move.target)
+                self._shadows.cancel_duplicate(ts, move.behind, AttemptOutcome.MIGRATED, move.target)
                 self.task_moved(ts.key)
             case MigrationAction.SOURCE_GOES_ON | MigrationAction.SOURCE_ENDS:
                 self._settle(move.transfer_id, move.source, stays=act is MigrationAction.SOURCE_GOES_ON)
@@ -441,13 +443,13 @@ class MigrationCoordinator:
         """Tell those who want the task what keeps it where it is; once, however often it is tried."""
         if move.capsule.held != why:
             move.capsule.held = why
-            tell_users(self._scheduler, move.ts, f"{move.ts.key} cannot move to another node: {why}")
+            notify_clients(self._scheduler, move.ts, f"{move.ts.key} cannot move to another node: {why}")
 
     # ------------------------------------------------------------ which, and where to
 
     def reconcile(self) -> None:
         """Have leave what should, and see which moves take too long; called once a second, and when nodes change."""
-        now, places = self._clock(), self._roster.places
+        now, places = self._clock(), self._roster.workers
         self.snapshots.look()
         for move in list(self.in_progress.values()):
             target = places.get(move.to)
@@ -464,7 +466,11 @@ class MigrationCoordinator:
                 self._fail(move, "its memory did not follow in time")
         for key, capsule in list(self.migratable.items()):
             place = places.get(capsule.address)
-            why = "" if place is None else why_leave(place.node, place.name in self._roster.forced, self._roster.limits)
+            why = (
+                ""
+                if place is None
+                else why_leave(place.node, place.name in self._roster.forced_reasons, self._roster.limits)
+            )
             if why and (target := self._targets.elsewhere(key, must=True)) is not None:
                 self._begin(key, target, why)
         if self._rebalances:
@@ -481,10 +487,15 @@ class MigrationCoordinator:
     def on_checkpoint_replicated(self, key: Key) -> None:
         """A running task has just saved where it is: if it should leave and cannot move, it goes on from there."""
         ts, capsule = self._scheduler.tasks.get(key), self.migratable.get(key)
-        place = self._roster.places.get(ts.processing_on.address) if ts is not None and ts.processing_on else None
-        if ts is None or place is None or not in_capsule(ts) or (capsule is not None and not capsule.failures):
+        place = self._roster.workers.get(ts.processing_on.address) if ts is not None and ts.processing_on else None
+        if (
+            ts is None
+            or place is None
+            or not uses_process_executor(ts)
+            or (capsule is not None and not capsule.failures)
+        ):
             return
-        why = why_leave(place.node, place.name in self._roster.forced, self._roster.limits)
+        why = why_leave(place.node, place.name in self._roster.forced_reasons, self._roster.limits)
         if why and self._may_run_twice(ts) and self._shadows.replace(ts, why):
             self._checkpoints.record_interruption(key)
             self.task_moved(key)
@@ -493,13 +504,13 @@ class MigrationCoordinator:
         if self.tell is None or self.away:
             return None
         ts, capsule, now = self._scheduler.tasks[key], self.migratable[key], self._clock()
-        source = self._roster.places[capsule.address]
+        source = self._roster.workers[capsule.address]
         transfer_id = secrets.token_hex(8)
         names = source.name, target.name
         move = self.in_progress[key] = ActiveMigration(
             transfer_id, ts, capsule, *names, target.address, why, now, now + TRAVEL_SECONDS
         )
-        self._shadows.hold_room(ts, target.address)
+        self._shadows.reserve_slot(ts, target.address)
         follows = may_follow(source.node, self._roster.limits)
         self.tell(
             MigrationRequest(
@@ -517,7 +528,7 @@ class MigrationCoordinator:
             ComputeMeshError: it cannot, or did not; it goes on where it was.
         """
         ts, capsule = self._scheduler.tasks.get(key), self.migratable.get(key)
-        if ts is not None and user and user not in self._people.of_task(ts):
+        if ts is not None and user and user not in self._people.find_all_users(ts):
             raise ComputeMeshError(f"{key} is not {user}'s: an administrator can move it")
         if ts is None or ts.state != "processing":
             raise ComputeMeshError(f"{key} does not run at the moment: `mesh task` says what became of it")
@@ -528,7 +539,7 @@ class MigrationCoordinator:
             )
         if key in self.in_progress:
             raise ComputeMeshError(f"{key} is on its way to {self.in_progress[key].target} already")
-        source = self._roster.places[capsule.address]
+        source = self._roster.workers[capsule.address]
         move = self._begin(key, self._targets.asked(ts, capsule, source, node), "somebody asked for it")
         if move is None:
             raise ComputeMeshError("Without a driver nobody carries tasks from node to node")

@@ -14,7 +14,7 @@ from distributed.scheduler import Scheduler
 from computemesh.models.node import NodeInfo
 from computemesh.models.requirements import Requirement
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
-from computemesh.scheduler_plugin.placement.resources import Reservation, capacity_of, fitting
+from computemesh.scheduler_plugin.placement.resources import Reservation, compute_free_resources, try_reserve
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 PATIENCE = 10.0
@@ -51,7 +51,7 @@ def in_the_way(
 
     def fits(gone: Collection[Key]) -> bool:
         left = [hold for key, hold in holds.items() if key not in gone]
-        return fitting(requirement, capacity_of(facts, left)) is not None
+        return try_reserve(requirement, compute_free_resources(facts, left)) is not None
 
     smallest_first = sorted(
         (key for key in movable if key in holds),
@@ -96,7 +96,7 @@ class Rebalancer:
     def look(self, now: float) -> Iterator[MigrationProposal]:
         """Yield what should move now; each is to be begun before the next is asked for."""
         # Many tasks of a kind may wait, and each kind is asked about once.
-        full = {need for need in set(self._needs.waiting.values()) if not self._needs.room(need)}
+        full = {need for need in set(self._needs.waiting.values()) if not self._needs.get_free_workers(need)}
         self._since = {need: self._since.get(need, now) for need in full}
         movable = self._where()
         self._asked = {key: when for key, when in self._asked.items() if key in movable and now - when < REST}
@@ -106,7 +106,7 @@ class Rebalancer:
         for need, since in self._since.items():
             if now - since >= PATIENCE:
                 yield from self._noted(now, self._make_room(need, free))
-        if not self._needs.waiting and not self._scheduler.queued and self._roster.uneven:
+        if not self._needs.waiting and not self._scheduler.queued and self._roster.heterogeneous:
             yield from self._noted(now, self._to_faster(free))
 
     def _noted(self, now: float, moves: Iterator[MigrationProposal]) -> Iterator[MigrationProposal]:
@@ -117,12 +117,12 @@ class Rebalancer:
     def _make_room(self, need: ConstraintClass, movable: Mapping[Key, str]) -> Iterator[MigrationProposal]:
         """Have as few tasks as possible leave one machine, if all of them have somewhere to go."""
         ways: list[tuple[int, int, int, WorkerInfo, list[Key]]] = []
-        for place in self._roster.places.values():
-            if place.worker in need.eligible and not place.gates and place.node is not None:
+        for place in self._roster.workers.values():
+            if place.worker in need.eligible and not place.unschedulable_reasons and place.node is not None:
                 there = [key for key, address in movable.items() if address == place.address]
-                gone = in_the_way(need.spec.requirement, place.node.info, place.holds, there)
+                gone = in_the_way(need.options.requirement, place.node.info, place.reservations, there)
                 if gone:
-                    size = sum(place.holds[key].requirement.ram for key in gone)
+                    size = sum(place.reservations[key].requirement.ram for key in gone)
                     ways.append((len(gone), size, len(ways), place, gone))
         for _, _, _, place, gone in sorted(ways):
             if all(self._elsewhere(key) is not None for key in gone):
@@ -133,7 +133,7 @@ class Rebalancer:
 
     def _to_faster(self, movable: Mapping[Key, str]) -> Iterator[MigrationProposal]:
         """Have tasks that have run for long leave slow machines while much faster ones have nothing to do."""
-        places, idle = self._roster.places, self._scheduler.idle_task_count
+        places, idle = self._roster.workers, self._scheduler.idle_task_count
         best = next((places[ws.address].slowness for ws in self._roster.fastest if ws in idle), None)
         if best is None:
             return

@@ -34,8 +34,8 @@ from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.placement.queue import EventReporter
-from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointRecord, speaker, to_keep
-from computemesh.scheduler_plugin.server.auth import tell_users
+from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointRecord, authenticate_worker, select_retained
+from computemesh.scheduler_plugin.server.auth import notify_clients
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 # How often an image of a running task is worth what it costs, after Young and Daly.
@@ -136,7 +136,7 @@ class PendingRestore:
 
 def _useful(book: TaskSnapshots) -> tuple[str, ...]:
     """Return the names of the images that are still of use, and of the one that is being taken."""
-    found = to_keep(book.saved, book.node, "")
+    found = select_retained(book.saved, book.node, "")
     return found if book.taking in ("", *found) else (*found, book.taking)
 
 
@@ -177,7 +177,7 @@ class SnapshotCoordinator:
     def is_at(self, ts: TaskState, name: str, place: WorkerInfo) -> None:
         """A task runs in the capsule `name` there: newly, since it moved, or since it went on from an image."""
         need, book, now = self._needs.by_key.get(ts.key), self.by_key.get(ts.key), self._clock()
-        if not isinstance(need, ConstraintClass) or (every := need.spec.snapshot_interval) is None:
+        if not isinstance(need, ConstraintClass) or (every := need.options.snapshot_interval) is None:
             return
         if book is not None and (book.ts is not ts or book.name != name):
             self.discard(ts.key)
@@ -228,7 +228,7 @@ class SnapshotCoordinator:
         """Called once a second: have images taken that are due, and see what does not come."""
         now = self._clock()
         for key, capsule in self._running.items():
-            book, place = self.by_key.get(key), self._roster.places.get(capsule.address)
+            book, place = self.by_key.get(key), self._roster.workers.get(capsule.address)
             if book is None or place is None or place.node is None or key in self._going:
                 continue
             if now < (book.since + TRAVEL_SECONDS if book.taking else book.due):
@@ -256,11 +256,11 @@ class SnapshotCoordinator:
         """Return the node that is to have a copy: who has the last one, else another machine, at another site."""
         able = [
             each
-            for each in self._roster.places.values()
+            for each in self._roster.workers.values()
             if each is not place
             and each.node is not None
             and each.node.accepts_migrations
-            and not each.gates
+            and not each.unschedulable_reasons
             and book.avoid.get(each.name, 0.0) < now
         ]
         site = place.node.info.site if place.node is not None else ""
@@ -323,7 +323,7 @@ class SnapshotCoordinator:
         if not book.why_not:
             text = f"{book.key} cannot be saved at the moment, and goes on without a new image: {why}"
             self._report("snapshot-failed", text, book.node, {"key": str(book.key), "reason": why})
-            tell_users(self._scheduler, book.ts, text)
+            notify_clients(self._scheduler, book.ts, text)
         book.why_not = why
 
     def _not_copied(self, book: TaskSnapshots, image: SnapshotRecord | None) -> None:
@@ -352,8 +352,8 @@ class SnapshotCoordinator:
         Empty: it is to begin anew.
         """
         key = tuple(key) if isinstance(key, list) else key
-        book, place = self.by_key.get(key), self._roster.places.get(worker)
-        if book is None or place is None or speaker(self._scheduler, comm, worker) is None:
+        book, place = self.by_key.get(key), self._roster.workers.get(worker)
+        if book is None or place is None or authenticate_worker(self._scheduler, comm, worker) is None:
             return {}
         why = "" if place.node is not None and place.node.accepts_migrations else f"{place.name} takes no running tasks"
         for holder in [] if why else self._holders(book, place):
@@ -410,10 +410,10 @@ class SnapshotCoordinator:
 
     def _goes_on(self, coming: PendingRestore, image: SnapshotRecord) -> None:
         book, node, now = coming.book, coming.target.name, self._clock()
-        saved = time.time() - (now - image.when)
-        lost = self.resumed(book.key, coming.target.address, saved, max(0.0, book.lost - image.when), True)
+        saved = time.time() - (now - image.saved_at)
+        lost = self.resumed(book.key, coming.target.address, saved, max(0.0, book.lost - image.saved_at), True)
         # Later images are of a life that it has not had.
-        book.saved = [each for each in book.saved if each.when <= image.when]
+        book.saved = [each for each in book.saved if each.saved_at <= image.saved_at]
         book.begun, book.due = now - image.ran, now + (book.every or FIRST)
         self._arrange(book)
         text = f"{book.key} goes on from an image of its process on {node}; {lost:.1f} s of its work are lost"

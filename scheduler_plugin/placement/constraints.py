@@ -17,7 +17,7 @@ from computemesh.models.node import Node
 from computemesh.models.task_options import TaskOptions
 from computemesh.placement.filters import allowlist_violation, unmet_requirements
 from computemesh.protocol.dask_extensions import MIGRATABLE_EXECUTOR
-from computemesh.scheduler_plugin.placement.resources import Reservation, fitting
+from computemesh.scheduler_plugin.placement.resources import Reservation, try_reserve
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 HEADS = 64
@@ -31,20 +31,20 @@ class ConstraintClass:
     `user` is whose they are where some owner's terms name that person, else empty.
     """
 
-    spec: TaskOptions
-    slotted: bool
+    options: TaskOptions
+    needs_slot: bool
     user: str = ""
     version: int = -1
     eligible: set[WorkerState] = field(default_factory=set)
     """Workers that have what the spec asks when nothing else runs there."""
     free: set[WorkerState] = field(default_factory=set)
     """Those of them that have it now."""
-    possible: bool = False
+    satisfiable: bool = False
     """Whether any node could ever run it, with a worker on it or not."""
-    tasks: int = 0
+    task_count: int = 0
     waiting: list[tuple[tuple[float, ...], int, Key]] = field(default_factory=list)
     """Heap of (priority, arrival, key)."""
-    told: bool = False
+    reported: bool = False
     """Whether it was said that no node can ever run it."""
 
 
@@ -54,7 +54,7 @@ class BlockedTask:
 
     error: Exception | None
     """What makes no sense in its spec; None: it may have ended too many workers, and that is being found out."""
-    asked: ConstraintClass | None = None
+    constraint: ConstraintClass | None = None
     """What it asked for before."""
 
     def __str__(self) -> str:
@@ -68,9 +68,9 @@ class ConstraintIndex:
 
     def __init__(self, roster: WorkerRegistry) -> None:
         self._roster = roster
-        self._kinds: dict[tuple[TaskOptions, bool, str], ConstraintClass] = {}
+        self._classes: dict[tuple[TaskOptions, bool, str], ConstraintClass] = {}
         self._arrivals = 0
-        self._where: dict[Key, list[WorkerInfo]] = {}
+        self._reserved_on: dict[Key, list[WorkerInfo]] = {}
         self.by_key: dict[Key, ConstraintClass | BlockedTask] = {}
         """By key, constrained and refused tasks only."""
         self.waiting: dict[Key, ConstraintClass] = {}
@@ -78,139 +78,143 @@ class ConstraintIndex:
 
     # ------------------------------------------------------------ tasks come and go
 
-    def enter(self, key: Key, spec: TaskOptions, slotted: bool, user: str = "") -> ConstraintClass:
+    def add(self, key: Key, spec: TaskOptions, slotted: bool, user: str = "") -> ConstraintClass:
         """Note that `key` asks for `spec`; one that asked for it already keeps its place among those that wait."""
         known = self.by_key.get(key)
-        if isinstance(known, ConstraintClass) and (known.spec, known.slotted, known.user) == (spec, slotted, user):
+        if isinstance(known, ConstraintClass) and (known.options, known.needs_slot, known.user) == (
+            spec,
+            slotted,
+            user,
+        ):
             return known
-        self.leave(key)
-        need = self._kinds.get((spec, slotted, user))
+        self.remove(key)
+        need = self._classes.get((spec, slotted, user))
         if need is None:
-            need = self._kinds[spec, slotted, user] = ConstraintClass(spec, slotted, user)
-        need.tasks += 1
+            need = self._classes[spec, slotted, user] = ConstraintClass(spec, slotted, user)
+        need.task_count += 1
         self.by_key[key] = need
         return need
 
-    def refuse(self, key: Key, error: Exception) -> None:
+    def reject(self, key: Key, error: Exception) -> None:
         """Note that what `key` asks makes no sense."""
-        self.leave(key)
+        self.remove(key)
         self.by_key[key] = BlockedTask(error)
 
-    def hold_back(self, key: Key) -> None:
+    def block(self, key: Key) -> None:
         """Have `key` run nowhere until `let_go`."""
         asked = self.by_key.get(key)
-        self.leave(key)
+        self.remove(key)
         self.by_key[key] = BlockedTask(None, asked if isinstance(asked, ConstraintClass) else None)
 
-    def let_go(self, key: Key) -> ConstraintClass | None:
+    def unblock(self, key: Key) -> ConstraintClass | None:
         """Let `key` run again; return what it asks for, None for nothing."""
         held = self.by_key.get(key)
         if not isinstance(held, BlockedTask):
             # A later graph has named it meanwhile.
             return held
-        self.leave(key)
-        asked = held.asked
-        return None if asked is None else self.enter(key, asked.spec, asked.slotted, asked.user)
+        self.remove(key)
+        asked = held.constraint
+        return None if asked is None else self.add(key, asked.options, asked.needs_slot, asked.user)
 
-    def leave(self, key: Key) -> None:
+    def remove(self, key: Key) -> None:
         """Forget `key`."""
         need = self.by_key.pop(key, None)
         self.waiting.pop(key, None)
         if isinstance(need, ConstraintClass):
-            need.tasks -= 1
-            if not need.tasks:
-                self._kinds.pop((need.spec, need.slotted, need.user), None)
+            need.task_count -= 1
+            if not need.task_count:
+                self._classes.pop((need.options, need.needs_slot, need.user), None)
 
-    def kinds(self) -> Iterable[ConstraintClass]:
+    def get_classes(self) -> Iterable[ConstraintClass]:
         """Return the kinds of tasks there are."""
-        return self._kinds.values()
+        return self._classes.values()
 
     # ------------------------------------------------------------ where they may go
 
-    def room(self, need: ConstraintClass) -> set[WorkerState]:
+    def get_free_workers(self, need: ConstraintClass) -> set[WorkerState]:
         """Return the workers that have room for one more task of this kind; not to be changed."""
         if need.version != self._roster.version:
             self._refresh(need)
         return need.free
 
-    def possible(self, need: ConstraintClass) -> bool:
+    def is_satisfiable(self, need: ConstraintClass) -> bool:
         """Return whether any node that is known could ever run it."""
         if need.version != self._roster.version:
             self._refresh(need)
-        return need.possible
+        return need.satisfiable
 
-    def eligible(self, need: ConstraintClass) -> set[WorkerState]:
+    def get_eligible_workers(self, need: ConstraintClass) -> set[WorkerState]:
         """Return the workers that could ever run it; not to be changed."""
         if need.version != self._roster.version:
             self._refresh(need)
         return need.eligible
 
     def _refresh(self, need: ConstraintClass) -> None:
-        places = self._roster.places.values()
-        capsules = need.spec.executor == "process" and any("process" in place.executors for place in places)
+        places = self._roster.workers.values()
+        capsules = need.options.executor == "process" and any("process" in place.executors for place in places)
         able = [place for place in places if _able(place, need) and (not capsules or "process" in place.executors)]
-        if need.spec.needs_migratable_process:
+        if need.options.needs_migratable_process:
             # Where none of them has capsules that travel, it runs all the same.
             able = [place for place in able if MIGRATABLE_EXECUTOR in place.executors] or able
         need.eligible = {place.worker for place in able}
-        need.free = {place.worker for place in able if fitting(need.spec.requirement, place.free) is not None}
-        need.possible = bool(able) or any(
-            not unmet_requirements(need.spec.requirement, node) and not terms_against(need, node)
+        need.free = {place.worker for place in able if try_reserve(need.options.requirement, place.free) is not None}
+        need.satisfiable = bool(able) or any(
+            not unmet_requirements(need.options.requirement, node) and not check_allowlist(need, node)
             for node in self._roster.nodes.values()
         )
         need.version = self._roster.version
 
     # ------------------------------------------------------------ what they hold
 
-    def hold(self, key: Key, place: WorkerInfo) -> None:
+    def reserve(self, key: Key, place: WorkerInfo) -> None:
         """Take what `key` needs at `place`, even beyond what is free: Dask has decided."""
         need = self.by_key.get(key)
-        if not isinstance(need, ConstraintClass) or key in place.holds:
+        if not isinstance(need, ConstraintClass) or key in place.reservations:
             return
-        requirement = need.spec.requirement
-        place.holds[key] = fitting(requirement, place.free) or Reservation(requirement)
-        self._where.setdefault(key, []).append(place)
+        requirement = need.options.requirement
+        place.reservations[key] = try_reserve(requirement, place.free) or Reservation(requirement)
+        self._reserved_on.setdefault(key, []).append(place)
         self._recount(place)
 
     def release(self, key: Key, but: WorkerInfo | None = None) -> list[WorkerInfo]:
         """Give back what `key` holds anywhere, except at `but`; return where."""
-        places = self._where.pop(key, None)
+        places = self._reserved_on.pop(key, None)
         if places is None:
             return []
         freed = [place for place in places if place is not but]
         if len(freed) < len(places) and but is not None:
-            self._where[key] = [but]
+            self._reserved_on[key] = [but]
         for place in freed:
-            if place.holds.pop(key, None) is not None:
+            if place.reservations.pop(key, None) is not None:
                 self._recount(place)
         return freed
 
     def release_at(self, key: Key, place: WorkerInfo) -> None:
         """Give back what `key` holds at `place` alone."""
-        if place.holds.pop(key, None) is None:
+        if place.reservations.pop(key, None) is None:
             return
-        left = [other for other in self._where.pop(key, ()) if other is not place]
+        left = [other for other in self._reserved_on.pop(key, ()) if other is not place]
         if left:
-            self._where[key] = left
+            self._reserved_on[key] = left
         self._recount(place)
 
-    def holding(self) -> bool:
+    def has_reservations(self) -> bool:
         """Return whether anything is held anywhere."""
-        return bool(self._where)
+        return bool(self._reserved_on)
 
     def _recount(self, place: WorkerInfo) -> None:
-        place.recount()
+        place.update_free_resources()
         worker = place.worker
-        for need in self._kinds.values():
+        for need in self._classes.values():
             if need.version == self._roster.version and worker in need.eligible:
-                if fitting(need.spec.requirement, place.free) is not None:
+                if try_reserve(need.options.requirement, place.free) is not None:
                     need.free.add(worker)
                 else:
                     need.free.discard(worker)
 
     # ------------------------------------------------------------ who waits
 
-    def wait(self, key: Key, priority: tuple[float, ...]) -> None:
+    def enqueue(self, key: Key, priority: tuple[float, ...]) -> None:
         """`key` found no room."""
         need = self.by_key.get(key)
         if isinstance(need, ConstraintClass) and key not in self.waiting:
@@ -218,20 +222,20 @@ class ConstraintIndex:
             heapq.heappush(need.waiting, (priority, self._arrivals, key))
             self.waiting[key] = need
 
-    def go(self, key: Key) -> None:
+    def dequeue(self, key: Key) -> None:
         """`key` waits no longer."""
         self.waiting.pop(key, None)
 
-    def heads(self, startable: Callable[[Key], bool]) -> Iterator[Key]:
+    def iter_startable(self, startable: Callable[[Key], bool]) -> Iterator[Key]:
         """Yield waiting keys to try, best priority first, while room lasts.
 
         A kind whose head could not be started (it still waits after its turn) is left alone this time. Each turn
         costs as much as there are kinds with room, at most `HEADS`.
         """
         open_kinds: list[tuple[tuple[float, ...], int, ConstraintClass]] = []
-        for need in set(self.waiting.values()) if len(self.waiting) < HEADS else list(self._kinds.values()):
+        for need in set(self.waiting.values()) if len(self.waiting) < HEADS else list(self._classes.values()):
             head = self._head(need, startable)
-            if head is not None and self.room(need):
+            if head is not None and self.get_free_workers(need):
                 open_kinds.append((head[0], head[1], need))
         open_kinds = heapq.nsmallest(HEADS, open_kinds, key=lambda entry: entry[:2])
         heapq.heapify(open_kinds)
@@ -242,7 +246,7 @@ class ConstraintIndex:
                 continue
             key = head[2]
             yield key
-            if key not in self.waiting and (following := self._head(need, startable)) and self.room(need):
+            if key not in self.waiting and (following := self._head(need, startable)) and self.get_free_workers(need):
                 heapq.heappush(open_kinds, (following[0], following[1], need))
 
     def _head(
@@ -256,18 +260,18 @@ class ConstraintIndex:
         return None
 
 
-def terms_against(need: ConstraintClass | None, node: Node | None) -> str:
+def check_allowlist(need: ConstraintClass | None, node: Node | None) -> str:
     """Return in words why a node's owner keeps this kind of task away; `need` None is a task that asks for nothing."""
     if node is None or not node.task_allowlist:
         return ""
     if need is None:
         return allowlist_violation(node.task_allowlist, "", "", "")
-    return allowlist_violation(node.task_allowlist, need.spec.requirement.pool, need.spec.executor, need.user)
+    return allowlist_violation(node.task_allowlist, need.options.requirement.pool, need.options.executor, need.user)
 
 
 def _able(place: WorkerInfo, need: ConstraintClass) -> bool:
-    if terms_against(need, place.node):
+    if check_allowlist(need, place.node):
         return False
-    if not need.spec.requirement:
+    if not need.options.requirement:
         return True
-    return place.node is not None and not unmet_requirements(need.spec.requirement, place.node)
+    return place.node is not None and not unmet_requirements(need.options.requirement, place.node)

@@ -19,8 +19,8 @@ from distributed.scheduler import TaskState, WorkerState
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex
-from computemesh.scheduler_plugin.placement.slots import SHORT
-from computemesh.scheduler_plugin.placement.speed_model import rest_done, worth_starting
+from computemesh.scheduler_plugin.placement.slots import SHORT_TASK_DURATION
+from computemesh.scheduler_plugin.placement.speed_model import estimate_makespan_without, should_start
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 # Which nodes one decision looks at, so that its cost stays flat in a mesh of a thousand.
@@ -29,7 +29,7 @@ from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegi
 Item = TypeVar("Item", bound=Any)
 
 
-def sampled(free: Collection[Item], ranking: Sequence[Item], limit: int, random: Random) -> Collection[Item]:
+def sample_candidates(free: Collection[Item], ranking: Sequence[Item], limit: int, random: Random) -> Collection[Item]:
     """Return at most `limit` of `free`: the best by `ranking` and some at random; all of it when it is small.
 
     The best `limit` of the ranking and as many random places in it are looked at, not more; whatever of `free` lies
@@ -59,7 +59,7 @@ class PlacementPolicy:
     ) -> None:
         self._scheduler = adapter.scheduler
         self._roster, self._needs = roster, needs
-        self._places = roster.places
+        self._places = roster.workers
         self._sample, self._random = sample, random
         self._adapter, self._original = adapter, adapter.original
         self._asking: TaskState | None = None
@@ -68,7 +68,7 @@ class PlacementPolicy:
         """Workers with a free slot that are left idle since others will be done sooner."""
         self.reserved: set[WorkerState] = set()
         """Workers with a free slot for tasks that their owners' terms let in; the others do not see it."""
-        self.considered = 0
+        self.candidate_count = 0
         """How many workers the last decision compared."""
 
     # ------------------------------------------------------------ what may be
@@ -79,11 +79,13 @@ class PlacementPolicy:
         need = self._needs.by_key.get(ts.key) if self._needs.by_key else None
         if need is None:
             return (
-                self._plain(self._scheduler.running if allowed is None else allowed) if self._roster.choosy else allowed
+                self._plain(self._scheduler.running if allowed is None else allowed)
+                if self._roster.restricted
+                else allowed
             )
         if not isinstance(need, ConstraintClass):
             return set()
-        room = self._needs.room(need)
+        room = self._needs.get_free_workers(need)
         fitting = room & self._scheduler.running if len(room) else set()
         if allowed is None:
             return fitting
@@ -92,9 +94,9 @@ class PlacementPolicy:
 
     def _plain(self, workers: set[WorkerState]) -> set[WorkerState]:
         """Return those of `workers` that take any task."""
-        return workers - self._roster.choosy if self._roster.choosy else workers
+        return workers - self._roster.restricted if self._roster.restricted else workers
 
-    def open_to(self, ts: TaskState, but: WorkerState | None = None) -> set[WorkerState]:
+    def get_candidates(self, ts: TaskState, exclude: WorkerState | None = None) -> set[WorkerState]:
         """Return the workers that may be given `ts` now, `but` one; not to be changed.
 
         The user's loose choice is let go of where it leaves none.
@@ -102,8 +104,8 @@ class PlacementPolicy:
         # Dask calls the override too, so that another plugin's own restrictions count.
         valid: set[WorkerState] | None = self._scheduler.valid_workers(ts)
         running: set[WorkerState] = self._scheduler.running
-        if but is not None:
-            valid, running = valid and valid - {but}, running - {but}
+        if exclude is not None:
+            valid, running = valid and valid - {exclude}, running - {exclude}
         if valid is None or (not valid and ts.loose_restrictions and ts.key not in self._needs.by_key):
             return self._plain(running)
         return valid
@@ -119,16 +121,16 @@ class PlacementPolicy:
 
     # ------------------------------------------------------------ what is best
 
-    def backlog(self, ws: WorkerState, place: WorkerInfo | None) -> float:
+    def estimate_backlog(self, ws: WorkerState, place: WorkerInfo | None) -> float:
         """Return the seconds until a thread of `ws` has done its share of what is assigned there."""
         seconds: float = ws.occupancy / ws.nthreads
         return seconds * place.slowness if place is not None else seconds
 
-    def duration(self, ts: TaskState) -> float:
+    def estimate_duration(self, ts: TaskState) -> float:
         """Return the seconds that `ts` takes on a node of mean speed, as far as is known."""
         return self._adapter.get_prefix_duration(ts.prefix)
 
-    def cost(
+    def estimate_cost(
         self, ts: TaskState, ws: WorkerState, backlog: float, transfer: float, duration: float
     ) -> tuple[float, float]:
         """Return (seconds until `ts` would be done at `ws` with its penalty, full penalty to break a tie).
@@ -150,7 +152,7 @@ class PlacementPolicy:
             return self._original.worker_objective(ts, ws)
         place = self._places.get(ws.address)
         transfer = self._scheduler.get_comm_cost(ts, ws) if ts.dependencies else 0.0
-        cost, tie = self.cost(ts, ws, self.backlog(ws, place), transfer, self.duration(ts))
+        cost, tie = self.estimate_cost(ts, ws, self.estimate_backlog(ws, place), transfer, self.estimate_duration(ts))
         return (len(ws.actors), cost, tie, ws.nbytes) if ts.actor else (cost, tie, ws.nbytes)
 
     def _free_thread_first(self, ts: TaskState, ws: WorkerState) -> tuple[float, ...]:
@@ -165,8 +167,8 @@ class PlacementPolicy:
         """Return the workers of `pool` that a decision looks at."""
         if len(pool) <= self._sample:
             return pool
-        ranking = self._roster.fastest if self._roster.uneven else self._roster.ranking
-        return sampled(pool, ranking, self._sample, self._random)
+        ranking = self._roster.fastest if self._roster.heterogeneous else self._roster.ranking
+        return sample_candidates(pool, ranking, self._sample, self._random)
 
     # ------------------------------------------------------------ the decisions
 
@@ -185,8 +187,8 @@ class PlacementPolicy:
 
     def _decided(self, ts: TaskState, need: ConstraintClass | None) -> WorkerState | None:
         running = self._scheduler.running
-        valid = self.open_to(ts)
-        if need is not None and need.slotted:
+        valid = self.get_candidates(ts)
+        if need is not None and need.needs_slot:
             # Dask keeps the workers with a free slot in a set.
             slots = self._scheduler.idle_task_count
             hidden = self.withheld or self.reserved
@@ -196,7 +198,7 @@ class PlacementPolicy:
         if ts.dependencies:
             return self._near_data(ts, valid)
         looked_at = self.sample_workers(valid if valid is running else valid & running)
-        self.considered = len(looked_at)
+        self.candidate_count = len(looked_at)
         if len(looked_at) == 1:
             return next(iter(looked_at))
         return min(looked_at, key=partial(self._free_thread_first, ts), default=None)
@@ -213,7 +215,7 @@ class PlacementPolicy:
         running = self._scheduler.running
         near: Collection[WorkerState] = [ws for ws in held if ws in running and (valid is running or ws in valid)]
         looked_at = self.sample_workers(near or (valid if valid is running else valid & running))
-        self.considered = len(looked_at)
+        self.candidate_count = len(looked_at)
         if len(looked_at) == 1:
             return next(iter(looked_at))
         return self._cheapest(ts, looked_at, held, total)
@@ -226,7 +228,7 @@ class PlacementPolicy:
         Of the `total` bytes of dependencies a worker has `held` already.
         """
         bandwidth, places = self._scheduler.bandwidth, self._places
-        duration = self.duration(ts)
+        duration = self.estimate_duration(ts)
         most = total / bandwidth
         best, best_cost = None, (math.inf, math.inf, math.inf)
         for ws in looked_at:
@@ -243,12 +245,12 @@ class PlacementPolicy:
         place = self._places.get(ws.address)
         if place is None:
             return
-        self._needs.hold(ts.key, place)
-        wanted = "process" if need.spec.executor == "process" and "process" in place.executors else None
+        self._needs.reserve(ts.key, place)
+        wanted = "process" if need.options.executor == "process" and "process" in place.executors else None
         annotations = ts.annotations or {}
         if wanted is not None and annotations.get("executor") != wanted:
             task_state.annotate(ts, {"executor": wanted})
-        elif wanted is None and annotations.get("executor") == "process" and need.spec.executor == "process":
+        elif wanted is None and annotations.get("executor") == "process" and need.options.executor == "process":
             task_state.remove_annotation(ts, "executor")
 
     def decide_worker_rootish_queuing_disabled(self, ts: TaskState) -> WorkerState | None:
@@ -264,12 +266,12 @@ class PlacementPolicy:
         ws = group.last_worker
         if not (ws and group.last_worker_tasks_left and ws in pool and s.workers.get(ws.address) is ws):
             looked_at = self.sample_workers(pool)
-            self.considered = len(looked_at)
+            self.candidate_count = len(looked_at)
             ws = min(looked_at, key=partial(self.worker_objective, ts))
             place = self._places.get(ws.address)
             share = ws.nthreads / (place.slowness if place is not None else 1.0) / s.total_nthreads
             # With different speeds small batches: a slow node's share may be less than one task.
-            batches = 8 if roster.uneven else 1
+            batches = 8 if roster.heterogeneous else 1
             group.last_worker_tasks_left = max(1, math.floor(len(group) * share / batches))
         group.last_worker = ws if group.states["released"] + group.states["waiting"] > 1 else None
         group.last_worker_tasks_left -= 1
@@ -283,22 +285,22 @@ class PlacementPolicy:
         s = self._scheduler
         pool = s.idle_task_count
         if self.withheld:
-            self.reconsider()
+            self.release_withheld()
         if not pool:
             return None
-        if not self._roster.uneven:
+        if not self._roster.heterogeneous:
             return self._next_free(pool)
         if ts is None and s.queued:
             ts = s.queued.peek()
         if ts is None or not self._known_long(ts):
             return self._next_free(pool)
         looked_at = self.sample_workers(pool)
-        self.considered = len(looked_at)
-        return self._soonest_done(ts, self.duration(ts), looked_at)
+        self.candidate_count = len(looked_at)
+        return self._soonest_done(ts, self.estimate_duration(ts), looked_at)
 
     def _next_free(self, pool: Collection[WorkerState]) -> WorkerState | None:
         """Return the best node of `pool` with a free thread, else the least loaded of some: for short tasks."""
-        self.considered = min(len(pool), self._sample)
+        self.candidate_count = min(len(pool), self._sample)
         if len(pool) == 1:
             return next(iter(pool))
         for ws in self._roster.ranking[: self._sample]:
@@ -310,7 +312,9 @@ class PlacementPolicy:
     def _known_long(ts: TaskState) -> bool:
         """Return whether it matters which free node runs `ts`; a duration that is a guess decides nothing."""
         prefix = ts.prefix
-        return prefix.duration_average >= SHORT or (prefix.duration_average < 0 and prefix.max_exec_time > 0)
+        return prefix.duration_average >= SHORT_TASK_DURATION or (
+            prefix.duration_average < 0 and prefix.max_exec_time > 0
+        )
 
     def _soonest_done(self, ts: TaskState, duration: float, looked_at: Collection[WorkerState]) -> WorkerState | None:
         """Return the worker that is done first, if the queue should not rather wait for a faster one."""
@@ -334,8 +338,8 @@ class PlacementPolicy:
             return True
         place = self._places.get(ws.address)
         slowness = place.slowness if place is not None else 1.0
-        waiting = self.queued_work() + duration * unqueued
-        rest = rest_done(
+        waiting = self.estimate_queued_work() + duration * unqueued
+        rest = estimate_makespan_without(
             s.total_occupancy + waiting,
             ws.occupancy,
             self._speed(),
@@ -351,7 +355,7 @@ class PlacementPolicy:
             ),
             default=math.inf,
         )
-        return worth_starting(done, rest, elsewhere)
+        return should_start(done, rest, elsewhere)
 
     def _speed(self) -> float:
         """Return the speed of all running workers' threads together, relative to the mean thread."""
@@ -361,11 +365,11 @@ class PlacementPolicy:
         running = (place for place in self._places.values() if place.worker in s.running)
         return sum((place.worker.nthreads / place.slowness for place in running), 0.0)
 
-    def queued_work(self) -> float:
+    def estimate_queued_work(self) -> float:
         """Return the seconds at mean speed of all that waits in the scheduler's queue."""
         s = self._scheduler
         if len(s.task_prefixes) > PREFIXES:
-            return len(s.queued) * self.duration(s.queued.peek()) if s.queued else 0.0
+            return len(s.queued) * self.estimate_duration(s.queued.peek()) if s.queued else 0.0
         found = ((prefix, prefix.states["queued"]) for prefix in s.task_prefixes.values())
         return sum((count * self._adapter.get_prefix_duration(prefix) for prefix, count in found if count), 0.0)
 
@@ -391,7 +395,7 @@ class PlacementPolicy:
         self.withheld.update(pool)
         pool.clear()
 
-    def reconsider(self) -> None:
+    def release_withheld(self) -> None:
         """Let Dask see the fastest of the withheld workers again."""
         s = self._scheduler
         back = self.withheld if len(self.withheld) <= self._sample else self.sample_workers(self.withheld)

@@ -70,7 +70,7 @@ class ConstrainedQueue:
                 if self._usual and not ts.actor:
                     spec = self._reader.apply_defaults(spec, ts.run_spec, self._usual)
             except InvalidRequirementError as error:
-                self._needs.refuse(key, error)
+                self._needs.reject(key, error)
                 self._fail_invalid_soon()
                 continue
             if spec or user:
@@ -86,10 +86,10 @@ class ConstrainedQueue:
                 continue
             people = asked.get(ts.group.name)
             if people is None:
-                people = asked[ts.group.name] = self._people.of_task(ts)
+                people = asked[ts.group.name] = self._people.find_all_users(ts)
             if len(people) != 1 or not people <= self._roster.allowlisted_users:
                 continue
-            self._take(ts, known.spec if known is not None else DEFAULT_TASK_OPTIONS, next(iter(people)))
+            self._take(ts, known.options if known is not None else DEFAULT_TASK_OPTIONS, next(iter(people)))
             if ts.state == "queued":
                 # It goes through the queue of its kind from now on.
                 steps[key] = "released"
@@ -105,25 +105,25 @@ class ConstrainedQueue:
             told |= {"migrate": True} if spec.needs_migratable_process else {}
             task_state.annotate(ts, {"mesh": {**annotations.get("mesh", {}), **told}})
         if spec.requirement or spec.executor == "process" or user or spec.copies > 1:
-            self._say_if_unschedulable(self._needs.enter(ts.key, spec, not ts.dependencies, user))
+            self._say_if_unschedulable(self._needs.add(ts.key, spec, not ts.dependencies, user))
             if ts.state == "no-worker":
                 # A later graph names it and asks for something else: its old place in a queue is gone.
-                self._needs.wait(ts.key, get_priority(ts))
+                self._needs.enqueue(ts.key, get_priority(ts))
                 self.start_waiting_soon()
 
     def report_unschedulable(self) -> None:
         """Nodes have changed: say what can run nowhere now."""
-        for need in self._needs.kinds():
+        for need in self._needs.get_classes():
             self._say_if_unschedulable(need)
 
     def _say_if_unschedulable(self, need: ConstraintClass) -> None:
-        if not need.spec.requirement or self._needs.possible(need):
-            need.told = False
-        elif not need.told:
-            need.told = True
-            text = f"A task {unschedulable_sentence(need.spec.requirement, self._roster.nodes.values())}"
+        if not need.options.requirement or self._needs.is_satisfiable(need):
+            need.reported = False
+        elif not need.reported:
+            need.reported = True
+            text = f"A task {unschedulable_sentence(need.options.requirement, self._roster.nodes.values())}"
             logger.warning("%s; it waits until such a node joins", text)
-            self._report("tasks-unschedulable", text, "", {"requirement": need.spec.to_display_dict()})
+            self._report("tasks-unschedulable", text, "", {"requirement": need.options.to_display_dict()})
 
     # ------------------------------------------------------------ a task takes a step
 
@@ -135,14 +135,14 @@ class ConstrainedQueue:
             for place in self._needs.release(key):
                 self._scheduler.check_idle_saturated(place.worker)
         if start == "no-worker":
-            self._needs.go(key)
+            self._needs.dequeue(key)
         if finish == "no-worker":
             if isinstance(self._needs.by_key[key], BlockedTask):
                 self._fail_invalid_soon()
             else:
-                self._needs.wait(key, get_priority(ts))
+                self._needs.enqueue(key, get_priority(ts))
         elif finish == "forgotten":
-            self._needs.leave(key)
+            self._needs.remove(key)
 
     def start_waiting(self) -> None:
         """Start what waits and has room now, by priority."""
@@ -154,7 +154,7 @@ class ConstrainedQueue:
             return ts is not None and ts.state == "no-worker"
 
         if self._needs.waiting:
-            for key in self._needs.heads(startable):
+            for key in self._needs.iter_startable(startable):
                 s.transitions({key: "processing"}, stimulus)
 
     def start_unconstrained(self) -> None:
@@ -176,15 +176,15 @@ class ConstrainedQueue:
         if ts.state in ("no-worker", "waiting"):
             task_state.fail(self._scheduler, ts, error)
 
-    def hold(self, key: Key) -> None:
+    def block(self, key: Key) -> None:
         """Have a task run nowhere until `let_go`."""
-        self._needs.hold_back(key)
+        self._needs.block(key)
 
-    def let_go(self, ts: TaskState) -> None:
+    def unblock(self, ts: TaskState) -> None:
         """Let a task that was held back run again, if it has not failed."""
-        need = self._needs.let_go(ts.key)
+        need = self._needs.unblock(ts.key)
         if need is not None and ts.state == "no-worker":
-            self._needs.wait(ts.key, get_priority(ts))
+            self._needs.enqueue(ts.key, get_priority(ts))
         if need is None:
             self.start_unconstrained_soon()
         else:
@@ -211,7 +211,7 @@ KINDS = 100
 """Most kinds that are told, those with most tasks."""
 
 
-def demand(scheduler: Scheduler, needs: ConstraintIndex) -> list[dict[str, Any]]:
+def summarize_demand(scheduler: Scheduler, needs: ConstraintIndex) -> list[dict[str, Any]]:
     """Return how many tasks of each kind wait: requirement, executor and user, as the owners of machines see them.
 
     Tasks that ask for nothing wait in Dask's queue, or on workers that have more of them than threads.
@@ -222,8 +222,8 @@ def demand(scheduler: Scheduler, needs: ConstraintIndex) -> list[dict[str, Any]]
     kinds = [
         {
             "tasks": tasks,
-            "requirement": need.spec.requirement.to_spec(),
-            "executor": need.spec.executor,
+            "requirement": need.options.requirement.to_spec(),
+            "executor": need.options.executor,
             "user": need.user,
         }
         for need, tasks in constrained.most_common(KINDS)

@@ -46,7 +46,7 @@ class Reservation:
         return max(0, math.ceil(self.requirement.cpu - _ROUNDING) - 1)
 
 
-def capacity_of(facts: NodeInfo, holds: Iterable[Reservation] = ()) -> FreeResources:
+def compute_free_resources(facts: NodeInfo, holds: Iterable[Reservation] = ()) -> FreeResources:
     """Return what is free of all that the node lends, less `holds`."""
     free = FreeResources(facts.cores, facts.ram, tuple(FreeGpu(1.0, gpu.vram) for gpu in facts.gpus))
     for hold in holds:
@@ -54,7 +54,7 @@ def capacity_of(facts: NodeInfo, holds: Iterable[Reservation] = ()) -> FreeResou
     return free
 
 
-def fitting(requirement: Requirement, free: FreeResources) -> Reservation | None:
+def try_reserve(requirement: Requirement, free: FreeResources) -> Reservation | None:
     """Return how a task fits into what is free, or None."""
     if requirement.cpu > free.cpu + _ROUNDING or requirement.ram > free.ram:
         return None
@@ -62,7 +62,7 @@ def fitting(requirement: Requirement, free: FreeResources) -> Reservation | None
     return None if gpus is None else Reservation(requirement, gpus)
 
 
-def lacking(requirement: Requirement, free: FreeResources) -> str:
+def describe_shortage(requirement: Requirement, free: FreeResources) -> str:
     """Return in words what is taken just now, for a task that does not fit."""
     if requirement.cpu > free.cpu + _ROUNDING:
         return f"has {max(0.0, free.cpu):g} of {requirement.cpu:g} cores free now"

@@ -15,7 +15,7 @@ from distributed.scheduler import WorkerState
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
-SHORT = 0.1
+SHORT_TASK_DURATION = 0.1
 """Seconds of work on a thread up to which a worker may be sent a task more than it has threads: that one hides the
 way from the scheduler, which is a hundredth of this."""
 
@@ -27,8 +27,8 @@ class SlotTracker:
 
     def __init__(self, adapter: SchedulerAdapter, roster: WorkerRegistry, reserved: set[WorkerState]) -> None:
         """`reserved` holds the workers with a slot that Dask is not to see, since their owners are choosy."""
-        self._scheduler, self._places = adapter.scheduler, roster.places
-        self._choosy, self._reserved = roster.choosy, reserved
+        self._scheduler, self._places = adapter.scheduler, roster.workers
+        self._choosy, self._reserved = roster.restricted, reserved
         self._original = adapter.original.check_idle_saturated
         self._by_threads: dict[int, float] = {}
 
@@ -63,7 +63,7 @@ class SlotTracker:
         place = self._places.get(address)
         busy = assigned - len(ws.long_running)
         if place is not None:
-            busy += place.extra_slots + place.shadows
+            busy += place.extra_slots + place.duplicate_slots
         most = self._by_threads.get(threads) or self._most(threads)
         free = busy < most
         if free and busy >= threads:
@@ -71,8 +71,8 @@ class SlotTracker:
             free = (
                 most == math.inf
                 or place is None
-                or not place.uneven
-                or ((ws.occupancy if occ < 0 else occ) * place.slowness <= SHORT * threads)
+                or not place.heterogeneous
+                or ((ws.occupancy if occ < 0 else occ) * place.slowness <= SHORT_TASK_DURATION * threads)
             )
         if self._choosy or self._reserved:
             free = self._shown(ws, free)

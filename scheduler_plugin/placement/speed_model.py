@@ -36,8 +36,8 @@ class MovingAverage:
 class SpeedModel:
     """What was learned. `promised` is each node's speed from its benchmark, in any unit."""
 
-    promised: Mapping[str, float] = field(default_factory=dict)
-    usual: float = 1.0
+    benchmarks: Mapping[str, float] = field(default_factory=dict)
+    default_speed: float = 1.0
     """What a node without a benchmark counts as."""
     work: dict[str, MovingAverage] = field(default_factory=dict)
     """By task prefix; seconds on a node of speed 1."""
@@ -51,7 +51,7 @@ class SpeedModel:
 
     def speed(self, node: str) -> float:
         """Return the speed of `node` in the unit of `promised`."""
-        return self.promised.get(node, self.usual) * self.correction(node)
+        return self.benchmarks.get(node, self.default_speed) * self.correction(node)
 
     def observe(self, prefix: str, node: str, seconds: float) -> None:
         """Learn from one task that ran for `seconds` on `node`."""
@@ -59,7 +59,7 @@ class SpeedModel:
             return
         known = self.work.get(prefix, MovingAverage())
         if known.count:
-            ratio = known.value / (seconds * self.promised.get(node, self.usual))
+            ratio = known.value / (seconds * self.benchmarks.get(node, self.default_speed))
             bounded = max(-math.log(WIDEST), min(math.log(WIDEST), math.log(ratio)))
             self.corrections[node] = self.corrections.get(node, MovingAverage()).with_value(bounded)
         self.work[prefix] = known.with_value(seconds * self.speed(node))
@@ -70,7 +70,7 @@ class SpeedModel:
             if correction > 0 and node not in self.corrections:
                 self.corrections[node] = MovingAverage(math.log(correction), 1)
 
-    def keep(self, nodes: Mapping[str, object], prefixes: int = 10_000) -> None:
+    def prune(self, nodes: Mapping[str, object], prefixes: int = 10_000) -> None:
         """Forget nodes that left, and the oldest prefixes above `prefixes`."""
         for node in [node for node in self.corrections if node not in nodes]:
             del self.corrections[node]
@@ -78,7 +78,7 @@ class SpeedModel:
             del self.work[prefix]
 
 
-def rest_done(total_work: float, own_work: float, total_speed: float, own_speed: float) -> float:
+def estimate_makespan_without(total_work: float, own_work: float, total_speed: float, own_speed: float) -> float:
     """Return when all other nodes together would be done with everything, in seconds.
 
     `total_work` is what runs and waits in the mesh and `own_work` what this node has of it, in seconds at mean speed;
@@ -88,7 +88,7 @@ def rest_done(total_work: float, own_work: float, total_speed: float, own_speed:
     return (total_work - own_work) / others if others > 1e-9 else math.inf
 
 
-def worth_starting(finish_here: float, rest: float, finish_elsewhere: float) -> bool:
+def should_start(finish_here: float, rest: float, finish_elsewhere: float) -> bool:
     """Return whether a node should be given the next queued task although it is slow.
 
     It should if it would be done with it before the rest of the mesh is done with everything, or before any other

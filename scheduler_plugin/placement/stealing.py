@@ -34,7 +34,7 @@ class StealingPolicy:
     def combined_occupancy(self, ws: WorkerState, *, occupancies: Occupancies) -> float:
         """Return the seconds of work at `ws`, longer on a slow node."""
         seconds: float = self._stealing.original_combined_occupancy(ws, occupancies=occupancies)
-        place = self._roster.places.get(ws.address)
+        place = self._roster.workers.get(ws.address)
         return seconds * place.slowness if place is not None else seconds
 
     def stealing_objective(self, ts: TaskState, ws: WorkerState, *, occupancies: Occupancies) -> tuple[float, ...]:
@@ -47,7 +47,7 @@ class StealingPolicy:
     def _cost(self, ts: TaskState, ws: WorkerState, occupancies: Occupancies) -> tuple[float, float]:
         backlog = self.combined_occupancy(ws, occupancies=occupancies) / ws.nthreads
         transfer = self._scheduler.get_comm_cost(ts, ws)
-        return self._decisions.cost(ts, ws, backlog, transfer, self._decisions.duration(ts))
+        return self._decisions.estimate_cost(ts, ws, backlog, transfer, self._decisions.estimate_duration(ts))
 
     def get_thief(
         self,
@@ -66,13 +66,13 @@ class StealingPolicy:
         if valid is not None:
             pool = potential_thieves & valid
             if not pool and need is None and ts.loose_restrictions:
-                pool = potential_thieves - self._roster.choosy
+                pool = potential_thieves - self._roster.restricted
         if not pool:
             return None
         objective = partial(self.stealing_objective, ts, occupancies=occupancies)
         thief = min(self._decisions.sample_workers(pool), key=objective)
         victim = ts.processing_on
-        if self._roster.uneven and victim is not None and not ts.actor:
+        if self._roster.heterogeneous and victim is not None and not ts.actor:
             there = self.combined_occupancy(victim, occupancies=occupancies) / victim.nthreads
             if self._cost(ts, thief, occupancies)[0] >= there:
                 return None
@@ -80,8 +80,8 @@ class StealingPolicy:
 
     def on_steal_request(self, ts: TaskState, thief: WorkerState) -> None:
         """Reserve the task's resources on the thief."""
-        if (info := self._roster.places.get(thief.address)) is not None:
-            self._needs.hold(ts.key, info)
+        if (info := self._roster.workers.get(thief.address)) is not None:
+            self._needs.reserve(ts.key, info)
 
     def on_steal_response(self, ts: TaskState, victim: WorkerState, thief: WorkerState) -> None:
         """Release the reservation on the worker that does not have the task."""
@@ -90,7 +90,7 @@ class StealingPolicy:
         if not isinstance(self._needs.by_key.get(ts.key), ConstraintClass):
             return
         for ws in (victim, thief):
-            info = self._roster.places.get(ws.address)
+            info = self._roster.workers.get(ws.address)
             if ws is not ts.processing_on and info is not None:
                 self._needs.release_at(ts.key, info)
                 self._scheduler.check_idle_saturated(ws)

@@ -48,20 +48,20 @@ class DuplicateAttempts:
         freed: Callable[[], None],
     ) -> None:
         self._scheduler, self._roster, self._needs, self._decisions = scheduler, roster, needs, decisions
-        self.executions = executions
+        self.history = executions
         self._stealing, self._freed = stealing, freed
         self.by_key: dict[Key, RunIds] = {}
         """The shadows of each task, by key."""
         self.attempt_failed: Hook[Key, str] = Hook()
         """Told of each execution that came to nothing while another of its task goes on."""
-        self._beaten: dict[Key, RunIds] = {}
+        self._cancelled: dict[Key, RunIds] = {}
         """Executions that were called off and whose last word may be under way."""
-        self._lingering: dict[tuple[Key, str], float] = {}
+        self._abandoned_threads: dict[tuple[Key, str], float] = {}
         """Threads that nobody can stop, by key and address, and since when their results are not wanted."""
-        self.left: list[tuple[TaskState, int]] = []
+        self.lost_attempts: list[tuple[TaskState, int]] = []
         """What the worker that went last was running of tasks that run elsewhere too, with Dask's run ids."""
 
-    def runs(self, ts: TaskState) -> RunIds:
+    def get_run_ids(self, ts: TaskState) -> RunIds:
         """Return all executions of `ts` that go on, the official one first."""
         return (
             {ts.processing_on.address: get_run_id(ts), **self.by_key.get(ts.key, {})}
@@ -69,7 +69,7 @@ class DuplicateAttempts:
             else {}
         )
 
-    def readers(self, ts: TaskState) -> set[WorkerState]:
+    def get_readers(self, ts: TaskState) -> set[WorkerState]:
         """Return the workers on which a shadow reads the result of `ts`."""
         workers = self._scheduler.workers
         return {
@@ -92,7 +92,7 @@ class DuplicateAttempts:
 
     def add(self, ts: TaskState, idle_only: bool = False) -> bool:
         """Run `ts` on one more machine as well, on a free one if `idle_only`; return whether there was one."""
-        if ts.state != "processing" or ts.actor or self.is_moving(ts):
+        if ts.state != "processing" or ts.actor or self.is_being_stolen(ts):
             return False
         ws = self._best(ts, idle_only)
         if ws is None:
@@ -100,13 +100,13 @@ class DuplicateAttempts:
         self.run_on(ts, ws)
         return True
 
-    def is_moving(self, ts: TaskState) -> bool:
+    def is_being_stolen(self, ts: TaskState) -> bool:
         """Return whether Dask is just asking for `ts` to be run on another worker."""
         return self._stealing.is_in_flight(ts)
 
     def run_on(self, ts: TaskState, ws: WorkerState) -> None:
         """Run `ts`, which runs elsewhere, on this worker as well."""
-        self.hold_room(ts, ws.address)
+        self.reserve_slot(ts, ws.address)
         self._send(ts, ws.address, {DUPLICATE_ANNOTATION: True})
 
     def _send(self, ts: TaskState, address: str, annotations: dict[str, Any], **otherwise: Any) -> None:
@@ -114,20 +114,20 @@ class DuplicateAttempts:
         message = task_state.build_compute_message(self._scheduler, ts) | otherwise
         message["annotations"] = {**message["annotations"], **annotations}
         self.by_key.setdefault(ts.key, {})[address] = message["run_id"]
-        self.executions.record_start(message["run_id"])
+        self.history.record_start(message["run_id"])
         self._stealing.mark_unstealable(ts)
         self._scheduler.worker_send(address, message)
 
-    def hold_room(self, ts: TaskState, address: str) -> None:
+    def reserve_slot(self, ts: TaskState, address: str) -> None:
         """Keep a slot of a worker, and what `ts` needs there, for an execution that is about to come."""
-        place = self._roster.places.get(address)
+        place = self._roster.workers.get(address)
         if place is not None:
-            self._needs.hold(ts.key, place)
+            self._needs.reserve(ts.key, place)
         self._occupy(address, 1)
 
-    def free_room(self, key: Key, address: str) -> None:
+    def release_slot(self, key: Key, address: str) -> None:
         """Give back what `hold_room` kept: nothing came."""
-        place, ts = self._roster.places.get(address), self._scheduler.tasks.get(key)
+        place, ts = self._roster.workers.get(address), self._scheduler.tasks.get(key)
         if place is not None:
             if ts is None or ts.processing_on is not place.worker:
                 self._needs.release_at(key, place)
@@ -147,15 +147,15 @@ class DuplicateAttempts:
         self.promote(ts, address)
 
     def _best(self, ts: TaskState, idle_only: bool) -> WorkerState | None:
-        places = self._roster.places
+        places = self._roster.workers
         addresses = {get_worker(ts).address, *self.by_key.get(ts.key, ())}
         there = [place.node.info for address in addresses if (place := places.get(address)) and place.node]
         hosts = {facts.hostname for facts in there} - {""}
         sites = {facts.site for facts in there} - {""}
-        pool = self._decisions.open_to(ts)
+        pool = self._decisions.get_candidates(ts)
         if idle_only:
             pool = pool & self._scheduler.idle_task_count
-        confined = in_capsule(ts)
+        confined = uses_process_executor(ts)
         fitting = {
             ws
             for ws in pool
@@ -167,7 +167,7 @@ class DuplicateAttempts:
             place = places.get(ws.address)
             facts = place.node.info if place is not None and place.node is not None else None
             near = facts is not None and (facts.hostname in hosts, facts.site in sites)
-            busy = len(ws.processing) + (place.shadows if place is not None else 0) >= ws.nthreads
+            busy = len(ws.processing) + (place.duplicate_slots if place is not None else 0) >= ws.nthreads
             return (*(near or (False, False)), busy, *self._decisions.worker_objective(ts, ws))
 
         return min(self._decisions.sample_workers(fitting), key=cost, default=None)
@@ -178,7 +178,7 @@ class DuplicateAttempts:
         """Make the execution at `address` the official one, and the official one a shadow."""
         # A pending steal request refers to the previous primary attempt.
         if (thief := self._stealing.cancel_request(ts)) is not None:
-            place = self._roster.places.get(thief.address)
+            place = self._roster.workers.get(thief.address)
             if place is not None and thief.address not in self.by_key[ts.key]:
                 self._needs.release_at(ts.key, place)
         old = get_worker(ts)
@@ -195,32 +195,32 @@ class DuplicateAttempts:
         end = AttemptOutcome.SUPERSEDED if ts is not None and ts.state == "memory" else AttemptOutcome.CANCELLED
         for address, run in self.by_key.pop(key, {}).items():
             if ts is not None:
-                self.executions.ended(ts, address, run, end)
-            self.call_off(key, address, run)
+                self.history.ended(ts, address, run, end)
+            self._cancel_on_worker(key, address, run)
 
-    def call_off(self, key: Key, address: str, run: int) -> None:
+    def _cancel_on_worker(self, key: Key, address: str, run: int) -> None:
         """End one execution whose result nobody wants: a capsule at once; a thread's result is dropped."""
         s = self._scheduler
         if address not in s.workers:
             return
-        self._beaten.setdefault(key, {})[address] = run
+        self._cancelled.setdefault(key, {})[address] = run
         s.worker_send(address, {"op": "free-keys", "keys": [key], "stimulus_id": f"mesh-shadow-{time.time()}"})
-        place = self._roster.places.get(address)
+        place = self._roster.workers.get(address)
         if place is not None:
             self._needs.release_at(key, place)
         ts = s.tasks.get(key)
-        if ts is None or in_capsule(ts):
+        if ts is None or uses_process_executor(ts):
             self._occupy(address, -1)
             self._freed()
         else:
-            self._lingering[key, address] = metrics.time()
+            self._abandoned_threads[key, address] = metrics.time()
 
-    def take_back(self, ts: TaskState, address: str) -> None:
+    def abandon_primary(self, ts: TaskState, address: str) -> None:
         """Make another execution official if the one at `address` is, which comes to nothing."""
         if ts.processing_on is not None and ts.processing_on.address == address:
             self._goes_on(ts.key, address, get_run_id(ts))
 
-    def let_go(self, ts: TaskState, address: str, end: AttemptOutcome, why: str) -> None:
+    def cancel_duplicate(self, ts: TaskState, address: str, end: AttemptOutcome, why: str) -> None:
         """End one that is not the official execution."""
         runs = self.by_key.get(ts.key, {})
         run = runs.pop(address, None)
@@ -228,8 +228,8 @@ class DuplicateAttempts:
             return
         if not runs:
             del self.by_key[ts.key]
-        self.executions.ended(ts, address, run, end, why)
-        self.call_off(ts.key, address, run)
+        self.history.ended(ts, address, run, end, why)
+        self._cancel_on_worker(ts.key, address, run)
 
     def replace(self, ts: TaskState, why: str) -> bool:
         """Have a free machine run `ts` in the place of the one that does; return whether there was one."""
@@ -237,20 +237,20 @@ class DuplicateAttempts:
         if not self.add(ts, idle_only=True):
             return False
         self.promote(ts, next(reversed(self.by_key[ts.key])))
-        self.let_go(ts, before, AttemptOutcome.LOST, why)
+        self.cancel_duplicate(ts, before, AttemptOutcome.LOST, why)
         return True
 
-    def let_be(self, key: Key, address: str) -> None:
+    def mark_matched(self, key: Key, address: str) -> None:
         """Count one execution no more: it has ended, and its result stays where it is."""
         run = self.by_key.get(key, {}).pop(address, None)
         if run is not None:
-            self.executions.ended(self._scheduler.tasks[key], address, run, AttemptOutcome.MATCHED)
+            self.history.ended(self._scheduler.tasks[key], address, run, AttemptOutcome.MATCHED)
             self._occupy(address, -1)
 
     def _occupy(self, address: str, slots: int) -> None:
-        place = self._roster.places.get(address)
+        place = self._roster.workers.get(address)
         if place is not None:
-            place.shadows += slots
+            place.duplicate_slots += slots
             self._scheduler.check_idle_saturated(place.worker)
 
     def before_worker_removal(self, removal: WorkerRemoval) -> None:
@@ -261,28 +261,28 @@ class DuplicateAttempts:
             if living:
                 self.promote(ts, min(living, key=self._is_gated))
         tasks = self._scheduler.tasks
-        self.left = [(tasks[key], runs.pop(address)) for key, runs in self.by_key.items() if address in runs]
+        self.lost_attempts = [(tasks[key], runs.pop(address)) for key, runs in self.by_key.items() if address in runs]
         self.by_key = {key: runs for key, runs in self.by_key.items() if runs}
-        for runs in self._beaten.values():
+        for runs in self._cancelled.values():
             runs.pop(address, None)
 
     def _is_gated(self, address: str) -> bool:
-        place: WorkerInfo | None = self._roster.places.get(address)
-        return place is not None and bool(place.gates)
+        place: WorkerInfo | None = self._roster.workers.get(address)
+        return place is not None and bool(place.unschedulable_reasons)
 
     def prune_cancelled(self) -> None:
         """Called once a second: see which threads have ended at last, and forget whose last word has come."""
         s = self._scheduler
-        for (key, address), since in list(self._lingering.items()):
+        for (key, address), since in list(self._abandoned_threads.items()):
             ws, ts = s.workers.get(address), s.tasks.get(key)
             if ws is None:
-                del self._lingering[key, address]
+                del self._abandoned_threads[key, address]
             elif ws.last_seen > since and (ts is None or ts not in ws.executing):
-                del self._lingering[key, address]
+                del self._abandoned_threads[key, address]
                 self._occupy(address, -1)
                 self._freed()
-        if self._beaten:
-            self._beaten = {key: runs for key, runs in self._beaten.items() if runs and key in s.tasks}
+        if self._cancelled:
+            self._cancelled = {key: runs for key, runs in self._cancelled.items() if runs and key in s.tasks}
 
     # ------------------------------------------------------------ what workers say of executions
 
@@ -291,7 +291,7 @@ class DuplicateAttempts:
 
         Dask would free the key on that worker again, including a replica that another task may have fetched since.
         """
-        run_ids = self._beaten.get(message["key"]) if self._beaten else None
+        run_ids = self._cancelled.get(message["key"]) if self._cancelled else None
         if run_ids is None or run_ids.get(message["worker"]) != message["run_id"]:
             return False
         del run_ids[message["worker"]]
@@ -309,13 +309,13 @@ class DuplicateAttempts:
         key, worker, run_id = message["key"], message["worker"], message["run_id"]
         if self.by_key.get(key) and (ts := self._scheduler.tasks.get(key)) is not None:
             error = message.get("exception_text", "")
-            self.executions.ended(ts, worker, run_id, AttemptOutcome.ERRED, error, computed(message))
+            self.history.ended(ts, worker, run_id, AttemptOutcome.ERRED, error, computed(message))
         return self._goes_on(key, worker, run_id)
 
     def absorb_reschedule(self, message: WorkerMessage) -> bool:
         """Consume the reschedule request of an attempt if another one still runs."""
         ts, worker = self._scheduler.tasks.get(message["key"]), message.get("worker", "")
-        run_id = self.runs(ts).get(worker) if ts is not None else None
+        run_id = self.get_run_ids(ts).get(worker) if ts is not None else None
         return run_id is not None and self._goes_on(message["key"], worker, run_id)
 
     def _goes_on(self, key: Key, worker: str, run: int) -> bool:
@@ -333,11 +333,11 @@ class DuplicateAttempts:
         del runs[worker]
         if not runs:
             del self.by_key[key]
-        self.call_off(key, worker, run)
+        self._cancel_on_worker(key, worker, run)
         self.attempt_failed(key, worker)
         return True
 
 
-def in_capsule(ts: TaskState) -> bool:
+def uses_process_executor(ts: TaskState) -> bool:
     """Return whether `ts` runs in a process of its own."""
     return (ts.annotations or {}).get("executor") == "process"

@@ -39,7 +39,7 @@ class CheckpointRecord:
     name: str
     holders: set[str]
     """Addresses of the workers that have it; none where all share one store."""
-    when: float
+    saved_at: float
     """Monotonic seconds."""
 
 
@@ -50,26 +50,26 @@ class TrackedCheckpoints:
     key: Key
     ts: TaskState
     """Dask's own; a task that is sent anew under the same key is another one, with other code or arguments."""
-    task: str
+    token: str
     """The word under which workers keep them. Nobody can guess it, so that no other task comes by them."""
     runner: str = ""
     """Address of the worker that runs the task, or ran it last."""
-    saved: list[CheckpointRecord] = field(default_factory=list)
+    records: list[CheckpointRecord] = field(default_factory=list)
     """Newest first."""
-    copying: tuple[str, str, str] = NOTHING
+    transfer: tuple[str, str, str] = NOTHING
     """The name of one that is being copied, to which worker, and from which."""
-    unable: set[str] = field(default_factory=set)
+    failed_targets: set[str] = field(default_factory=set)
     """Workers that could not take a copy."""
-    told: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    retained_by_worker: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """By address, what each worker was last told to keep."""
     shared: bool = False
-    orders: int = 0
+    sequence: int = 0
     """How often workers were told what to keep: what is overtaken on the way is void."""
-    lost: float = 0.0
+    interrupted_at: float = 0.0
     """When its runner was lost, in monotonic seconds."""
 
 
-def to_keep(saved: Sequence[CheckpointRecord], runner: str, copying: str) -> tuple[str, ...]:
+def select_retained(saved: Sequence[CheckpointRecord], runner: str, copying: str) -> tuple[str, ...]:
     """Return the names of the checkpoints that are still of use, newest first.
 
     Beside the newest ones those are the newest on other machines than the runner's: a network that is slower than the
@@ -80,7 +80,7 @@ def to_keep(saved: Sequence[CheckpointRecord], runner: str, copying: str) -> tup
     return tuple(each.name for each in saved if each.name in wanted or each.name == copying)
 
 
-def speaker(scheduler: Scheduler, comm: Comm, worker: str) -> WorkerState | None:
+def authenticate_worker(scheduler: Scheduler, comm: Comm, worker: str) -> WorkerState | None:
     """Return the worker at an address if it is the one that speaks; where there are no certificates, believe it."""
     ws = scheduler.workers.get(worker)
     peer = get_comm_peer(comm)
@@ -107,25 +107,25 @@ class CheckpointTracker:
         self._shadows, self._report = shadows, report
         self.by_key: dict[Key, TrackedCheckpoints] = {}
         """By key, only tasks that have asked."""
-        self.resumed = resumed
+        self._record_resume = resumed
         """Told of each task that goes on: where, from when its checkpoint is (seconds since the epoch), and how long
         before the task was given up that was. Returns the time lost."""
         self.checkpoint_replicated: Hook[Key] = Hook()
         """Told of each task whose newest checkpoint outlives its machine."""
-        self._alone: set[Key] = set()
+        self._unreplicated: set[Key] = set()
         """Tasks whose newest checkpoint nobody else could take."""
-        adapter.add_handlers({"mesh_checkpoints": self.ask, "mesh_checkpoint_told": self.hear})
+        adapter.add_handlers({"mesh_checkpoints": self.handle_lookup, "mesh_checkpoint_told": self.handle_status})
 
     # ------------------------------------------------------------ what workers ask and tell
 
-    async def ask(self, comm: Comm, worker: str, key: Key) -> dict[str, Any]:
+    async def handle_lookup(self, comm: Comm, worker: str, key: Key) -> dict[str, Any]:
         """Answer a worker that runs `key`: the word for its checkpoints, and those that there are, with holders.
 
         Empty for anybody else.
         """
         key = tuple(key) if isinstance(key, list) else key
         ts = self._scheduler.tasks.get(key)
-        ws = speaker(self._scheduler, comm, worker)
+        ws = authenticate_worker(self._scheduler, comm, worker)
         if ts is None or ws is None or (ts.processing_on is not ws and worker not in self._shadows(key)):
             return {}
         book = self.by_key.get(key)
@@ -136,12 +136,12 @@ class CheckpointTracker:
                 self.discard(next(iter(self.by_key)))
         if ts.processing_on is ws:
             book.runner = worker
-            book.unable.clear()
+            book.failed_targets.clear()
         # Its own copy first: the task may have come to where one lies.
-        found = [[each.name, sorted(each.holders, key=lambda holder: holder != worker)] for each in book.saved]
-        return {"task": book.task, "kept": [[name, holders or [""]] for name, holders in found]}
+        found = [[each.name, sorted(each.holders, key=lambda holder: holder != worker)] for each in book.records]
+        return {"task": book.token, "kept": [[name, holders or [""]] for name, holders in found]}
 
-    async def hear(
+    async def handle_status(
         self, comm: Comm, worker: str, what: str, key: Key, task: str, name: str, shared: bool = False
     ) -> dict[str, Any] | None:
         """Note what became of a checkpoint at a worker.
@@ -153,9 +153,9 @@ class CheckpointTracker:
             What that worker is to ``keep`` of the task, in names: none once the task has ended. None: as it is.
         """
         book = self.by_key.get(tuple(key) if isinstance(key, list) else key)
-        if speaker(self._scheduler, comm, worker) is None:
+        if authenticate_worker(self._scheduler, comm, worker) is None:
             return None
-        if book is None or book.task != task:
+        if book is None or book.token != task:
             return {"keep": [], "order": FINAL_SEQUENCE_NUMBER}
         book.shared = shared
         if book.ts.processing_on is not None:
@@ -169,11 +169,11 @@ class CheckpointTracker:
         elif not self._kept(book, worker, name) and shared:
             # It is behind the times, and could remove what the task's new worker is just writing.
             return None
-        keep = to_keep(book.saved, book.runner, book.copying[0])
-        book.saved = [each for each in book.saved if each.name in keep]
-        book.told[worker] = keep
-        book.orders += 1
-        answer = {"keep": list(keep), "order": book.orders}
+        keep = select_retained(book.records, book.runner, book.transfer[0])
+        book.records = [each for each in book.records if each.name in keep]
+        book.retained_by_worker[worker] = keep
+        book.sequence += 1
+        answer = {"keep": list(keep), "order": book.sequence}
         self._arrange(book, keep)
         if what == "kept" and (shared or worker != book.runner):
             self.checkpoint_replicated(book.key)
@@ -181,36 +181,38 @@ class CheckpointTracker:
 
     def _kept(self, book: TrackedCheckpoints, worker: str, name: str) -> bool:
         """Note a checkpoint; return False for a new one of a worker that does not run the task any more."""
-        if book.copying[:2] == (name, worker):
-            book.copying = NOTHING
-        known = next((each for each in book.saved if each.name == name), None)
+        if book.transfer[:2] == (name, worker):
+            book.transfer = NOTHING
+        known = next((each for each in book.records if each.name == name), None)
         if known is None:
             if worker != book.runner:
                 return False
             known = CheckpointRecord(name, set(), time.monotonic())
-            book.saved.insert(0, known)
+            book.records.insert(0, known)
             task_state.annotate(book.ts, {HAS_CHECKPOINT_ANNOTATION: True})
         if not book.shared:
             known.holders.add(worker)
         return True
 
     def _not_copied(self, book: TrackedCheckpoints, worker: str, what: str) -> None:
-        name, to, source = book.copying
+        name, to, source = book.transfer
         if to != worker:
             return
-        book.copying = NOTHING
+        book.transfer = NOTHING
         if what == "unable":
-            book.unable.add(worker)
+            book.failed_targets.add(worker)
             return
-        for each in book.saved:
+        for each in book.records:
             if each.name == name:
                 each.holders.discard(source)
-        book.saved = [each for each in book.saved if each.holders]
+        book.records = [each for each in book.records if each.holders]
 
     def _say_that_it_goes_on(self, book: TrackedCheckpoints, worker: str, name: str) -> None:
-        since = next((each.when for each in book.saved if each.name == name), book.lost)
+        since = next((each.saved_at for each in book.records if each.name == name), book.interrupted_at)
         saved = time.time() - (time.monotonic() - since)
-        lost = self.resumed(book.key, worker, saved, max(0.0, book.lost - since) if book.lost else 0.0)
+        lost = self._record_resume(
+            book.key, worker, saved, max(0.0, book.interrupted_at - since) if book.interrupted_at else 0.0
+        )
         node = str(self._scheduler.workers[worker].name)
         text = f"{book.key} goes on from its last checkpoint on {node}; {lost:.1f} s of its work are lost"
         self._report("checkpoint-restored", text, node, {"key": str(book.key), "lost_seconds": round(lost, 3)})
@@ -219,56 +221,58 @@ class CheckpointTracker:
 
     def _arrange(self, book: TrackedCheckpoints, keep: tuple[str, ...]) -> None:
         """Have the newest on two machines, and what is of no more use removed."""
-        self._alone.discard(book.key)
-        newest = book.saved[0] if book.saved and not book.shared else None
-        if newest is not None and len(newest.holders) == 1 and not book.copying[1]:
+        self._unreplicated.discard(book.key)
+        newest = book.records[0] if book.records and not book.shared else None
+        if newest is not None and len(newest.holders) == 1 and not book.transfer[1]:
             buddy = self._buddy(book, newest.holders)
             if buddy:
                 source = next(iter(newest.holders))
-                book.copying = (newest.name, buddy, source)
-                book.told[buddy] = keep
+                book.transfer = (newest.name, buddy, source)
+                book.retained_by_worker[buddy] = keep
                 self._tell(book, buddy, keep, copy=newest.name, source=source)
             else:
-                self._alone.add(book.key)
-        for address, told in list(book.told.items()):
+                self._unreplicated.add(book.key)
+        for address, told in list(book.retained_by_worker.items()):
             if told != keep and not book.shared:
-                book.told[address] = keep
+                book.retained_by_worker[address] = keep
                 self._tell(book, address, keep)
 
     def retry_replication(self) -> None:
         """Called once a second: have copied what nobody could take before."""
-        for key in list(self._alone):
+        for key in list(self._unreplicated):
             book = self.by_key.get(key)
             if book is None:
-                self._alone.discard(key)
+                self._unreplicated.discard(key)
             else:
-                self._arrange(book, to_keep(book.saved, book.runner, book.copying[0]))
+                self._arrange(book, select_retained(book.records, book.runner, book.transfer[0]))
 
     def _buddy(self, book: TrackedCheckpoints, holders: set[str]) -> str:
         """Return the worker that is to have a copy: who has the last one, else one on another machine with room."""
         runner = self._scheduler.workers.get(book.runner)
-        places = self._roster.places
-        known = {ws for address in book.told if (ws := self._scheduler.workers.get(address))}
+        places = self._roster.workers
+        known = {ws for address in book.retained_by_worker if (ws := self._scheduler.workers.get(address))}
         able = {
             ws
             for ws in {*self._sampled(self._scheduler.running), *(known & self._scheduler.running)}
             if ws is not runner
             and ws.address not in holders
             and EXTENSION in ws.metrics
-            and ws.address not in book.unable
-            and (ws.address not in places or not places[ws.address].gates)
+            and ws.address not in book.failed_targets
+            and (ws.address not in places or not places[ws.address].unschedulable_reasons)
         }
         if not able:
             return ""
         host = runner.host if runner is not None else ""
-        best = min(able, key=lambda ws: (ws.host == host, ws.address not in book.told, _bytes_at(ws), ws.address))
+        best = min(
+            able, key=lambda ws: (ws.host == host, ws.address not in book.retained_by_worker, _bytes_at(ws), ws.address)
+        )
         address: str = best.address
         return address
 
     def _tell(self, book: TrackedCheckpoints, worker: str, keep: Sequence[str], **further: Any) -> None:
         if worker in self._scheduler.workers:
-            book.orders += 1
-            about = {"key": book.key, "task": book.task, "keep": list(keep), "order": book.orders}
+            book.sequence += 1
+            about = {"key": book.key, "task": book.token, "keep": list(keep), "order": book.sequence}
             self._scheduler.worker_send(worker, {"op": CHECKPOINT_OP, **about, **further})
 
     def discard(self, key: Key) -> None:
@@ -276,7 +280,7 @@ class CheckpointTracker:
         book = self.by_key.pop(key, None)
         if book is None:
             return
-        holders = {address for address in book.told if address in self._scheduler.workers}
+        holders = {address for address in book.retained_by_worker if address in self._scheduler.workers}
         if book.shared and not holders:
             # Whoever kept them has gone; anybody can remove them from a shared store.
             holders = {ws.address for ws in self._scheduler.running if EXTENSION in ws.metrics}
@@ -287,36 +291,36 @@ class CheckpointTracker:
         """The task has raised, and runs again."""
         book = self.by_key.get(key)
         if book is not None:
-            book.lost = time.monotonic()
+            book.interrupted_at = time.monotonic()
 
     def on_worker_removed(self, address: str) -> None:
         """A worker has gone, with all that it kept."""
         for book in self.by_key.values():
             if book.runner == address:
-                book.lost = time.monotonic()
-            if book.told.pop(address, None) is None and book.copying[1] != address:
+                book.interrupted_at = time.monotonic()
+            if book.retained_by_worker.pop(address, None) is None and book.transfer[1] != address:
                 continue
-            if book.copying[1] == address or book.runner == address:
-                book.copying = NOTHING
-            for each in book.saved:
+            if book.transfer[1] == address or book.runner == address:
+                book.transfer = NOTHING
+            for each in book.records:
                 each.holders.discard(address)
             if not book.shared:
-                book.saved = [each for each in book.saved if each.holders]
+                book.records = [each for each in book.records if each.holders]
             # Also where it was the runner: the task may wait for long, and the one machine left may go too.
-            self._arrange(book, to_keep(book.saved, book.runner, book.copying[0]))
+            self._arrange(book, select_retained(book.records, book.runner, book.transfer[0]))
 
 
 def _bytes_at(ws: WorkerState) -> int:
     return int(ws.metrics.get(EXTENSION, {}).get("bytes", 0))
 
 
-def progress_at(ws: WorkerState, ts: TaskState) -> Sequence[Any]:
+def get_progress(ws: WorkerState, ts: TaskState) -> Sequence[Any]:
     """Return how far a task says that it is on a worker: done, total and a note; empty when it says nothing."""
     told: Sequence[Any] = ws.metrics.get(EXTENSION, {}).get("progress", {}).get(str(ts.key)) or ()
     return told
 
 
-def progress_of(ts: TaskState | None) -> str:
+def describe_progress(ts: TaskState | None) -> str:
     """Return how far a running task says that it is, in words; empty when it says nothing."""
-    told = progress_at(ts.processing_on, ts) if ts is not None and ts.processing_on is not None else ()
+    told = get_progress(ts.processing_on, ts) if ts is not None and ts.processing_on is not None else ()
     return format_progress(*told) if told else ""

@@ -33,7 +33,7 @@ EARLY = 100
 """Most words on ends that the scheduler has not noticed yet."""
 
 
-def expected_to_go(node: Node | None) -> bool:
+def is_exit_expected(node: Node | None) -> bool:
     """Return whether the end of a node's worker is its owner's doing rather than a task's."""
     return node is not None and node.harvest is not HarvestState.AVAILABLE
 
@@ -44,17 +44,17 @@ class WorkerDeath:
 
     node: str
     worker: WorkerState
-    since: float
+    died_at: float
     """Monotonic seconds."""
     keys: list[Key]
     """The tasks that it had."""
-    how: str = ""
+    reason: str = ""
     """In words, such as ``was killed by SIGSEGV``; empty while nobody has said."""
 
 
 def in_words(deaths: Iterable[WorkerDeath]) -> str:
     """Return on which nodes workers ended, and how, the first one first."""
-    return ", then ".join(f"the worker of {death.node} {death.how or 'vanished'}" for death in deaths)
+    return ", then ".join(f"the worker of {death.node} {death.reason or 'vanished'}" for death in deaths)
 
 
 class FailureAttribution:
@@ -69,7 +69,7 @@ class FailureAttribution:
         report: EventReporter,
     ) -> None:
         self._scheduler, self._roster, self._losses, self._constrained = adapter.scheduler, roster, losses, constrained
-        self._report, self._soon = report, adapter.defer(self.judge)
+        self._report, self._soon = report, adapter.defer(self.resolve_blocked)
         self.has_driver = False
         """Whether a driver is connected that relays the exit status of workers."""
         self._open: dict[str, WorkerDeath] = {}
@@ -78,10 +78,10 @@ class FailureAttribution:
         """By key, the deaths that a task is blamed for."""
         self._early: dict[str, tuple[str, str]] = {}
         """By address: node and last word of workers that the scheduler still believes in."""
-        self.held: dict[Key, bool] = {}
+        self.blocked: dict[Key, bool] = {}
         """Tasks that have ended one worker too many, and whether one of those turned out not to be their fault."""
 
-    def add(self, place: WorkerInfo) -> None:
+    def record_death(self, place: WorkerInfo) -> None:
         """A worker is about to go that nobody expected to; Dask is about to blame its tasks."""
         address, limit = place.address, self._scheduler.allowed_failures
         tasks = list(place.worker.processing)
@@ -92,15 +92,15 @@ class FailureAttribution:
             if ts.suspicious >= limit:
                 # With this one Dask would give it up at once.
                 task_state.set_suspicious(ts, limit - 1)
-                self.held[ts.key] = False
-                self._constrained.hold(ts.key)
+                self.blocked[ts.key] = False
+                self._constrained.block(ts.key)
         node, how = self._early.pop(address, ("", ""))
         if how:
-            self.hear(node, address, how)
-        if self.held:
+            self.record_exit_reason(node, address, how)
+        if self.blocked:
             self._soon()
 
-    def hear(self, node: str, address: str, how: str) -> None:
+    def record_exit_reason(self, node: str, address: str, how: str) -> None:
         """The agent of `node` says how its worker at `address` ended."""
         death = self._open.get(address)
         if death is None:
@@ -108,7 +108,7 @@ class FailureAttribution:
             if len(self._early) > EARLY:
                 del self._early[next(iter(self._early))]
         elif death.node == node:
-            death.how = how
+            death.reason = how
             self._losses.amend(node, f"its worker {how}", death.keys)
             self._soon()
 
@@ -120,14 +120,14 @@ class FailureAttribution:
         now = time.monotonic()
         for address, death in list(self._open.items()):
             node = self._roster.nodes.get(death.node)
-            innocent = node is None or node.health is not Health.ALIVE or expected_to_go(node)
-            if innocent or now - death.since >= VERDICT_SECONDS:
+            innocent = node is None or node.health is not Health.ALIVE or is_exit_expected(node)
+            if innocent or now - death.died_at >= VERDICT_SECONDS:
                 del self._open[address]
             if innocent:
-                self._absolve(death, cause_of(node, False) if expected_to_go(node) else "its machine is gone")
+                self._absolve(death, cause_of(node, False) if is_exit_expected(node) else "its machine is gone")
         if self._of:
             self._of = {key: deaths for key, deaths in self._of.items() if key in self._scheduler.tasks}
-        self.judge()
+        self.resolve_blocked()
 
     def _absolve(self, death: WorkerDeath, cause: str) -> None:
         self._losses.amend(death.node, cause, death.keys)
@@ -135,28 +135,28 @@ class FailureAttribution:
             if death not in (deaths := self._of.get(ts.key, [])):
                 continue  # another task of that name
             deaths.remove(death)
-            if self.held.get(ts.key) is False:
-                self.held[ts.key] = True
+            if self.blocked.get(ts.key) is False:
+                self.blocked[ts.key] = True
             elif ts.suspicious:
                 task_state.set_suspicious(ts, ts.suspicious - 1)
             task_state.decrement_prefix_suspicious(ts)
 
-    def judge(self) -> None:
+    def resolve_blocked(self) -> None:
         """Let those tasks fail whose workers' ends are all known, or will not be, and the others run again."""
         now = time.monotonic()
-        for key, innocent in list(self.held.items()):
+        for key, innocent in list(self.blocked.items()):
             ts, deaths = self._scheduler.tasks.get(key), self._of.get(key, [])
             may_hear = self.has_driver and any(
-                not death.how and now - death.since < LAST_WORD_SECONDS for death in deaths
+                not death.reason and now - death.died_at < LAST_WORD_SECONDS for death in deaths
             )
             if ts is not None and not innocent and may_hear:
                 continue
-            del self.held[key]
+            del self.blocked[key]
             if ts is None:
                 continue
             if not innocent:
                 self._give_up(ts, deaths)
-            self._constrained.let_go(ts)
+            self._constrained.unblock(ts)
 
     def _give_up(self, ts: TaskState, deaths: list[WorkerDeath]) -> None:
         limit = self._scheduler.allowed_failures + 1

@@ -27,20 +27,20 @@ class PartitionHandler:
 
     def __init__(self, scheduler: Scheduler, roster: WorkerRegistry, draining: NodeDrainer) -> None:
         self._scheduler, self._roster, self._draining = scheduler, roster, draining
-        self.waits: set[tuple[str, Key]] = set()
+        self.pending_fetches: set[tuple[str, Key]] = set()
         """Workers with the results that they asked for a moment ago."""
 
     def on_who_has_request(self, keys: Iterable[Key], worker: str, stimulus_id: str) -> None:
         """A worker asks where results are."""
         if self._roster.has_nodes and stimulus_id.startswith(MISSING):
-            new = {(worker, key) for key in keys} - self.waits
+            new = {(worker, key) for key in keys} - self.pending_fetches
             if new:
-                self.waits |= new
+                self.pending_fetches |= new
                 asyncio.get_running_loop().call_later(PATIENCE, self._look, worker, new)
 
     def _look(self, worker: str, asked: set[tuple[str, Key]]) -> None:
-        self.waits -= asked
-        place, tasks = self._roster.places.get(worker), self._scheduler.tasks
+        self.pending_fetches -= asked
+        place, tasks = self._roster.workers.get(worker), self._scheduler.tasks
         if place is None:
             return
         ws = place.worker

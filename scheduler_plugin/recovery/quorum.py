@@ -128,10 +128,10 @@ class QuorumDecision:
     """What follows from the digests so far: the `agreed` one; or else whether `more` executions are needed."""
 
     agreed: str = ""
-    more: bool = False
+    needs_attempt: bool = False
 
 
-def verdict(digests: Mapping[str, str], quorum: int, running: int) -> QuorumDecision:
+def decide_quorum(digests: Mapping[str, str], quorum: int, running: int) -> QuorumDecision:
     """Judge the digests by machine, an empty one being still asked for, while `running` executions go on."""
     known = Counter(digest for digest in digests.values() if digest)
     if known:
@@ -140,17 +140,17 @@ def verdict(digests: Mapping[str, str], quorum: int, running: int) -> QuorumDeci
             return QuorumDecision(agreed=digest)
     most = max(known.values(), default=0)
     coming = running + sum(not digest for digest in digests.values())
-    return QuorumDecision(more=most + coming < quorum)
+    return QuorumDecision(needs_attempt=most + coming < quorum)
 
 
 @dataclass(slots=True)
 class _Vote:
     message: dict[str, Any]
-    digest: str = ""
+    group: str = ""
     """Of the first result that agrees with this one; empty while that is being found out."""
-    own: str = ""
+    own_digest: str = ""
     """Its own digest."""
-    unsure: bool = False
+    inconclusive: bool = False
     """Whether nobody could compare it with another."""
 
 
@@ -186,13 +186,13 @@ class QuorumValidator:
     def hold_result(self, message: WorkerMessage) -> bool:
         """Consume a ``task-finished`` message whose result needs a quorum, and request the result's digest."""
         need = self._needs.by_key.get(message["key"]) if self._needs.by_key else None
-        if not isinstance(need, ConstraintClass) or need.spec.quorum < 2:
+        if not isinstance(need, ConstraintClass) or need.options.quorum < 2:
             return False
         ts, worker = self._scheduler.tasks.get(message["key"]), message["worker"]
-        if ts is None or self._shadows.runs(ts).get(worker) != message["run_id"]:
+        if ts is None or self._shadows.get_run_ids(ts).get(worker) != message["run_id"]:
             return False
         self._votes.setdefault(ts.key, {})[worker] = _Vote(message)
-        ws, place = self._scheduler.workers[worker], self._roster.places.get(worker)
+        ws, place = self._scheduler.workers[worker], self._roster.workers.get(worker)
         if place is not None:
             # It runs no more: what it held there is free for others, whose results may be waited for.
             self._needs.release_at(ts.key, place)
@@ -212,16 +212,16 @@ class QuorumValidator:
         vote = self._votes.get(key, {}).get(worker)
         if vote is None or vote.message["run_id"] != run:
             return
-        vote.own, vote.unsure = digest, digest.startswith(UNREAD)
+        vote.own_digest, vote.inconclusive = digest, digest.startswith(UNREAD)
         need = self._needs.by_key.get(key)
-        if not isinstance(need, ConstraintClass) or need.spec.agree is None or vote.unsure:
-            vote.digest = digest
+        if not isinstance(need, ConstraintClass) or need.options.agree is None or vote.inconclusive:
+            vote.group = digest
         else:
             async with self._turns.setdefault(key, asyncio.Lock()):
                 if self._votes.get(key, {}).get(worker) is not vote:
                     return
                 try:
-                    await self._find_group(key, worker, vote, need.spec.agree)
+                    await self._find_group(key, worker, vote, need.options.agree)
                 except ComputeMeshError as error:
                     self._fail(key, QuorumError(str(error)))
                     return
@@ -230,44 +230,44 @@ class QuorumValidator:
     async def _find_group(self, key: Key, worker: str, vote: _Vote, agree: Comparator | SerializedComparator) -> None:
         """Find a result that agrees with that of `vote`: one of the same contents, else one by the user's function."""
         known = self._votes.get(key, {})
-        votes = {other: each for other, each in known.items() if each.digest and not each.own.startswith(UNREAD)}
-        same = next((each.digest for each in votes.values() if each.own == vote.own), "")
+        votes = {other: each for other, each in known.items() if each.group and not each.own_digest.startswith(UNREAD)}
+        same = next((each.group for each in votes.values() if each.own_digest == vote.own_digest), "")
         if not same:
             there = self._scheduler.workers
             others = [ReplicaResult(each, *_size(votes[each])) for each in votes if each in there]
             group = await self._agreeing.group_of(key, ReplicaResult(worker, *_size(vote)), others, agree)
-            vote.unsure = group is None
-            same = group or vote.own
-        vote.digest = same
+            vote.inconclusive = group is None
+            same = group or vote.own_digest
+        vote.group = same
 
     def _judge(self, key: Key) -> None:
         ts, need, votes = self._scheduler.tasks.get(key), self._needs.by_key.get(key), self._votes.get(key)
         if ts is None or ts.state != "processing" or not isinstance(need, ConstraintClass) or not votes:
             return
-        there = set(self._shadows.runs(ts))
-        found = verdict(
-            {worker: vote.digest for worker, vote in votes.items()}, need.spec.quorum, len(there - votes.keys())
+        there = set(self._shadows.get_run_ids(ts))
+        found = decide_quorum(
+            {worker: vote.group for worker, vote in votes.items()}, need.options.quorum, len(there - votes.keys())
         )
         if found.agreed:
             self._deliver(ts, found.agreed, there)
-        elif found.more and len(there) < self._replication.wanted(key):
+        elif found.needs_attempt and len(there) < self._replication.get_replica_target(key):
             # One has left, and another is to take its place.
-            self._replication.is_short(key)
-        elif found.more and self._replication.further.get(key, 0) < FURTHER:
-            self._replication.further[key] = self._replication.further.get(key, 0) + 1
-            self._replication.is_short(key)
-        elif found.more:
-            self._give_up(ts, need.spec.quorum)
+            self._replication.request_replica(key)
+        elif found.needs_attempt and self._replication.extra_attempts.get(key, 0) < FURTHER:
+            self._replication.extra_attempts[key] = self._replication.extra_attempts.get(key, 0) + 1
+            self._replication.request_replica(key)
+        elif found.needs_attempt:
+            self._give_up(ts, need.options.quorum)
 
     def _deliver(self, ts: TaskState, digest: str, there: set[str]) -> None:
         key, votes = ts.key, self._votes[ts.key]
-        agreeing = [worker for worker in votes if votes[worker].digest == digest and worker in there]
+        agreeing = [worker for worker in votes if votes[worker].group == digest and worker in there]
         if not agreeing:
             # Those who agreed have left, and their results with them: whoever comes next needs to agree with them.
-            self._replication.is_short(key)
+            self._replication.request_replica(key)
             return
         for worker, vote in votes.items():
-            if vote.digest != digest and vote.digest and not vote.unsure:
+            if vote.group != digest and vote.group and not vote.inconclusive:
                 self._say_odd(ts, worker, vote.message["run_id"])
         official = get_worker(ts).address
         winner = official if official in agreeing else agreeing[0]
@@ -275,15 +275,15 @@ class QuorumValidator:
             self._shadows.promote(ts, winner)
         copies = [worker for worker in agreeing if worker != winner]
         for worker in copies:
-            self._shadows.let_be(key, worker)
+            self._shadows.mark_matched(key, worker)
         self._finish_task(**votes[winner].message)
         for worker in copies:
             # Their results are good: the mesh has copies of this one at once.
             self._scheduler.add_keys(worker=worker, keys=[key])
 
     def _say_odd(self, ts: TaskState, worker: str, run: int) -> None:
-        place = self._roster.places.get(worker)
-        self._shadows.executions.ended(ts, worker, run, AttemptOutcome.MISMATCH)
+        place = self._roster.workers.get(worker)
+        self._shadows.history.ended(ts, worker, run, AttemptOutcome.MISMATCH)
         text = f"{self._name(worker)} came to another result than the others for {ts.key}"
         self._report("quorum-mismatch", text, place.name if place is not None else "", {"key": str(ts.key)})
 
@@ -302,10 +302,10 @@ class QuorumValidator:
             task_state.fail(self._scheduler, ts, error)
 
     def _name(self, worker: str) -> str:
-        place = self._roster.places.get(worker)
+        place = self._roster.workers.get(worker)
         return place.name if place is not None else worker
 
 
 def _size(vote: _Vote) -> tuple[int, str]:
     """Return how large a result is, and its group."""
-    return int(vote.message.get("nbytes", 0)), vote.digest
+    return int(vote.message.get("nbytes", 0)), vote.group

@@ -17,7 +17,7 @@ from computemesh import config
 from computemesh.models.task_options import parse_replica_count
 from computemesh.protocol.dask_extensions import SHARED_INPUT_ANNOTATION
 from computemesh.scheduler_plugin.compat.adapter import ReplicaSelector, SchedulerAdapter
-from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex, terms_against
+from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, ConstraintIndex, check_allowlist
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
@@ -34,9 +34,9 @@ AGAIN = 5.0
 class ReplicationConfig:
     """Which results are copied unasked, from configuration (``computemesh.results``)."""
 
-    copies: int = 2
+    replicas: int = 2
     """On how many machines they are; 1: nothing is copied."""
-    size: int = 1_000_000
+    max_size: int = 1_000_000
     """Bytes at most."""
     min_runtime: float = 0.1
     """Run time at least: what is quicker is computed again sooner than copied."""
@@ -50,9 +50,9 @@ class ReplicationConfig:
             config.get_seconds("results.min-runtime"),
         )
 
-    def covers(self, size: int, seconds: float) -> bool:
+    def should_replicate(self, size: int, seconds: float) -> bool:
         """Return whether a result of so many bytes, computed in `seconds`, is copied."""
-        return self.copies > 1 and size <= self.size and seconds >= self.min_runtime
+        return self.replicas > 1 and size <= self.max_size and seconds >= self.min_runtime
 
 
 class ResultReplicator:
@@ -75,9 +75,9 @@ class ResultReplicator:
         task may be unknown."""
         self._short: dict[Key, float] = {}
         """Results with fewer copies than wanted, by key, and when one was last asked for."""
-        adapter.add_handlers({"mesh_keep": self.keep})
+        adapter.add_handlers({"mesh_set_replicas": self.set_replicas})
 
-    def keep(self, keys: Iterable[Key], copies: int) -> int:
+    def set_replicas(self, keys: Iterable[Key], copies: int) -> int:
         """Have these results on so many machines from now on; return how many they are.
 
         Their tasks may still be to run, and even be under way to the scheduler.
@@ -105,8 +105,8 @@ class ResultReplicator:
         """`key` has come to a result within `seconds`."""
         if key in self._asked:
             self._short[key] = 0.0
-        elif self.config.covers(self._tasks[key].get_nbytes(), seconds):
-            self.replica_targets[key] = self.config.copies
+        elif self.config.should_replicate(self._tasks[key].get_nbytes(), seconds):
+            self.replica_targets[key] = self.config.replicas
             self._short[key] = 0.0
             if len(self.replica_targets) > MOST + len(self._asked):
                 self._let_go(next(key for key in self.replica_targets if key not in self._asked))
@@ -136,7 +136,7 @@ class ResultReplicator:
 
     # ------------------------------------------------------------ copying
 
-    def is_kept(self, ts: TaskState, dropping: int) -> bool:
+    def is_protected(self, ts: TaskState, dropping: int) -> bool:
         """Return whether no copy of a result may go, while `dropping` of them already do."""
         copies = self.replica_targets.get(ts.key, 1)
         return copies > 1 and len(ts.who_has or ()) - dropping <= copies
@@ -160,7 +160,7 @@ class ResultReplicator:
 
     def _recipient(self, ts: TaskState) -> WorkerState | None:
         """Return the worker that a copy goes to: on another machine, else nobody."""
-        places = self._roster.places
+        places = self._roster.workers
         there = [(ws, place.node.info) for ws in ts.who_has or () if (place := places.get(ws.address)) and place.node]
         # Names alone do not tell machines apart: many are called localhost.
         machines = {(facts.hostname, ws.host) for ws, facts in there if facts.hostname}
@@ -169,7 +169,7 @@ class ResultReplicator:
         need = need if isinstance(need, ConstraintClass) else None
 
         def takes(place: WorkerInfo | None) -> bool:
-            if place is None or place.gates or terms_against(need, place.node):
+            if place is None or place.unschedulable_reasons or check_allowlist(need, place.node):
                 return False
             return place.node is None or (place.node.info.hostname, place.worker.host) not in machines
 
@@ -209,7 +209,7 @@ class ReplicaPlacement:
         pool = set(running) if candidates is None else candidates & running
         free = [ws for ws in pool if ws not in (ts.who_has or ()) and ws not in pending_repl]
         if len(free) > 1:
-            places = self._roster.places
+            places = self._roster.workers
             free.sort(key=lambda ws: places[ws.address].penalty if ws.address in places else 0.0)
             free = free[: (len(free) + 1) // 2]
         return original(ts, set(free) if free else pool, pending_repl)
@@ -228,8 +228,8 @@ class ReplicaPlacement:
         """
         if ts.annotations and ts.annotations.get(SHARED_INPUT_ANNOTATION):
             return None
-        if self._keeping.replica_targets and self._keeping.is_kept(ts, len(pending_drop)):
+        if self._keeping.replica_targets and self._keeping.is_protected(ts, len(pending_drop)):
             return None
-        if self._shadows.by_key and (reading := self._shadows.readers(ts)):
+        if self._shadows.by_key and (reading := self._shadows.get_readers(ts)):
             candidates = set(ts.who_has or () if candidates is None else candidates) - reading
         return original(ts, candidates, pending_drop)

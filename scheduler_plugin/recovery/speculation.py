@@ -37,7 +37,7 @@ class SpeculationConfig:
 
     factor: float = 1.5
     """Times the median run time of its prefix."""
-    least: float = 0.5
+    min_runtime: float = 0.5
     """Seconds that it has run at least."""
     all_tasks: bool = False
     """Tasks of plain Dask too, not only those of `@mesh.task` and ``%%mesh``."""
@@ -52,7 +52,7 @@ class SpeculationConfig:
 def is_straggler(elapsed: float, known: Iterable[float], patience: SpeculationConfig) -> bool:
     """Return whether a task that runs for `elapsed` seconds is late, given run times of others of its prefix."""
     times = tuple(known)
-    return len(times) >= ENOUGH and elapsed > max(patience.least, patience.factor * median(times))
+    return len(times) >= ENOUGH and elapsed > max(patience.min_runtime, patience.factor * median(times))
 
 
 class SpeculationPolicy:
@@ -71,7 +71,7 @@ class SpeculationPolicy:
         self._reader = TaskOptionsReader()
         self._short: dict[Key, None] = {}
         """Tasks that run on fewer machines than they ask for, by key, oldest first."""
-        self.further: dict[Key, int] = {}
+        self.extra_attempts: dict[Key, int] = {}
         """How many more executions than it asked for a task needs until its results agree, by key."""
         self.migrating: Collection[Key] = ()
         """Tasks that are on their way to another machine, by key."""
@@ -79,7 +79,7 @@ class SpeculationPolicy:
         """Called before the tasks of an unresponsive node are duplicated."""
         self.snapshotted: Collection[Key] = ()
         """Tasks of which there is an image: they go on from that, and need not begin anew beside a late one."""
-        self.slowed: dict[Key, int | None] = {}
+        self.throttled: dict[Key, int | None] = {}
         """Tasks that somebody has slowed or paused: their being late says nothing of their machines."""
         self._times: dict[str, deque[float]] = {}
         self.replenish_soon = adapter.defer(self.replenish)
@@ -88,8 +88,8 @@ class SpeculationPolicy:
         """Called once a second: see what no event announces."""
         if self._short:
             self.replenish()
-        for place in self._roster.places.values():
-            if place.gates:
+        for place in self._roster.workers.values():
+            if place.unschedulable_reasons:
                 self.duplicate_if_unresponsive(place)
         self._speculate()
 
@@ -98,22 +98,22 @@ class SpeculationPolicy:
     def on_transition(self, key: Key, finish: str) -> None:
         """A task that asks for something went to `finish`."""
         if finish == "processing":
-            if self.wanted(key) > 1:
-                self.is_short(key)
+            if self.get_replica_target(key) > 1:
+                self.request_replica(key)
         elif finish == "forgotten":
             self._short.pop(key, None)
-            self.further.pop(key, None)
+            self.extra_attempts.pop(key, None)
 
-    def is_short(self, key: Key) -> None:
+    def request_replica(self, key: Key) -> None:
         """`key` should run on one machine more."""
         self._short[key] = None
         self.replenish_soon()
 
-    def wanted(self, key: Key) -> int:
+    def get_replica_target(self, key: Key) -> int:
         """Return on how many machines `key` is to run."""
         need = self._needs.by_key.get(key)
-        asked = need.spec.copies if isinstance(need, ConstraintClass) else 1
-        return asked + self.further.get(key, 0)
+        asked = need.options.copies if isinstance(need, ConstraintClass) else 1
+        return asked + self.extra_attempts.get(key, 0)
 
     def replenish(self) -> None:
         """Start what is missing of replicas, as far as there are machines."""
@@ -122,7 +122,7 @@ class SpeculationPolicy:
             if ts is None or ts.state != "processing":
                 del self._short[key]
                 continue
-            while 1 + len(self._shadows.by_key.get(key, ())) < self.wanted(key):
+            while 1 + len(self._shadows.by_key.get(key, ())) < self.get_replica_target(key):
                 if not self._shadows.add(ts):
                     break
             else:
@@ -130,12 +130,12 @@ class SpeculationPolicy:
 
     def on_worker_removed(self) -> None:
         """A worker has gone, and with it perhaps replicas."""
-        if not any(need.spec.copies > 1 for need in self._needs.kinds()):
+        if not any(need.options.copies > 1 for need in self._needs.get_classes()):
             return
         for key in self._needs.by_key:
             ts = self._scheduler.tasks.get(key)
-            if ts is not None and ts.state == "processing" and self.wanted(key) > 1:
-                self.is_short(key)
+            if ts is not None and ts.state == "processing" and self.get_replica_target(key) > 1:
+                self.request_replica(key)
 
     # ------------------------------------------------------------ silent machines
 
@@ -155,7 +155,7 @@ class SpeculationPolicy:
         if ts.key in self.migrating:
             return False
         need = self._needs.by_key.get(ts.key)
-        spec = need.spec if isinstance(need, ConstraintClass) else self._reader.read(ts.run_spec, ts.annotations)
+        spec = need.options if isinstance(need, ConstraintClass) else self._reader.read(ts.run_spec, ts.annotations)
         return bool(spec.speculation)
 
     def can_reattach(self, ts: TaskState) -> bool:
@@ -188,13 +188,13 @@ class SpeculationPolicy:
         now = metrics.time()
         late: list[tuple[float, int, TaskState]] = []
         for ws in s.workers.values():
-            place = self._roster.places.get(ws.address)
+            place = self._roster.workers.get(ws.address)
             frozen = place is not None and place.node is not None and place.node.harvest is HarvestState.SUSPENDED
             since = 0.0 if frozen else max(0.0, now - ws.last_seen)
             for ts, seconds in ws.executing.items():
                 if ts.processing_on is not ws or ts.key in self._shadows.by_key or ts in ws.long_running:
                     continue
-                if ts.key in self.snapshotted or ts.key in self.slowed:
+                if ts.key in self.snapshotted or ts.key in self.throttled:
                     continue
                 known = self._times.get(ts.prefix.name, ())
                 if frozen or is_straggler(seconds + since, known, self._patience):

@@ -123,7 +123,7 @@ async def serve(
     async with scheduler:
         await scheduler.register_scheduler_plugin(plugin, idempotent=True)
         plugin.adapter.add_handlers({"mesh_delegate": delegating.delegate})
-        ReconnectHandler(plugin.adapter, plugin.lifecycle.reattachment.wants)
+        ReconnectHandler(plugin.adapter, plugin.lifecycle.reattachment.can_reattach_any)
         collecting = asyncio.create_task(collect_in_pauses())
         link.started(scheduler.address)
         ending = asyncio.create_task(_until_told())

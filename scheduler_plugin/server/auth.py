@@ -21,7 +21,7 @@ BRANCHES = 10
 """Dependents of one task that are followed where any of them will do."""
 
 
-def tell_users(scheduler: Scheduler, ts: TaskState, text: str) -> None:
+def notify_clients(scheduler: Scheduler, ts: TaskState, text: str) -> None:
     """Say something of a task in the notebooks that want its result."""
     for client in ts.who_wants or ():
         scheduler.log_event(output_topic(client.client_key), {"task_key": str(ts.key), "text": text})
@@ -32,10 +32,10 @@ class ClientUsers:
 
     def __init__(self) -> None:
         self._behind: dict[str, Peer] = {}
-        self.sender: Callable[[TaskState], str] = lambda ts: ""
+        self.get_submitter: Callable[[TaskState], str] = lambda ts: ""
         """Returns who sent a task, asked where nobody wants it: the notebook of a job that is kept may have ended."""
 
-    def is_behind(self, client: str, peer: Peer, scheduler: Scheduler) -> None:
+    def register(self, client: str, peer: Peer, scheduler: Scheduler) -> None:
         """A client is being registered by `peer`."""
         if len(self._behind) > 2 * len(scheduler.clients) + 100:
             self._behind = {key: who for key, who in self._behind.items() if key in scheduler.clients}
@@ -50,7 +50,7 @@ class ClientUsers:
         peer = self._behind.get(client)
         return peer.name if peer is not None and peer.role in (Role.USER, Role.ADMIN) else ""
 
-    def of_task(self, ts: TaskState) -> frozenset[str]:
+    def find_all_users(self, ts: TaskState) -> frozenset[str]:
         """Return the names of those who want the task's result or one that depends on it."""
         seen, waiting = {ts}, [ts]
         found: set[str] = set()
@@ -60,9 +60,9 @@ class ClientUsers:
             further = set(wanted.dependents) - seen
             seen |= further
             waiting += further
-        return frozenset(found or filter(None, [self.sender(ts)]))
+        return frozenset(found or filter(None, [self.get_submitter(ts)]))
 
-    def for_whom(self, ts: TaskState) -> frozenset[str]:
+    def find_direct_users(self, ts: TaskState) -> frozenset[str]:
         """Return the names of those who want the task's own result; where nobody does, of one who wants a later one."""
         direct = {name for client in ts.who_wants or () if (name := self.get_client_user(client.client_key))}
         return frozenset(direct or filter(None, [self.find_task_user(ts)]))
@@ -78,7 +78,7 @@ class ClientUsers:
             further = [each for each in itertools.islice(wanted.dependents, BRANCHES) if each not in seen]
             seen.update(further)
             waiting += further
-        return self.sender(ts)
+        return self.get_submitter(ts)
 
 
 # Lets a node ask for its running task's right to use the mesh, and makes room for others while the task waits.
@@ -98,7 +98,7 @@ class DelegationHandler:
 
     def on_client(self, client: str, peer: Peer) -> None:
         """A client is being registered by `peer`; one of a running task gives that task's slot to others."""
-        self._people.is_behind(client, peer, self._scheduler)
+        self._people.register(client, peer, self._scheduler)
         ts = self._scheduler.tasks.get(self._tasks[peer.serial]) if peer.serial in self._tasks else None
         if ts is not None and (ws := ts.processing_on) is not None:
             self._scheduler.stream_comms[ws.address].send({"op": SECEDE_OP, "key": ts.key})
@@ -128,7 +128,7 @@ class DelegationHandler:
         ws = ts.processing_on if ts is not None else None
         if ts is None or node is None or node.role is not Role.NODE or ws is None or str(ws.name) != node.name:
             raise ComputeMeshError(f"{key} does not run on this node")
-        people = self._people.of_task(ts)
+        people = self._people.find_all_users(ts)
         if len(people) > 1:
             raise ComputeMeshError(f"{key} runs for {' and '.join(sorted(people))}: it can borrow the name of one only")
         if not people:

@@ -63,7 +63,7 @@ class DaskDashboardServer:
 # What Dask tells Prometheus of its scheduler. The mesh's opens no HTTP port, so the driver's page shows it too.
 
 
-def dask_metrics(scheduler: Scheduler) -> str:
+def render_dask_metrics(scheduler: Scheduler) -> str:
     """Return Dask's own metrics of `scheduler` in Prometheus' text format."""
     from distributed.http.scheduler.prometheus.core import COLLECTORS
     from prometheus_client import CollectorRegistry, generate_latest

@@ -138,7 +138,7 @@ class Link:
             if not await self._found_again():
                 return
             self._outgoing.appendleft(SchedulerStarted(address=self._address, started_at=self._since, orphaned=True))
-            for place in list(self._plugin.registry.places.values()):
+            for place in list(self._plugin.registry.workers.values()):
                 self._on_worker(place, gone=False)
             self._plugin.lifecycle.migration.driver_is_back()
 
@@ -172,7 +172,7 @@ class Link:
             case NodesDelta():
                 self._plugin.update_nodes(apply_nodes_delta(self._plugin.registry.nodes, message), message.removed)
             case WorkerDied():
-                self._plugin.recovery.attribution.hear(message.node, message.address, message.reason)
+                self._plugin.recovery.attribution.record_exit_reason(message.node, message.address, message.reason)
             case AllowlistUpdate():
                 self._update_allowlist(message)
             case MigrationStatusRelay():
@@ -240,7 +240,7 @@ class Link:
             case "drain":
                 return await self._plugin.lifecycle.drainer.drain(ask.argument, ask.seconds or None)
             case "draining":
-                return self._plugin.lifecycle.drainer.left_at(ask.argument)
+                return self._plugin.lifecycle.drainer.get_remaining(ask.argument)
         raise ComputeMeshError(f"The scheduler knows no question {ask.method!r}: is the driver of another version?")
 
     # ------------------------------------------------------------ saying
@@ -279,7 +279,7 @@ class Link:
     async def _tell_speeds(self) -> None:
         while True:
             await asyncio.sleep(SPEED_SECONDS)
-            for place in list(self._plugin.registry.places.values()):
+            for place in list(self._plugin.registry.workers.values()):
                 speed = self._observed(place.name)
                 before = self._told.get(place.name, 0.0)
                 if abs(speed - before) > SPEED_CHANGE * max(speed, before):

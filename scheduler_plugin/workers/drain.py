@@ -63,12 +63,12 @@ class NodeDrainer:
         """Move what has not begun from where its owner lets it run no longer."""
         for place in places:
             ws = place.worker
-            if ws not in self._roster.choosy:
+            if ws not in self._roster.restricted:
                 self._choosy.discard(ws)
             elif ws not in self._choosy:
                 self._choosy.add(ws)
                 unwanted = [ts for ts in ws.processing if ts not in ws.long_running and not ts.actor]
-                self.move(place, [ts for ts in unwanted if ws not in self._decisions.open_to(ts)])
+                self.move(place, [ts for ts in unwanted if ws not in self._decisions.get_candidates(ts)])
 
     def retry_moves(self) -> None:
         """Room has appeared somewhere: move what was left behind for want of it."""
@@ -77,7 +77,7 @@ class NodeDrainer:
             ts = self._scheduler.tasks.get(key)
             if ts is None or ts.processing_on is not place.worker:
                 continue
-            if place.gates or place.worker not in self._decisions.open_to(ts):
+            if place.unschedulable_reasons or place.worker not in self._decisions.get_candidates(ts):
                 self.move(place, [ts])
 
     def move(self, place: WorkerInfo, tasks: list[TaskState]) -> int:
@@ -94,23 +94,23 @@ class NodeDrainer:
         return moved
 
     def _thief(self, ts: TaskState, victim: WorkerState, coming: Mapping[WorkerState, int]) -> WorkerState | None:
-        pool = self._decisions.open_to(ts, but=victim)
+        pool = self._decisions.get_candidates(ts, exclude=victim)
         looked_at = self._decisions.sample_workers(pool)
 
         def cost(ws: WorkerState) -> tuple[float, ...]:
             first, *rest = self._decisions.worker_objective(ts, ws)
             return (
-                first + coming.get(ws, 0) * self._decisions.duration(ts) / ws.nthreads,
+                first + coming.get(ws, 0) * self._decisions.estimate_duration(ts) / ws.nthreads,
                 *rest,
             )
 
         return min(looked_at, key=cost, default=None)
 
-    def left_at(self, name: str) -> dict[str, Any]:
+    def get_remaining(self, name: str) -> dict[str, Any]:
         """Return what is to be taken off node `name`: tasks that are `running` or queued, results that are `left` there
         alone, and their `bytes`.
         """
-        place = self._roster.place_of(name)
+        place = self._roster.get_by_name(name)
         if place is None or not self._there(place):
             return {"node": name, "running": 0, "left": 0, "bytes": 0}
         alone = [ts for ts in place.worker.has_what if len(ts.who_has or ()) < 2]
@@ -123,10 +123,10 @@ class NodeDrainer:
         Returns what `left_at` does, and `empty`. After a drain that was in time nothing runs there, and what is left
         nobody could take.
         """
-        place = self._roster.place_of(name)
+        place = self._roster.get_by_name(name)
         if place is None:
-            return {**self.left_at(name), "empty": True}
-        self._roster.force(name, "is draining")
+            return {**self.get_remaining(name), "empty": True}
+        self._roster.set_unschedulable(name, "is draining")
         self.active_drains += 1
         try:
             with contextlib.suppress(TimeoutError):
@@ -139,8 +139,8 @@ class NodeDrainer:
         finally:
             self.active_drains -= 1
             # From here on the node's own data say that it drains; while they do not, the administrator took it back.
-            self._roster.force(name, "")
-        found = self.left_at(name)
+            self._roster.set_unschedulable(name, "")
+        found = self.get_remaining(name)
         return {**found, "empty": not found["running"] and not found["left"]}
 
     def _there(self, place: WorkerInfo) -> bool:

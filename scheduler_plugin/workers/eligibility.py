@@ -34,23 +34,23 @@ class EligibilityFilter:
         """Pause and wake workers as their nodes' gates say."""
         for place in places:
             ws = place.worker
-            if ws.status == Status.running and place.gates:
+            if ws.status == Status.running and place.unschedulable_reasons:
                 self._set(ws, Status.paused)
                 self._on_closed(place)
-            elif ws.status == Status.paused and not place.gates and place.reported == "running":
+            elif ws.status == Status.paused and not place.unschedulable_reasons and place.reported_status == "running":
                 self._set(ws, Status.running)
 
     def record_status(self, address: str, status: str) -> None:
         """Remember the status that a worker reports for itself."""
-        if (info := self._roster.places.get(address)) is not None:
-            info.reported = status
+        if (info := self._roster.workers.get(address)) is not None:
+            info.reported_status = status
 
     def on_status_change(self, address: str, message: Mapping[str, object]) -> None:
         """Pause an unschedulable worker again as soon as it resumes, before Dask assigns tasks to it."""
-        place = self._roster.places.get(address)
+        place = self._roster.workers.get(address)
         if place is None or str(message.get("stimulus_id", "")).startswith(_STIMULUS):
             return
-        if message.get("status") == "running" and place.gates:
+        if message.get("status") == "running" and place.unschedulable_reasons:
             self._set(place.worker, Status.paused)
 
     async def rebalance(
@@ -67,7 +67,11 @@ class EligibilityFilter:
         self._scheduler.handle_worker_status_change(status, ws, f"{_STIMULUS}{next(self._count)}")
 
     def _open_all(self) -> None:
-        for place in self._roster.places.values():
-            if place.gates and place.worker.status == Status.paused and place.reported == "running":
-                place.gates = ()
+        for place in self._roster.workers.values():
+            if (
+                place.unschedulable_reasons
+                and place.worker.status == Status.paused
+                and place.reported_status == "running"
+            ):
+                place.unschedulable_reasons = ()
                 self._set(place.worker, Status.running)

@@ -48,7 +48,7 @@ class HeartbeatReader:
         said = ws.metrics.get("mesh")
         if not isinstance(said, dict):
             return
-        place = self._roster.places.get(ws.address)
+        place = self._roster.workers.get(ws.address)
         if place is not None:
             self._roster.set_executors(place, tuple(str(name) for name in said.get("executors", ())))
         if self.sampling and "node" in said:

@@ -20,7 +20,7 @@ from computemesh.scheduler_plugin.compat.adapter import WorkerRemoval
 from computemesh.scheduler_plugin.compat.task_state import get_priority
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog, cause_of
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
-from computemesh.scheduler_plugin.recovery.failure_attribution import FailureAttribution, expected_to_go
+from computemesh.scheduler_plugin.recovery.failure_attribution import FailureAttribution, is_exit_expected
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 GIVEN_BACK = frozenset({HarvestState.EVICTING, HarvestState.IN_USE, HarvestState.BLOCKED_BY_POLICY})
@@ -28,12 +28,12 @@ SILENT_SECONDS = 8.0
 """Without a heartbeat, after which the worker of a dead node is gone too; Dask's come every 0.5 to 5 s."""
 
 
-def given_back(node: Node | None) -> bool:
+def is_evicted(node: Node | None) -> bool:
     """Return whether a node has taken its worker away: it says that it has none, and why."""
     return node is not None and node.harvest in GIVEN_BACK and not node.worker
 
 
-def is_gone(node: Node | None, silence: float) -> bool:
+def is_lost(node: Node | None, silence: float) -> bool:
     """Return whether a machine is not there any more: its agent and its worker, the latter for `silence` seconds.
 
     A worker whose node is dead to the driver alone goes on; so does one that a task keeps from speaking.
@@ -67,20 +67,20 @@ class PreemptionHandler:
 
     def before_worker_removal(self, removal: WorkerRemoval) -> None:
         """Record the worker's attempts as failed. If its owner reclaimed the node, the tasks are not at fault."""
-        info = self._roster.places.get(removal.worker.address)
+        info = self._roster.workers.get(removal.worker.address)
         if info is None or info.node is None:
             return
-        self._losses.add(info.name, cause_of(info.node, removal.expected), info.worker, self._duplicates.left)
-        removal.expected = removal.expected or expected_to_go(info.node)
+        self._losses.add(info.name, cause_of(info.node, removal.expected), info.worker, self._duplicates.lost_attempts)
+        removal.expected = removal.expected or is_exit_expected(info.node)
         if not removal.expected and info.worker.processing:
-            self._blame.add(info)
+            self._blame.record_death(info)
 
     def remove_evicted(self, places: list[WorkerInfo]) -> None:
         """Remove the workers of those nodes that have given them back."""
         for place in places:
             if place.node is not None and place.node.worker:
                 self._named.add(place.name)
-            elif given_back(place.node) and place.name in self._named:
+            elif is_evicted(place.node) and place.name in self._named:
                 self._named.discard(place.name)
                 self._remove(place)
 
@@ -117,12 +117,12 @@ class PreemptionHandler:
         """
         now = metrics.time()
         speechless, self._speechless = self._speechless, set()
-        for place in list(self._roster.places.values()):
+        for place in list(self._roster.workers.values()):
             if place.node is not None and place.node.harvest is HarvestState.SUSPENDED:
                 place.worker.last_seen = now
-                if place.reported == "running" and place.worker.processing:
+                if place.reported_status == "running" and place.worker.processing:
                     self._speechless.add(place.name)
                     if place.name in speechless:
                         self._take_queue(place)
-            elif is_gone(place.node, now - place.worker.last_seen):
+            elif is_lost(place.node, now - place.worker.last_seen):
                 self._remove(place, gone=True)

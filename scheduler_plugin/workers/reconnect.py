@@ -18,7 +18,7 @@ from distributed.scheduler import TaskState, WorkerState
 from computemesh.protocol.dask_extensions import RUNNING_TASKS_KEY
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter, WorkerMessage, WorkerRemoval
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog
-from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, in_capsule
+from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, uses_process_executor
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo
 from computemesh.security.certificates import get_comm_peer
 
@@ -48,7 +48,7 @@ class TaskReattachment:
         """By node, what its last worker had: Dask's tasks by key. One that is sent anew under a key is another task."""
         self._back: dict[Key, tuple[TaskState, WorkerState]] = {}
         """By key: a task that still runs on a worker that is back, and that worker."""
-        adapter.add_handlers({"mesh_still_wanted": self.asked})
+        adapter.add_handlers({"mesh_can_reattach": self.handle_query})
 
     def before_worker_removal(self, removal: WorkerRemoval) -> None:
         """Remember the tasks of the worker, in case it reconnects."""
@@ -58,22 +58,22 @@ class TaskReattachment:
         if had := {ts.key: ts for ts in ws.processing} | shadows:
             self._left[str(ws.name)] = had
 
-    async def asked(self, comm: Comm, node: str, keys: Iterable[Key]) -> bool:
+    async def handle_query(self, comm: Comm, node: str, keys: Iterable[Key]) -> bool:
         """Answer a node whose worker has lost its connection whether it should keep what runs there."""
         peer = get_comm_peer(comm)
         if peer is not None and peer.name != node:
             return False
         # While its end has not been heard of here its tasks are its own.
-        return node in self._scheduler.aliases or self.wants(node, keys)
+        return node in self._scheduler.aliases or self.can_reattach_any(node, keys)
 
-    def wants(self, node: str, keys: Iterable[Key]) -> bool:
+    def can_reattach_any(self, node: str, keys: Iterable[Key]) -> bool:
         """Return whether any of these tasks, which the last worker of `node` had, is of use where it runs.
 
         None is while there runs one in a thread, which nobody can stop, that must not run twice at a time.
         """
         had = self._left.get(node, {})
         tasks = [had[key] for key in keys if key in had]
-        if any(ts.state not in LATER and not self._may_run_twice(ts) and not in_capsule(ts) for ts in tasks):
+        if any(ts.state not in LATER and not self._may_run_twice(ts) and not uses_process_executor(ts) for ts in tasks):
             return False
         return any(map(self._is_wanted, tasks))
 
@@ -123,7 +123,7 @@ class TaskReattachment:
             if not self._is_wanted(ts):
                 self._end(ws, [ts.key])
                 return False
-            if ts.state in LATER or self._shadows.is_moving(ts):
+            if ts.state in LATER or self._shadows.is_being_stolen(ts):
                 return True
             if ws.address not in self._shadows.by_key.get(ts.key, ()):
                 self._shadows.run_on(ts, ws)

@@ -15,7 +15,7 @@ from distributed.scheduler import WorkerState
 from computemesh.models.node import Node
 from computemesh.placement.filters import EligibilityLimits, unschedulable_reasons
 from computemesh.placement.scoring import MaxCapacity, NodeScore, ScoreWeights, max_capacity, penalty, score
-from computemesh.scheduler_plugin.placement.resources import FreeResources, Reservation, capacity_of
+from computemesh.scheduler_plugin.placement.resources import FreeResources, Reservation, compute_free_resources
 from computemesh.scheduler_plugin.placement.speed_model import SpeedModel
 
 _parts: Callable[[NodeScore], tuple[float, ...]] = attrgetter(*(part.name for part in fields(NodeScore)))
@@ -30,31 +30,31 @@ class WorkerInfo:
     worker: WorkerState
     address: str
     name: str
-    reported: str = "running"
+    reported_status: str = "running"
     """Status that the worker itself last reported."""
     node: Node | None = None
-    gates: tuple[str, ...] = ()
+    unschedulable_reasons: tuple[str, ...] = ()
     score: NodeScore | None = None
-    parts: tuple[float, ...] = ()
+    score_values: tuple[float, ...] = ()
     """The score's fields, for remembering: the collector of garbage need not look at a tuple of numbers."""
     penalty: float = 0.0
     """Seconds."""
     slowness: float = 1.0
     """How many times longer a task takes here than on a node of mean speed."""
-    uneven: bool = False
+    heterogeneous: bool = False
     """Whether the mesh's nodes differ in speed."""
     executors: tuple[str, ...] = ()
     free: FreeResources = field(default_factory=FreeResources)
-    holds: dict[Key, Reservation] = field(default_factory=dict)
+    reservations: dict[Key, Reservation] = field(default_factory=dict)
     """What constrained tasks hold here, by key."""
     extra_slots: int = 0
-    shadows: int = 0
+    duplicate_slots: int = 0
     """Slots that executions take which Dask does not know of."""
 
-    def recount(self) -> None:
+    def update_free_resources(self) -> None:
         """Compute what is free from what is held."""
-        holds = self.holds.values()
-        self.free = capacity_of(self.node.info, holds) if self.node is not None else FreeResources()
+        holds = self.reservations.values()
+        self.free = compute_free_resources(self.node.info, holds) if self.node is not None else FreeResources()
         self.extra_slots = sum(hold.extra_slots for hold in holds)
 
 
@@ -65,25 +65,25 @@ class WorkerRegistry:
     limits: EligibilityLimits
     weights: ScoreWeights
     speeds: SpeedModel
-    changed: Callable[[list[WorkerInfo]], None]
+    on_change: Callable[[list[WorkerInfo]], None]
     nodes: dict[str, Node] = field(default_factory=dict)
-    places: dict[str, WorkerInfo] = field(default_factory=dict)
+    workers: dict[str, WorkerInfo] = field(default_factory=dict)
     """By worker address."""
     version: int = 0
     has_nodes: bool = False
     """Whether any node is known; without one the plugin changes nothing."""
-    uneven: bool = False
+    heterogeneous: bool = False
     ranking: list[WorkerState] = field(default_factory=list)
     """Workers of known nodes, best first."""
     fastest: list[WorkerState] = field(default_factory=list)
     """Workers, fastest first."""
     mean_speed: float = 1.0
     """In the unit of the benchmark, weighted by threads."""
-    choosy: set[WorkerState] = field(default_factory=set)
+    restricted: set[WorkerState] = field(default_factory=set)
     """Workers whose owners' terms keep some tasks away; such a one gets only tasks of kinds that they let in."""
     allowlisted_users: frozenset[str] = frozenset()
     """People whom some owner's terms name."""
-    forced: dict[str, str] = field(default_factory=dict)
+    forced_reasons: dict[str, str] = field(default_factory=dict)
     """Nodes gated from here, by name, with the reason."""
     _largest: MaxCapacity = field(default_factory=MaxCapacity)
 
@@ -101,38 +101,38 @@ class WorkerRegistry:
         self.allowlisted_users = frozenset(
             name for node in self.nodes.values() for name in node.task_allowlist.users or ()
         )
-        self.speeds.promised, self.speeds.usual = _promised(self.nodes.values())
+        self.speeds.benchmarks, self.speeds.default_speed = _promised(self.nodes.values())
         self.speeds.seed({node.name: node.speed for node in changed.values()})
-        self.speeds.keep(self.nodes)
+        self.speeds.prune(self.nodes)
         before, self._largest = self._largest, max_capacity(self.nodes.values())
         # A score is relative to the largest of the mesh: when that changes, all do.
         concerned = [
             place
-            for place in self.places.values()
+            for place in self.workers.values()
             if self._largest != before or place.name in changed or place.name in left
         ]
         for place in concerned:
             self._look_up(place)
         self._compare()
         self.version += 1
-        self.changed(concerned)
+        self.on_change(concerned)
 
     def add(self, place: WorkerInfo) -> None:
         """A worker has come."""
-        self.places[place.address] = place
+        self.workers[place.address] = place
         self._look_up(place)
         self._compare()
         self.version += 1
-        self.changed([place])
+        self.on_change([place])
 
     def remove(self, address: str) -> WorkerInfo | None:
         """A worker has gone."""
-        place = self.places.pop(address, None)
+        place = self.workers.pop(address, None)
         if place is not None:
-            self.choosy.discard(place.worker)
+            self.restricted.discard(place.worker)
             self._compare()
             self.version += 1
-            self.changed([])
+            self.on_change([])
         return place
 
     def set_executors(self, place: WorkerInfo, executors: tuple[str, ...]) -> None:
@@ -140,63 +140,63 @@ class WorkerRegistry:
         if executors != place.executors:
             place.executors = executors
             self.version += 1
-            self.changed([place])
+            self.on_change([place])
 
-    def force(self, name: str, reason: str) -> None:
+    def set_unschedulable(self, name: str, reason: str) -> None:
         """Gate a node from here, whatever its data say; an empty reason ends it."""
         if reason:
-            self.forced[name] = reason
+            self.forced_reasons[name] = reason
         else:
-            self.forced.pop(name, None)
-        concerned = [place for place in self.places.values() if place.name == name]
+            self.forced_reasons.pop(name, None)
+        concerned = [place for place in self.workers.values() if place.name == name]
         for place in concerned:
             self._look_up(place)
         self._compare()
         self.version += 1
-        self.changed(concerned)
+        self.on_change(concerned)
 
-    def relearn(self) -> None:
+    def update_speeds(self) -> None:
         """Take what was learned about speeds into account."""
         self._compare()
 
-    def place_of(self, name: str) -> WorkerInfo | None:
+    def get_by_name(self, name: str) -> WorkerInfo | None:
         """Return where the worker of node `name` stands."""
-        return next((place for place in self.places.values() if place.name == name), None)
+        return next((place for place in self.workers.values() if place.name == name), None)
 
     def _look_up(self, place: WorkerInfo) -> None:
         place.node = node = self.nodes.get(place.name)
-        forced = self.forced.get(place.name)
-        place.gates = (
+        forced = self.forced_reasons.get(place.name)
+        place.unschedulable_reasons = (
             *((forced,) if forced else ()),
             *(unschedulable_reasons(node, self.limits) if node is not None else ()),
         )
         if node is not None and node.task_allowlist:
-            self.choosy.add(place.worker)
+            self.restricted.add(place.worker)
         else:
-            self.choosy.discard(place.worker)
+            self.restricted.discard(place.worker)
         place.score = score(node, self._largest, self.weights) if node is not None else None
-        place.parts = _parts(place.score) if place.score is not None else ()
+        place.score_values = _parts(place.score) if place.score is not None else ()
         place.penalty = penalty(place.score.order, self.weights) if place.score is not None else 0.0
-        place.recount()
+        place.update_free_resources()
 
     def _compare(self) -> None:
         """Compute what depends on several places: relative speeds and the ranking."""
-        places = list(self.places.values())
+        places = list(self.workers.values())
         if not self.has_nodes:
             for place in places:
-                place.slowness, place.uneven = 1.0, False
-            self.uneven, self.ranking, self.fastest = False, [], []
+                place.slowness, place.heterogeneous = 1.0, False
+            self.heterogeneous, self.ranking, self.fastest = False, [], []
             return
         speeds = {place.address: self.speeds.speed(place.name) for place in places}
         threads = sum(place.worker.nthreads for place in places)
         mean = sum(speeds[place.address] * place.worker.nthreads for place in places) / threads if threads else 1.0
         self.mean_speed = mean
         slownesses = [mean / speeds[place.address] for place in places]
-        self.uneven = bool(places) and max(slownesses) > (1 + UNEVEN) * min(slownesses)
+        self.heterogeneous = bool(places) and max(slownesses) > (1 + UNEVEN) * min(slownesses)
         for place, slowness in zip(places, slownesses, strict=True):
-            place.slowness, place.uneven = (
-                (slowness if self.uneven else 1.0),
-                self.uneven,
+            place.slowness, place.heterogeneous = (
+                (slowness if self.heterogeneous else 1.0),
+                self.heterogeneous,
             )
         known = [place for place in places if place.node is not None]
         self.ranking = [place.worker for place in sorted(known, key=lambda place: place.penalty)]

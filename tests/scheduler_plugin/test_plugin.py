@@ -138,10 +138,10 @@ async def test_attach_during_computation():
         await async_wait_for(lambda: scheduler.queued)
         await client.register_plugin(MeshPlugin([node("a"), node("b")], monitor_workers=False))
         plugin = scheduler.plugins[MeshPlugin.name]
-        assert plugin.placement.policy.queued_work() > 0
+        assert plugin.placement.policy.estimate_queued_work() > 0
         release.set()
         assert await client.gather(futures) == list(range(20))
-        assert plugin.placement.policy.queued_work() == 0
+        assert plugin.placement.policy.estimate_queued_work() == 0
 
 
 async def test_external_workers_are_monitored():

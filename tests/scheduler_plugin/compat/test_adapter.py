@@ -18,7 +18,7 @@ async def test_unregister_calls_all_listeners():
         future = cluster.client.submit(held)
         await async_wait_for(lambda: cluster.state(future) == "processing")
         await cluster.client.scheduler.unregister(address=cluster.workers["a"].address, stimulus_id="test", close=False)
-        assert cluster.plugin.lifecycle.reattachment.wants("a", [future.key])
+        assert cluster.plugin.lifecycle.reattachment.can_reattach_any("a", [future.key])
         assert future.key in cluster.plugin.recovery.failures.unrecovered
 
 

@@ -114,7 +114,7 @@ def secretive(*_: Any) -> None:
 
 async def test_what_a_task_raised_is_for_its_user_alone_also_when_its_future_is_gone():
     async with mesh("desk", nodes=(node("desk"),)) as m:
-        m.plugin.users.is_behind(m.client.id, Peer(Role.USER, "ada", 1), m.scheduler)
+        m.plugin.users.register(m.client.id, Peer(Role.USER, "ada", 1), m.scheduler)
         future = m.client.submit(secretive, key="bad-1", retries=1)
         with pytest.raises(FileNotFoundError):
             await future
@@ -204,7 +204,7 @@ async def test_time_lost_is_what_has_to_be_run_again_less_what_a_checkpoint_kept
         [loss] = m.plugin.recovery.failures.of("work-1")
         assert loss.seconds == loss.runtime > 0
         saved = time.time()
-        assert m.plugin.recovery.checkpoints.resumed("work-1", m.workers["desk"].address, saved, 0.001) == 0.001
+        assert m.plugin.recovery.checkpoints._record_resume("work-1", m.workers["desk"].address, saved, 0.001) == 0.001
         gate.set()
         await future
         found = m.plugin.diagnostics.records.task("work-1")

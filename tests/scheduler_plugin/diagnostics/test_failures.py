@@ -53,7 +53,7 @@ async def test_a_lost_task_is_on_record_with_its_next_machine_and_the_cause_that
         futures = [m.client.submit(held, 0, key="work-0", **there)]
         await async_wait_for(lambda: m.workers["laptop"].state.executing_count == 1)
         futures.append(m.client.submit(held, 1, key="work-1", **there))
-        await async_wait_for(lambda: len(m.plugin.registry.place_of("laptop").worker.processing) == 2)
+        await async_wait_for(lambda: len(m.plugin.registry.get_by_name("laptop").worker.processing) == 2)
         await m.scheduler.remove_worker(m.workers["laptop"].address, stimulus_id="test")
         (loss,) = m.plugin.recovery.failures.newest(10)
         assert (loss["key"], loss["node"], loss["recovery_node"], loss["cause"]) == (

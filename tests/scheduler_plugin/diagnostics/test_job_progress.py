@@ -55,7 +55,7 @@ def test_only_what_our_notebooks_tell_of_a_cell_is_taken_for_one(code):
 
 
 def is_user(m: Mesh, client: Any, name: str) -> None:
-    m.plugin.users.is_behind(client.id, Peer(Role.USER, name, 1), m.scheduler)
+    m.plugin.users.register(client.id, Peer(Role.USER, name, 1), m.scheduler)
 
 
 def sends_from(client: Any, cell: str, title: str) -> None:

@@ -119,7 +119,7 @@ async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_th
     gate = latch("latch")
     async with mesh(nodes=(node("desk"),)) as m:
         desk = await m.join("desk", 4, plugins=[TaskLogPlugin()])
-        m.plugin.users.is_behind(m.client.id, Peer(Role.USER, "ada", 1), m.scheduler)
+        m.plugin.users.register(m.client.id, Peer(Role.USER, "ada", 1), m.scheduler)
 
         async def log(key: Any, who: str = "ada") -> str:
             return (await m.plugin.diagnostics.details.task(key, who))["log"]

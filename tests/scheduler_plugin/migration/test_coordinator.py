@@ -289,7 +289,7 @@ async def begun(
         worker.metrics["mesh"] = lambda _worker: {"executors": ["process", "migratable"]}
         await worker.heartbeat()
         if name == "a":
-            await async_wait_for(lambda: "migratable" in m.plugin.registry.place_of("a").executors)
+            await async_wait_for(lambda: "migratable" in m.plugin.registry.get_by_name("a").executors)
             with nullcontext() if plain else dask.annotate(mesh=asked or {"migrate": True}):
                 future = m.client.submit(anything, pure=False)
             await async_wait_for(lambda: m.plugin.lifecycle.migration.migratable)
@@ -331,8 +331,8 @@ async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
         gate.set()
         assert await future == "b"
         assert m.plugin.lifecycle.migration.migratable == m.plugin.lifecycle.migration.in_progress == {}
-        assert all(place.shadows == 0 for place in m.plugin.registry.places.values())
-        assert not m.plugin.placement.constraints.holding()
+        assert all(place.duplicate_slots == 0 for place in m.plugin.registry.workers.values())
+        assert not m.plugin.placement.constraints.has_reservations()
 
 
 async def test_a_plain_task_on_a_node_that_wants_all_to_leave_does_and_holds_no_slot_afterwards():
@@ -352,7 +352,7 @@ async def test_a_plain_task_on_a_node_that_wants_all_to_leave_does_and_holds_no_
         gate.set()
         assert await future == "b"
         assert m.plugin.lifecycle.migration.migratable == m.plugin.lifecycle.migration.in_progress == {}
-        await async_wait_for(lambda: all(place.shadows == 0 for place in m.plugin.registry.places.values()))
+        await async_wait_for(lambda: all(place.duplicate_slots == 0 for place in m.plugin.registry.workers.values()))
 
 
 @pytest.mark.parametrize(("seconds", "goes"), [(0.1, True), (60.0, False), (-1.0, False)])
@@ -380,7 +380,7 @@ async def test_on_a_busy_mesh_it_takes_the_next_slot_of_short_tasks_and_waits_fo
 
 def test_of_a_task_that_moved_each_machine_has_its_own_time():
     task, placements = SimpleNamespace(run_id=7), SimpleNamespace(half=10)
-    roster: Any = SimpleNamespace(places={"tcp://b": SimpleNamespace(name="b")})
+    roster: Any = SimpleNamespace(workers={"tcp://b": SimpleNamespace(name="b")})
     executions = AttemptHistory(SimpleNamespace(tasks={"x": task}), roster, cast(Any, placements), str, str)
     executions.record_start(7)
     arrived = metrics.time()

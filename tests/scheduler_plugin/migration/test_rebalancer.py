@@ -16,7 +16,7 @@ from computemesh.protocol.scheduler import MigrationRequest
 from computemesh.scheduler_plugin.migration import coordinator as moving
 from computemesh.scheduler_plugin.migration import rebalancer as rebalancing
 from computemesh.scheduler_plugin.migration.rebalancer import gain, in_the_way
-from computemesh.scheduler_plugin.placement.resources import Reservation, capacity_of, fitting
+from computemesh.scheduler_plugin.placement.resources import Reservation, compute_free_resources, try_reserve
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.migration.test_coordinator import begun, both, carrying
 from tests.scheduler_plugin.real_mesh import GB, latch, mesh
@@ -62,7 +62,7 @@ def test_who_leaves_is_enough_and_nobody_leaves_in_vain(tasks: list[tuple[int, i
 
     def fits(gone: Any) -> bool:
         left = [hold for key, hold in holds.items() if key not in gone]
-        return fitting(wanted, capacity_of(NODE, left)) is not None
+        return try_reserve(wanted, compute_free_resources(NODE, left)) is not None
 
     gone = in_the_way(wanted, NODE, holds, movable)
     assert set(gone) <= set(movable)

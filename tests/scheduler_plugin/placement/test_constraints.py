@@ -159,7 +159,7 @@ async def test_one_gpu_is_held_by_one_task_and_halves_by_two(saturation):
         assert "taken" in m.why(halves[-1])["excluded"][0]["reasons"][0]
         go.set()
         assert await m.client.gather(halves) == list(range(5))
-        assert not m.plugin.placement.constraints.holding()
+        assert not m.plugin.placement.constraints.has_reservations()
 
 
 async def test_vram_is_counted_on_one_gpu_not_on_their_sum():
@@ -298,7 +298,7 @@ async def test_a_dying_worker_gives_back_what_its_tasks_held():
         await async_wait_for(lambda: m.state(future) == "processing")
         await m.scheduler.remove_worker(m.workers["lab"].address, stimulus_id="test", expected=True)
         await async_wait_for(lambda: m.state(future) == "no-worker")
-        assert not m.plugin.placement.constraints.holding()
+        assert not m.plugin.placement.constraints.has_reservations()
         await m.join("other")
         go.set()
         assert await future == 7
@@ -312,6 +312,6 @@ async def test_forgotten_tasks_leave_no_books():
         del futures
         await async_wait_for(lambda: not m.scheduler.tasks)
         assert not m.plugin.placement.constraints.by_key
-        assert not list(m.plugin.placement.constraints.kinds())
+        assert not list(m.plugin.placement.constraints.get_classes())
         assert not m.plugin.placement.constraints.waiting
-        assert m.plugin.placement.policy.queued_work() == 0
+        assert m.plugin.placement.policy.estimate_queued_work() == 0

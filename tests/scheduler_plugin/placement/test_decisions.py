@@ -14,9 +14,14 @@ from computemesh.models.node import GpuInfo, NodeInfo
 from computemesh.models.requirements import Requirement, parse_requirement
 from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions, merge_task_options, parse_task_options
 from computemesh.scheduler_plugin.diagnostics.explain import asked_in_words, unschedulable_sentence
-from computemesh.scheduler_plugin.placement.policy import sampled
-from computemesh.scheduler_plugin.placement.resources import FreeResources, capacity_of, fitting, lacking
-from computemesh.scheduler_plugin.placement.speed_model import SpeedModel, rest_done, worth_starting
+from computemesh.scheduler_plugin.placement.policy import sample_candidates
+from computemesh.scheduler_plugin.placement.resources import (
+    FreeResources,
+    compute_free_resources,
+    describe_shortage,
+    try_reserve,
+)
+from computemesh.scheduler_plugin.placement.speed_model import SpeedModel, estimate_makespan_without, should_start
 from tests.scheduler_plugin.real_mesh import GB, node
 
 
@@ -45,7 +50,7 @@ def facts(*gpus, cores=8.0, ram=32):
     ],
 )
 def test_what_fits_and_on_which_gpus(asked, gpus, indices):
-    hold = fitting(parse_requirement(asked), capacity_of(facts(*gpus)))
+    hold = try_reserve(parse_requirement(asked), compute_free_resources(facts(*gpus)))
     assert (None if hold is None else [index for index, _ in hold.gpus]) == indices
 
 
@@ -53,10 +58,10 @@ def test_two_halves_share_a_gpu_and_a_third_takes_another():
     half = parse_requirement({"gpu": 0.5})
     holds = []
     for _ in range(4):
-        hold = fitting(half, capacity_of(facts(24, 24), holds))
+        hold = try_reserve(half, compute_free_resources(facts(24, 24), holds))
         holds.append(hold)
     assert [hold.gpus[0][0] for hold in holds] == [0, 0, 1, 1]
-    assert fitting(half, capacity_of(facts(24, 24), holds)) is None
+    assert try_reserve(half, compute_free_resources(facts(24, 24), holds)) is None
 
 
 amounts = st.builds(
@@ -73,22 +78,22 @@ def test_tasks_come_and_go_in_any_order_and_never_take_more_than_there_is(asked,
     about = facts(*gpus)
     holds = []
     for requirement in asked:
-        hold = fitting(requirement, capacity_of(about, holds))
+        hold = try_reserve(requirement, compute_free_resources(about, holds))
         if hold is not None:
             holds.append(hold)
         else:
-            assert lacking(requirement, capacity_of(about, holds))
+            assert describe_shortage(requirement, compute_free_resources(about, holds))
         if holds and random.random() < 0.3:
             holds.pop(random.randrange(len(holds)))
-        free = capacity_of(about, holds)
+        free = compute_free_resources(about, holds)
         assert free.cpu >= -1e-6
         assert free.ram >= 0
         assert all(gpu.share >= -1e-6 and gpu.vram >= 0 for gpu in free.gpus)
-    assert capacity_of(about, []) == capacity_of(about)
+    assert compute_free_resources(about, []) == compute_free_resources(about)
 
 
 def test_nothing_asked_fits_anywhere_even_where_nothing_is_free():
-    assert fitting(Requirement(), FreeResources(cpu=0.0, ram=0)) is not None
+    assert try_reserve(Requirement(), FreeResources(cpu=0.0, ram=0)) is not None
 
 
 # ---------------------------------------------------------------- sampling
@@ -99,7 +104,7 @@ def test_a_decision_looks_at_a_bounded_number_and_always_at_somebody(free, extra
     ranking = list(range(free + extra))
     Random(seed).shuffle(ranking)
     pool = set(range(free))
-    found = sampled(pool, ranking, limit, Random(seed))
+    found = sample_candidates(pool, ranking, limit, Random(seed))
     assert set(found) <= pool
     assert len(found) <= max(limit, 0) or len(pool) <= limit
     assert bool(found) == bool(pool)
@@ -127,7 +132,7 @@ def test_speeds_are_learned_from_tasks_alone(seed):
 
 
 def test_a_benchmark_that_lied_is_corrected_and_a_change_is_followed():
-    speeds = SpeedModel(promised={"a": 1.0, "b": 1.0})
+    speeds = SpeedModel(benchmarks={"a": 1.0, "b": 1.0})
     for _ in range(40):
         speeds.observe("p", "a", 1.0)
         speeds.observe("p", "b", 0.5)
@@ -152,7 +157,7 @@ def test_what_left_is_forgotten():
     speeds = SpeedModel()
     speeds.observe("p", "a", 1.0)
     speeds.observe("p", "b", 1.0)
-    speeds.keep({"a": None})
+    speeds.prune({"a": None})
     assert "b" not in speeds.corrections
 
 
@@ -166,12 +171,12 @@ def test_what_left_is_forgotten():
     ],
 )
 def test_when_a_slow_node_is_left_alone(finish, rest, elsewhere, start):
-    assert worth_starting(finish, rest, elsewhere) is start
+    assert should_start(finish, rest, elsewhere) is start
 
 
 def test_a_lone_node_waits_for_nobody():
-    assert rest_done(10.0, 4.0, total_speed=1.0, own_speed=1.0) == math.inf
-    assert rest_done(10.0, 4.0, total_speed=3.0, own_speed=1.0) == 3.0
+    assert estimate_makespan_without(10.0, 4.0, total_speed=1.0, own_speed=1.0) == math.inf
+    assert estimate_makespan_without(10.0, 4.0, total_speed=3.0, own_speed=1.0) == 3.0
 
 
 # ---------------------------------------------------------------- specs and words

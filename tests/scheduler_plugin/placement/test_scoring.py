@@ -114,11 +114,11 @@ async def test_constrained_tasks_are_stolen_only_by_who_may_run_them():
         await m.join("late", 1)
         await async_wait_for(lambda: len(lab.processing) < 9)
         assert not m.scheduler.workers[m.workers["desk"].address].processing
-        held_here = sum(len(place.holds) for place in m.plugin.registry.places.values())
+        held_here = sum(len(place.reservations) for place in m.plugin.registry.workers.values())
         go.set()
         await m.client.gather(futures)
         assert held_here >= 9
-        assert not m.plugin.placement.constraints.holding()
+        assert not m.plugin.placement.constraints.has_reservations()
         assert set(m.ran(futures)) == {"lab", "late"}
 
 

@@ -49,7 +49,7 @@ def test_terms_in_words(terms, pool, executor, user, why):
 
 
 async def is_of(m: Mesh, client: Client, name: str) -> None:
-    m.plugin.users.is_behind(client.id, Peer(Role.USER, name, 1), m.scheduler)
+    m.plugin.users.register(client.id, Peer(Role.USER, name, 1), m.scheduler)
 
 
 @pytest.mark.parametrize("saturation", [1.1, "inf"])
@@ -148,9 +148,9 @@ async def test_the_plugin_taken_off_forgets_terms():
 def test_people_behind_clients():
     scheduler = SimpleNamespace(clients={"one": None})
     people = ClientUsers()
-    people.is_behind("one", Peer(Role.USER, "ada", 1), scheduler)
-    people.is_behind("one", Peer(Role.USER, "eve", 2), scheduler)
-    people.is_behind("two", Peer(Role.NODE, "n1", 3), scheduler)
+    people.register("one", Peer(Role.USER, "ada", 1), scheduler)
+    people.register("one", Peer(Role.USER, "eve", 2), scheduler)
+    people.register("two", Peer(Role.NODE, "n1", 3), scheduler)
     assert (people.get_client_user("one"), people.get_client_user("two"), people.get_client_user("three")) == (
         "ada",
         "",

@@ -43,7 +43,7 @@ async def begun(m: Mesh) -> Capsules:
     worker.executors["process"] = capsules
     worker.metrics["mesh"] = lambda _worker: {"executors": ["process"]}
     await worker.heartbeat()
-    await async_wait_for(lambda: m.plugin.registry.place_of("a").executors)
+    await async_wait_for(lambda: m.plugin.registry.get_by_name("a").executors)
     return capsules
 
 

@@ -12,7 +12,7 @@ from distributed import get_worker
 from computemesh.exceptions import QuorumError
 from computemesh.models.node import Health
 from computemesh.node_agent.worker.quorum import DigestPlugin
-from computemesh.scheduler_plugin.recovery.quorum import QuorumDecision, verdict
+from computemesh.scheduler_plugin.recovery.quorum import QuorumDecision, decide_quorum
 from computemesh.scheduler_plugin.recovery.speculation import SpeculationConfig, is_straggler
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
@@ -66,10 +66,10 @@ async def test_the_first_replica_counts_and_the_other_leaves_no_trace():
         assert await future == other, "the shadow was first"
         assert m.ran([future]) == {other: 1}
         assert m.plugin.recovery.duplicates.by_key == {}
-        slow = m.plugin.registry.place_of(official)
-        assert slow.shadows == 1, "a thread that nobody can stop takes its slot until it ends"
+        slow = m.plugin.registry.get_by_name(official)
+        assert slow.duplicate_slots == 1, "a thread that nobody can stop takes its slot until it ends"
         gates[official].set()
-        await async_wait_for(lambda: slow.shadows == 0)
+        await async_wait_for(lambda: slow.duplicate_slots == 0)
         assert sorted(await m.client.gather(m.client.map(lambda x: x + 1, range(20)))) == list(range(1, 21))
         del future
 
@@ -203,14 +203,14 @@ async def test_a_straggler_of_ours_gets_a_shadow_on_an_idle_machine(ours):
         ({"a": "x"}, 2, 1, QuorumDecision()),
         ({"a": "x", "b": ""}, 2, 0, QuorumDecision()),
         ({"a": "x", "b": "x"}, 2, 0, QuorumDecision(agreed="x")),
-        ({"a": "x", "b": "y"}, 2, 0, QuorumDecision(more=True)),
+        ({"a": "x", "b": "y"}, 2, 0, QuorumDecision(needs_attempt=True)),
         ({"a": "x", "b": "y"}, 2, 1, QuorumDecision()),
         ({"a": "x", "b": "y", "c": "y"}, 2, 0, QuorumDecision(agreed="y")),
-        ({"a": "x", "b": "y", "c": "y"}, 3, 0, QuorumDecision(more=True)),
+        ({"a": "x", "b": "y", "c": "y"}, 3, 0, QuorumDecision(needs_attempt=True)),
     ],
 )
 def test_who_agrees(digests, quorum, running, expected):
-    assert verdict(digests, quorum, running) == expected
+    assert decide_quorum(digests, quorum, running) == expected
 
 
 async def quorate(m: Mesh) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointRecord, to_keep
+from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointRecord, select_retained
 
 
 def saved(*holders: str) -> list[CheckpointRecord]:
@@ -27,4 +27,4 @@ def saved(*holders: str) -> list[CheckpointRecord]:
     ],
 )
 def test_the_newest_two_stay_here_and_elsewhere(holders: tuple[str, ...], copying: str, kept: str) -> None:
-    assert "".join(to_keep(saved(*holders), "r", copying)) == kept
+    assert "".join(select_retained(saved(*holders), "r", copying)) == kept

@@ -29,7 +29,7 @@ async def dies(m, name):
 
 
 async def runs_on(m, future, name):
-    await async_wait_for(lambda: future.key in {ts.key for ts in m.plugin.registry.place_of(name).worker.processing})
+    await async_wait_for(lambda: future.key in {ts.key for ts in m.plugin.registry.get_by_name(name).worker.processing})
 
 
 async def test_a_task_that_is_given_up_names_its_nodes_and_how_their_workers_ended():
@@ -40,15 +40,15 @@ async def test_a_task_that_is_given_up_names_its_nodes_and_how_their_workers_end
         await runs_on(m, future, "desk")
         await m.join("rack")
         first = await dies(m, "desk")
-        m.plugin.recovery.attribution.hear("desk", first, "was killed by SIGSEGV")
+        m.plugin.recovery.attribution.record_exit_reason("desk", first, "was killed by SIGSEGV")
         await runs_on(m, future, "rack")
         await m.join("spare")
         last = await dies(m, "rack")
         await async_wait_for(lambda: m.state(future) == "no-worker")
         assert "waits until it is known" in m.why(future)["message"]
         assert await m.client.submit(int, 7) == 7, "nothing else waits for it"
-        m.plugin.recovery.attribution.hear("desk", last, "was killed by nobody")
-        m.plugin.recovery.attribution.hear("rack", last, "ended with exit code 3")
+        m.plugin.recovery.attribution.record_exit_reason("desk", last, "was killed by nobody")
+        m.plugin.recovery.attribution.record_exit_reason("rack", last, "ended with exit code 3")
         with pytest.raises(KilledWorker) as caught:
             await future
         (note,) = caught.value.__notes__
@@ -67,7 +67,7 @@ async def test_the_word_on_a_workers_end_may_come_first():
         m.plugin.recovery.attribution.has_driver = True
         future = m.client.submit(held, 5)
         await runs_on(m, future, "desk")
-        m.plugin.recovery.attribution.hear("desk", m.workers["desk"].address, "was killed by SIGBUS")
+        m.plugin.recovery.attribution.record_exit_reason("desk", m.workers["desk"].address, "was killed by SIGBUS")
         await dies(m, "desk")
         with pytest.raises(KilledWorker) as caught:
             await future
@@ -86,7 +86,7 @@ async def test_a_task_whose_last_worker_went_with_its_machine_is_not_given_up():
         gate.set()
         assert await future == 5
         assert m.scheduler.tasks[future.key].suspicious == 0
-        assert not m.plugin.recovery.attribution.held
+        assert not m.plugin.recovery.attribution.blocked
 
 
 async def test_without_a_driver_nobody_is_waited_for():

@@ -38,5 +38,5 @@ async def test_a_result_that_is_merely_late_moves_nothing(monkeypatch):
         m.scheduler.stream_handlers["request-refresh-who-has"](
             keys=[data.key], worker=m.workers["laptop"].address, stimulus_id="find-missing-1"
         )
-        await async_wait_for(lambda: not m.plugin.lifecycle.partitions.waits)
+        await async_wait_for(lambda: not m.plugin.lifecycle.partitions.pending_fetches)
         assert not moved

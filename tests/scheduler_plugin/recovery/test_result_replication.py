@@ -50,8 +50,8 @@ async def lose(m: Mesh, name: str) -> None:
     [(10, 0.1, True), (1_000_000, 9, True), (1_000_001, 9, False), (10, 0.09, False)],
 )
 def test_what_is_small_and_took_a_while_is_worth_a_copy(size: int, seconds: float, copied: bool):
-    assert ReplicationConfig().covers(size, seconds) is copied
-    assert not ReplicationConfig(copies=1).covers(size, seconds)
+    assert ReplicationConfig().should_replicate(size, seconds) is copied
+    assert not ReplicationConfig(replicas=1).should_replicate(size, seconds)
 
 
 async def test_small_results_survive_a_machine_without_running_again():
@@ -81,7 +81,7 @@ async def test_nothing_is_copied_of_what_is_large_or_quick_and_nothing_remembere
 async def test_what_somebody_asked_for_is_kept_whatever_its_size_also_when_it_is_computed_anew():
     async with mesh("a", "b", "c", nodes=NODES) as m:
         future = m.client.submit(quick, "x", pure=False)
-        assert m.plugin.recovery.replicator.keep([future.key], 2) == 1, "the task may still be under way"
+        assert m.plugin.recovery.replicator.set_replicas([future.key], 2) == 1, "the task may still be under way"
         await future
         await async_wait_for(lambda: len(homes(m, future)) == 2)
         for name in homes(m, future):
@@ -90,7 +90,7 @@ async def test_what_somebody_asked_for_is_kept_whatever_its_size_also_when_it_is
         assert RUNS["x"] == 2
         assert m.plugin.recovery.replicator.replica_targets == {future.key: 2}
         with pytest.raises(InvalidRequirementError, match="Invalid value copies=0"):
-            m.plugin.recovery.replicator.keep([future.key], 0)
+            m.plugin.recovery.replicator.set_replicas([future.key], 0)
 
 
 async def test_copies_go_to_another_machine_and_to_another_site_first():

@@ -60,7 +60,7 @@ async def test_a_drain_ends_in_time_and_says_what_is_left():
         await async_wait_for(lambda: m.workers["old"].state.executing_count == 1)
         drain = asyncio.create_task(m.plugin.lifecycle.drainer.drain("old", 0.2))
         await asyncio.sleep(0)
-        left = m.plugin.lifecycle.drainer.left_at("old")
+        left = m.plugin.lifecycle.drainer.get_remaining("old")
         assert (left["running"], left["left"], left["bytes"] > 0) == (1, 1, True), "how far it is, while it goes on"
         assert await drain == {**left, "empty": False}
         assert not m.plugin.lifecycle.drainer.active_drains

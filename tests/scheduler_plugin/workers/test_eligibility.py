@@ -91,9 +91,9 @@ async def test_a_worker_that_reports_running_does_not_open_its_gate():
     async with mesh("desk", "laptop", nodes=(OPEN, GATED["owner"])) as m:
         laptop = m.scheduler.workers[m.workers["laptop"].address]
         m.workers["laptop"].status = type(laptop.status).paused
-        await async_wait_for(lambda: m.plugin.registry.places[laptop.address].reported == "paused")
+        await async_wait_for(lambda: m.plugin.registry.workers[laptop.address].reported_status == "paused")
         m.workers["laptop"].status = type(laptop.status).running
-        await async_wait_for(lambda: m.plugin.registry.places[laptop.address].reported == "running")
+        await async_wait_for(lambda: m.plugin.registry.workers[laptop.address].reported_status == "running")
         assert laptop.status.name == "paused"
         assert laptop not in m.scheduler.running
 
@@ -102,7 +102,7 @@ async def test_opening_a_gate_does_not_wake_a_worker_that_paused_itself():
     async with mesh("desk", "laptop", nodes=(OPEN, GATED["owner"])) as m:
         laptop = m.scheduler.workers[m.workers["laptop"].address]
         m.workers["laptop"].status = type(laptop.status).paused
-        await async_wait_for(lambda: m.plugin.registry.places[laptop.address].reported == "paused")
+        await async_wait_for(lambda: m.plugin.registry.workers[laptop.address].reported_status == "paused")
         m.plugin.set_nodes([OPEN, node("laptop")])
         assert laptop.status.name == "paused"
         m.workers["laptop"].status = type(laptop.status).running

@@ -11,8 +11,8 @@ from distributed.core import Status
 from computemesh.models.node import HarvestState, Health
 from computemesh.node_agent.worker.preemption import pause_and_requeue, resume_worker
 from computemesh.scheduler_plugin.recovery import failure_attribution as blame
-from computemesh.scheduler_plugin.recovery.failure_attribution import expected_to_go
-from computemesh.scheduler_plugin.workers.preemption import given_back, is_gone
+from computemesh.scheduler_plugin.recovery.failure_attribution import is_exit_expected
+from computemesh.scheduler_plugin.workers.preemption import is_evicted, is_lost
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
 
@@ -36,8 +36,8 @@ def increment(x):
     ],
 )
 def test_which_workers_are_taken_away_and_whose_end_blames_nobody(about, gone, expected):
-    assert given_back(about) is gone
-    assert expected_to_go(about) is expected
+    assert is_evicted(about) is gone
+    assert is_exit_expected(about) is expected
 
 
 async def test_what_ran_on_a_machine_that_is_given_back_runs_elsewhere_and_is_not_suspicious():
@@ -148,8 +148,8 @@ async def test_silence_that_was_announced_is_no_end():
     ],
 )
 def test_a_machine_is_gone_when_neither_agent_nor_worker_speaks(health, silence, gone):
-    assert is_gone(node("laptop", health=health), silence) is gone
-    assert not is_gone(None, silence)
+    assert is_lost(node("laptop", health=health), silence) is gone
+    assert not is_lost(None, silence)
 
 
 async def test_what_ran_on_a_machine_that_is_gone_runs_elsewhere_though_its_connection_stands():

@@ -36,7 +36,7 @@ async def falls_asleep(m: Mesh) -> None:
 async def wakes(m: Mesh, ended: list[str] | None = None) -> None:
     """Let the laptop register anew, as its process does; with `ended` nobody told it before whether that is of use."""
     if ended is not None:
-        m.scheduler.handlers["mesh_still_wanted"] = lambda node, keys: True
+        m.scheduler.handlers["mesh_can_reattach"] = lambda node, keys: True
     kept = DetachedTasks((ended if ended is not None else []).append)
     assert await kept.detach(m.workers["laptop"])
     worker = Worker(m.scheduler.address, name="laptop", nthreads=2)
@@ -128,7 +128,7 @@ async def test_another_task_of_the_same_key_is_another_task():
 async def test_a_worker_with_a_run_that_nobody_can_stop_and_must_not_go_on_is_turned_away():
     first = latch("first")
     async with mesh("laptop", "desk", nodes=NODES) as m:
-        ReconnectHandler(m.plugin.adapter, m.plugin.lifecycle.reattachment.wants)
+        ReconnectHandler(m.plugin.adapter, m.plugin.lifecycle.reattachment.can_reattach_any)
         with dask.annotate(mesh={"speculation": False}):
             once = m.client.submit(held, 5, "first", **THERE)
         twice = m.client.submit(held, 6, "first", **THERE)

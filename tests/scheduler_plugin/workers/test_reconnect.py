@@ -12,7 +12,7 @@ from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
 async def test_a_nodes_new_worker_takes_the_place_of_one_whose_end_nobody_heard():
     go = latch("latch")
     async with mesh("laptop", nodes=(node("laptop"),)) as m:
-        ReconnectHandler(m.plugin.adapter, m.plugin.lifecycle.reattachment.wants)
+        ReconnectHandler(m.plugin.adapter, m.plugin.lifecycle.reattachment.can_reattach_any)
         task = m.client.submit(held, 7, key="work")
         await async_wait_for(lambda: m.state(task) == "processing")
         earlier = m.workers["laptop"]
