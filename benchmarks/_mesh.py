@@ -16,12 +16,12 @@ def mesh_cluster(workers: int, threads: int = 1) -> Iterator[tuple[Any, Any]]:
     """Give a cluster and its client, once all workers have told of their capsules."""
     from distributed import Client
 
-    from computemesh.node_agent.executors.process.plugin import CapsulePlugin
+    from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
     from computemesh.scheduler_plugin import MeshPlugin
     from computemesh.testing.dask_cluster import process_cluster
 
     with (
-        process_cluster(workers, threads, plugins=[CapsulePlugin(), MeshPlugin()], config={}) as cluster,
+        process_cluster(workers, threads, plugins=[ProcessExecutorPlugin(), MeshPlugin()], config={}) as cluster,
         Client(cluster) as client,
     ):
         if hasattr(os, "fork"):

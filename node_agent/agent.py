@@ -22,7 +22,7 @@ from computemesh.node_agent.connection.client import Outbox
 from computemesh.node_agent.connection.reconnect import Roaming, Wakefulness
 from computemesh.node_agent.connection.session import DriverSession
 from computemesh.node_agent.control_server import ControlHandler, ControlServer, find_shared_socket
-from computemesh.node_agent.deploy.upgrade import Upgrading
+from computemesh.node_agent.deploy.upgrade import AgentUpgrader
 from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.migration.integration import MigrationIntegration
 from computemesh.node_agent.monitor.accounting import Accounting
@@ -89,7 +89,7 @@ class Agent:
     sampler: Sampler
     explorer: Explorer
     network_monitor: Roaming
-    upgrader: Upgrading
+    upgrader: AgentUpgrader
     worker_log: OutputLog
     get_input_age: Callable[[], float | None]
     show_status: Callable[[StatusSnapshot], None]
@@ -225,7 +225,7 @@ class Agent:
             self.explorer.obey(message)
         elif isinstance(message, messages.PrepareUpgrade):
             self._upgrade = asyncio.create_task(self.upgrader.prepare(message))
-        elif isinstance(message, messages.ApplyUpgrade) and self.upgrader.change():
+        elif isinstance(message, messages.ApplyUpgrade) and self.upgrader.apply():
             self._stop.set()
         elif isinstance(message, messages.WakePeer):
             with log_and_suppress(OSError, ValueError):
@@ -308,7 +308,7 @@ def create_agent(
         sampler=Sampler(accounting, gpus, input_sources, config.home),
         explorer=Explorer(supervisor, resources, migration.manager, send, enforcer.set_remote_pause),
         network_monitor=Roaming(),
-        upgrader=Upgrading(identity, dedicated, accounting, report),
+        upgrader=AgentUpgrader(identity, dedicated, accounting, report),
         worker_log=worker_log,
         get_input_age=partial(least_age, input_sources),
         show_status=show_status,

@@ -67,7 +67,7 @@ def current() -> CheckpointBackend | None:
 
     try:
         extension = get_worker().extensions.get(EXTENSION)
-        backend: CheckpointBackend | None = extension.of_thread() if extension is not None else None
+        backend: CheckpointBackend | None = extension.get_thread_backend() if extension is not None else None
     except ValueError:
         return None
     return backend

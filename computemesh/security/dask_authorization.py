@@ -51,7 +51,7 @@ DENIED_TO_USERS = frozenset(
 PEER_TO_WORKER = frozenset({"get_data", "identity", "ping", "shuffle_receive", "versions"})
 """Worker RPCs that any peer may call. The scheduler may call all RPCs."""
 
-NODE_TO_WORKER = PEER_TO_WORKER | {"mesh_checkpoint_piece"}
+NODE_TO_WORKER = PEER_TO_WORKER | {"mesh_checkpoint_chunk"}
 """Worker RPCs that a node may call. Users must not read each other's checkpoints."""
 
 

@@ -23,20 +23,20 @@ import fsspec
 
 from computemesh.runtime.checkpoints import Buffer
 
-PIECE = 16 << 20
+CHUNK_SIZE = 16 << 20
 """Bytes that are read for another node at a time."""
-_TASK, _NAME = re.compile(r"[0-9a-f]{32}"), re.compile(r"[0-9a-f]{64}")
+_TASK_PATTERN, _DIGEST_PATTERN = re.compile(r"[0-9a-f]{32}"), re.compile(r"[0-9a-f]{64}")
 
 
-class Unusable(Exception):
+class InvalidCheckpointError(Exception):
     """A content is not there, or is not what its name says."""
 
 
-class NoRoom(Exception):
+class CheckpointQuotaError(Exception):
     """The store holds as much as it may."""
 
 
-class Store:
+class CheckpointStore:
     """The checkpoints below one URL.
 
     Args:
@@ -45,21 +45,21 @@ class Store:
     """
 
     def __init__(self, url: str, limit: int | None = None) -> None:
-        files, root = fsspec.core.url_to_fs(url)
-        self._files: Any = files
+        fs, root = fsspec.core.url_to_fs(url)
+        self._fs: Any = fs
         self._root = str(root).rstrip("/")
         self._limit = limit
-        self._local = "file" in (files.protocol if isinstance(files.protocol, tuple) else (files.protocol,))
+        self._local = "file" in (fs.protocol if isinstance(fs.protocol, tuple) else (fs.protocol,))
         self._sizes: dict[str, dict[str, int]] = {}
         """What this process has put there, by task and name."""
         self._lock = threading.Lock()
-        self._busy: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)
+        self._task_locks: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)
         """By task: held while a checkpoint is written, and while others are removed."""
         self._pinned: defaultdict[str, set[str]] = defaultdict(set)
-        self._orders: dict[str, int] = {}
+        self._sequences: dict[str, int] = {}
 
     @property
-    def held(self) -> int:
+    def nbytes(self) -> int:
         """How much this process has put there."""
         return sum(size for sizes in list(self._sizes.values()) for size in list(sizes.values()))
 
@@ -72,7 +72,7 @@ class Store:
             NoRoom: it would be more than the limit.
             OSError: it cannot be written.
         """
-        with self._busy[task]:
+        with self._task_locks[task]:
             names = [self.write(task, part) for part in parts]
             name = self.write(task, json.dumps(names).encode())
             self.pin(task, name)
@@ -88,17 +88,17 @@ class Store:
         Raises:
             Unusable: a part is missing or altered.
         """
-        return [self.read(task, part) for part in self.parts(task, name)]
+        return [self.read(task, part) for part in self.read_manifest(task, name)]
 
-    def parts(self, task: str, name: str) -> list[str]:
+    def read_manifest(self, task: str, name: str) -> list[str]:
         """Return the names of a checkpoint's contents.
 
         Raises:
             Unusable: there is no such checkpoint.
         """
-        return named_in(self.read(task, name))
+        return parse_manifest(self.read(task, name))
 
-    def keep_only(self, task: str, names: Iterable[str], order: int, known: str = "") -> None:
+    def prune(self, task: str, names: Iterable[str], sequence: int, unpin: str = "") -> None:
         """Remove what none of these checkpoints of a task needs.
 
         Args:
@@ -107,45 +107,45 @@ class Store:
             order: grows with each order for a task; one that an earlier one has overtaken is void.
             known: a checkpoint that this order takes into account, as those before it did not.
         """
-        with self._busy[task]:
-            self._pinned[task].discard(known)
-            if order < self._orders.get(task, 0):
+        with self._task_locks[task]:
+            self._pinned[task].discard(unpin)
+            if sequence < self._sequences.get(task, 0):
                 return
-            self._orders[task] = order
-            wanted: set[str] = set()
+            self._sequences[task] = sequence
+            referenced: set[str] = set()
             for name in {*names, *self._pinned[task]}:
-                with contextlib.suppress(Unusable):
-                    wanted |= {name, *self.parts(task, name)}
-            for name in self._present(task) - wanted:
+                with contextlib.suppress(InvalidCheckpointError):
+                    referenced |= {name, *self.read_manifest(task, name)}
+            for name in self._list_blobs(task) - referenced:
                 with contextlib.suppress(OSError):
-                    self._files.rm_file(self._path(task, name))
+                    self._fs.rm_file(self._path(task, name))
                 self._forget(task, name)
 
-    def _present(self, task: str) -> set[str]:
+    def _list_blobs(self, task: str) -> set[str]:
         if self._limit is not None:
             return set(self._sizes.get(task, ()))
         # In a shared store lies also what other nodes have put there, from which the task went on here.
         with contextlib.suppress(OSError):
-            return {str(file).rpartition("/")[2] for file in self._files.ls(self._path(task), detail=False)}
+            return {str(file).rpartition("/")[2] for file in self._fs.ls(self._path(task), detail=False)}
         return set()
 
     def remove(self, task: str) -> None:
         """Remove all that is kept of a task."""
-        with self._busy[task], contextlib.suppress(OSError):
-            self._files.rm(self._path(task), recursive=True)
+        with self._task_locks[task], contextlib.suppress(OSError):
+            self._fs.rm(self._path(task), recursive=True)
         with self._lock:
-            for table in (self._sizes, self._pinned, self._busy, self._orders):
+            for table in (self._sizes, self._pinned, self._task_locks, self._sequences):
                 table.pop(task, None)
 
-    def remove_old(self, seconds: float) -> None:
+    def expire(self, max_age: float) -> None:
         """Remove the tasks of which nothing has been written for so long: nobody has told us of their end."""
         with contextlib.suppress(OSError, NotImplementedError):
-            for folder in self._files.ls(self._root, detail=False):
-                task = str(folder).rstrip("/").rpartition("/")[2]
-                if not _TASK.fullmatch(task):
+            for directory in self._fs.ls(self._root, detail=False):
+                task = str(directory).rstrip("/").rpartition("/")[2]
+                if not _TASK_PATTERN.fullmatch(task):
                     continue
-                written = [self._files.modified(file).timestamp() for file in self._files.ls(folder, detail=False)]
-                if written and time.time() - max(written) > seconds:
+                mtimes = [self._fs.modified(file).timestamp() for file in self._fs.ls(directory, detail=False)]
+                if mtimes and time.time() - max(mtimes) > max_age:
                     self.remove(task)
 
     def clear(self) -> None:
@@ -162,24 +162,26 @@ class Store:
             NoRoom: it would be more than the limit.
             OSError: it cannot be written.
         """
-        name, size = name or name_of(data), memoryview(data).nbytes
+        name, size = name or hash_blob(data), memoryview(data).nbytes
         path = self._path(task, name)
         with self._lock:
-            known = self._sizes.setdefault(task, {})
-            if name in known:
+            sizes = self._sizes.setdefault(task, {})
+            if name in sizes:
                 return name
-            if self._limit is not None and self.held + size > self._limit:
-                raise NoRoom(f"{self.held + size} bytes of checkpoints would be more than {self._limit}")
-            known[name] = size
+            if self._limit is not None and self.nbytes + size > self._limit:
+                raise CheckpointQuotaError(
+                    f"{self.nbytes + size} bytes of checkpoints would be more than {self._limit}"
+                )
+            sizes[name] = size
         try:
             if self._local:
-                self._make_folder(task)
+                self._create_directory(task)
                 # Whole or not at all; in a store of objects they are so by themselves.
-                beside = f"{path}.{secrets.token_hex(4)}"
-                self._files.pipe_file(beside, data)
-                self._files.mv(beside, path)
+                temporary = f"{path}.{secrets.token_hex(4)}"
+                self._fs.pipe_file(temporary, data)
+                self._fs.mv(temporary, path)
             else:
-                self._files.pipe_file(path, bytes(data))
+                self._fs.pipe_file(path, bytes(data))
         except BaseException:
             self._forget(task, name)
             raise
@@ -192,32 +194,32 @@ class Store:
             Unusable: it is missing or altered.
         """
         try:
-            data = bytearray(self._files.cat_file(self._path(task, name)))
+            data = bytearray(self._fs.cat_file(self._path(task, name)))
         except (OSError, ValueError) as error:
-            raise Unusable(f"{name[:12]} cannot be read: {type(error).__name__}: {error}") from None
-        if name_of(data) != name:
+            raise InvalidCheckpointError(f"{name[:12]} cannot be read: {type(error).__name__}: {error}") from None
+        if hash_blob(data) != name:
             self._forget(task, name)  # so that it is written again
-            raise Unusable(f"{name[:12]} is not what was saved")
+            raise InvalidCheckpointError(f"{name[:12]} is not what was saved")
         return data
 
-    def piece(self, task: str, name: str, start: int) -> bytes:
+    def read_chunk(self, task: str, name: str, start: int) -> bytes:
         """Return up to `PIECE` bytes of a content, for another node, which looks whether it is what it asked for."""
-        with self._files.open(self._path(task, name), "rb") as file:
+        with self._fs.open(self._path(task, name), "rb") as file:
             file.seek(start)
-            found: bytes = file.read(PIECE)
-        return found
+            chunk: bytes = file.read(CHUNK_SIZE)
+        return chunk
 
     def has(self, task: str, name: str) -> bool:
         """Return whether this process has put a content there."""
         return name in self._sizes.get(task, {})
 
-    def _make_folder(self, task: str) -> None:
-        folder = Path(self._path(task))
-        if not folder.exists():
-            folder.mkdir(parents=True, exist_ok=True)
+    def _create_directory(self, task: str) -> None:
+        directory = Path(self._path(task))
+        if not directory.exists():
+            directory.mkdir(parents=True, exist_ok=True)
             if self._limit is None:
                 # The next node's tasks may have another user. What it reads it checks by its name.
-                folder.chmod(0o777)
+                directory.chmod(0o777)
 
     def _forget(self, task: str, name: str) -> None:
         with self._lock:
@@ -225,26 +227,28 @@ class Store:
 
     def _path(self, task: str, name: str = "") -> str:
         # Both come from other nodes, and are to lead nowhere else.
-        if not _TASK.fullmatch(task) or (name and not _NAME.fullmatch(name)):
-            raise Unusable(f"{task}/{name} is no checkpoint's name")
+        if not _TASK_PATTERN.fullmatch(task) or (name and not _DIGEST_PATTERN.fullmatch(name)):
+            raise InvalidCheckpointError(f"{task}/{name} is no checkpoint's name")
         return f"{self._root}/{task}/{name}" if name else f"{self._root}/{task}"
 
 
-def name_of(data: Buffer) -> str:
+def hash_blob(data: Buffer) -> str:
     """Return the name of a content."""
     return hashlib.sha256(data).hexdigest()
 
 
-def named_in(checkpoint: Buffer) -> list[str]:
+def parse_manifest(manifest: Buffer) -> list[str]:
     """Return the contents that a checkpoint lists.
 
     Raises:
         Unusable: it is no list of names.
     """
     try:
-        names = json.loads(bytes(checkpoint))
+        names = json.loads(bytes(manifest))
     except ValueError:
         names = None
-    if not isinstance(names, list) or not all(isinstance(name, str) and _NAME.fullmatch(name) for name in names):
-        raise Unusable("a checkpoint lists no contents")
+    if not isinstance(names, list) or not all(
+        isinstance(name, str) and _DIGEST_PATTERN.fullmatch(name) for name in names
+    ):
+        raise InvalidCheckpointError("a checkpoint lists no contents")
     return names

@@ -19,17 +19,17 @@ from computemesh.utils.cli_options import DEFAULT_HOME_HELP, home_option, with_h
 with_agent_home = home_option(f"Home of the agent.  {DEFAULT_HOME_HELP}")
 
 
-def _ask(home: Path | None, what: str, **about: Any) -> dict[str, Any]:
+def _call_agent(home: Path | None, what: str, **about: Any) -> dict[str, Any]:
     from computemesh.node_agent.control_server import SHARED_COMMANDS, send_command, send_shared_command
     from computemesh.node_agent.platforms.services import lent_by_system
     from computemesh.security.credentials import home_directory
 
     if what in SHARED_COMMANDS and lent_by_system(home_directory(home)):
         return send_shared_command(what, **about)
-    return send_command(_home(home) / "node", what, **about)
+    return send_command(_resolve_home(home) / "node", what, **about)
 
 
-def _home(home: Path | None) -> Path:
+def _resolve_home(home: Path | None) -> Path:
     from computemesh.node_agent.platforms.services import own_home
     from computemesh.security.credentials import home_directory
 
@@ -48,21 +48,21 @@ def pause(duration: tuple[str, ...], home: Path | None) -> None:
     if duration:
         from computemesh.policy.values import parse_period
 
-        words = " ".join(duration)
+        text = " ".join(duration)
         try:
-            seconds = parse_period(words)
+            seconds = parse_period(text)
         except ValueError as error:
-            raise click.BadParameter(f"Invalid duration {words!r}. {error}", param_hint="DURATION") from None
+            raise click.BadParameter(f"Invalid duration {text!r}. {error}", param_hint="DURATION") from None
         if seconds <= 0:
             raise click.BadParameter("give a duration above 0, such as 2h", param_hint="DURATION")
-    click.echo(_ask(home, "pause", seconds=seconds)["message"])
+    click.echo(_call_agent(home, "pause", seconds=seconds)["message"])
 
 
 @click.command()
 @with_agent_home
 def resume(home: Path | None) -> None:
     """End a pause of this machine."""
-    said = _ask(home, "resume")
+    said = _call_agent(home, "resume")
     click.echo(said["message"] if said["was_paused"] else f"It was not paused. {said['message']}")
 
 
@@ -72,15 +72,15 @@ def resume(home: Path | None) -> None:
 @with_agent_home
 def leave(forget: bool, uninstall: bool, home: Path | None) -> None:
     """Take this machine out of the mesh: give all back, say goodbye, and end the agent."""
-    from computemesh.node_agent.cli.join import leave, remove_everything
+    from computemesh.node_agent.cli.join import leave, uninstall_agent
 
-    folder = _home(home)
+    directory = _resolve_home(home)
     if uninstall:
-        for left in remove_everything(folder):
-            click.echo(f"{left}.")
+        for note in uninstall_agent(directory):
+            click.echo(f"{note}.")
         click.echo("ComputeMesh is gone from this machine.")
         return
-    name = leave(folder, forget=forget)
+    name = leave(directory, forget=forget)
     click.echo(f"{name} has left the mesh{' and forgotten it' if forget else ''}.")
 
 
@@ -89,13 +89,13 @@ def leave(forget: bool, uninstall: bool, home: Path | None) -> None:
 @with_agent_home
 def status(as_json: bool, home: Path | None) -> None:
     """Say in a sentence what this machine's agent does."""
-    said = _ask(home, "status")
+    said = _call_agent(home, "status")
     if as_json:
         click.echo(json.dumps(said))
         return
-    known = "connected to" if said["connected"] else "looking for"
+    connection = "connected to" if said["connected"] else "looking for"
     tasks = "1 task" if said["tasks"] == 1 else f"{said['tasks']} tasks"
-    click.echo(f"{said['name']}, {known} the driver at {said['driver']}, {tasks}. {said['message']}")
+    click.echo(f"{said['name']}, {connection} the driver at {said['driver']}, {tasks}. {said['message']}")
     if said["policy_error"]:
         click.secho(f"The policy file is wrong, and the last good one counts: {said['policy_error']}", fg="yellow")
     if said.get("migration_unavailable"):
@@ -114,7 +114,7 @@ def policy() -> None:
 @with_agent_home
 def show(as_json: bool, home: Path | None) -> None:
     """Show each field, its value, and whose it is: built-in, default (administrator), owner or ceiling."""
-    settings, file, wrong = _settings(home)
+    settings, file, error = _load_settings(home)
     if as_json:
         click.echo(json.dumps({name: {"value": value, "source": source} for name, (value, source) in settings.items()}))
         return
@@ -131,8 +131,8 @@ def show(as_json: bool, home: Path | None) -> None:
         table.add_row(name, value, source, about.get(name, ""), style="" if source in ("owner", "ceiling") else "dim")
     Console(width=None).print(table)
     click.echo(f"\nYour own file: {file}")
-    if wrong:
-        click.secho(f"It is wrong, and the last good one counts: {wrong}", fg="yellow")
+    if error:
+        click.secho(f"It is wrong, and the last good one counts: {error}", fg="yellow")
 
 
 @policy.command(name="set")
@@ -149,7 +149,7 @@ def set_field(field: str, value: tuple[str, ...], home: Path | None) -> None:
     """
     from computemesh.policy.parser import parse_cli_value
 
-    _change(home, field, parse_cli_value(field, value))
+    _update_policy(home, field, parse_cli_value(field, value))
 
 
 @policy.command()
@@ -164,7 +164,7 @@ def unset(field: str, home: Path | None) -> None:
         raise ConfigurationError(
             f"There is no field {field!r}; there are {', '.join([*FIELDS_BY_NAME, *CALENDAR_OPTIONS])}"
         )
-    _change(home, field, None)
+    _update_policy(home, field, None)
 
 
 @policy.command()
@@ -178,24 +178,24 @@ def check(file: Path | None, home: Path | None) -> None:
     from computemesh.exceptions import ConfigurationError
     from computemesh.policy.parser import is_admin_policy, parse_admin_policy, parse_policy, read_policy_file
 
-    chosen = file or _file(home)
+    path = file or _policy_path(home)
     if file is not None and not file.exists():
         raise ConfigurationError(f"{file} does not exist")
-    text = read_policy_file(chosen)
+    text = read_policy_file(path)
     if is_admin_policy(text):
-        sections = parse_admin_policy(text, str(chosen))
+        sections = parse_admin_policy(text, str(path))
         said = ", ".join(f"{len(fields)} in [{section}]" for section, fields in sections.items())
-        click.echo(f"{chosen} is good, as an administrator's: {said}.")
+        click.echo(f"{path} is good, as an administrator's: {said}.")
         return
-    found = parse_policy(text, str(chosen))
-    click.echo(f"{chosen} is good: {len(found)} field{'s' * (len(found) != 1)} set.")
+    found = parse_policy(text, str(path))
+    click.echo(f"{path} is good: {len(found)} field{'s' * (len(found) != 1)} set.")
 
 
 @policy.command()
 @with_agent_home
 def explain(home: Path | None) -> None:
     """Say in one sentence why this machine is or is not lent now, and when that changes."""
-    click.echo(_ask(home, "status")["message"])
+    click.echo(_call_agent(home, "status")["message"])
 
 
 # ---------------------------------------------------------------- the service
@@ -249,20 +249,20 @@ def service_status(system: bool, home: Path | None) -> None:
     click.echo(said(manager))
 
 
-def _file(home: Path | None) -> Path:
-    return _home(home) / "policy.toml"
+def _policy_path(home: Path | None) -> Path:
+    return _resolve_home(home) / "policy.toml"
 
 
-def _settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path, str]:
+def _load_settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path, str]:
     """Return the fields in words, from the agent where one runs, else from the file alone."""
     from computemesh.exceptions import AgentNotRunningError
     from computemesh.policy.model import format_settings, resolve_settings
     from computemesh.policy.parser import parse_policy, read_policy_file
 
     try:
-        said = _ask(home, "policy")
+        said = _call_agent(home, "policy")
     except AgentNotRunningError:
-        file = _file(home)
+        file = _policy_path(home)
         found = format_settings(resolve_settings(parse_policy(read_policy_file(file), str(file)), {}, {}))
         return {name: (line.value, line.source) for name, line in found.items()}, file, ""
     return (
@@ -272,21 +272,21 @@ def _settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path, str]
     )
 
 
-def _change(home: Path | None, field: str, value: Any) -> None:
+def _update_policy(home: Path | None, field: str, value: Any) -> None:
     from computemesh.exceptions import AgentNotRunningError
     from computemesh.policy.parser import read_policy_file, update_field, write_policy_file
 
-    file = _file(home)
+    file = _policy_path(home)
     write_policy_file(file, update_field(read_policy_file(file), field, value))
     try:
-        settings = _ask(home, "policy")["settings"]
+        settings = _call_agent(home, "policy")["settings"]
     except AgentNotRunningError:
         click.echo(f"{file} is changed; it counts from the agent's next start.")
         return
     if field in settings:
-        shown, source = settings[field]
-        stricter = " The administrator's ceiling is stricter, and counts." if source == "ceiling" else ""
-        click.echo(f"{field} is {shown} now.{stricter}")
+        effective, source = settings[field]
+        note = " The administrator's ceiling is stricter, and counts." if source == "ceiling" else ""
+        click.echo(f"{field} is {effective} now.{note}")
     else:
         click.echo(f"{field} counts now.")
 
@@ -349,13 +349,13 @@ def join(
 
     config.validate()
 
-    from computemesh.node_agent.cli.join import Asked, join_in_background, run_agent
+    from computemesh.node_agent.cli.join import JoinOptions, join_as_service, run_agent
 
-    asked = Asked(
+    options = JoinOptions(
         host or "", token, ca, name, dedicated, threads, cpu, memory, site, pools, plain_logs, tailscale, self_test
     )
     if install_service:
-        node = join_in_background(asked, home)
+        node = join_as_service(options, home)
         click.echo(f"{node} has joined, and is lent while nobody uses it. `mesh status` says what it does now.")
     else:
-        run_agent(asked, home)
+        run_agent(options, home)

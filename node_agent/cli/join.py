@@ -31,8 +31,8 @@ from computemesh.net.api_client import enroll, with_driver_address
 from computemesh.net.discovery import mdns_drivers, tailscale_drivers, tailscale_status, try_candidates
 from computemesh.node_agent.agent import AgentConfig, create_agent
 from computemesh.node_agent.control_server import send_command
-from computemesh.node_agent.deploy.install import is_root, own_installation, places
-from computemesh.node_agent.deploy.upgrade import change_to, news_of
+from computemesh.node_agent.deploy.install import current_installation, get_install_paths, is_root
+from computemesh.node_agent.deploy.upgrade import pop_upgrade_events, switch_version
 from computemesh.node_agent.logs import configure_agent_logging
 from computemesh.node_agent.migration.helper.settings import find_user_directory
 from computemesh.node_agent.monitor.gpu import find_gpus
@@ -58,12 +58,12 @@ from computemesh.utils.concurrency import LockHeldError, file_lock
 logger = logging.getLogger("computemesh.node_agent")
 
 
-KEPT = ("dedicated", "threads", "cpu", "memory", "site", "pools")
+SAVED_OPTIONS = ("dedicated", "threads", "cpu", "memory", "site", "pools")
 """What an owner says once."""
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class JoinOptions:
     """What was written on the command line; empty or None where nothing was."""
 
     host: str
@@ -76,13 +76,13 @@ class Asked:
     memory: str
     site: str
     pools: tuple[str, ...]
-    service: bool
+    plain_logs: bool
     tailscale: bool = False
-    trial: bool = False
+    self_test: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Portion:
+class SharedResources:
     """What the owner lends, read from the words."""
 
     share: CpuShare
@@ -91,7 +91,7 @@ class Portion:
     pools: tuple[str, ...]
 
 
-def portion_of(asked: Asked) -> Portion:
+def parse_resources(options: JoinOptions) -> SharedResources:
     """Read what is lent.
 
     Raises:
@@ -99,138 +99,140 @@ def portion_of(asked: Asked) -> Portion:
     """
     import psutil
 
-    return Portion(
-        parse_cpu_share(psutil.cpu_count() or 1, asked.cpu, asked.threads),
-        parse_memory_limit(psutil.virtual_memory().total, asked.memory),
-        tuple(parse_requirement({"pool": pool}).pool for pool in asked.pools),
+    return SharedResources(
+        parse_cpu_share(psutil.cpu_count() or 1, options.cpu, options.threads),
+        parse_memory_limit(psutil.virtual_memory().total, options.memory),
+        tuple(parse_requirement({"pool": pool}).pool for pool in options.pools),
     )
 
 
-def run_agent(asked: Asked, home: Path | None) -> None:
+def run_agent(options: JoinOptions, home: Path | None) -> None:
     """Run the agent that `asked` describes until it is stopped.
 
     Raises:
         ComputeMeshError: it cannot run, with the reason and what to do.
     """
-    folder = home_directory(home)
-    check_name(asked.name)
-    with _alone(folder):
-        successor = _run(asked, folder)
+    directory = home_directory(home)
+    check_name(options.name)
+    with _lock_home(directory):
+        successor = _run(options, directory)
     if successor is not None:
-        change_to(successor, folder, service=asked.service)
+        switch_version(successor, directory, plain_logs=options.plain_logs)
 
 
-def join_in_background(asked: Asked, home: Path | None) -> str:
+def join_as_service(options: JoinOptions, home: Path | None) -> str:
     """Join, have the system's service run the agent from now on, and return the node's name.
 
     Raises:
         ComputeMeshError: this machine runs no services (the token is not used up then), or it cannot join.
     """
-    folder = home_directory(home)
-    check_name(asked.name)
-    service, manager = usual_service(folder)
+    directory = home_directory(home)
+    check_name(options.name)
+    service, manager = usual_service(directory)
     # One that runs already would hold the home, and go on as the version that it was.
     uninstall(manager)
-    with _alone(folder):
-        wishes = kept_wishes(asked, folder / "node" / "lending.json")
-        portion_of(wishes)
-        identity = identity_for(wishes, folder / "node")
-        keep_wishes(wishes, folder / "node" / "lending.json")
+    with _lock_home(directory):
+        merged = merge_saved_options(options, directory / "node" / "lending.json")
+        parse_resources(merged)
+        identity = load_or_enroll(merged, directory / "node")
+        save_options(merged, directory / "node" / "lending.json")
     install(service, manager)
     return identity.name
 
 
 @contextmanager
-def _alone(folder: Path) -> Iterator[None]:
+def _lock_home(directory: Path) -> Iterator[None]:
     try:
-        with file_lock(folder / "node" / "agent.lock"):
+        with file_lock(directory / "node" / "agent.lock"):
             yield
-    except LockHeldError as other:
+    except LockHeldError as error:
         raise ConfigurationError(
-            f"Another agent (process {other.holder or '?'}) runs with the home {folder}: stop it, or give this one "
+            f"Another agent (process {error.holder or '?'}) runs with the home {directory}: stop it, or give this one "
             "its own --home"
         ) from None
 
 
-def kept_wishes(asked: Asked, file: Path) -> Asked:
+def merge_saved_options(options: JoinOptions, file: Path) -> JoinOptions:
     """Return `asked` with what was said at an earlier join where nothing is said now.
 
     Raises:
         ConfigurationError: the file that keeps it cannot be read.
     """
     try:
-        earlier = json.loads(file.read_text("utf-8"))
-        found = {name: earlier[name] for name in KEPT if name in earlier and not _said(getattr(asked, name))}
+        saved = json.loads(file.read_text("utf-8"))
+        defaults = {
+            name: saved[name] for name in SAVED_OPTIONS if name in saved and not _is_set(getattr(options, name))
+        }
     except FileNotFoundError:
-        return asked
+        return options
     except (OSError, ValueError, TypeError) as error:
         raise ConfigurationError(
             f"{file}, which keeps what you lend, cannot be read ({error}): remove it and say it again"
         ) from None
-    if "pools" in found:
-        found["pools"] = tuple(found["pools"])
-    return replace(asked, **found)
+    if "pools" in defaults:
+        defaults["pools"] = tuple(defaults["pools"])
+    return replace(options, **defaults)
 
 
-def _said(value: object) -> bool:
+def _is_set(value: object) -> bool:
     return value not in (None, "", ())
 
 
-def keep_wishes(asked: Asked, file: Path) -> None:
+def save_options(options: JoinOptions, file: Path) -> None:
     """Keep what the owner said of lending for the next join."""
-    said = {name: getattr(asked, name) for name in KEPT if _said(getattr(asked, name))}
-    write_private(file, json.dumps(said).encode())
+    values = {name: getattr(options, name) for name in SAVED_OPTIONS if _is_set(getattr(options, name))}
+    write_private(file, json.dumps(values).encode())
 
 
-def _run(given: Asked, folder: Path) -> Path | None:
+def _run(cli_options: JoinOptions, directory: Path) -> Path | None:
     """Run the agent; return the environment of the version that is to follow it, if one is."""
     import psutil
 
-    if given.trial:
+    if cli_options.self_test:
         die_with_parent(os.getppid())
     lower_priority = lowers_priority()
-    asked = kept_wishes(given, folder / "node" / "lending.json")
-    portion = portion_of(asked)
-    share, memory = portion.share, portion.memory
-    configure_agent_logging(folder / "logs", on_stderr=asked.service)
-    identity = identity_for(asked, folder / "node")
-    keep_wishes(asked, folder / "node" / "lending.json")
-    speed = core_speed(folder / "node" / "benchmark.json", cpu_model())
+    options = merge_saved_options(cli_options, directory / "node" / "lending.json")
+    resources = parse_resources(options)
+    share, memory = resources.share, resources.memory
+    configure_agent_logging(directory / "logs", on_stderr=options.plain_logs)
+    identity = load_or_enroll(options, directory / "node")
+    save_options(options, directory / "node" / "lending.json")
+    speed = core_speed(directory / "node" / "benchmark.json", cpu_model())
     gpus = find_gpus()
-    dedicated = bool(asked.dedicated)
-    house = select_sandbox(folder, memory, migratable_tasks=find_user_directory())
+    dedicated = bool(options.dedicated)
+    sandbox = select_sandbox(directory, memory, migratable_tasks=find_user_directory())
     quota = share.quota if share.throttled else None
-    priority = mechanism(Wanted(dedicated, quota, memory, house.limits.processes, lower_priority))
+    priority = mechanism(Wanted(dedicated, quota, memory, sandbox.limits.processes, lower_priority))
     logger.info("kept from the owner's way by %s", priority)
-    facts = node_facts(
-        identity.name, share, memory, speed, gpus, asked.site, portion.pools, dedicated, str(priority), str(house)
+    info = node_facts(
+        identity.name, share, memory, speed, gpus, options.site, resources.pools, dedicated, str(priority), str(sandbox)
     )
-    plan = AgentConfig(
-        home=folder,
+    agent_config = AgentConfig(
+        home=directory,
         identity=identity,
-        info=facts,
+        info=info,
         allocation=Allocation(share, memory),
         total_memory=psutil.virtual_memory().total,
-        sandbox=house,
+        sandbox=sandbox,
         dedicated=dedicated,
         sample_interval=config.get_seconds("agent.sample-interval"),
         idle_after=config.get_seconds("agent.idle-after"),
         displays=None if config.get("agent.displays") is None else config.get_list("agent.displays"),
-        initial_events=() if given.trial else news_of(folder),
-        self_test=given.trial,
+        initial_events=() if cli_options.self_test else pop_upgrade_events(directory),
+        self_test=cli_options.self_test,
     )
-    logger.info("node %s: %d threads at %.2f of %s", identity.name, share.threads, share.thread_speed, facts.cpu_model)
+    logger.info("node %s: %d threads at %.2f of %s", identity.name, share.threads, share.thread_speed, info.cpu_model)
 
     async def serve() -> Path | None:
-        with nullcontext(lambda _status: None) if asked.service else open_status_line() as show_status:
-            agent = create_agent(plan, gpus, Random(), show_status)
+        with nullcontext(lambda _status: None) if options.plain_logs else open_status_line() as show_status:
+            agent = create_agent(agent_config, gpus, Random(), show_status)
             await agent.run()
             return agent.upgrader.successor
 
     return asyncio.run(serve())
 
 
-def identity_for(asked: Asked, folder: Path) -> Identity:
+def load_or_enroll(options: JoinOptions, directory: Path) -> Identity:
     """Return the node's identity: the stored one, else a new one for the token.
 
     Raises:
@@ -239,46 +241,46 @@ def identity_for(asked: Asked, folder: Path) -> Identity:
         DriverError: the driver cannot be reached or says no.
     """
     try:
-        stored = load_identity(folder)
+        stored = load_identity(directory)
     except NotConnectedError:
         stored = None
-    if asked.token:
-        if not asked.ca:
+    if options.token:
+        if not options.ca:
             raise ConfigurationError("--token needs --ca sha256:… too: copy the join command that `mesh up` printed")
-        name = asked.name or default_name(socket.gethostname())
+        name = options.name or default_name(socket.gethostname())
         try:
             return try_candidates(
-                _candidates(asked),
-                lambda address: enroll(address, asked.ca, asked.token, folder, name, (Role.NODE,)),
-                "is among Tailscale's peers" if asked.tailscale else "announces itself on this network",
+                _find_drivers(options),
+                lambda address: enroll(address, options.ca, options.token, directory, name, (Role.NODE,)),
+                "is among Tailscale's peers" if options.tailscale else "announces itself on this network",
             )
         except RequestRejectedError as error:
-            if stored is None or (asked.host and parse_address(stored.driver) != parse_address(asked.host)):
+            if stored is None or (options.host and parse_address(stored.driver) != parse_address(options.host)):
                 raise
             # The join command was used a second time, as people do: its token is spent, the machine is in the mesh.
             logger.warning("%s; this machine is enrolled as %s already and goes on as that", error, stored.name)
             return stored
     if stored is None:
         raise NotConnectedError(
-            f"This machine is in no mesh yet ({folder} is empty): `mesh join HOST --token ID.SECRET --ca sha256:…`; "
+            f"This machine is in no mesh yet ({directory} is empty): `mesh join HOST --token ID.SECRET --ca sha256:…`; "
             "your administrator makes the token with `mesh token create --role node`"
         )
-    if asked.name and asked.name != stored.name:
+    if options.name and options.name != stored.name:
         raise ConfigurationError(
-            f"--name {asked.name!r}: this machine is already enrolled as {stored.name!r}; to rename it, join anew "
+            f"--name {options.name!r}: this machine is already enrolled as {stored.name!r}; to rename it, join anew "
             "with a new token"
         )
-    return with_driver_address(stored, asked.host) if asked.host else stored
+    return with_driver_address(stored, options.host) if options.host else stored
 
 
-def _candidates(asked: Asked) -> Iterable[str]:
+def _find_drivers(options: JoinOptions) -> Iterable[str]:
     """Return where the driver may be: as said, else as it is found."""
-    if asked.host:
-        return [asked.host]
-    if asked.tailscale:
+    if options.host:
+        return [options.host]
+    if options.tailscale:
         return tailscale_drivers(tailscale_status())
     logger.info("looking for the driver on this network")
-    return mdns_drivers(asked.ca)
+    return mdns_drivers(options.ca)
 
 
 def check_name(name: str) -> None:
@@ -300,8 +302,8 @@ def default_name(hostname: str) -> str:
 # Takes this machine out of the mesh, and, when its owner wants that, everything of ComputeMesh off the machine.
 
 
-END_SECONDS = 30.0
-OURS = ("policy.toml", "logs/agent.log*", "logs/worker.log*", "logs/launchd.log")
+EXIT_TIMEOUT = 30.0
+AGENT_FILES = ("policy.toml", "logs/agent.log*", "logs/worker.log*", "logs/launchd.log")
 """What an agent has in its home beside the folders `node` and `work`."""
 
 
@@ -312,30 +314,30 @@ def leave(home: Path, *, forget: bool) -> str:
         AgentNotRunningError: none runs here, and there is nothing to forget.
         ComputeMeshError: it does not end.
     """
-    folder = home / "node"
+    directory = home / "node"
     try:
-        name = str(send_command(folder, "leave")["name"])
+        name = str(send_command(directory, "leave")["name"])
     except AgentNotRunningError:
-        if not forget or not (folder / "identity.json").exists():
+        if not forget or not (directory / "identity.json").exists():
             raise
         name = "This machine"
-    deadline = time.monotonic() + END_SECONDS
+    deadline = time.monotonic() + EXIT_TIMEOUT
     while True:
         try:
-            with file_lock(folder / "agent.lock"):
+            with file_lock(directory / "agent.lock"):
                 break
         except LockHeldError:
             if time.monotonic() > deadline:
                 raise ComputeMeshError(
-                    f"The agent was told to end and has not done so for {END_SECONDS:g} s: see its log"
+                    f"The agent was told to end and has not done so for {EXIT_TIMEOUT:g} s: see its log"
                 ) from None
             time.sleep(0.05)
     if forget:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     return name
 
 
-def remove_everything(home: Path) -> list[str]:
+def uninstall_agent(home: Path) -> list[str]:
     """Leave, and remove service, files and installation; return what is left to the owner to remove, a sentence each.
 
     What a driver or a notebook user has in the same home stays.
@@ -347,22 +349,22 @@ def remove_everything(home: Path) -> list[str]:
         uninstall(manager)
     with contextlib.suppress(AgentNotRunningError):
         leave(home, forget=True)
-    for folder in (home / "node", home / "work", work_directory(home, 0, Layer.LANDLOCK)):
-        shutil.rmtree(folder, ignore_errors=True)
-    for pattern in OURS:
+    for directory in (home / "node", home / "work", work_directory(home, 0, Layer.LANDLOCK)):
+        shutil.rmtree(directory, ignore_errors=True)
+    for pattern in AGENT_FILES:
         for file in home.glob(pattern):
             file.unlink()
-    for folder in (home / "logs", home):
+    for directory in (home / "logs", home):
         with contextlib.suppress(OSError):
-            folder.rmdir()
-    left = [f"{home} holds more than this machine's agent, and stays"] if home.exists() else []
-    installation = own_installation()
+            directory.rmdir()
+    notes = [f"{home} holds more than this machine's agent, and stays"] if home.exists() else []
+    installation = current_installation()
     if installation is None:
-        return [*left, "This environment was not made by the driver's install script: `pip uninstall computemesh`"]
+        return [*notes, "This environment was not made by the driver's install script: `pip uninstall computemesh`"]
     try:
-        installation.remove(places(os.environ, is_root())[1])
+        installation.remove(get_install_paths(os.environ, is_root())[1])
     except OSError as error:
         raise ConfigurationError(
-            f"{installation.folder} cannot be removed ({error.strerror}): run this as root"
+            f"{installation.directory} cannot be removed ({error.strerror}): run this as root"
         ) from None
-    return left
+    return notes

@@ -23,7 +23,7 @@ from typing import NoReturn
 from computemesh import __version__, config
 from computemesh.exceptions import ComputeMeshError, ConfigurationError, DriverUnreachableError
 from computemesh.net.address import parse_address
-from computemesh.node_agent.deploy.install import own_installation, program_of
+from computemesh.node_agent.deploy.install import current_installation, get_executable
 from computemesh.node_agent.monitor.accounting import Accounting
 from computemesh.protocol.agent import PrepareUpgrade
 from computemesh.protocol.base import NodeEvent
@@ -31,12 +31,12 @@ from computemesh.protocol.codec import decode, encode
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity, write_private
 
-FETCH_SECONDS = 120.0
-TRIAL_SECONDS = 90.0
+DOWNLOAD_TIMEOUT = 120.0
+SELF_TEST_TIMEOUT = 90.0
 """From the new version's start to the driver's welcome."""
 
 
-class Upgrading:
+class AgentUpgrader:
     """The part that happens while the agent serves. `report` writes into the journal: a kind, and words."""
 
     def __init__(
@@ -47,41 +47,43 @@ class Upgrading:
         report: Callable[[str, str], None],
     ) -> None:
         self._identity, self._dedicated, self._accounting, self._report = identity, dedicated, accounting, report
-        self._installing = asyncio.Lock()
-        self.ready: Path | None = None
+        self._install_lock = asyncio.Lock()
+        self.prepared: Path | None = None
         """Environment of a version that was made ready."""
         self.successor: Path | None = None
         """The same, once this agent is to end for it."""
 
-    async def prepare(self, order: PrepareUpgrade) -> None:
+    async def prepare(self, request: PrepareUpgrade) -> None:
         """Make a version ready, and report that, or why not."""
-        installation = own_installation()
+        installation = current_installation()
         if not config.get("agent.upgrade"):
             self._report("upgrade-declined", "its owner upgrades it: computemesh.agent.upgrade is false there")
         elif installation is None:
             where = f"it runs from {sys.prefix}, which the driver's install script did not make"
             self._report("upgrade-declined", f"{where}: whoever made that upgrades it")
-        elif not os.access(installation.folder, os.W_OK):
-            self._report("upgrade-declined", f"its agent may not write to {installation.folder}: install anew as root")
+        elif not os.access(installation.directory, os.W_OK):
+            self._report(
+                "upgrade-declined", f"its agent may not write to {installation.directory}: install anew as root"
+            )
         else:
             try:
-                async with self._installing:
-                    self.ready = await self._install(order)
+                async with self._install_lock:
+                    self.prepared = await self._install(request)
             except (ComputeMeshError, OSError) as error:
-                self._report("upgrade-failed", f"{order.wheel} cannot be used: {error}")
+                self._report("upgrade-failed", f"{request.wheel} cannot be used: {error}")
             else:
-                self._report("upgrade-ready", f"{order.wheel} is installed beside {__version__}")
+                self._report("upgrade-ready", f"{request.wheel} is installed beside {__version__}")
 
-    async def _install(self, order: PrepareUpgrade) -> Path:
+    async def _install(self, request: PrepareUpgrade) -> Path:
         """Fetch the wheel and make its environment; return that."""
-        data = await asyncio.to_thread(fetched, self._identity, f"/install/{order.wheel}")
-        if hashlib.sha256(data).hexdigest() != order.digest:
+        data = await asyncio.to_thread(download, self._identity, f"/install/{request.wheel}")
+        if hashlib.sha256(data).hexdigest() != request.digest:
             raise DriverUnreachableError("what arrived has another SHA-256 than the driver's order says")
-        with tempfile.TemporaryDirectory() as folder:
-            wheel = Path(folder, Path(order.wheel).name)
+        with tempfile.TemporaryDirectory() as directory:
+            wheel = Path(directory, Path(request.wheel).name)
             wheel.write_bytes(data)  # noqa: ASYNC240 - half a megabyte
-            how = ["--beside", *(["--dedicated"] if self._dedicated else [])]
-            command = [sys.executable, "-P", "-m", f"{__package__}.install", *how, str(wheel)]
+            flags = ["--beside", *(["--dedicated"] if self._dedicated else [])]
+            command = [sys.executable, "-P", "-m", f"{__package__}.install", *flags, str(wheel)]
             # Counted as ours before anything else can happen: the agent ends children that it does not know, and the
             # load would be taken for the owner's.
             process = subprocess.Popen(  # noqa: ASYNC220 - and at once
@@ -89,25 +91,25 @@ class Upgrading:
             )
             self._accounting.follow(process.pid)
             try:
-                said, errors = await asyncio.to_thread(process.communicate)
+                stdout, stderr = await asyncio.to_thread(process.communicate)
             finally:
                 process.kill()
                 self._accounting.forget(process.pid)
         if process.returncode:
-            raise ConfigurationError(errors.strip().removeprefix("Error: "))
-        return Path(said.strip())
+            raise ConfigurationError(stderr.strip().removeprefix("Error: "))
+        return Path(stdout.strip())
 
-    def change(self) -> bool:
+    def apply(self) -> bool:
         """Return whether the agent is to end now, for the version that was made ready."""
-        self.successor = self.ready
+        self.successor = self.prepared
         return self.successor is not None
 
 
-def fetched(identity: Identity, path: str) -> bytes:
+def download(identity: Identity, path: str) -> bytes:
     """Return a file of the driver's."""
     host, port = parse_address(identity.driver)
     context = identity.client_context((Role.DRIVER,))
-    connection = http.client.HTTPSConnection(host, port, context=context, timeout=FETCH_SECONDS)
+    connection = http.client.HTTPSConnection(host, port, context=context, timeout=DOWNLOAD_TIMEOUT)
     try:
         connection.request("GET", path)
         response = connection.getresponse()
@@ -124,49 +126,51 @@ def fetched(identity: Identity, path: str) -> bytes:
 # ---------------------------------------------------------------- between two agents
 
 
-def change_to(successor: Path, home: Path, *, service: bool) -> NoReturn:
+def switch_version(successor: Path, home: Path, *, plain_logs: bool) -> NoReturn:
     """Become the version in the environment `successor` if the driver welcomes it, else start as this one again."""
-    installation = own_installation()
+    installation = current_installation()
     assert installation is not None  # noqa: S101 - else nothing was made ready
-    options = ["join", *(["--plain-logs"] if service else []), "--home", str(home)]
-    version, own = successor.name.partition("-")[0], Path(sys.prefix)
-    fault = tried([str(program_of(successor, "mesh")), "join", "--plain-logs", "--self-test", "--home", str(home)])
-    if not fault:
+    options = ["join", *(["--plain-logs"] if plain_logs else []), "--home", str(home)]
+    version, current = successor.name.partition("-")[0], Path(sys.prefix)
+    failure = run_self_test(
+        [str(get_executable(successor, "mesh")), "join", "--plain-logs", "--self-test", "--home", str(home)]
+    )
+    if not failure:
         try:
-            installation.choose(successor)
+            installation.activate(successor)
         except OSError as error:
-            fault = f"{installation.command} cannot be changed ({error.strerror})"
-    if fault:
+            failure = f"{installation.command} cannot be changed ({error.strerror})"
+    if failure:
         shutil.rmtree(successor, ignore_errors=True)
-        news = NodeEvent(kind="upgrade-failed", text=f"{version} is not welcome, {__version__} runs again: {fault}")
+        event = NodeEvent(kind="upgrade-failed", text=f"{version} is not welcome, {__version__} runs again: {failure}")
     else:
-        installation.keep_only(successor, own)
-        news = NodeEvent(kind="upgrade-applied", text=f"it runs {version} now, it was {__version__}")
+        installation.prune(successor, current)
+        event = NodeEvent(kind="upgrade-applied", text=f"it runs {version} now, it was {__version__}")
     # Nothing may keep an agent from running again, a full disk neither.
     with contextlib.suppress(OSError):
-        write_private(home / "node" / "news.json", encode(news))
-    become([str(program_of(own if fault else successor, "mesh")), *options])
+        write_private(home / "node" / "news.json", encode(event))
+    exec_command([str(get_executable(current if failure else successor, "mesh")), *options])
 
 
-def tried(command: Sequence[str], patience: float = TRIAL_SECONDS) -> str:
+def run_self_test(command: Sequence[str], timeout: float = SELF_TEST_TIMEOUT) -> str:
     """Run an agent's trial; return why it failed, empty when the driver has welcomed it."""
-    with tempfile.TemporaryFile() as printed:
+    with tempfile.TemporaryFile() as output:
         try:
-            ran = subprocess.run(
-                list(command), stdin=subprocess.DEVNULL, stdout=printed, stderr=printed, timeout=patience, check=False
+            result = subprocess.run(
+                list(command), stdin=subprocess.DEVNULL, stdout=output, stderr=output, timeout=timeout, check=False
             )
         except subprocess.TimeoutExpired:
-            return f"the driver had not welcomed it after {patience:g} s"
+            return f"the driver had not welcomed it after {timeout:g} s"
         except OSError as error:
             return f"it does not start: {error}"
-        if ran.returncode == 0:
+        if result.returncode == 0:
             return ""
-        printed.seek(0)
-        lines = printed.read().decode(errors="replace").strip().splitlines()
-        return f"it ended with code {ran.returncode}: {lines[-1] if lines else 'without a word'}"
+        output.seek(0)
+        lines = output.read().decode(errors="replace").strip().splitlines()
+        return f"it ended with code {result.returncode}: {lines[-1] if lines else 'without a word'}"
 
 
-def become(command: Sequence[str]) -> NoReturn:
+def exec_command(command: Sequence[str]) -> NoReturn:
     """Go on as another program."""
     sys.stdout.flush()
     if sys.platform == "win32":
@@ -175,14 +179,14 @@ def become(command: Sequence[str]) -> NoReturn:
     os.execv(command[0], list(command))  # noqa: S606 - a program of our own
 
 
-def news_of(home: Path) -> tuple[NodeEvent, ...]:
+def pop_upgrade_events(home: Path) -> tuple[NodeEvent, ...]:
     """Return, once, what the agent before this one left to be reported."""
     file = home / "node" / "news.json"
     try:
-        told = decode(file.read_bytes(), NodeEvent)
+        event = decode(file.read_bytes(), NodeEvent)
     except FileNotFoundError:
         return ()
     except ComputeMeshError:
-        told = None
+        event = None
     file.unlink()
-    return (told,) if told is not None else ()
+    return (event,) if event is not None else ()

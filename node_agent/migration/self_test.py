@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from computemesh import config
-from computemesh.node_agent.executors.process.channel import OUT
+from computemesh.node_agent.executors.process.channel import OUTBOX_FILE
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import NOBODYS, House, house_of
 from computemesh.node_agent.migration.criu.install import place
@@ -125,7 +125,7 @@ def _tried(sandbox: Sandbox) -> Ability:
 
 
 def _time_dump_and_restore(helper: HelperClient, house: House) -> tuple[float, float]:
-    beat = Path(house.tasks, NAME, OUT)
+    beat = Path(house.tasks, NAME, OUTBOX_FILE)
     process = helper.launch(NAME)
     if state_of(process) == "X":
         raise MigrationError("other users' processes cannot be seen here (/proc is mounted with hidepid)")

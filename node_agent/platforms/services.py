@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh.exceptions import ConfigurationError, NotConnectedError
-from computemesh.node_agent.deploy.install import is_root, own_installation
+from computemesh.node_agent.deploy.install import current_installation, is_root
 from computemesh.utils.cli_options import log_level_arguments
 
 UNIT = "computemesh-agent.service"
@@ -225,7 +225,7 @@ def this_service(home: Path, *, system: bool) -> tuple[Service, Manager]:
     """Return the service of this interpreter and home, and how this system is told."""
     if system and sys.platform != "linux":
         raise ConfigurationError("--system is for systemd; on this system the agent runs as its owner's own")
-    installation = own_installation()
+    installation = current_installation()
     mesh = str(installation.command) if installation is not None else ""
     service = Service(sys.executable, home, system, getpass.getuser() if system else "", mesh)
     return service, manager_of(service, sys.platform, Path.home())

@@ -18,8 +18,8 @@ import dask.config
 from distributed import Worker
 from distributed.core import Status
 
-from computemesh.node_agent.executors.process.migratable import Movables
-from computemesh.node_agent.executors.process.plugin import CapsulePlugin
+from computemesh.node_agent.executors.process.migratable import MigratableProcessClient
+from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
 from computemesh.node_agent.platforms.descriptors import close_network_on_fork
 from computemesh.node_agent.worker import dask_compat
 from computemesh.node_agent.worker.config import RETIRE_TIMEOUT, WorkerConfig, WorkerExit
@@ -79,13 +79,13 @@ class _WorkerProcess:
         self._security = MeshSecurity(identity, self._verifier)
         self._authorizer = RpcAuthorizer("worker", self._report_rejection)
         directory = config.migration_directory
-        self._migratable = Movables(Path(directory), channel.notify) if directory else None
-        self._executor = CapsulePlugin(confinement=config.confinement, movables=self._migratable)
+        self._migratable = MigratableProcessClient(Path(directory), channel.notify) if directory else None
+        self._executor = ProcessExecutorPlugin(confinement=config.confinement, migratable=self._migratable)
         self._task_logs = TaskLogPlugin()
 
     async def run(self) -> WorkerExit:
         dask_compat.on_shuffle_disk_full(self._handle_disk_full)
-        detached = DetachedTasks(self._executor.end)
+        detached = DetachedTasks(self._executor.cancel)
         # Messages are handled on the event loop, so the first worker exists by then.
         loop = asyncio.get_running_loop()
         threading.Thread(target=self._read_messages, args=(loop,), name="agent", daemon=True).start()
@@ -174,11 +174,11 @@ class _WorkerProcess:
             case messages.CertificateRenewed() if self._credentials is not None:
                 self._credentials.renew(message.certificate, message.key)
             case messages.ProcessStarted() | messages.ProcessExited() if self._migratable is not None:
-                self._migratable.hear(message)
+                self._migratable.handle_message(message)
             case messages.ListTaskProcesses():
-                self._channel.notify(messages.TaskProcessList(processes=self._executor.places()))
+                self._channel.notify(messages.TaskProcessList(processes=self._executor.list_processes()))
             case messages.SetMigratableDefault():
-                self._executor.every_task.movable = message.enabled
+                self._executor.migration_defaults.enabled = message.enabled
             case messages.Retire():
                 self._retiring.set()
 

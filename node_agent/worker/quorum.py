@@ -12,7 +12,7 @@ from dask.typing import Key
 from distributed import Worker, WorkerPlugin
 from distributed.worker import get_data_from_worker
 
-from computemesh.node_agent.executors.process.executor import NAME, CapsuleExecutor
+from computemesh.node_agent.executors.process.executor import EXECUTOR_NAME, ProcessExecutor
 from computemesh.node_agent.worker.dask_compat import execute_task, make_task
 from computemesh.utils.errors import log_and_suppress
 
@@ -74,7 +74,7 @@ class ComparisonPlugin(WorkerPlugin):
             await asyncio.sleep(BUSY_RETRY_DELAY)
 
     async def _run_comparison(self, key: Key, function: bytes, local: object, remote: object) -> ComparisonReply:
-        executor = cast(CapsuleExecutor | None, self._worker.executors.get(NAME))
+        executor = cast(ProcessExecutor | None, self._worker.executors.get(EXECUTOR_NAME))
         if executor is None:
             return await asyncio.to_thread(compare_results, function, local, remote)
         name = f"agree-{key}-{id(remote)}"

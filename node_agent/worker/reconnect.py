@@ -22,7 +22,7 @@ from distributed.core import Status
 from distributed.worker_state_machine import ExecuteSuccessEvent, FreeKeysEvent, RescheduleEvent, StateMachineEvent
 
 from computemesh.net.address import parse_address
-from computemesh.node_agent.executors.process.executor import NAME, CapsuleExecutor
+from computemesh.node_agent.executors.process.executor import EXECUTOR_NAME, ProcessExecutor
 from computemesh.node_agent.worker import dask_compat
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin
 from computemesh.protocol.dask_extensions import DUPLICATE_ANNOTATION, RUNNING_TASKS_KEY
@@ -178,9 +178,9 @@ async def _is_any_needed(worker: Worker, keys: list[Key]) -> bool:
 def _update_run_id(worker: Worker, key: Key, attempt: DetachedAttempt) -> None:
     """Label the attempt's output with its new run ID and role, so that a duplicate's output is not shown twice."""
     ts = worker.state.tasks[key]
-    executor = cast(CapsuleExecutor | None, worker.executors.get(NAME))
+    executor = cast(ProcessExecutor | None, worker.executors.get(EXECUTOR_NAME))
     if executor is not None and (run := executor.running.get(cast(str, key))) is not None:
-        run.number, run.shadow = ts.run_id, bool((ts.annotations or {}).get(DUPLICATE_ANNOTATION))
+        run.run_id, run.is_duplicate = ts.run_id, bool((ts.annotations or {}).get(DUPLICATE_ANNOTATION))
     if isinstance(logs := worker.plugins.get(TaskLogPlugin.name), TaskLogPlugin):
         logs.reattach(key, attempt.run_id, ts.run_id)
 

@@ -17,7 +17,7 @@ from dask.typing import Key
 from distributed import Worker, WorkerPlugin
 from distributed.worker_state_machine import StateMachineEvent
 
-from computemesh.node_agent.executors.process.output import Tail
+from computemesh.node_agent.executors.process.output import LogTail
 from computemesh.node_agent.worker.dask_compat import Execute, wrap_execute
 from computemesh.runtime.output import MAX_LOG_CHARACTERS, TASK_LOG_TOPIC, make_log_event
 
@@ -36,22 +36,22 @@ class _LogContext:
     plugin: TaskLogPlugin
     key: Key
     run_id: int
-    tail: Tail | None = None
+    tail: LogTail | None = None
     """Created on the first write, because most tasks print nothing."""
 
 
 _context: ContextVar[_LogContext | None] = ContextVar("computemesh_log_context", default=None)
-_tail: ContextVar[Tail | None] = ContextVar("computemesh_tail", default=None)
+_tail: ContextVar[LogTail | None] = ContextVar("computemesh_tail", default=None)
 """Caches the context's tail, so that a write needs only one lookup."""
 
 
-def _open_tail() -> Tail | None:
+def _open_tail() -> LogTail | None:
     """Return the current task's tail, or None if the caller is not a task."""
     context = _context.get()
     if context is None or not context.plugin.is_in_task(context.key):
         return None
     if context.tail is None:
-        context.tail = Tail()
+        context.tail = LogTail()
         context.plugin.add_threadsafe((context.key, context.run_id), context.tail)
     _tail.set(context.tail)
     return context.tail
@@ -68,10 +68,10 @@ def _capture(stream: TextIO | None) -> None:
         tail = get_tail() or _open_tail()
         if tail is not None:
             # `Tail.add` is inlined because some tasks print millions of lines.
-            tail.pieces.append(text)
+            tail.chunks.append(text)
             tail.size += len(text)
             if tail.size > 2 * MAX_LOG_CHARACTERS:
-                tail.shorten()
+                tail.truncate()
         return written
 
     write.captures_task_logs = True  # type: ignore[attr-defined]
@@ -101,8 +101,8 @@ class TaskLogPlugin(WorkerPlugin):
     name = "computemesh-task-logs"
 
     def __init__(self) -> None:
-        self._tails: dict[AttemptId, Tail] = {}
-        self._old_tails: dict[AttemptId, Tail] = {}
+        self._tails: dict[AttemptId, LogTail] = {}
+        self._old_tails: dict[AttemptId, LogTail] = {}
         """The previous worker's logs. They are separate because a new scheduler may reuse run IDs."""
         self._added = 0
 
@@ -129,7 +129,7 @@ class TaskLogPlugin(WorkerPlugin):
         ts = self._worker.state.tasks.get(key)
         return ts is not None and ts.run_spec is not None and bool(ts.run_spec.is_coro)
 
-    def add_threadsafe(self, attempt: AttemptId, tail: Tail) -> None:
+    def add_threadsafe(self, attempt: AttemptId, tail: LogTail) -> None:
         """Register a new log from any thread."""
         # The callback runs before the task's completion is handled, so the scheduler still knows the task's user.
         self._worker.loop.add_callback(self._add, attempt, tail)
@@ -138,9 +138,9 @@ class TaskLogPlugin(WorkerPlugin):
         """Store the tail that a task process has sent. Call this on the worker's event loop."""
         tail = self._tails.get((key, run_id))
         if tail is None:
-            tail = Tail()
+            tail = LogTail()
             self._add((key, run_id), tail)
-        tail.pieces, tail.size = [text], len(text)
+        tail.chunks, tail.size = [text], len(text)
 
     async def get_log(self, key: Key, run: int) -> dict[str, str]:
         """Return the tail of an attempt's output, or an empty dict if it was evicted."""
@@ -152,7 +152,7 @@ class TaskLogPlugin(WorkerPlugin):
         if tail := self._old_tails.pop((key, old_run_id), None):
             self._add((key, run_id), tail)
 
-    def _add(self, attempt: AttemptId, tail: Tail) -> None:
+    def _add(self, attempt: AttemptId, tail: LogTail) -> None:
         self._tails[attempt] = tail
         self._worker.log_event(TASK_LOG_TOPIC, make_log_event(*attempt))
         self._added += 1

@@ -164,10 +164,10 @@ def notebook(shell, mesh) -> Notebook:
 @pytest.fixture(scope="session")
 def capsule_cluster() -> Iterator[LocalCluster]:
     """Two workers that run cells in capsules, and the mesh's plugin in the scheduler, as on a real mesh."""
-    from computemesh.node_agent.executors.process.plugin import CapsulePlugin
+    from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
     from computemesh.scheduler_plugin import MeshPlugin
 
-    with process_cluster(2, 2, plugins=[MeshPlugin(monitor_workers=False), CapsulePlugin(1)]) as made:
+    with process_cluster(2, 2, plugins=[MeshPlugin(monitor_workers=False), ProcessExecutorPlugin(1)]) as made:
         yield made
 
 

@@ -15,9 +15,9 @@ import pytest
 from distributed import Client, Scheduler, Worker
 
 from computemesh.node_agent.executors.process import executor
-from computemesh.node_agent.executors.process.executor import CapsuleExecutor
-from computemesh.node_agent.executors.process.plugin import CapsulePlugin
-from computemesh.node_agent.executors.process.pool import Spares
+from computemesh.node_agent.executors.process.executor import ProcessExecutor
+from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
+from computemesh.node_agent.executors.process.pool import WarmPool
 from computemesh.testing import async_wait_for
 from computemesh.testing.dask_cluster import in_process_cluster
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -32,7 +32,7 @@ class Cluster:
     scheduler: Scheduler
     worker: Worker
     client: Client
-    executor: CapsuleExecutor
+    executor: ProcessExecutor
 
     def submit(self, function: Callable[..., Any], *args: Any, **mesh: Any) -> Any:
         """Submit `function` to the process executor."""
@@ -42,12 +42,12 @@ class Cluster:
     async def running(self, key: str) -> int:
         """Wait until `key` runs, and return the PID of its task process."""
         run = await async_wait_for(lambda: self.executor.running.get(key), f"{key} to start")
-        process = await async_wait_for(lambda: run._capsule, f"the process of {key}")
+        process = await async_wait_for(lambda: run._process, f"the process of {key}")
         return int(process.pid)
 
 
 @asynccontextmanager
-async def process_cluster(plugin: CapsulePlugin) -> AsyncIterator[Cluster]:
+async def process_cluster(plugin: ProcessExecutorPlugin) -> AsyncIterator[Cluster]:
     """Run an in-process cluster with one worker that has `plugin`."""
     async with in_process_cluster() as cluster:
         worker = await cluster.add_worker("n1", plugins=[plugin])
@@ -56,36 +56,36 @@ async def process_cluster(plugin: CapsulePlugin) -> AsyncIterator[Cluster]:
         worker.validate_state()
 
 
-class SharedPool(Spares):
+class SharedPool(WarmPool):
     """A fork server that outlives the workers that use it. Starting one costs more than most tests."""
 
     def close(self) -> None:
         """Kill only the processes that have left the warm pool."""
         with self._changed:
-            in_use = [process for process in self._capsules.values() if process not in self._ready]
+            in_use = [process for process in self._processes.values() if process not in self._ready]
         for process in in_use:
             process.kill()
 
 
 @pytest.fixture(scope="module")
-def shared_pool() -> Iterator[Spares]:
+def shared_pool() -> Iterator[WarmPool]:
     pool = SharedPool(1)
     yield pool
-    Spares.close(pool)
+    WarmPool.close(pool)
 
 
 @pytest.fixture
-async def cluster(shared_pool: Spares, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
+async def cluster(shared_pool: WarmPool, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     """A new cluster that uses the module's fork server."""
-    monkeypatch.setattr(executor, "Spares", lambda *_, **__: shared_pool)
-    async with process_cluster(CapsulePlugin()) as cluster:
+    monkeypatch.setattr(executor, "WarmPool", lambda *_, **__: shared_pool)
+    async with process_cluster(ProcessExecutorPlugin()) as cluster:
         yield cluster
 
 
 @pytest.fixture
 async def own_cluster() -> AsyncIterator[Cluster]:
     """A new cluster with its own fork server, for tests that change, stop or kill it."""
-    async with process_cluster(CapsulePlugin()) as cluster:
+    async with process_cluster(ProcessExecutorPlugin()) as cluster:
         yield cluster
 
 

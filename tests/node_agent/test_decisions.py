@@ -19,16 +19,16 @@ from computemesh.node_agent.connection.client import smoothed
 from computemesh.node_agent.executors.process.outcomes import (
     Deliver,
     Died,
-    Elsewhere,
     Fail,
+    Interrupted,
     NeverStarted,
+    NoResult,
+    NotOnNode,
     Reschedule,
     Returned,
-    Unusable,
-    Unwound,
-    Wish,
-    how_it_died,
-    verdict,
+    StopReason,
+    choose_action,
+    describe_exit,
 )
 from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.monitor.accounting import Accounting, Member, too_large
@@ -40,19 +40,19 @@ from computemesh.node_agent.status import StatusSnapshot, format_status
 OUTCOMES = st.one_of(
     st.just(Returned()),
     st.just(NeverStarted()),
-    st.just(Elsewhere()),
-    st.builds(Unwound, st.text(max_size=5)),
-    st.builds(Unusable, st.text(max_size=5)),
+    st.just(NotOnNode()),
+    st.builds(Interrupted, st.text(max_size=5)),
+    st.builds(NoResult, st.text(max_size=5)),
     st.builds(Died, st.one_of(st.none(), st.integers(-64, 255))),
 )
 
 GB = 10**9
 
 
-@given(OUTCOMES, st.sampled_from(Wish))
-def test_every_outcome_has_a_verdict(outcome: object, stop_request: Wish) -> None:
-    result = verdict(outcome, stop_request, "n1", 5.0, 2.0)  # type: ignore[arg-type]
-    if stop_request is Wish.CANCEL or (stop_request is Wish.NONE and isinstance(outcome, Elsewhere)):
+@given(OUTCOMES, st.sampled_from(StopReason))
+def test_every_outcome_has_a_verdict(outcome: object, stop_request: StopReason) -> None:
+    result = choose_action(outcome, stop_request, "n1", 5.0, 2.0)  # type: ignore[arg-type]
+    if stop_request is StopReason.CANCEL or (stop_request is StopReason.NONE and isinstance(outcome, NotOnNode)):
         assert result == Reschedule()
     elif isinstance(outcome, Returned):
         assert result == Deliver()
@@ -64,24 +64,24 @@ def test_every_outcome_has_a_verdict(outcome: object, stop_request: Wish) -> Non
 @pytest.mark.parametrize(
     ("outcome", "stop_request", "error_type", "message"),
     [
-        (Unwound(""), Wish.INTERRUPT, TaskInterruptedError, "Interrupted on n1"),
-        (Unwound(""), Wish.TIMEOUT, TaskInterruptedError, "Ran out of its time on n1: stopped after 5 s"),
+        (Interrupted(""), StopReason.INTERRUPT, TaskInterruptedError, "Interrupted on n1"),
+        (Interrupted(""), StopReason.TIMEOUT, TaskInterruptedError, "Ran out of its time on n1: stopped after 5 s"),
         (
             Died(-9),
-            Wish.INTERRUPT,
+            StopReason.INTERRUPT,
             TaskInterruptedError,
             "did not stop within 2 s and was ended: what it had bound is lost",
         ),
-        (Died(-9), Wish.TIMEOUT, TaskInterruptedError, "after 5 s it did not stop within 2 s"),
-        (Died(-9), Wish.KILL, TaskInterruptedError, "at once, as asked: what it had bound is lost"),
-        (Died(-9), Wish.NONE, TaskDiedError, "was killed by SIGKILL: most often the node was out of memory"),
-        (Died(-11), Wish.NONE, TaskDiedError, "was killed by SIGSEGV"),
-        (Died(7), Wish.NONE, TaskDiedError, "ended with exit code 7"),
-        (Died(None), Wish.NONE, TaskDiedError, "is gone without a result"),
+        (Died(-9), StopReason.TIMEOUT, TaskInterruptedError, "after 5 s it did not stop within 2 s"),
+        (Died(-9), StopReason.KILL, TaskInterruptedError, "at once, as asked: what it had bound is lost"),
+        (Died(-9), StopReason.NONE, TaskDiedError, "was killed by SIGKILL: most often the node was out of memory"),
+        (Died(-11), StopReason.NONE, TaskDiedError, "was killed by SIGSEGV"),
+        (Died(7), StopReason.NONE, TaskDiedError, "ended with exit code 7"),
+        (Died(None), StopReason.NONE, TaskDiedError, "is gone without a result"),
     ],
 )
-def test_failure_messages(outcome: object, stop_request: Wish, error_type: type[Exception], message: str) -> None:
-    result = verdict(outcome, stop_request, "n1", 5.0, 2.0)  # type: ignore[arg-type]
+def test_failure_messages(outcome: object, stop_request: StopReason, error_type: type[Exception], message: str) -> None:
+    result = choose_action(outcome, stop_request, "n1", 5.0, 2.0)  # type: ignore[arg-type]
     assert isinstance(result, Fail)
     assert type(result.error) is error_type
     assert message in str(result.error)
@@ -89,7 +89,7 @@ def test_failure_messages(outcome: object, stop_request: Wish, error_type: type[
 
 def test_every_signal_is_described() -> None:
     for number in signal.valid_signals():
-        assert "was killed by" in how_it_died(-number)
+        assert "was killed by" in describe_exit(-number)
 
 
 @given(st.integers(1, 256), st.integers(1, 100), st.one_of(st.none(), st.integers(1, 512)))

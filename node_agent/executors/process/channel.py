@@ -36,11 +36,11 @@ from computemesh.runtime.checkpoints import Buffer as Buffer
 # names its question.
 
 
-_HEAD = struct.Struct("!BI")
-_MOST_PARTS = 1_000_000
+_HEADER = struct.Struct("!BI")
+_MAX_PARTS = 1_000_000
 
 
-class Kind(IntEnum):
+class FrameKind(IntEnum):
     """What a frame is."""
 
     READY = 1
@@ -58,45 +58,45 @@ class Kind(IntEnum):
     FAILED = 6
     """Capsule → worker, final: the function could not be read or run, or its value not sent. What it used, then why."""
 
-    ASK = 7
+    REQUEST_CREDENTIALS = 7
     """Capsule → worker, any number, one at a time: its number, and a signing request in PEM, for the right to use the
     mesh."""
-    ANSWER = 8
+    CREDENTIALS = 8
     """Worker → capsule, one for each `ASK`: its number, and in JSON what was granted, or ``error``."""
 
-    FIND = 9
+    LOAD_CHECKPOINT = 9
     """Capsule → worker, one at a time: a number; it asks for the task's newest checkpoint, again for the one before."""
-    FOUND = 10
+    CHECKPOINT_LOADED = 10
     """Worker → capsule, one for each `FIND`: its number; ``found`` and the checkpoint's parts, ``none``, or ``nobody``
     keeps any."""
-    KEEP = 11
+    SAVE_CHECKPOINT = 11
     """Capsule → worker, the next after `KEPT`: a checkpoint's number in digits and its parts."""
-    KEPT = 12
+    CHECKPOINT_SAVED = 12
     """Worker → capsule, one for each `KEEP`: its number, and in JSON the seconds it took; null: nobody keeps any."""
     PROGRESS = 13
     """Capsule → worker, any number, in JSON: how far the task is, done and total; or a note that goes with that."""
 
 
-FINAL = frozenset({Kind.RESULT, Kind.INTERRUPTED, Kind.FAILED})
-OF_CHECKPOINTS = frozenset({Kind.FIND, Kind.KEEP, Kind.PROGRESS})
+FINAL_FRAMES = frozenset({FrameKind.RESULT, FrameKind.INTERRUPTED, FrameKind.FAILED})
+CHECKPOINT_FRAMES = frozenset({FrameKind.LOAD_CHECKPOINT, FrameKind.SAVE_CHECKPOINT, FrameKind.PROGRESS})
 """What a capsule says of its task's checkpoints."""
 
 
-class Sender(Protocol):
+class ByteWriter(Protocol):
     """What frames are written to."""
 
     def sendall(self, data: Buffer, /) -> None:
         """Take all of `data`, or raise OSError."""
 
 
-class Receiver(Protocol):
+class ByteReader(Protocol):
     """What frames are read from."""
 
     def recv_into(self, buffer: memoryview, /) -> int:
         """Wait for something, put it into `buffer` and return how much it is; 0: there will be nothing more."""
 
 
-class Channel(Sender, Receiver, Protocol):
+class ByteStream(ByteWriter, ByteReader, Protocol):
     """Both ways."""
 
 
@@ -104,11 +104,11 @@ class Channel(Sender, Receiver, Protocol):
 class Frame:
     """One message as it was read."""
 
-    kind: Kind
+    kind: FrameKind
     parts: tuple[Buffer, ...]
 
 
-def write_frame(channel: Sender, kind: Kind, parts: Sequence[Buffer]) -> None:
+def write_frame(channel: ByteWriter, kind: FrameKind, parts: Sequence[Buffer]) -> None:
     """Send one frame; blocks until the other end has taken all of it.
 
     Raises:
@@ -116,36 +116,36 @@ def write_frame(channel: Sender, kind: Kind, parts: Sequence[Buffer]) -> None:
     """
     views = [memoryview(part).cast("B") for part in parts]
     lengths = struct.pack(f"!{len(views)}Q", *(view.nbytes for view in views))
-    channel.sendall(_HEAD.pack(kind, len(views)) + lengths)
+    channel.sendall(_HEADER.pack(kind, len(views)) + lengths)
     for view in views:
         channel.sendall(view)
 
 
-def read_frame(channel: Receiver) -> Frame:
+def read_frame(channel: ByteReader) -> Frame:
     """Wait for one whole frame.
 
     Raises:
         EOFError: the other end is gone, or went in the middle of a frame.
         ValueError: what was read is no frame.
     """
-    kind, count = _HEAD.unpack(_read(channel, _HEAD.size))
-    if count > _MOST_PARTS:
+    kind, count = _HEADER.unpack(_read_exactly(channel, _HEADER.size))
+    if count > _MAX_PARTS:
         raise ValueError(f"a frame of {count} parts")
-    lengths = struct.unpack(f"!{count}Q", _read(channel, 8 * count))
-    return Frame(Kind(kind), tuple(_read(channel, length) for length in lengths))
+    lengths = struct.unpack(f"!{count}Q", _read_exactly(channel, 8 * count))
+    return Frame(FrameKind(kind), tuple(_read_exactly(channel, length) for length in lengths))
 
 
-def _read(channel: Receiver, length: int) -> bytearray:
+def _read_exactly(channel: ByteReader, length: int) -> bytearray:
     data = bytearray(length)
     view = memoryview(data)
     while view:
         try:
-            taken = channel.recv_into(view)
+            count = channel.recv_into(view)
         except ConnectionError:
-            taken = 0
-        if not taken:
+            count = 0
+        if not count:
             raise EOFError("the other end of the capsule's channel is gone")
-        view = view[taken:]
+        view = view[count:]
     return data
 
 
@@ -158,8 +158,8 @@ def pack(value: Any) -> list[Buffer]:
     from distributed.protocol.pickle import dumps
 
     buffers: list[pickle.PickleBuffer] = []
-    head: bytes = dumps(value, buffer_callback=buffers.append)
-    return [head, *(buffer.raw() for buffer in buffers)]
+    pickled: bytes = dumps(value, buffer_callback=buffers.append)
+    return [pickled, *(buffer.raw() for buffer in buffers)]
 
 
 def unpack(parts: Sequence[Buffer]) -> Any:
@@ -167,65 +167,65 @@ def unpack(parts: Sequence[Buffer]) -> Any:
     return pickle.loads(parts[0], buffers=parts[1:])  # noqa: S301 - both ends are ours
 
 
-IN, IN_BELL, OUT, OUT_BELL, HEARD = "in", "in.bell", "out", "out.bell", "heard"
-LIFE = "life"
+INBOX_DIR, INBOX_FIFO, OUTBOX_FILE, OUTBOX_FIFO, OFFSET_FILE = "in", "in.bell", "out", "out.bell", "heard"
+GENERATION_PREFIX = "life"
 """How the name of the file begins that marks another life."""
-HOME, TEMPORARY = "home", "tmp"
+HOME_DIR, TMP_DIR = "home", "tmp"
 """The task's working directory, and where its temporary files go."""
-LAG_SECONDS = 1.0
+COMMIT_DELAY = 1.0
 """How long ago at least something was passed on that counts as heard: by then it has left the machine."""
-_PLACE = struct.Struct("!Q")
+_OFFSET = struct.Struct("!Q")
 
 
-def prepare(folder: Path) -> None:
+def create_channel_files(directory: Path) -> None:
     """Make the files of a new capsule in `folder`, which exists. Worker and capsule may be different users."""
-    for name in (IN, HOME, TEMPORARY):
-        (folder / name).mkdir()
-        (folder / name).chmod(0o777)
-    for name in (IN_BELL, OUT_BELL):
-        os.mkfifo(folder / name)
-    (folder / OUT).touch()
-    (folder / HEARD).write_bytes(_PLACE.pack(0))
-    for name in (IN_BELL, OUT_BELL, OUT, HEARD):
-        (folder / name).chmod(0o666)
+    for name in (INBOX_DIR, HOME_DIR, TMP_DIR):
+        (directory / name).mkdir()
+        (directory / name).chmod(0o777)
+    for name in (INBOX_FIFO, OUTBOX_FIFO):
+        os.mkfifo(directory / name)
+    (directory / OUTBOX_FILE).touch()
+    (directory / OFFSET_FILE).write_bytes(_OFFSET.pack(0))
+    for name in (INBOX_FIFO, OUTBOX_FIFO, OUTBOX_FILE, OFFSET_FILE):
+        (directory / name).chmod(0o666)
 
 
-def life_file(begun: int, life: str) -> str:
+def generation_filename(start: int, generation: str) -> str:
     """Return the name of the file which says that from the place `begun` on it is another life."""
-    return f"{LIFE}.{begun}.{life}"
+    return f"{GENERATION_PREFIX}.{start}.{generation}"
 
 
-def life_at(place: int, marks: Sequence[str]) -> str:
+def find_generation(offset: int, markers: Sequence[str]) -> str:
     """Return in which life that was said which ends at `place`, from the files that mark them; empty: in the first."""
-    lives = sorted((int(begun), life) for _, begun, life in (mark.split(".") for mark in marks))
-    return next((life for begun, life in reversed(lives) if begun < place), "")
+    generations = sorted((int(start), generation) for _, start, generation in (marker.split(".") for marker in markers))
+    return next((generation for start, generation in reversed(generations) if start < offset), "")
 
 
-class CapsuleEnd:
+class TaskFileChannel:
     """The channel as the capsule has it; `frames` reads and writes it like a socket."""
 
-    def __init__(self, folder: Path) -> None:
-        self._in = folder / IN
+    def __init__(self, directory: Path) -> None:
+        self._inbox = directory / INBOX_DIR
         # Read and written, so that it never ends and never fails, whoever is there.
-        self._bell = open_private(folder / IN_BELL, os.O_RDWR)
-        self._ring = open_private(folder / OUT_BELL, os.O_RDWR | os.O_NONBLOCK)
-        self._out = open_private(folder / OUT, os.O_WRONLY | os.O_APPEND)
-        self._told: BinaryIO | None = None
+        self._inbox_fifo = open_private(directory / INBOX_FIFO, os.O_RDWR)
+        self._outbox_fifo = open_private(directory / OUTBOX_FIFO, os.O_RDWR | os.O_NONBLOCK)
+        self._outbox = open_private(directory / OUTBOX_FILE, os.O_WRONLY | os.O_APPEND)
+        self._current: BinaryIO | None = None
 
     def recv_into(self, view: memoryview) -> int:
         """Read some of what the worker says next; wait for it."""
         while True:
-            told = self._told = self._told or self._next()
-            if taken := told.readinto(view):  # type: ignore[attr-defined]
-                return int(taken)
-            told.close()
-            Path(told.name).unlink(missing_ok=True)
-            self._told = None
+            file = self._current = self._current or self._open_next()
+            if count := file.readinto(view):  # type: ignore[attr-defined]
+                return int(count)
+            file.close()
+            Path(file.name).unlink(missing_ok=True)
+            self._current = None
 
-    def _next(self) -> BinaryIO:
-        while not (waiting := _waiting(self._in)):
-            os.read(self._bell.fileno(), 4096)
-        return (self._in / min(waiting)).open("rb")
+    def _open_next(self) -> BinaryIO:
+        while not (pending := _list_visible(self._inbox)):
+            os.read(self._inbox_fifo.fileno(), 4096)
+        return (self._inbox / min(pending)).open("rb")
 
     def sendall(self, data: Buffer) -> None:
         """Append to what the worker reads.
@@ -235,63 +235,63 @@ class CapsuleEnd:
         """
         view = memoryview(data).cast("B")
         while view:
-            view = view[os.write(self._out.fileno(), view) :]
-        _wake(self._ring.fileno())
+            view = view[os.write(self._outbox.fileno(), view) :]
+        _notify(self._outbox_fifo.fileno())
 
 
-class WorkerEnd:
+class WorkerFileChannel:
     """The channel as the worker has it, from where the last worker was. `ended` says whether the capsule has ended.
 
     Raises:
         OSError: there is no such capsule.
     """
 
-    def __init__(self, folder: Path, ended: Callable[[], bool]) -> None:
-        self._ended = ended
-        self._closing = threading.Lock()
+    def __init__(self, directory: Path, has_exited: Callable[[], bool]) -> None:
+        self._has_exited = has_exited
+        self._close_lock = threading.Lock()
         self._closed = False
-        self._in = folder / IN
-        self._next = max((int(name) for name in _waiting(self._in)), default=0) + 1
-        self._lives = [name for name in _waiting(folder) if name.startswith(f"{LIFE}.")]
-        with contextlib.ExitStack() as opened:
+        self._inbox = directory / INBOX_DIR
+        self._sequence = max((int(name) for name in _list_visible(self._inbox)), default=0) + 1
+        self._markers = [name for name in _list_visible(directory) if name.startswith(f"{GENERATION_PREFIX}.")]
+        with contextlib.ExitStack() as stack:
 
             def open_(name: str, flags: int) -> int:
-                return opened.enter_context(open_private(folder / name, flags)).fileno()
+                return stack.enter_context(open_private(directory / name, flags)).fileno()
 
-            self._out = open_(OUT, os.O_RDONLY)
-            self._bell = open_(OUT_BELL, os.O_RDWR)
+            self._outbox = open_(OUTBOX_FILE, os.O_RDONLY)
+            self._outbox_fifo = open_(OUTBOX_FIFO, os.O_RDWR)
             # Opened once more, since whoever rings it must not wait.
-            self._own_ring = open_(OUT_BELL, os.O_RDWR | os.O_NONBLOCK)
-            self._ring = open_(IN_BELL, os.O_RDWR | os.O_NONBLOCK)
-            self._heard = open_(HEARD, os.O_RDWR)
-            (self.place,) = _PLACE.unpack(os.pread(self._heard, _PLACE.size, 0))
-            self._opened = opened.pop_all()
-        self._passed = self.place
-        self._noted = time.monotonic()
+            self._wakeup_fifo = open_(OUTBOX_FIFO, os.O_RDWR | os.O_NONBLOCK)
+            self._inbox_fifo = open_(INBOX_FIFO, os.O_RDWR | os.O_NONBLOCK)
+            self._offset_file = open_(OFFSET_FILE, os.O_RDWR)
+            (self.offset,) = _OFFSET.unpack(os.pread(self._offset_file, _OFFSET.size, 0))
+            self._files = stack.pop_all()
+        self._pending_offset = self.offset
+        self._last_commit = time.monotonic()
 
     def recv_into(self, view: memoryview) -> int:
         """Read some of what the capsule says next; wait for it. 0: it has ended, and said nothing more."""
         while True:
-            ended = self._ended()
-            if taken := os.preadv(self._out, [view], self.place):
-                self.place += taken
-                return taken
-            if ended:
+            exited = self._has_exited()
+            if count := os.preadv(self._outbox, [view], self.offset):
+                self.offset += count
+                return count
+            if exited:
                 return 0
-            os.read(self._bell, 4096)
+            os.read(self._outbox_fifo, 4096)
 
     @property
-    def life(self) -> str:
+    def generation(self) -> str:
         """In which of its lives the capsule said that which ends at `place`; empty in its first."""
-        return life_at(self.place, self._lives)
+        return find_generation(self.offset, self._markers)
 
     def wake(self) -> None:
         """Have `recv_into` look again, from any thread."""
-        with self._closing:
+        with self._close_lock:
             if not self._closed:
-                _wake(self._own_ring)
+                _notify(self._wakeup_fifo)
 
-    def tell(self, kind: Kind, parts: Sequence[Buffer]) -> None:
+    def send(self, kind: FrameKind, parts: Sequence[Buffer]) -> None:
         """Tell the capsule one thing; one at a time.
 
         Raises:
@@ -299,32 +299,32 @@ class WorkerEnd:
         """
         if self._closed:
             return
-        name = f"{self._next:012}"
-        self._next += 1
-        hidden = self._in / f".{name}"
+        name = f"{self._sequence:012}"
+        self._sequence += 1
+        temporary = self._inbox / f".{name}"
         # Anew: the task can write there too, and must not lead this elsewhere.
-        hidden.unlink(missing_ok=True)
-        with hidden.open("xb", buffering=0) as file:
-            write_frame(_Written(file), kind, parts)
-        hidden.chmod(0o644)
-        hidden.rename(self._in / name)
-        _wake(self._ring)
+        temporary.unlink(missing_ok=True)
+        with temporary.open("xb", buffering=0) as file:
+            write_frame(_FileWriter(file), kind, parts)
+        temporary.chmod(0o644)
+        temporary.rename(self._inbox / name)
+        _notify(self._inbox_fifo)
 
-    def passed_on(self) -> None:
+    def mark_forwarded(self) -> None:
         """All up to `place` has been passed on; a frame ends there."""
         now = time.monotonic()
-        if now - self._noted >= LAG_SECONDS:
-            os.pwrite(self._heard, _PLACE.pack(self._passed), 0)
-            self._passed, self._noted = self.place, now
+        if now - self._last_commit >= COMMIT_DELAY:
+            os.pwrite(self._offset_file, _OFFSET.pack(self._pending_offset), 0)
+            self._pending_offset, self._last_commit = self.offset, now
 
     def close(self) -> None:
         """Let go of the files."""
-        with self._closing:
+        with self._close_lock:
             self._closed = True
-            self._opened.close()
+            self._files.close()
 
 
-class _Written:
+class _FileWriter:
     """A file that `write_frame` takes for a socket."""
 
     def __init__(self, file: BinaryIO) -> None:
@@ -336,11 +336,11 @@ class _Written:
             view = view[self._file.write(view) :]
 
 
-def _waiting(folder: Path) -> list[str]:
-    return [name for name in os.listdir(folder) if not name.startswith(".")]  # noqa: PTH208 - names alone
+def _list_visible(directory: Path) -> list[str]:
+    return [name for name in os.listdir(directory) if not name.startswith(".")]  # noqa: PTH208 - names alone
 
 
-def _wake(bell: int) -> None:
+def _notify(fifo: int) -> None:
     # A full pipe has rung already.
     with contextlib.suppress(BlockingIOError):
-        os.write(bell, b"!")
+        os.write(fifo, b"!")

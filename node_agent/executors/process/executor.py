@@ -21,31 +21,38 @@ from computemesh import config
 from computemesh.exceptions import ComputeMeshError, TaskDiedError, TaskInterruptedError
 from computemesh.models.task_options import parse_task_options
 from computemesh.models.usage import USAGE_TOPIC, AttemptUsage, encode_usage
-from computemesh.node_agent.checkpoints.plugin import Checkpoints
-from computemesh.node_agent.executors.process.channel import FINAL, OF_CHECKPOINTS, Buffer, Kind, pack, unpack
+from computemesh.node_agent.checkpoints.plugin import CheckpointExtension
+from computemesh.node_agent.executors.process.channel import (
+    CHECKPOINT_FRAMES,
+    FINAL_FRAMES,
+    Buffer,
+    FrameKind,
+    pack,
+    unpack,
+)
 from computemesh.node_agent.executors.process.child import run_task
 from computemesh.node_agent.executors.process.migratable import (
-    MovableCapsule,
-    Movables,
-    NotThere,
-    as_in_house,
-    show_uploads,
+    MigratableProcess,
+    MigratableProcessClient,
+    ProcessUnavailableError,
+    expose_uploads,
+    translate_sys_path,
 )
 from computemesh.node_agent.executors.process.outcomes import (
     Deliver,
     Died,
-    Elsewhere,
-    End,
     Fail,
+    Interrupted,
     NeverStarted,
+    NoResult,
+    NotOnNode,
+    ProcessOutcome,
     Returned,
-    Unusable,
-    Unwound,
-    Verdict,
-    Wish,
-    verdict,
+    StopReason,
+    TaskAction,
+    choose_action,
 )
-from computemesh.node_agent.executors.process.pool import KEPT_SECONDS, Capsule, Series, Spares
+from computemesh.node_agent.executors.process.pool import REUSE_TIMEOUT, ForkedProcess, ReusePool, WarmPool
 from computemesh.node_agent.platforms.processes import peak_memory
 from computemesh.node_agent.worker.credentials import DelegatedCredentials
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin
@@ -67,180 +74,182 @@ logger = logging.getLogger("computemesh.node_agent")
 # One task on its way through a capsule, and what is wanted of it meanwhile.
 
 
-class Run:
+class TaskAttempt:
     """One execution. What it asks is set before it begins."""
 
-    def __init__(self, key: str, limit: float | None, series: str = "", shadow: bool = False) -> None:
+    def __init__(self, key: str, timeout: float | None, reuse_group: str = "", is_duplicate: bool = False) -> None:
         self.key = key
-        self.limit = limit
-        self.series = series
+        self.timeout = timeout
+        self.reuse_group = reuse_group
         """What tasks have in common that may run one after another in the same process; empty for none."""
-        self.shadow = shadow
+        self.is_duplicate = is_duplicate
         """Whether the task is being run elsewhere too, and there officially."""
-        self.number = -1
+        self.run_id = -1
         """Dask's number of this execution; negative for what is no task of Dask's."""
-        self.travels = False
+        self.migratable = False
         """Whether its capsule may move to another machine."""
-        self.adopts = ""
+        self.adopted_process = ""
         """The capsule that came from another machine with the task in it; empty for none."""
-        self.imaged = False
+        self.has_snapshot = False
         """Whether there may be an image of the task to go on from."""
-        self.ran = 0.0
+        self.previous_runtime = 0.0
         """Seconds for which it had run there."""
-        self.again = False
+        self.reusable = False
         """Whether its capsule can take another task."""
-        self.wish = Wish.NONE
-        self.peak = 0
-        self.began = time.monotonic()
+        self.stop_reason = StopReason.NONE
+        self.peak_memory = 0
+        self.start_time = time.monotonic()
         self._lock = threading.Lock()
-        self._capsule: Capsule | MovableCapsule | None = None
+        self._process: ForkedProcess | MigratableProcess | None = None
 
-    def attach(self, capsule: Capsule | MovableCapsule) -> bool:
+    def attach(self, process: ForkedProcess | MigratableProcess) -> bool:
         """Give the run its capsule; returns False when it must not start any more."""
         with self._lock:
-            if self.wish is not Wish.NONE and not self.adopts:
+            if self.stop_reason is not StopReason.NONE and not self.adopted_process:
                 return False
-            self._capsule = capsule
+            self._process = process
             # One that runs already hears now what was wanted while it was on its way.
-            if self.wish in (Wish.INTERRUPT, Wish.TIMEOUT):
-                capsule.interrupt()
-            elif self.wish is not Wish.NONE:
-                capsule.kill()
+            if self.stop_reason in (StopReason.INTERRUPT, StopReason.TIMEOUT):
+                process.interrupt()
+            elif self.stop_reason is not StopReason.NONE:
+                process.kill()
             return True
 
     def detach(self) -> bool:
         """Take the capsule from the run; returns whether it may serve another: nobody has wanted this one's end."""
         with self._lock:
-            self._capsule = None
-            return self.again and self.wish is Wish.NONE
+            self._process = None
+            return self.reusable and self.stop_reason is StopReason.NONE
 
-    def interrupt(self, wish: Wish) -> None:
+    def interrupt(self, reason: StopReason) -> None:
         """Ask the task to stop: a KeyboardInterrupt in its main thread."""
         with self._lock:
-            self.wish = self.wish or wish
-            if self._capsule is not None:
-                self._capsule.interrupt()
+            self.stop_reason = self.stop_reason or reason
+            if self._process is not None:
+                self._process.interrupt()
 
-    def kill(self, wish: Wish) -> None:
+    def kill(self, reason: StopReason) -> None:
         """End the task's process at once."""
         with self._lock:
             # A cancel outweighs all: nobody waits for the task's error any more.
-            self.wish = wish if wish is Wish.CANCEL else self.wish or wish
-            if self._capsule is not None:
-                self.peak = max(self.peak, peak_memory(self._capsule.pid))
-                self._capsule.kill()
+            self.stop_reason = reason if reason is StopReason.CANCEL else self.stop_reason or reason
+            if self._process is not None:
+                self.peak_memory = max(self.peak_memory, peak_memory(self._process.pid))
+                self._process.kill()
 
-    def place(self) -> TaskProcessRef | None:
+    def get_process_ref(self) -> TaskProcessRef | None:
         """Return where the task runs; None while it has no capsule."""
-        capsule = self._capsule
-        if capsule is None:
+        process = self._process
+        if process is None:
             return None
-        return TaskProcessRef(str(self.key), capsule.pid, capsule.name if isinstance(capsule, MovableCapsule) else "")
+        return TaskProcessRef(
+            str(self.key), process.pid, process.name if isinstance(process, MigratableProcess) else ""
+        )
 
-    def look(self) -> int:
+    def sample_memory(self) -> int:
         """Note the capsule's peak memory so far and return it."""
-        capsule = self._capsule
-        if capsule is not None:
-            self.peak = max(self.peak, peak_memory(capsule.pid))
-        return self.peak
+        process = self._process
+        if process is not None:
+            self.peak_memory = max(self.peak_memory, peak_memory(process.pid))
+        return self.peak_memory
 
 
 # What the newest tasks in capsules have used; the scheduler is told a moment after each has ended, for `mesh task`.
 
 
-REMEMBERED = 1000
+USAGE_HISTORY_SIZE = 1000
 """Ended tasks whose usage can still be asked for."""
-SHORTEST = 0.02
+MIN_REPORTED_RUNTIME = 0.02
 """Seconds under which a run is not told of: the telling would cost more than it says."""
-SOON = 0.2
+USAGE_BATCH_INTERVAL = 0.2
 """Seconds within which what has ended is told together."""
 
 
 @dataclass(frozen=True, slots=True)
-class Usage:
+class ProcessUsage:
     """What one task used. Memory in bytes, times in seconds."""
 
     key: str
-    run: int
+    run_id: int
     """Dask's number of the execution."""
     cpu: float
-    peak: int
-    seconds: float
-    handover: float
+    peak_memory: int
+    runtime: float
+    dispatch_time: float
     """From the worker's decision to run the task until its capsule had everything."""
 
 
-class Ended:
+class UsageReporter:
     """The usage of the tasks that ended last on one worker, oldest first."""
 
     def __init__(self, worker: Any) -> None:
         self.worker = worker
-        self._all: deque[Usage] = deque(maxlen=REMEMBERED)
-        self._untold: list[AttemptUsage] = []
+        self._history: deque[ProcessUsage] = deque(maxlen=USAGE_HISTORY_SIZE)
+        self._batch: list[AttemptUsage] = []
 
-    def __iter__(self) -> Iterator[Usage]:
-        return iter(tuple(self._all))
+    def __iter__(self) -> Iterator[ProcessUsage]:
+        return iter(tuple(self._history))
 
-    def add(self, usage: Usage) -> None:
+    def add(self, usage: ProcessUsage) -> None:
         """Note what a task has used; from any thread."""
-        self._all.append(usage)
-        if usage.run >= 0 and usage.seconds >= SHORTEST:
-            used = AttemptUsage(usage.run, usage.seconds, usage.cpu, usage.peak)
-            self.worker.loop.asyncio_loop.call_soon_threadsafe(self._tell_soon, used)
+        self._history.append(usage)
+        if usage.run_id >= 0 and usage.runtime >= MIN_REPORTED_RUNTIME:
+            record = AttemptUsage(usage.run_id, usage.runtime, usage.cpu, usage.peak_memory)
+            self.worker.loop.asyncio_loop.call_soon_threadsafe(self._enqueue, record)
 
-    def _tell_soon(self, used: AttemptUsage) -> None:
-        if not self._untold:
-            self.worker.loop.asyncio_loop.call_later(SOON, self._tell)
-        self._untold.append(used)
+    def _enqueue(self, record: AttemptUsage) -> None:
+        if not self._batch:
+            self.worker.loop.asyncio_loop.call_later(USAGE_BATCH_INTERVAL, self._flush)
+        self._batch.append(record)
 
-    def _tell(self) -> None:
-        found, self._untold = self._untold, []
-        self.worker.log_event(USAGE_TOPIC, encode_usage(found))
+    def _flush(self) -> None:
+        batch, self._batch = self._batch, []
+        self.worker.log_event(USAGE_TOPIC, encode_usage(batch))
 
 
-NAME = "process"
-UNDELIVERED = 1000
+EXECUTOR_NAME = "process"
+MAX_PENDING_MESSAGES = 1000
 """Messages of one task that may wait for the worker's loop before the task itself has to wait."""
-MOST_CAPSULES = 256
+MAX_PROCESSES = 256
 """Tasks that wait for others hold no slot, but a capsule and a thread that reads it."""
-LOOK_SECONDS = 0.5
+RESTORE_POLL_INTERVAL = 0.5
 """Between two looks whether a task that waits for its image is still wanted."""
-ATTEMPTS = 3
+MAX_SEND_ATTEMPTS = 3
 """Capsules that may end while they read one task, before the task is given up."""
 
 
-class CapsuleExecutor(Executor):
+class ProcessExecutor(Executor):
     """Runs a worker's tasks in capsules. `install` puts it into a worker."""
 
     def __init__(
         self,
         worker: Any,
-        checkpoints: Checkpoints,
-        spares: int | None = None,
+        checkpoints: CheckpointExtension,
+        warm_processes: int | None = None,
         confinement: Confinement | None = None,
-        movables: Movables | None = None,
+        migratable: MigratableProcessClient | None = None,
     ) -> None:
-        wanted = config.get("agent.warm-processes") if spares is None else spares
+        pool_size = config.get("agent.warm-processes") if warm_processes is None else warm_processes
         self.worker = worker
         self._checkpoints = checkpoints
         self.node = str(worker.name)
-        self.grace = config.get_seconds("notebook.interrupt-grace")
+        self.grace_period = config.get_seconds("notebook.interrupt-grace")
         self._confinement = confinement
-        self.spares = Spares(wanted, confinement=confinement)
-        self._series = Series()
-        self._movables = movables
-        self.running: dict[str, Run] = {}
-        self.ended = Ended(worker)
+        self.pool = WarmPool(pool_size, confinement=confinement)
+        self._reusable = ReusePool()
+        self._migratable = migratable
+        self.running: dict[str, TaskAttempt] = {}
+        self.usage = UsageReporter(worker)
         self.counts = {"finished": 0, "failed": 0, "ended": 0}
         self._credentials = DelegatedCredentials(worker)
-        self._threads = ThreadPoolExecutor(MOST_CAPSULES, thread_name_prefix="process")
-        self.serve(worker)
+        self._threads = ThreadPoolExecutor(MAX_PROCESSES, thread_name_prefix="process")
+        self.bind(worker)
 
-    def serve(self, worker: Any) -> None:
+    def bind(self, worker: Any) -> None:
         """Speak by this worker from now on."""
-        self.worker = self.ended.worker = self._credentials.worker = worker
-        if self._movables is not None:
-            show_uploads(Path(worker.local_directory))
+        self.worker = self.usage.worker = self._credentials.worker = worker
+        if self._migratable is not None:
+            expose_uploads(Path(worker.local_directory))
 
     # ------------------------------------------------------------ what Dask calls
 
@@ -252,23 +261,23 @@ class CapsuleExecutor(Executor):
         """
         run_spec, data, delay = args
         key = run_spec.key
-        run = Run(
+        attempt = TaskAttempt(
             key,
-            self._limit(key),
-            self._annotated(key, REUSE_GROUP_ANNOTATION) or "",
-            bool(self._annotated(key, DUPLICATE_ANNOTATION)),
+            self._get_timeout(key),
+            self._get_annotation(key, REUSE_GROUP_ANNOTATION) or "",
+            bool(self._get_annotation(key, DUPLICATE_ANNOTATION)),
         )
-        self._travels(run)
+        self._read_migration_options(attempt)
         task = self.worker.state.tasks.get(key)
-        run.number = task.run_id if task is not None else -1
-        self.running[key] = run
-        return self._threads.submit(self._through, run, run_spec, data, delay)
+        attempt.run_id = task.run_id if task is not None else -1
+        self.running[key] = attempt
+        return self._threads.submit(self._execute, attempt, run_spec, data, delay)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """End all capsules."""
-        for run in list(self.running.values()):
-            run.kill(Wish.CANCEL)
-        self.spares.close()
+        for attempt in list(self.running.values()):
+            attempt.kill(StopReason.CANCEL)
+        self.pool.close()
         self._threads.shutdown(wait=wait, cancel_futures=cancel_futures)
 
     # ------------------------------------------------------------ what the mesh calls
@@ -278,48 +287,48 @@ class CapsuleExecutor(Executor):
 
         A task that is not here, or no longer, is no error: the message may have crossed its end.
         """
-        run = self.running.get(key)
+        attempt = self.running.get(key)
         if how not in ("interrupt", "kill"):
             logger.warning("capsule %s: unknown signal %r", key, how)
-        elif run is None:
+        elif attempt is None:
             logger.info("capsule %s: %s came when it was not running", key, how)
         elif how == "kill":
-            run.kill(Wish.KILL)
+            attempt.kill(StopReason.KILL)
         else:
-            self._interrupt(run, Wish.INTERRUPT)
+            self._interrupt(attempt, StopReason.INTERRUPT)
 
     def secede(self, key: str, **_kwargs: Any) -> None:
         """Let others have the slot of `key`, which uses the mesh itself and may wait for them; on the worker's loop."""
         from distributed.worker_state_machine import SecedeEvent
 
-        run = self.running.get(key)
-        if run is not None:
-            seconds_so_far = time.monotonic() - run.began
+        attempt = self.running.get(key)
+        if attempt is not None:
+            elapsed = time.monotonic() - attempt.start_time
             self.worker.handle_stimulus(
-                SecedeEvent(key=key, compute_duration=seconds_so_far, stimulus_id=f"mesh-secede-{time.time()}")
+                SecedeEvent(key=key, compute_duration=elapsed, stimulus_id=f"mesh-secede-{time.time()}")
             )
 
     def cancel(self, key: str) -> None:
         """End `key` because the scheduler no longer wants it here."""
-        run = self.running.get(key)
-        if run is not None:
-            run.kill(Wish.CANCEL)
+        attempt = self.running.get(key)
+        if attempt is not None:
+            attempt.kill(StopReason.CANCEL)
 
     def metrics(self, _worker: Any = None) -> dict[str, Any]:
         """Return what goes into the worker's heartbeat: executors, counts, and the memory of running capsules."""
-        runs = list(self.running.values())
+        attempts = list(self.running.values())
         return {
-            "executors": [NAME] if self._movables is None else [NAME, MIGRATABLE_EXECUTOR],
-            "capsules": len(runs),
-            "spares": self.spares.ready,
-            "memory": sum(run.look() for run in runs),
+            "executors": [EXECUTOR_NAME] if self._migratable is None else [EXECUTOR_NAME, MIGRATABLE_EXECUTOR],
+            "capsules": len(attempts),
+            "spares": self.pool.ready,
+            "memory": sum(attempt.sample_memory() for attempt in attempts),
             **self.counts,
         }
 
-    def places(self) -> tuple[TaskProcessRef, ...]:
+    def list_processes(self) -> tuple[TaskProcessRef, ...]:
         """Return where each task runs, and which processes wait for one."""
-        running = [place for run in list(self.running.values()) if (place := run.place()) is not None]
-        return (*running, *(TaskProcessRef("", process) for process in self.spares.processes()))
+        running = [ref for attempt in list(self.running.values()) if (ref := attempt.get_process_ref()) is not None]
+        return (*running, *(TaskProcessRef("", pid) for pid in self.pool.list_pids()))
 
     # ------------------------------------------------------------ on the loop
 
@@ -328,249 +337,273 @@ class CapsuleExecutor(Executor):
         loop: asyncio.AbstractEventLoop = self.worker.loop.asyncio_loop
         return loop
 
-    def _limit(self, key: str) -> float | None:
-        asked = self._annotated(key, "mesh")
-        limit = asked.get("timeout") if isinstance(asked, Mapping) else None
-        return parse_task_options({"timeout": limit}).timeout or None
+    def _get_timeout(self, key: str) -> float | None:
+        options = self._get_annotation(key, "mesh")
+        timeout = options.get("timeout") if isinstance(options, Mapping) else None
+        return parse_task_options({"timeout": timeout}).timeout or None
 
-    def _travels(self, run: Run) -> None:
+    def _read_migration_options(self, attempt: TaskAttempt) -> None:
         """Find out whether the task is to be in a capsule that may travel, or is in one already."""
-        asked, adopted = self._annotated(run.key, "mesh"), self._annotated(run.key, ADOPT_ANNOTATION)
+        options, adopted = (
+            self._get_annotation(attempt.key, "mesh"),
+            self._get_annotation(attempt.key, ADOPT_ANNOTATION),
+        )
         if isinstance(adopted, Mapping):
-            run.adopts, run.ran = str(adopted["name"]), float(adopted["ran"])
-        run.travels = bool(run.adopts) or (isinstance(asked, Mapping) and bool(asked.get("migrate")))
-        run.imaged = bool(self._annotated(run.key, HAS_SNAPSHOT_ANNOTATION)) and not run.adopts and not run.shadow
-        if run.travels:
-            run.series = ""
+            attempt.adopted_process, attempt.previous_runtime = str(adopted["name"]), float(adopted["ran"])
+        attempt.migratable = bool(attempt.adopted_process) or (
+            isinstance(options, Mapping) and bool(options.get("migrate"))
+        )
+        attempt.has_snapshot = (
+            bool(self._get_annotation(attempt.key, HAS_SNAPSHOT_ANNOTATION))
+            and not attempt.adopted_process
+            and not attempt.is_duplicate
+        )
+        if attempt.migratable:
+            attempt.reuse_group = ""
 
-    def _annotated(self, key: str, name: str) -> Any:
+    def _get_annotation(self, key: str, name: str) -> Any:
         task = self.worker.state.tasks.get(key)
         return (task.annotations or {}).get(name) if task is not None else None
 
-    def _interrupt(self, run: Run, wish: Wish) -> None:
-        run.interrupt(wish)
-        self._loop.call_later(self.grace, run.kill, wish)
+    def _interrupt(self, attempt: TaskAttempt, reason: StopReason) -> None:
+        attempt.interrupt(reason)
+        self._loop.call_later(self.grace_period, attempt.kill, reason)
 
-    def _later(self, seconds: float, act: Callable[..., None], *arguments: Any) -> None:
-        self._loop.call_soon_threadsafe(self._loop.call_later, seconds, act, *arguments)
+    def _call_later(self, seconds: float, callback: Callable[..., None], *arguments: Any) -> None:
+        self._loop.call_soon_threadsafe(self._loop.call_later, seconds, callback, *arguments)
 
-    def _end_old_capsules(self) -> None:
-        self._series.end_old(time.monotonic() - KEPT_SECONDS + 0.01)
+    def _expire_reusable(self) -> None:
+        self._reusable.expire(time.monotonic() - REUSE_TIMEOUT + 0.01)
 
-    def _out_of_time(self, run: Run) -> None:
-        if self.running.get(run.key) is run:
-            self._interrupt(run, Wish.TIMEOUT)
+    def _handle_timeout(self, attempt: TaskAttempt) -> None:
+        if self.running.get(attempt.key) is attempt:
+            self._interrupt(attempt, StopReason.TIMEOUT)
 
     # ------------------------------------------------------------ one thread a task
 
-    def _through(self, run: Run, run_spec: Any, data: Mapping[Any, Any], delay: float) -> dict[str, Any]:
+    def _execute(self, attempt: TaskAttempt, run_spec: Any, data: Mapping[Any, Any], delay: float) -> dict[str, Any]:
         start = steady_time() + delay
         value: Any = None
         try:
             try:
                 # The worker's own path, because it grows: uploaded files, environments.
-                path = as_in_house(sys.path, self.worker.local_directory) if run.travels else sys.path
-                head = json.dumps({"path": path, "again": bool(run.series)}).encode()
-                parts = [head, *pack((run_task, (run_spec, data, delay)))] if not run.adopts else []
+                path = translate_sys_path(sys.path, self.worker.local_directory) if attempt.migratable else sys.path
+                header = json.dumps({"path": path, "again": bool(attempt.reuse_group)}).encode()
+                parts = [header, *pack((run_task, (run_spec, data, delay)))] if not attempt.adopted_process else []
             except Exception as error:  # whatever the user's objects raise on being pickled
-                return self._failed(
+                return self._fail(
                     TaskDiedError(f"Cannot be sent to its capsule: {type(error).__name__}: {error}"), start
                 )
             try:
-                end, value = self._in_capsule(run, parts)
+                outcome, value = self._run_in_process(attempt, parts)
             except ComputeMeshError as error:
-                return self._failed(error, start)
-            decided = verdict(end, run.wish, self.node, run.limit, self.grace)
-            return self._message(decided, value, start)
+                return self._fail(error, start)
+            action = choose_action(outcome, attempt.stop_reason, self.node, attempt.timeout, self.grace_period)
+            return self._build_message(action, value, start)
         finally:
-            if self.running.get(run.key) is run:
-                del self.running[run.key]
+            if self.running.get(attempt.key) is attempt:
+                del self.running[attempt.key]
 
-    def _in_capsule(self, run: Run, parts: list[Buffer]) -> tuple[End, Any]:
-        for _attempt in range(ATTEMPTS):
+    def _run_in_process(self, attempt: TaskAttempt, parts: list[Buffer]) -> tuple[ProcessOutcome, Any]:
+        for _attempt in range(MAX_SEND_ATTEMPTS):
             try:
-                capsule = self._taken(run)
-            except NotThere as error:
-                logger.warning("%s cannot go on here: %s", run.key, error)
-                return Elsewhere(), None
+                process = self._acquire_process(attempt)
+            except ProcessUnavailableError as error:
+                logger.warning("%s cannot go on here: %s", attempt.key, error)
+                return NotOnNode(), None
             try:
-                if not run.attach(capsule):
+                if not attempt.attach(process):
                     return NeverStarted(), None
                 try:
-                    if not run.adopts:
-                        capsule.send(Kind.RUN, parts)
+                    if not attempt.adopted_process:
+                        process.send(FrameKind.RUN, parts)
                 except OSError:
                     # It starts nothing before it has all; so another may try, unless this one was ended on purpose.
-                    if run.wish is Wish.NONE:
+                    if attempt.stop_reason is StopReason.NONE:
                         continue
                     return NeverStarted(), None
-                handed = time.monotonic()
-                if run.limit is not None:
-                    self._later(max(0.0, run.limit - run.ran), self._out_of_time, run)
-                if isinstance(capsule, MovableCapsule):
-                    self._say_where(run, capsule.name)
-                return self._listen(run, capsule, handed)
+                dispatched_at = time.monotonic()
+                if attempt.timeout is not None:
+                    self._call_later(
+                        max(0.0, attempt.timeout - attempt.previous_runtime), self._handle_timeout, attempt
+                    )
+                if isinstance(process, MigratableProcess):
+                    self._report_process(attempt, process.name)
+                return self._read_frames(attempt, process, dispatched_at)
             finally:
-                self._credentials.remove(run.key)
-                if run.detach() and isinstance(capsule, Capsule):
-                    self._series.keep(run.series, capsule)
-                    self._later(KEPT_SECONDS, self._end_old_capsules)
+                self._credentials.remove(attempt.key)
+                if attempt.detach() and isinstance(process, ForkedProcess):
+                    self._reusable.release(attempt.reuse_group, process)
+                    self._call_later(REUSE_TIMEOUT, self._expire_reusable)
                 else:
                     # The result is here, or there will be none. A thread that the task left running ends with it.
-                    capsule.kill()
-                    capsule.channel.close()
+                    process.kill()
+                    process.channel.close()
         raise TaskDiedError(
-            f"The task could not be handed to a capsule on {self.node}: {ATTEMPTS} of them ended while they read it; "
+            f"The task could not be handed to a capsule on {self.node}: {MAX_SEND_ATTEMPTS} of them ended while they read it; "
             "most often the node has too little memory for its arguments"
         )
 
-    def _taken(self, run: Run) -> Capsule | MovableCapsule:
+    def _acquire_process(self, attempt: TaskAttempt) -> ForkedProcess | MigratableProcess:
         """Return a capsule for a task, or the one that it is in.
 
         Raises:
             NotThere: the task was to come from another machine.
             TaskDiedError: capsules cannot be started here.
         """
-        if run.travels and self._movables is not None:
-            if run.adopts:
-                return self._movables.adopt(run.adopts)
-            if run.imaged and (revived := self._revived(run, self._movables)) is not None:
-                return revived
+        if attempt.migratable and self._migratable is not None:
+            if attempt.adopted_process:
+                return self._migratable.adopt(attempt.adopted_process)
+            if attempt.has_snapshot and (restored := self._restore_snapshot(attempt, self._migratable)) is not None:
+                return restored
             try:
-                return self._movables.start()
-            except NotThere as error:
-                logger.warning("%s runs in a capsule that cannot travel: %s", run.key, error)
-        elif run.adopts:
-            raise NotThere("this worker takes no capsules of others")
-        return self._series.take(run.series) or self.spares.take()
+                return self._migratable.start()
+            except ProcessUnavailableError as error:
+                logger.warning("%s runs in a capsule that cannot travel: %s", attempt.key, error)
+        elif attempt.adopted_process:
+            raise ProcessUnavailableError("this worker takes no capsules of others")
+        return self._reusable.acquire(attempt.reuse_group) or self.pool.acquire()
 
-    def _revived(self, run: Run, movables: Movables) -> MovableCapsule | None:
+    def _restore_snapshot(self, attempt: TaskAttempt, migratable: MigratableProcessClient) -> MigratableProcess | None:
         """Return the capsule that goes on from an image of the task; None: there is none, and it begins anew."""
-        run.imaged = False
-        question = self.worker.scheduler.mesh_image(worker=self.worker.address, key=run.key)
-        asked = asyncio.run_coroutine_threadsafe(question, self._loop)
+        attempt.has_snapshot = False
+        request = self.worker.scheduler.mesh_image(worker=self.worker.address, key=attempt.key)
+        future = asyncio.run_coroutine_threadsafe(request, self._loop)
         # As long as an image needs to come here, unless nobody wants it any more.
-        while run.wish is Wish.NONE and not wait([asked], LOOK_SECONDS).done:
+        while attempt.stop_reason is StopReason.NONE and not wait([future], RESTORE_POLL_INTERVAL).done:
             pass
         try:
-            answer = asked.result(0) if asked.done() else {}
-            if not answer:
+            response = future.result(0) if future.done() else {}
+            if not response:
                 return None
-            capsule = movables.adopt(answer["name"])
+            process = migratable.adopt(response["name"])
         except Exception as error:  # whatever it is, the task can begin anew
-            logger.warning("%s does not go on from its image: %s", run.key, error)
+            logger.warning("%s does not go on from its image: %s", attempt.key, error)
             return None
         finally:
-            asked.cancel()
-        run.adopts, run.ran = capsule.name, float(answer["ran"])
-        return capsule
+            future.cancel()
+        attempt.adopted_process, attempt.previous_runtime = process.name, float(response["ran"])
+        return process
 
-    def _say_where(self, run: Run, name: str) -> None:
-        about = {"op": PROCESS_STARTED_OP, "key": run.key, "run_id": run.number, "name": name}
-        self._loop.call_soon_threadsafe(self.worker.batched_send, about)
+    def _report_process(self, attempt: TaskAttempt, name: str) -> None:
+        message = {"op": PROCESS_STARTED_OP, "key": attempt.key, "run_id": attempt.run_id, "name": name}
+        self._loop.call_soon_threadsafe(self.worker.batched_send, message)
 
-    def _listen(self, run: Run, capsule: Capsule | MovableCapsule, handed: float) -> tuple[End, Any]:
+    def _read_frames(
+        self, attempt: TaskAttempt, process: ForkedProcess | MigratableProcess, dispatched_at: float
+    ) -> tuple[ProcessOutcome, Any]:
         """Pass on what the capsule emits until its end."""
-        undelivered = threading.BoundedSemaphore(UNDELIVERED)
+        pending = threading.BoundedSemaphore(MAX_PENDING_MESSAGES)
         try:
-            while (frame := capsule.read()).kind not in FINAL:
-                if frame.kind is Kind.READY:
+            while (frame := process.read()).kind not in FINAL_FRAMES:
+                if frame.kind is FrameKind.READY:
                     continue  # it was heard on the machine where it began
-                if frame.kind is Kind.ASK:
-                    number, request = frame.parts
-                    answer = self._credentials.request(run.key, bytes(request), self._own_folder(capsule))
-                    capsule.answer(Kind.ANSWER, [number, answer])
+                if frame.kind is FrameKind.REQUEST_CREDENTIALS:
+                    request_id, request = frame.parts
+                    response = self._credentials.request(attempt.key, bytes(request), self._get_task_directory(process))
+                    process.reply(FrameKind.CREDENTIALS, [request_id, response])
                     continue
-                if frame.kind in OF_CHECKPOINTS:
-                    self._checkpoints.hear(run.key, frame, capsule.answer)
+                if frame.kind in CHECKPOINT_FRAMES:
+                    self._checkpoints.handle_frame(attempt.key, frame, process.reply)
                     continue
-                undelivered.acquire()
-                self._loop.call_soon_threadsafe(self._emitted, run, bytes(frame.parts[0]), capsule.place, undelivered)
+                pending.acquire()
+                self._loop.call_soon_threadsafe(
+                    self._forward_message, attempt, bytes(frame.parts[0]), process.position, pending
+                )
         except (EOFError, OSError, ValueError):
             # The stream's end comes a moment before the zygote's notice of how it ended.
-            if not capsule.ended.wait(0.5):
-                capsule.kill()
-                capsule.ended.wait(10.0)
-            self._remember(run, capsule.cpu, 0, handed)
-            if isinstance(capsule, MovableCapsule) and capsule.why:
-                return Elsewhere(), None
-            return Died(capsule.code), None
-        about = json.loads(bytes(frame.parts[0]))
-        self._remember(run, about["cpu"], about["peak"], handed)
-        run.again = about["again"]
-        if about["later"]:
-            self.spares.preload_later()
-        return _read_final(frame.kind, frame.parts)
+            if not process.exited.wait(0.5):
+                process.kill()
+                process.exited.wait(10.0)
+            self._record_usage(attempt, process.cpu, 0, dispatched_at)
+            if isinstance(process, MigratableProcess) and process.error:
+                return NotOnNode(), None
+            return Died(process.exit_code), None
+        stats = json.loads(bytes(frame.parts[0]))
+        self._record_usage(attempt, stats["cpu"], stats["peak"], dispatched_at)
+        attempt.reusable = stats["again"]
+        if stats["later"]:
+            self.pool.preload_deferred()
+        return _parse_final_frame(frame.kind, frame.parts)
 
-    def _own_folder(self, capsule: Capsule | MovableCapsule) -> str:
-        if isinstance(capsule, MovableCapsule):
+    def _get_task_directory(self, process: ForkedProcess | MigratableProcess) -> str:
+        if isinstance(process, MigratableProcess):
             return ""
         if self._confinement is None:
             return str(self.worker.local_directory)
-        return str(Path(self._confinement.tasks, str(capsule.pid)))
+        return str(Path(self._confinement.tasks, str(process.pid)))
 
-    def _remember(self, run: Run, cpu: float, peak: int, handed: float) -> None:
-        seconds = time.monotonic() - run.began
+    def _record_usage(self, attempt: TaskAttempt, cpu: float, peak: int, dispatched_at: float) -> None:
+        seconds = time.monotonic() - attempt.start_time
         # The clock of a process that has moved begins anew.
-        self.ended.add(Usage(run.key, run.number, max(0.0, cpu), max(peak, run.peak), seconds, handed - run.began))
+        self.usage.add(
+            ProcessUsage(
+                attempt.key,
+                attempt.run_id,
+                max(0.0, cpu),
+                max(peak, attempt.peak_memory),
+                seconds,
+                dispatched_at - attempt.start_time,
+            )
+        )
 
-    def _emitted(
-        self, run: Run, packed: bytes, place: tuple[str, int] | None, undelivered: threading.BoundedSemaphore
+    def _forward_message(
+        self, attempt: TaskAttempt, packed: bytes, position: tuple[str, int] | None, pending: threading.BoundedSemaphore
     ) -> None:
-        undelivered.release()
+        pending.release()
         topic, message = msgspec.msgpack.decode(packed)
         if topic == PRINTED:
             if logs := self.worker.plugins.get(TaskLogPlugin.name):
-                logs.set_log(run.key, run.number, message["text"])
+                logs.set_log(attempt.key, attempt.run_id, message["text"])
             return
-        message["key"] = str(run.key)
-        if place is not None:
-            message["position"] = (*place, self.node)
-        if run.shadow:
+        message["key"] = str(attempt.key)
+        if position is not None:
+            message["position"] = (*position, self.node)
+        if attempt.is_duplicate:
             message["duplicate_node"] = self.node
         self.worker.log_event(topic, message)
 
     # ------------------------------------------------------------ Dask's messages
 
-    def _message(self, decided: Verdict, value: Any, start: float) -> dict[str, Any]:
-        if isinstance(decided, Fail):
-            return self._failed(decided.error, start)
-        if not isinstance(decided, Deliver):
-            return self._rescheduled(start)
+    def _build_message(self, action: TaskAction, value: Any, start: float) -> dict[str, Any]:
+        if isinstance(action, Fail):
+            return self._fail(action.error, start)
+        if not isinstance(action, Deliver):
+            return self._reschedule(start)
         message: dict[str, Any] = value
         if message["op"] == "task-finished":
             result = message["result"]
             message["type"] = type(result) if result is not None else None
             self.counts["finished"] += 1
         elif message.pop("reschedule", False):
-            return self._rescheduled(start)
+            return self._reschedule(start)
         else:
             message["actual_exception"] = TaskDiedError(message["exception_text"])
             self.counts["failed"] += 1
         return message
 
-    def _failed(self, error: ComputeMeshError, start: float) -> dict[str, Any]:
+    def _fail(self, error: ComputeMeshError, start: float) -> dict[str, Any]:
         self.counts["ended" if isinstance(error, TaskInterruptedError) else "failed"] += 1
-        return _erred(error, start)
+        return _error_message(error, start)
 
-    def _rescheduled(self, start: float) -> dict[str, Any]:
+    def _reschedule(self, start: float) -> dict[str, Any]:
         from distributed.exceptions import Reschedule
 
         self.counts["ended"] += 1
-        return _erred(Reschedule(), start)
+        return _error_message(Reschedule(), start)
 
 
-def _read_final(kind: Kind, parts: tuple[Buffer, ...]) -> tuple[End, Any]:
-    if kind is Kind.RESULT:
+def _parse_final_frame(kind: FrameKind, parts: tuple[Buffer, ...]) -> tuple[ProcessOutcome, Any]:
+    if kind is FrameKind.RESULT:
         try:
             return Returned(), unpack(parts[1:])
         except Exception as error:  # whatever the user's objects raise on being read
-            return Unusable(f"returned what cannot be read back: {type(error).__name__}: {error}"), None
+            return NoResult(f"returned what cannot be read back: {type(error).__name__}: {error}"), None
     text = bytes(parts[1]).decode(errors="replace")
-    return (Unwound(text) if kind is Kind.INTERRUPTED else Unusable(text)), None
+    return (Interrupted(text) if kind is FrameKind.INTERRUPTED else NoResult(text)), None
 
 
-def _erred(error: Exception, start: float) -> dict[str, Any]:
+def _error_message(error: Exception, start: float) -> dict[str, Any]:
     from distributed.core import error_message
 
     message: dict[str, Any] = error_message(error)  # type: ignore[assignment]

@@ -44,7 +44,7 @@ from computemesh.sandbox.confinement import Confinement, confine_task_process
 # has shown that it is wanted here. Other rooms name their modules by entry points.
 
 
-FIRST = (
+PRELOAD_MODULES = (
     "cloudpickle",
     "msgspec.msgpack",
     "distributed.worker",
@@ -53,43 +53,43 @@ FIRST = (
     "computemesh.runtime.multiprocessing_pickle",
     "computemesh.runtime.output",
 )
-CALLED = ("checkpoint", "progress", "restore", "resume")
+PRELOAD_ATTRIBUTES = ("checkpoint", "progress", "restore", "resume")
 """Public names that tasks call: to find them takes reading what is installed."""
-FIRST_GROUP, LATER_GROUP = "computemesh.capsule_preload", "computemesh.capsule_preload_later"
+PRELOAD_GROUP, DEFERRED_GROUP = "computemesh.task_preload", "computemesh.task_preload_deferred"
 
 
 @cache
-def first() -> tuple[str, ...]:
+def get_preload_modules() -> tuple[str, ...]:
     """Return the modules that are imported at once."""
-    return (*FIRST, *(point.value for point in entry_points(group=FIRST_GROUP)))
+    return (*PRELOAD_MODULES, *(entry.value for entry in entry_points(group=PRELOAD_GROUP)))
 
 
 @cache
-def later() -> tuple[str, ...]:
+def get_deferred_modules() -> tuple[str, ...]:
     """Return the modules that are imported when they have been wanted."""
-    return tuple(point.value for point in entry_points(group=LATER_GROUP))
+    return tuple(entry.value for entry in entry_points(group=DEFERRED_GROUP))
 
 
-def load(names: Iterable[str]) -> None:
+def preload(names: Iterable[str]) -> None:
     """Import modules, those that are installed, so that forks have them and the collector leaves them alone."""
     for name in names:
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(name)
-    for name in CALLED:
+    for name in PRELOAD_ATTRIBUTES:
         with contextlib.suppress(AttributeError):
             getattr(computemesh, name)
     gc.collect()
     gc.freeze()
 
 
-def wanted() -> bool:
+def uses_deferred_modules() -> bool:
     """Return whether a task in this process has used what is imported later."""
-    return any(name in sys.modules for name in later())
+    return any(name in sys.modules for name in get_deferred_modules())
 
 
-FORK, LATER = b"f", b"l"
+FORK, PRELOAD_DEFERRED = b"f", b"l"
 """What it is told: to fork a capsule, or to import what few tasks need."""
-SWEEP_SECONDS = 10.0
+CLEANUP_TIMEOUT = 10.0
 """How long the end of everything below may take."""
 
 
@@ -104,76 +104,76 @@ def main() -> None:
     adopt_orphans()
     os.dup2(2, 1)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    load(first())
-    later()  # read here, so that forks need not
+    preload(get_preload_modules())
+    get_deferred_modules()  # read here, so that forks need not
     control = socket.socket(fileno=int(sys.argv[1]))
     control.set_inheritable(False)
     _serve(control, msgspec.json.decode(sys.argv[3], type=Confinement) if len(sys.argv) > 3 else None)
 
 
 def _serve(control: socket.socket, confinement: Confinement | None) -> None:
-    woken, wake = os.pipe()
-    os.set_blocking(woken, False)
-    os.set_blocking(wake, False)
+    wakeup_read, wakeup_write = os.pipe()
+    os.set_blocking(wakeup_read, False)
+    os.set_blocking(wakeup_write, False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
     signal.signal(signal.SIGCONT, lambda *_: None)  # the kernel's word that the worker has ended
-    worker = os.getppid()
-    signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
-    capsules: set[int] = set()
+    worker_pid = os.getppid()
+    signal.set_wakeup_fd(wakeup_write, warn_on_full_buffer=False)
+    children: set[int] = set()
     while True:
-        ready, _, _ = select.select([control.fileno(), woken], [], [])
-        if woken in ready:
+        ready, _, _ = select.select([control.fileno(), wakeup_read], [], [])
+        if wakeup_read in ready:
             with contextlib.suppress(BlockingIOError):
-                os.read(woken, 4096)
-            _reap(control, capsules, confinement)
-            if os.getppid() != worker:
+                os.read(wakeup_read, 4096)
+            _reap(control, children, confinement)
+            if os.getppid() != worker_pid:
                 break  # a child that a task forked in the worker may still hold the socket's other end
         if control.fileno() in ready:
             try:
-                asked, descriptors, _, _ = socket.recv_fds(control, 1, 1)
+                command, descriptors, _, _ = socket.recv_fds(control, 1, 1)
             except ConnectionError:
                 # The worker died with one of our reports unread: the kernel then says reset where it else says end.
-                asked = b""
-            if not asked:
+                command = b""
+            if not command:
                 break
-            if asked == LATER:
-                load(later())
+            if command == PRELOAD_DEFERRED:
+                preload(get_deferred_modules())
             else:
-                capsules.add(_fork(control, descriptors[0], (woken, wake), confinement))
-    _sweep(capsules)
+                children.add(_fork(control, descriptors[0], (wakeup_read, wakeup_write), confinement))
+    _kill_descendants(children)
 
 
-def _sweep(capsules: set[int]) -> None:
+def _kill_descendants(children: set[int]) -> None:
     """End all capsules and whatever they started, also what has left their groups."""
-    for capsule in capsules:
-        signal_group(capsule, signal.SIGKILL)
-    end_children(SWEEP_SECONDS)
+    for pid in children:
+        signal_group(pid, signal.SIGKILL)
+    end_children(CLEANUP_TIMEOUT)
 
 
 def _fork(control: socket.socket, channel: int, pipe: tuple[int, int], confinement: Confinement | None) -> int:
     parent = os.getpid()
-    capsule = os.fork()
-    if capsule == 0:
+    pid = os.fork()
+    if pid == 0:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.signal(signal.SIGCONT, signal.SIG_DFL)
         control.close()
         os.close(pipe[0])
         os.close(pipe[1])
-        _be_capsule(parent, socket.socket(fileno=channel), confinement)
+        _run_child(parent, socket.socket(fileno=channel), confinement)
     os.close(channel)
     with contextlib.suppress(OSError):
-        os.setpgid(capsule, capsule)
-    return capsule
+        os.setpgid(pid, pid)
+    return pid
 
 
-def _be_capsule(zygote: int, channel: socket.socket, confinement: Confinement | None) -> NoReturn:
+def _run_child(parent: int, channel: socket.socket, confinement: Confinement | None) -> NoReturn:
     from computemesh.node_agent.executors.process.child import serve
 
     code = 1
     try:
         os.setpgid(0, 0)
-        die_with_parent(zygote)
+        die_with_parent(parent)
         adopt_orphans()
         if confinement is not None:
             os.chdir(confine_task_process(confinement))
@@ -193,32 +193,32 @@ def _be_capsule(zygote: int, channel: socket.socket, confinement: Confinement | 
         os._exit(code)
 
 
-def _reap(control: socket.socket, capsules: set[int], confinement: Confinement | None) -> None:
+def _reap(control: socket.socket, children: set[int], confinement: Confinement | None) -> None:
     """Report ended capsules, and end what they left behind: their group, and whatever had left the group."""
     while True:
         try:
-            process, status, usage = os.wait4(-1, os.WNOHANG)
+            pid, status, usage = os.wait4(-1, os.WNOHANG)
         except ChildProcessError:
             return
-        if process == 0:
+        if pid == 0:
             break
-        if process not in capsules:
+        if pid not in children:
             continue
-        capsules.discard(process)
-        signal_group(process, signal.SIGKILL)
+        children.discard(pid)
+        signal_group(pid, signal.SIGKILL)
         if confinement is not None:
-            shutil.rmtree(Path(confinement.tasks, str(process)), ignore_errors=True)
-        ended = {
-            "pid": process,
+            shutil.rmtree(Path(confinement.tasks, str(pid)), ignore_errors=True)
+        report = {
+            "pid": pid,
             "code": os.waitstatus_to_exitcode(status),
             "cpu": usage.ru_utime + usage.ru_stime,
         }
         with contextlib.suppress(OSError):  # the worker may be closing; then its end of the socket says so too
-            control.sendall(json.dumps(ended).encode() + b"\n")
-    for process in children_of(os.getpid()):
-        if process not in capsules:
+            control.sendall(json.dumps(report).encode() + b"\n")
+    for pid in children_of(os.getpid()):
+        if pid not in children:
             with contextlib.suppress(OSError):
-                os.kill(process, signal.SIGKILL)
+                os.kill(pid, signal.SIGKILL)
 
 
 if __name__ == "__main__":

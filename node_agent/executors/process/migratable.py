@@ -13,69 +13,71 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from computemesh.node_agent.executors.process.channel import Buffer, Frame, Kind, WorkerEnd, read_frame
+from computemesh.node_agent.executors.process.channel import Buffer, Frame, FrameKind, WorkerFileChannel, read_frame
 from computemesh.node_agent.migration.container.mounts import WORKER, in_house
 from computemesh.protocol.base import Message
 from computemesh.protocol.worker import AdoptProcess, ProcessExited, ProcessStarted, SignalProcess, StartProcess
 
-START_SECONDS = 60.0
+START_TIMEOUT = 60.0
 """How long the agent may take to start one, or to let one go on; a loaded machine needs seconds for it."""
 
 UPLOADS = "uploads"
 """In `WORKER`."""
 
-Tell = Callable[[Message], None]
+SendToAgent = Callable[[Message], None]
 
 
-def show_uploads(folder: Path) -> None:
+def expose_uploads(directory: Path) -> None:
     """Let such capsules see what users upload to the worker's own `folder`, under one name on all machines."""
-    folder.chmod(0o755)  # the folder that it lies in is open for nobody else
-    place = folder.parents[1]
-    (place / UPLOADS).unlink(missing_ok=True)
-    (place / UPLOADS).symlink_to(folder.relative_to(place))
+    directory.chmod(0o755)  # the folder that it lies in is open for nobody else
+    root = directory.parents[1]
+    (root / UPLOADS).unlink(missing_ok=True)
+    (root / UPLOADS).symlink_to(directory.relative_to(root))
 
 
-def as_in_house(path: Iterable[str], folder: str) -> list[str]:
+def translate_sys_path(path: Iterable[str], directory: str) -> list[str]:
     """Return a module search path as such a capsule sees it: the worker's `folder` too, with what users uploaded."""
     uploads = f"{WORKER}/{UPLOADS}"
-    return [uploads + each.removeprefix(folder) if each.startswith(folder) else in_house(each) for each in path]
+    return [
+        uploads + entry.removeprefix(directory) if entry.startswith(directory) else in_house(entry) for entry in path
+    ]
 
 
-class NotThere(Exception):
+class ProcessUnavailableError(Exception):
     """The agent has no such capsule to give, and why."""
 
 
-class MovableCapsule:
-    """One of them, as the worker sees it; the same to `CapsuleExecutor` as `spares.Capsule`."""
+class MigratableProcess:
+    """One of them, as the worker sees it; the same to `ProcessExecutor` as `spares.Capsule`."""
 
     pid = 0
     """Nobody here knows its processes."""
 
-    def __init__(self, name: str, tell: Tell) -> None:
+    def __init__(self, name: str, send_to_agent: SendToAgent) -> None:
         self.name = name
-        self._tell = tell
-        self.channel: WorkerEnd
-        self.started, self.ended = threading.Event(), threading.Event()
-        self.code: int | None = None
+        self._send_to_agent = send_to_agent
+        self.channel: WorkerFileChannel
+        self.started, self.exited = threading.Event(), threading.Event()
+        self.exit_code: int | None = None
         self.cpu = 0.0
-        self.why = ""
+        self.error = ""
         """Why it could not be started, or is gone without having ended by itself."""
-        self._sending = threading.Lock()
-        self._open = False
+        self._send_lock = threading.Lock()
+        self._is_open = False
 
-    def open(self, folder: Path) -> None:
+    def open(self, directory: Path) -> None:
         """Begin to speak with it.
 
         Raises:
             OSError: it is not there.
         """
-        self.channel = WorkerEnd(folder, self.ended.is_set)
-        self._open = True
+        self.channel = WorkerFileChannel(directory, self.exited.is_set)
+        self._is_open = True
 
-    def let_go(self) -> None:
+    def close(self) -> None:
         """Close what was opened of it: nobody will speak with it."""
-        if self._open:
-            self._open = False
+        if self._is_open:
+            self._is_open = False
             self.channel.close()
 
     def read(self) -> Frame:
@@ -84,24 +86,24 @@ class MovableCapsule:
         Raises:
             EOFError: it has ended.
         """
-        self.channel.passed_on()
+        self.channel.mark_forwarded()
         return read_frame(self.channel)
 
     @property
-    def place(self) -> tuple[str, int]:
+    def position(self) -> tuple[str, int]:
         """By which a message of it is known, should it come twice: all that it has said, up to here."""
-        return self.name + self.channel.life, self.channel.place
+        return self.name + self.channel.generation, self.channel.offset
 
-    def send(self, kind: Kind, parts: Sequence[Buffer]) -> None:
+    def send(self, kind: FrameKind, parts: Sequence[Buffer]) -> None:
         """Tell it one thing, from any thread.
 
         Raises:
             OSError: it is gone, or the disk is full.
         """
-        with self._sending:
-            self.channel.tell(kind, parts)
+        with self._send_lock:
+            self.channel.send(kind, parts)
 
-    def answer(self, kind: Kind, parts: Sequence[Buffer]) -> None:
+    def reply(self, kind: FrameKind, parts: Sequence[Buffer]) -> None:
         """Answer its task; one that has ended needs no answer any more."""
         with contextlib.suppress(OSError):
             self.send(kind, parts)
@@ -114,86 +116,86 @@ class MovableCapsule:
         """End all of it."""
         self._signal(signal.SIGKILL)
 
-    def _signal(self, number: int) -> None:
-        if not self.ended.is_set():
-            self._tell(SignalProcess(name=self.name, signal=number))
+    def _signal(self, signum: int) -> None:
+        if not self.exited.is_set():
+            self._send_to_agent(SignalProcess(name=self.name, signal=signum))
 
-    def note_end(self, code: int, cpu: float, why: str) -> None:
+    def set_exited(self, code: int, cpu: float, error: str) -> None:
         """Record how it ended; what it had said before can still be read."""
-        self.code, self.cpu, self.why = code, cpu, why
-        self.ended.set()
+        self.exit_code, self.cpu, self.error = code, cpu, error
+        self.exited.set()
         self.started.set()
-        if self._open:
+        if self._is_open:
             self.channel.wake()
 
 
-class Movables:
+class MigratableProcessClient:
     """Those of one worker. `folder` holds each one's files; `tell` speaks to the agent, from any thread."""
 
-    def __init__(self, folder: Path, tell: Tell) -> None:
-        self._folder, self._tell = folder, tell
-        self._known: dict[str, MovableCapsule] = {}
+    def __init__(self, directory: Path, send_to_agent: SendToAgent) -> None:
+        self._directory, self._send_to_agent = directory, send_to_agent
+        self._processes: dict[str, MigratableProcess] = {}
 
-    def start(self) -> MovableCapsule:
+    def start(self) -> MigratableProcess:
         """Return a new one that waits for its task.
 
         Raises:
             NotThere: none can be started here, and why.
         """
-        capsule = self._new(f"m-{secrets.token_hex(4)}")
+        process = self._register(f"m-{secrets.token_hex(4)}")
         try:
-            self._ask(capsule, StartProcess(name=capsule.name))
-            capsule.open(self._folder / capsule.name)
+            self._request(process, StartProcess(name=process.name))
+            process.open(self._directory / process.name)
             # Before that an interrupt would end it instead of its task.
-            greeting = capsule.read()
+            frame = process.read()
         except (OSError, EOFError) as error:
-            capsule.kill()
-            capsule.let_go()
-            raise NotThere(capsule.why or f"it ended as it started ({error})") from None
-        if greeting.kind is not Kind.READY:
-            capsule.kill()
-            raise NotThere(f"it said {greeting.kind.name} instead of READY")
-        return capsule
+            process.kill()
+            process.close()
+            raise ProcessUnavailableError(process.error or f"it ended as it started ({error})") from None
+        if frame.kind is not FrameKind.READY:
+            process.kill()
+            raise ProcessUnavailableError(f"it said {frame.kind.name} instead of READY")
+        return process
 
-    def adopt(self, name: str) -> MovableCapsule:
+    def adopt(self, name: str) -> MigratableProcess:
         """Return one that came from another machine, and have it go on.
 
         Raises:
             NotThere: it did not come, or cannot go on, and why.
         """
-        capsule = self._new(name)
+        process = self._register(name)
         try:
             # First: once it goes on it may end at any moment, and its folder with it.
-            capsule.open(self._folder / name)
+            process.open(self._directory / name)
         except OSError as error:
-            del self._known[name]
-            raise NotThere(f"{name} is not here: {error}") from None
+            del self._processes[name]
+            raise ProcessUnavailableError(f"{name} is not here: {error}") from None
         try:
-            self._ask(capsule, AdoptProcess(name=name))
-        except NotThere:
-            capsule.let_go()
+            self._request(process, AdoptProcess(name=name))
+        except ProcessUnavailableError:
+            process.close()
             raise
-        return capsule
+        return process
 
-    def hear(self, message: ProcessStarted | ProcessExited) -> None:
+    def handle_message(self, message: ProcessStarted | ProcessExited) -> None:
         """Take what the agent says of one."""
         if isinstance(message, ProcessStarted):
-            capsule = self._known.get(message.name)
-            if capsule is not None:
-                capsule.started.set()
+            process = self._processes.get(message.name)
+            if process is not None:
+                process.started.set()
         else:
-            capsule = self._known.pop(message.name, None)
-            if capsule is not None:
-                capsule.note_end(message.code, message.cpu, message.text)
+            process = self._processes.pop(message.name, None)
+            if process is not None:
+                process.set_exited(message.code, message.cpu, message.text)
 
-    def _new(self, name: str) -> MovableCapsule:
-        capsule = self._known[name] = MovableCapsule(name, self._tell)
-        return capsule
+    def _register(self, name: str) -> MigratableProcess:
+        process = self._processes[name] = MigratableProcess(name, self._send_to_agent)
+        return process
 
-    def _ask(self, capsule: MovableCapsule, order: Message) -> None:
-        self._tell(order)
-        if not capsule.started.wait(START_SECONDS):
-            capsule.kill()
-            raise NotThere(f"the agent did not answer within {START_SECONDS:g} s")
-        if capsule.why:
-            raise NotThere(capsule.why)
+    def _request(self, process: MigratableProcess, message: Message) -> None:
+        self._send_to_agent(message)
+        if not process.started.wait(START_TIMEOUT):
+            process.kill()
+            raise ProcessUnavailableError(f"the agent did not answer within {START_TIMEOUT:g} s")
+        if process.error:
+            raise ProcessUnavailableError(process.error)

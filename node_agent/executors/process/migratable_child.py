@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 
 from computemesh.node_agent.executors.process import forkserver as preloading
-from computemesh.node_agent.executors.process.channel import HOME, TEMPORARY, CapsuleEnd
+from computemesh.node_agent.executors.process.channel import HOME_DIR, TMP_DIR, TaskFileChannel
 from computemesh.node_agent.executors.process.child import serve
 
 
@@ -25,11 +25,11 @@ def main() -> None:
     with contextlib.suppress(PermissionError):
         # An interrupt is for the task and its children; who leads a session leads its group already.
         os.setpgid(0, 0)
-    os.chdir(folder / HOME)
-    os.environ["TMPDIR"] = str(folder / TEMPORARY)
+    os.chdir(folder / HOME_DIR)
+    os.environ["TMPDIR"] = str(folder / TMP_DIR)
     tempfile.tempdir = None
-    preloading.load(preloading.first())
-    serve(CapsuleEnd(folder))
+    preloading.preload(preloading.get_preload_modules())
+    serve(TaskFileChannel(folder))
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()

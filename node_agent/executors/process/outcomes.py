@@ -9,7 +9,7 @@ from enum import StrEnum
 from computemesh.exceptions import ComputeMeshError, TaskDiedError, TaskInterruptedError
 
 
-class Wish(StrEnum):
+class StopReason(StrEnum):
     """Why somebody wanted a task to end before its time."""
 
     NONE = ""
@@ -29,17 +29,17 @@ class Returned:
 
 
 @dataclass(frozen=True, slots=True)
-class Unwound:
+class Interrupted:
     """A KeyboardInterrupt went through the task's frames."""
 
     traceback: str
 
 
 @dataclass(frozen=True, slots=True)
-class Unusable:
+class NoResult:
     """The capsule lives but has no value to send."""
 
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,11 +55,11 @@ class NeverStarted:
 
 
 @dataclass(frozen=True, slots=True)
-class Elsewhere:
+class NotOnNode:
     """Its process is not here: it went on on another machine, or did not come from there, or was lost without blame."""
 
 
-End = Returned | Unwound | Unusable | Died | NeverStarted | Elsewhere
+ProcessOutcome = Returned | Interrupted | NoResult | Died | NeverStarted | NotOnNode
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,45 +79,51 @@ class Fail:
     error: ComputeMeshError
 
 
-Verdict = Deliver | Reschedule | Fail
+TaskAction = Deliver | Reschedule | Fail
 
 LOST = "what it had bound is lost"
 
 
-def verdict(end: End, wish: Wish, node: str, limit: float | None, grace: float) -> Verdict:
+def choose_action(
+    outcome: ProcessOutcome, stop_reason: StopReason, node: str, timeout: float | None, grace_period: float
+) -> TaskAction:
     """Decide what a task's end means.
 
     `limit` is the task's own time limit in seconds, `grace` how long it was given after an interrupt.
     """
-    if wish is Wish.CANCEL or (wish is Wish.NONE and isinstance(end, Elsewhere)):
+    if stop_reason is StopReason.CANCEL or (stop_reason is StopReason.NONE and isinstance(outcome, NotOnNode)):
         return Reschedule()
-    if isinstance(end, Returned):
+    if isinstance(outcome, Returned):
         return Deliver()
-    if isinstance(end, NeverStarted):
+    if isinstance(outcome, NeverStarted):
         return Fail(TaskInterruptedError(f"Interrupted on {node} before it had started"))
-    if isinstance(end, Unusable):
-        return Fail(TaskDiedError(f"The task on {node} {end.why}"))
-    if isinstance(end, Unwound):
-        if wish is Wish.TIMEOUT:
-            return Fail(TaskInterruptedError(f"Ran out of its time on {node}: stopped after {limit:g} s"))
-        if wish is Wish.NONE:
+    if isinstance(outcome, NoResult):
+        return Fail(TaskDiedError(f"The task on {node} {outcome.reason}"))
+    if isinstance(outcome, Interrupted):
+        if stop_reason is StopReason.TIMEOUT:
+            return Fail(TaskInterruptedError(f"Ran out of its time on {node}: stopped after {timeout:g} s"))
+        if stop_reason is StopReason.NONE:
             return Fail(TaskInterruptedError(f"The task on {node} raised KeyboardInterrupt by itself"))
         return Fail(TaskInterruptedError(f"Interrupted on {node}"))
-    if wish is Wish.INTERRUPT:
+    if stop_reason is StopReason.INTERRUPT:
         return Fail(
-            TaskInterruptedError(f"Interrupted on {node}; it did not stop within {grace:g} s and was ended: {LOST}")
+            TaskInterruptedError(
+                f"Interrupted on {node}; it did not stop within {grace_period:g} s and was ended: {LOST}"
+            )
         )
-    if wish is Wish.KILL:
+    if stop_reason is StopReason.KILL:
         return Fail(TaskInterruptedError(f"Ended on {node} at once, as asked: {LOST}"))
-    if wish is Wish.TIMEOUT:
-        text = f"Ran out of its time on {node}: after {limit:g} s it did not stop within {grace:g} s and was ended"
+    if stop_reason is StopReason.TIMEOUT:
+        text = f"Ran out of its time on {node}: after {timeout:g} s it did not stop within {grace_period:g} s and was ended"
         return Fail(TaskInterruptedError(f"{text}: {LOST}"))
     return Fail(
-        TaskDiedError(f"The task's process on {node} {how_it_died(end.code if isinstance(end, Died) else None)}")
+        TaskDiedError(
+            f"The task's process on {node} {describe_exit(outcome.code if isinstance(outcome, Died) else None)}"
+        )
     )
 
 
-def how_it_died(code: int | None) -> str:
+def describe_exit(code: int | None) -> str:
     """Return an exit code in words, such as ``was killed by SIGSEGV (…)``."""
     if code is None:
         return "is gone without a result"
@@ -127,11 +133,11 @@ def how_it_died(code: int | None) -> str:
         name = signal.Signals(-code).name
     except ValueError:
         name = f"signal {-code}"
-    hint = _HINTS.get(name, "")
+    hint = SIGNAL_HINTS.get(name, "")
     return f"was killed by {name}{hint}"
 
 
-_HINTS = {
+SIGNAL_HINTS = {
     "SIGKILL": ": most often the node was out of memory; else somebody ended it there",
     "SIGSEGV": ": compiled code touched memory that is not its own",
     "SIGBUS": ": compiled code read a file or memory that is no longer there",

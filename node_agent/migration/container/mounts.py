@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from computemesh.node_agent.executors.process.channel import HOME, TEMPORARY, prepare
+from computemesh.node_agent.executors.process.channel import HOME_DIR, TMP_DIR, create_channel_files
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.helper.settings import agent_tasks_directory
 from computemesh.node_agent.platforms.linux import namespaces as kernel
@@ -346,7 +346,7 @@ def make(house: House, name: str) -> Path:
     """
     folder = Path(house.tasks, name)
     folder.mkdir(mode=0o700)
-    prepare(folder)
+    create_channel_files(folder)
     (folder / LOG).touch(mode=0o600)
     give(house, folder)
     return folder
@@ -354,7 +354,7 @@ def make(house: House, name: str) -> Path:
 
 def give(house: House, folder: Path) -> None:
     """Give the capsule what is its alone, and the folder itself to neither it nor its worker."""
-    for name in (HOME, TEMPORARY):
+    for name in (HOME_DIR, TMP_DIR):
         # By descriptors: whatever is renamed meanwhile, nothing outside of the folder changes its owner.
         for _, folders, files, within in os.fwalk(folder / name):
             os.fchown(within, house.user, house.user)

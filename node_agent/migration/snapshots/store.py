@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from computemesh.node_agent.executors.process.channel import OUT, life_file
+from computemesh.node_agent.executors.process.channel import OUTBOX_FILE, generation_filename
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.transfer.archive import END, FILE, IMAGE_PIECE, MANIFEST, PIECE, Packing
 from computemesh.node_agent.migration.transfer.hmac import Seal
@@ -262,10 +262,10 @@ def play(pieces: Iterable[Piece], target: Wire, transfer_id: str, own: Seal) -> 
             given = bytes(data)
             break
         own.add(kind, name, number, data)
-        if (kind, name) == (FILE, OUT.encode()):
+        if (kind, name) == (FILE, OUTBOX_FILE.encode()):
             # Another copy may have said something else after that.
             said = int.from_bytes(data[:8], "big")
-            target.send(FILE, life_file(said, transfer_id).encode(), 0o644, EMPTY)
+            target.send(FILE, generation_filename(said, transfer_id).encode(), 0o644, EMPTY)
         if kind == IMAGE_PIECE:
             kind, data = packing.packed(memoryview(data), target.speed)
         target.send(kind, name, number, data)

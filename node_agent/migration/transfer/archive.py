@@ -19,7 +19,7 @@ import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from computemesh.node_agent.executors.process.channel import HEARD, IN, OUT
+from computemesh.node_agent.executors.process.channel import INBOX_DIR, OFFSET_FILE, OUTBOX_FILE
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.transfer.stream import Wire
 from computemesh.node_agent.platforms.linux.namespaces import punch_hole
@@ -141,7 +141,7 @@ def send_files(wire: Wire, folder: Path) -> None:
     """
     try:
         # The task may have made anything of it.
-        with open(os.open(folder / HEARD, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:  # noqa: PTH123
+        with open(os.open(folder / OFFSET_FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:  # noqa: PTH123
             heard = int.from_bytes(file.read(8), "big")
         for place, folders, files, within in os.fwalk(folder):
             below = Path(place).relative_to(folder)
@@ -155,7 +155,7 @@ def send_files(wire: Wire, folder: Path) -> None:
                 elif stat.S_ISFIFO(about.st_mode):
                     wire.send(FIFO, path, stat.S_IMODE(about.st_mode))
                 elif stat.S_ISREG(about.st_mode):
-                    start = heard // BLOCK * BLOCK if path == OUT.encode() else 0
+                    start = heard // BLOCK * BLOCK if path == OUTBOX_FILE.encode() else 0
                     _send_file(wire, path, about, os.open(name, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=within), start)
     except OSError as error:
         raise MigrationError(f"its files cannot be read: {error}") from None
@@ -231,7 +231,7 @@ def receive(wire: Wire, images: int, folder: Path, most: int) -> None:
         # The deepest first: none is made through another.
         for path, target in sorted(links, key=lambda link: -len(link[0].parts)):
             path.symlink_to(os.fsdecode(target))
-        if not all((folder / name).exists() for name in (IN, OUT, HEARD)):
+        if not all((folder / name).exists() for name in (INBOX_DIR, OUTBOX_FILE, OFFSET_FILE)):
             raise MigrationError(f"{wire.peer.name} sent no capsule's folder")
     except OSError as error:
         raise MigrationError(f"it cannot be written here: {error}") from None

@@ -16,8 +16,8 @@ from distributed import Worker, get_worker
 from distributed.diagnostics.plugin import WorkerPlugin
 
 import computemesh as mesh_api
-from computemesh.node_agent.checkpoints.plugin import Checkpoints
-from computemesh.node_agent.checkpoints.store import NoRoom, Store, Unusable
+from computemesh.node_agent.checkpoints.plugin import CheckpointExtension
+from computemesh.node_agent.checkpoints.store import CheckpointQuotaError, CheckpointStore, InvalidCheckpointError
 from computemesh.runtime.checkpoints import EXTENSION
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -29,8 +29,8 @@ TASK, OTHER = "a" * 32, "b" * 32
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Store:
-    return Store(str(tmp_path / "checkpoints"), limit=10_000)
+def store(tmp_path: Path) -> CheckpointStore:
+    return CheckpointStore(str(tmp_path / "checkpoints"), limit=10_000)
 
 
 def files(folder: Path) -> list[Path]:
@@ -38,49 +38,51 @@ def files(folder: Path) -> list[Path]:
     return [Path(place, name) for place, _, names in os.walk(folder) for name in names]
 
 
-def test_a_checkpoint_comes_back_as_it_was_and_can_be_changed(store: Store):
+def test_a_checkpoint_comes_back_as_it_was_and_can_be_changed(store: CheckpointStore):
     name = store.save(TASK, [b"head", bytearray(b"body"), memoryview(b"")])
     assert store.load(TASK, name) == [b"head", b"body", b""]
     store.load(TASK, name)[0][0] = 0
 
 
-def test_what_has_not_changed_is_written_once(store: Store, tmp_path: Path):
+def test_what_has_not_changed_is_written_once(store: CheckpointStore, tmp_path: Path):
     store.save(TASK, [b"1", b"large" * 1000])
     store.save(TASK, [b"2", b"large" * 1000])
-    assert store.held < 6000
+    assert store.nbytes < 6000
     assert len(files(tmp_path)) == 5
 
 
-def test_what_nobody_has_heard_of_yet_stays(store: Store):
+def test_what_nobody_has_heard_of_yet_stays(store: CheckpointStore):
     first, second, third = (store.save(TASK, [each]) for each in (b"1", b"2", b"3"))
-    store.keep_only(TASK, [second], order=2, known=second)
+    store.prune(TASK, [second], sequence=2, unpin=second)
     assert (store.has(TASK, first), store.has(TASK, second), store.has(TASK, third)) == (True, True, True)
-    store.keep_only(TASK, [second], order=3, known=first)
-    store.keep_only(TASK, [first], order=1, known=third)
+    store.prune(TASK, [second], sequence=3, unpin=first)
+    store.prune(TASK, [first], sequence=1, unpin=third)
     assert (store.has(TASK, first), store.has(TASK, second), store.has(TASK, third)) == (False, True, True)
 
 
 @pytest.mark.parametrize(
     "spoil", [lambda file: file.write_bytes(b"other"), Path.unlink, lambda file: os.truncate(file, 3)]
 )
-def test_what_was_altered_lost_or_cut_off_is_no_checkpoint(store: Store, tmp_path: Path, spoil: Callable[[Path], None]):
+def test_what_was_altered_lost_or_cut_off_is_no_checkpoint(
+    store: CheckpointStore, tmp_path: Path, spoil: Callable[[Path], None]
+):
     name = store.save(TASK, [b"content"])
     spoil(next(file for file in files(tmp_path) if file.read_bytes() == b"content"))
-    with pytest.raises(Unusable):
+    with pytest.raises(InvalidCheckpointError):
         store.load(TASK, name)
 
 
 @pytest.mark.parametrize("task", ["../../etc", "", "A" * 32, OTHER[:-1]])
-def test_a_name_leads_nowhere_else(store: Store, task: str):
-    with pytest.raises(Unusable):
-        store.piece(task, "c" * 64, 0)
-    with pytest.raises(Unusable):
-        store.piece(TASK, "../passwd", 0)
+def test_a_name_leads_nowhere_else(store: CheckpointStore, task: str):
+    with pytest.raises(InvalidCheckpointError):
+        store.read_chunk(task, "c" * 64, 0)
+    with pytest.raises(InvalidCheckpointError):
+        store.read_chunk(TASK, "../passwd", 0)
 
 
-def test_a_full_store_takes_nothing_more_and_keeps_what_it_has(store: Store):
+def test_a_full_store_takes_nothing_more_and_keeps_what_it_has(store: CheckpointStore):
     name = store.save(TASK, [b"x" * 9000])
-    with pytest.raises(NoRoom):
+    with pytest.raises(CheckpointQuotaError):
         store.save(OTHER, [b"y" * 9000])
     assert store.load(TASK, name) == [b"x" * 9000]
     store.remove(TASK)
@@ -88,13 +90,13 @@ def test_a_full_store_takes_nothing_more_and_keeps_what_it_has(store: Store):
 
 
 def test_what_nobody_told_the_end_of_goes_by_age(tmp_path: Path):
-    store = Store(str(tmp_path))
+    store = CheckpointStore(str(tmp_path))
     store.save(TASK, [b"old"])
     store.save(OTHER, [b"new"])
     for file in files(tmp_path / TASK):
         os.utime(file, (time.time() - 100, time.time() - 100))
     (tmp_path / "not ours").mkdir()
-    store.remove_old(50)
+    store.expire(50)
     assert sorted(path.name for path in tmp_path.iterdir()) == [OTHER, "not ours"]
 
 
@@ -102,18 +104,18 @@ def test_what_nobody_told_the_end_of_goes_by_age(tmp_path: Path):
 
 
 class Keeps(WorkerPlugin):
-    """Gives a worker in this process its checkpoints, as `CapsulePlugin` does."""
+    """Gives a worker in this process its checkpoints, as `ProcessExecutorPlugin` does."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     def setup(self, worker: Worker) -> None:
-        self._kept = Checkpoints(worker, str(self._folder / worker.name))
+        self._kept = CheckpointExtension(worker, str(self._folder / worker.name))
         self._kept.install()
 
     def transition(self, key: Any, start: str, finish: str, **kwargs: Any) -> None:
         if start == "executing":
-            self._kept.ended(key)
+            self._kept.release(key)
 
 
 BEGAN: list[tuple[str, int]] = []

@@ -14,8 +14,8 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from computemesh.node_agent.executors.process.channel import prepare
-from computemesh.node_agent.executors.process.migratable import Movables
+from computemesh.node_agent.executors.process.channel import create_channel_files
+from computemesh.node_agent.executors.process.migratable import MigratableProcessClient
 from computemesh.protocol.base import Message
 from computemesh.protocol.worker import AdoptProcess, ProcessExited, ProcessStarted, SignalProcess, StartProcess
 
@@ -26,45 +26,45 @@ class PlainCarrier:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self.here: dict[str, Movables] = {}
+        self.here: dict[str, MigratableProcessClient] = {}
         """Whose each capsule is now."""
         self.refuses = ""
         """Why it starts none."""
         self.arrived: set[str] = set()
         """Those that may be adopted."""
 
-    def movables(self) -> Movables:
+    def movables(self) -> MigratableProcessClient:
         """Return what one worker has of it."""
-        made = Movables(self.folder, lambda message: self._hear(made, message))
+        made = MigratableProcessClient(self.folder, lambda message: self._hear(made, message))
         return made
 
-    def _hear(self, worker: Movables, message: Message) -> None:
+    def _hear(self, worker: MigratableProcessClient, message: Message) -> None:
         # The agent's answer comes by the worker's loop, never from within its question.
         threading.Thread(target=self._obey, args=(worker, message), daemon=True).start()
 
-    def _obey(self, worker: Movables, message: Message) -> None:
+    def _obey(self, worker: MigratableProcessClient, message: Message) -> None:
         match message:
             case StartProcess(name=name):
                 if self.refuses:
-                    worker.hear(ProcessExited(name=name, code=1, text=self.refuses))
+                    worker.handle_message(ProcessExited(name=name, code=1, text=self.refuses))
                     return
                 self._start(worker, name)
-                worker.hear(ProcessStarted(name=name))
+                worker.handle_message(ProcessStarted(name=name))
             case AdoptProcess(name=name):
                 if name not in self.arrived:
-                    worker.hear(ProcessExited(name=name, code=1, text="it never arrived"))
+                    worker.handle_message(ProcessExited(name=name, code=1, text="it never arrived"))
                     return
                 self.arrived.discard(name)
                 self.here[name] = worker
-                worker.hear(ProcessStarted(name=name))
+                worker.handle_message(ProcessStarted(name=name))
                 self._signal(name, signal.SIGCONT)
             case SignalProcess(name=name, signal=number) if self.here.get(name) is worker:
                 self._signal(name, number)
 
-    def _start(self, worker: Movables, name: str) -> None:
+    def _start(self, worker: MigratableProcessClient, name: str) -> None:
         folder = self.folder / name
         folder.mkdir()
-        prepare(folder)
+        create_channel_files(folder)
         self.here[name] = worker
         command = [sys.executable, "-m", "computemesh.node_agent.executors.process.migratable_child", str(folder)]
         process = self.processes[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL)
@@ -75,7 +75,7 @@ class PlainCarrier:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         shutil.rmtree(self.folder / name, ignore_errors=True)
-        self.here[name].hear(ProcessExited(name=name, code=code))
+        self.here[name].handle_message(ProcessExited(name=name, code=code))
 
     def _signal(self, name: str, number: int) -> None:
         with suppress(ProcessLookupError):

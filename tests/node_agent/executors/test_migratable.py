@@ -17,15 +17,15 @@ from distributed import Worker
 import computemesh.runtime.output
 from computemesh.exceptions import TaskDiedError, TaskInterruptedError
 from computemesh.node_agent.executors.process.channel import (
-    CapsuleEnd,
-    Kind,
-    WorkerEnd,
-    prepare,
+    FrameKind,
+    TaskFileChannel,
+    WorkerFileChannel,
+    create_channel_files,
     read_frame,
     write_frame,
 )
-from computemesh.node_agent.executors.process.migratable import Movables
-from computemesh.node_agent.executors.process.plugin import CapsulePlugin
+from computemesh.node_agent.executors.process.migratable import MigratableProcessClient
+from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
 from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, PROCESS_STARTED_OP
 from computemesh.protocol.worker import ProcessExited
 from computemesh.testing import async_wait_for
@@ -55,7 +55,7 @@ def private_scratch(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 @pytest.fixture
 async def travelling(tmp_path: Path) -> AsyncIterator[Travelling]:
     carrier = PlainCarrier(tmp_path)
-    async with process_cluster(CapsulePlugin(spares=0, movables=carrier.movables())) as cluster:
+    async with process_cluster(ProcessExecutorPlugin(warm_processes=0, migratable=carrier.movables())) as cluster:
         made = Travelling(**vars(cluster))
         made.carrier, made.said = carrier, []
         made.scheduler.stream_handlers[PROCESS_STARTED_OP] = lambda **about: made.said.append(about)
@@ -106,13 +106,13 @@ async def test_it_stops_when_it_is_told_to(travelling: Travelling, tmp_path_fact
         library.pthread_mutex_lock(mutex)
         library.pthread_mutex_lock(mutex)
 
-    travelling.executor.grace = DEFAULT_TIMEOUT
+    travelling.executor.grace_period = DEFAULT_TIMEOUT
     timed = travelling.moving(time.sleep, 600, timeout=0.2)
     stuck = travelling.moving(stubborn)
     with pytest.raises(TaskInterruptedError, match=r"Ran out of its time on n1: stopped after 0\.2 s"):
         await timed
     await async_wait_for(lambda: len(travelling.said) == 2 and started.exists())
-    travelling.executor.grace = 0.3
+    travelling.executor.grace_period = 0.3
     travelling.executor.signal(stuck.key)
     with pytest.raises(TaskInterruptedError, match=r"did not stop within 0\.3 s and was ended"):
         await stuck
@@ -152,7 +152,7 @@ async def test_another_worker_goes_on_with_it_and_nothing_that_it_said_is_lost(
     gate.touch()
     carrier.arrived.add(name)
     async with Worker(scheduler.address, nthreads=1, name="n2", host="127.0.0.1", validate=True) as other:
-        plugin = CapsulePlugin(spares=0, movables=carrier.movables())
+        plugin = ProcessExecutorPlugin(warm_processes=0, migratable=carrier.movables())
         await other.plugin_add(plugin)
         ts = scheduler.tasks[future.key]
         message = scheduler._task_to_msg(ts)
@@ -161,7 +161,7 @@ async def test_another_worker_goes_on_with_it_and_nothing_that_it_said_is_lost(
         before.remove_from_processing(ts)
         ts.processing_on = after
         after.add_to_processing(ts)
-        carrier.here[name].hear(ProcessExited(name=name, code=-9, text="moved"))
+        carrier.here[name].handle_message(ProcessExited(name=name, code=-9, text="moved"))
         await async_wait_for(lambda: not travelling.executor.running, "its first worker lets go of it")
         scheduler.worker_send(other.address, message)
         assert await future == list(range(40))
@@ -178,19 +178,19 @@ async def test_another_worker_goes_on_with_it_and_nothing_that_it_said_is_lost(
 
 
 def test_a_channel_goes_on_at_another_end_in_the_middle_of_a_word(tmp_path: Path) -> None:
-    prepare(tmp_path)
-    capsule, worker = CapsuleEnd(tmp_path), WorkerEnd(tmp_path, lambda: False)
-    worker.tell(Kind.RUN, [b"x" * 200_000])
+    create_channel_files(tmp_path)
+    capsule, worker = TaskFileChannel(tmp_path), WorkerFileChannel(tmp_path, lambda: False)
+    worker.send(FrameKind.RUN, [b"x" * 200_000])
     half = memoryview(bytearray(7))
     assert capsule.recv_into(half) == 7, "it has begun to read"
-    worker.tell(Kind.ANSWER, [b"1"])
+    worker.send(FrameKind.CREDENTIALS, [b"1"])
     (tmp_path / "in" / ".000000000003").write_bytes(b"half of a word")
-    write_frame(capsule, Kind.EMIT, [b"a"])
+    write_frame(capsule, FrameKind.EMIT, [b"a"])
     assert read_frame(worker).parts == (b"a",)
     worker.close()
-    follower = WorkerEnd(tmp_path, lambda: False)
+    follower = WorkerFileChannel(tmp_path, lambda: False)
     assert read_frame(follower).parts == (b"a",), "what was just passed on may not have arrived"
-    follower.tell(Kind.ANSWER, [b"2"])
+    follower.send(FrameKind.CREDENTIALS, [b"2"])
     rest = memoryview(bytearray(200_006))
     while rest:
         rest = rest[capsule.recv_into(rest) :]
@@ -199,8 +199,8 @@ def test_a_channel_goes_on_at_another_end_in_the_middle_of_a_word(tmp_path: Path
 
 
 def test_nobody_waits_to_ring_a_bell_that_nobody_hears(tmp_path: Path) -> None:
-    prepare(tmp_path)
-    capsule, worker = CapsuleEnd(tmp_path), WorkerEnd(tmp_path, lambda: False)
+    create_channel_files(tmp_path)
+    capsule, worker = TaskFileChannel(tmp_path), WorkerFileChannel(tmp_path, lambda: False)
     for _ in range(70_000):  # more than a pipe holds
         capsule.sendall(b"")
     worker.wake()
@@ -208,20 +208,20 @@ def test_nobody_waits_to_ring_a_bell_that_nobody_hears(tmp_path: Path) -> None:
 
 
 def test_what_was_passed_on_a_while_ago_is_not_passed_on_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("computemesh.node_agent.executors.process.channel.LAG_SECONDS", 0.0)
-    prepare(tmp_path)
-    capsule, worker = CapsuleEnd(tmp_path), WorkerEnd(tmp_path, lambda: True)
+    monkeypatch.setattr("computemesh.node_agent.executors.process.channel.COMMIT_DELAY", 0.0)
+    create_channel_files(tmp_path)
+    capsule, worker = TaskFileChannel(tmp_path), WorkerFileChannel(tmp_path, lambda: True)
     for word in (b"a", b"b", b"c"):
-        write_frame(capsule, Kind.EMIT, [word])
+        write_frame(capsule, FrameKind.EMIT, [word])
         read_frame(worker)
-        worker.passed_on()
-    assert read_frame(WorkerEnd(tmp_path, lambda: True)).parts == (b"c",)
+        worker.mark_forwarded()
+    assert read_frame(WorkerFileChannel(tmp_path, lambda: True)).parts == (b"c",)
     with pytest.raises(EOFError):
         read_frame(worker)
 
 
 def test_nobody_is_asked_for_a_capsule_that_is_not_here(tmp_path: Path) -> None:
-    from computemesh.node_agent.executors.process.migratable import NotThere
+    from computemesh.node_agent.executors.process.migratable import ProcessUnavailableError
 
-    with pytest.raises(NotThere, match="m-1 is not here"):
-        Movables(tmp_path, lambda message: pytest.fail(f"asked for {message}")).adopt("m-1")
+    with pytest.raises(ProcessUnavailableError, match="m-1 is not here"):
+        MigratableProcessClient(tmp_path, lambda message: pytest.fail(f"asked for {message}")).adopt("m-1")

@@ -25,8 +25,8 @@ from distributed import CancelledError, Client, Reschedule, get_client, get_work
 
 import computemesh.runtime.output
 from computemesh.exceptions import RequestRejectedError, TaskDiedError, TaskInterruptedError
-from computemesh.node_agent.executors.process.channel import Kind, read_frame
-from computemesh.node_agent.executors.process.pool import Spares
+from computemesh.node_agent.executors.process.channel import FrameKind, read_frame
+from computemesh.node_agent.executors.process.pool import WarmPool
 from computemesh.protocol.dask_extensions import SIGNAL_TASK_OP
 from computemesh.testing import async_wait_for, wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
@@ -70,7 +70,7 @@ async def test_many_tasks_in_a_row_and_at_once(cluster: Cluster) -> None:
 
 
 async def test_spares_are_refilled(cluster: Cluster) -> None:
-    spares = cluster.executor.spares
+    spares = cluster.executor.pool
     assert await asyncio.to_thread(spares.wait_ready, DEFAULT_TIMEOUT)
     waiting = spares._ready[0].pid
     about = await cluster.submit(about_process)
@@ -80,7 +80,7 @@ async def test_spares_are_refilled(cluster: Cluster) -> None:
 
 
 async def test_a_spare_that_is_killed_is_replaced(cluster: Cluster) -> None:
-    spares = cluster.executor.spares
+    spares = cluster.executor.pool
     assert await asyncio.to_thread(spares.wait_ready, DEFAULT_TIMEOUT)
     victim = spares._ready[0].pid
     os.kill(victim, signal.SIGKILL)
@@ -89,7 +89,7 @@ async def test_a_spare_that_is_killed_is_replaced(cluster: Cluster) -> None:
 
 
 async def test_a_zygote_that_is_killed_is_replaced(own_cluster: Cluster) -> None:
-    spares = own_cluster.executor.spares
+    spares = own_cluster.executor.pool
     assert await asyncio.to_thread(spares.wait_ready, DEFAULT_TIMEOUT)
     zygote = psutil.Process(spares._ready[0].pid).parent()
     assert zygote is not None
@@ -271,7 +271,7 @@ async def test_task_that_ignores_the_interrupt_is_ended_and_says_what_is_lost(cl
                 library.pthread_mutex_lock(mutex)
                 library.pthread_mutex_lock(mutex)
 
-    cluster.executor.grace = 0.3
+    cluster.executor.grace_period = 0.3
     future = cluster.submit(stubborn)
     await async_wait_for(started.exists)
     send(cluster, future.key, "interrupt")
@@ -291,12 +291,12 @@ async def test_kill_ends_at_once(cluster: Cluster) -> None:
 
 
 async def test_interrupt_before_the_start_keeps_it_from_starting(own_cluster: Cluster, tmp_path: Path) -> None:
-    spares = own_cluster.executor.spares
+    spares = own_cluster.executor.pool
     assert await asyncio.to_thread(spares.wait_ready, DEFAULT_TIMEOUT)
     zygote = psutil.Process(spares._ready[0].pid).parent()
     assert zygote is not None
     zygote.suspend()
-    spares.take().kill()  # no other spare is forked until the fork server resumes
+    spares.acquire().kill()  # no other spare is forked until the fork server resumes
     future = own_cluster.submit((tmp_path / "ran").touch)
     await async_wait_for(lambda: future.key in own_cluster.executor.running)
     own_cluster.executor.signal(future.key)
@@ -400,10 +400,10 @@ async def test_cpu_and_memory_of_each_task_are_known(cluster: Cluster) -> None:
 
     future = cluster.submit(work)
     await future
-    (usage,) = (usage for usage in cluster.executor.ended if usage.key == future.key)
+    (usage,) = (usage for usage in cluster.executor.usage if usage.key == future.key)
     assert 0.3 <= usage.cpu < 3
-    assert 200e6 < usage.peak < 600e6
-    assert usage.handover < usage.seconds
+    assert 200e6 < usage.peak_memory < 600e6
+    assert usage.dispatch_time < usage.runtime
 
 
 async def test_running_capsules_are_in_the_workers_metrics(cluster: Cluster) -> None:
@@ -434,11 +434,11 @@ async def test_closing_a_worker_with_running_capsules_leaves_none(own_cluster: C
 WORKER = """
 import asyncio, sys
 from distributed import Worker
-from computemesh.node_agent.executors.process.plugin import CapsulePlugin
+from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
 
 async def main():
     worker = await Worker(sys.argv[1], nthreads=2, name="victim", host="127.0.0.1", dashboard=False)
-    await worker.plugin_add(CapsulePlugin())
+    await worker.plugin_add(ProcessExecutorPlugin())
     await worker.finished()
 
 asyncio.run(main())
@@ -510,7 +510,7 @@ def test_zygote_ends_in_order_when_its_worker_dies_with_a_report_unread() -> Non
     channel, capsules = socket.socketpair()
     socket.send_fds(ours, [b"+"], [capsules.fileno()])
     capsules.close()
-    assert read_frame(channel).kind is Kind.READY
+    assert read_frame(channel).kind is FrameKind.READY
     channel.close()
     ready, _, _ = select.select([ours], [], [], 60)
     assert ready, "no report of the ended capsule"
@@ -521,7 +521,7 @@ def test_zygote_ends_in_order_when_its_worker_dies_with_a_report_unread() -> Non
 
 async def test_closing_does_not_wait_for_a_spare_that_is_still_being_started() -> None:
     others = set(psutil.Process().children())
-    spares = Spares(1)
+    spares = WarmPool(1)
 
     def fork_servers() -> list[psutil.Process]:
         new = set(psutil.Process().children()) - others
@@ -530,7 +530,7 @@ async def test_closing_does_not_wait_for_a_spare_that_is_still_being_started() -
     (zygote,) = await async_wait_for(fork_servers)
     zygote.suspend()  # it would never be ready
     await asyncio.to_thread(spares.close)
-    assert not spares._keeper.is_alive(), "close() gave up waiting"
+    assert not spares._thread.is_alive(), "close() gave up waiting"
     assert not zygote.is_running()
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from dask._task_spec import DataNode, Task
 
-from computemesh.node_agent.executors.process.plugin import EveryTask
+from computemesh.node_agent.executors.process.plugin import MigrationDefaults
 from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION
 
 
@@ -51,17 +51,17 @@ MOVES = {"executor": "process", "mesh": {"migrate": True}}
 def test_what_a_node_makes_of_what_a_task_asks_for(
     run_spec: Any, annotations: dict[str, Any], runs: dict[str, Any]
 ) -> None:
-    assert EveryTask().annotated(run_spec, annotations, actor=False) == runs
+    assert MigrationDefaults().annotate(run_spec, annotations, actor=False) == runs
 
 
 def test_what_is_done_within_seconds_rather_begins_again() -> None:
-    every = EveryTask()
-    assert every.is_worth_it("fit"), "nobody knows yet"
-    every.note("fit", 0.1)
-    assert not every.is_worth_it("fit")
-    every.note("fit", 60.0)
-    assert every.is_worth_it("fit")
+    every = MigrationDefaults()
+    assert every.is_long_running("fit"), "nobody knows yet"
+    every.record_runtime("fit", 0.1)
+    assert not every.is_long_running("fit")
+    every.record_runtime("fit", 60.0)
+    assert every.is_long_running("fit")
 
 
 def test_an_actor_stays_where_it_lives() -> None:
-    assert EveryTask().annotated(Task("a", plain), {}, actor=True) == {}
+    assert MigrationDefaults().annotate(Task("a", plain), {}, actor=True) == {}

@@ -21,8 +21,8 @@ from typing import Any
 import psutil
 import pytest
 
-from computemesh.node_agent.executors.process.channel import Kind, pack, unpack
-from computemesh.node_agent.executors.process.migratable import MovableCapsule, Movables
+from computemesh.node_agent.executors.process.channel import FrameKind, pack, unpack
+from computemesh.node_agent.executors.process.migratable import MigratableProcess, MigratableProcessClient
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration import self_test as proving
 from computemesh.node_agent.migration.container.mounts import CAPSULE, House, house_of
@@ -97,7 +97,7 @@ class Node:
         self.carrier = Carrier(identity, around, random.Random(self.name))
         self.carrier.update_allowlist(AllowlistUpdate(valid=self.authority.issued))
         self.authority.subscribers.append(self.carrier.update_allowlist)
-        self.movables = Movables(
+        self.movables = MigratableProcessClient(
             Path(self.house.tasks), lambda message: loop.call_soon_threadsafe(self.carrier.hear, message) and None
         )
         await self.carrier.open(lambda: ability)
@@ -111,13 +111,13 @@ class Node:
     def _to_worker(self, message: Message) -> None:
         assert isinstance(message, ProcessStarted | ProcessExited)
         self.told.append(message)
-        self.movables.hear(message)
+        self.movables.handle_message(message)
 
-    async def runs(self, function: Any, *arguments: Any) -> MovableCapsule:
+    async def runs(self, function: Any, *arguments: Any) -> MigratableProcess:
         """Have a new capsule run a function that writes ``steps``, and wait until it does."""
-        capsule: MovableCapsule = await in_thread(self.movables.start)
+        capsule: MigratableProcess = await in_thread(self.movables.start)
         head = json.dumps({"path": sys.path, "again": False}).encode()
-        capsule.send(Kind.RUN, [head, *pack((function, arguments))])
+        capsule.send(FrameKind.RUN, [head, *pack((function, arguments))])
         steps = self.home(capsule.name) / "steps"
         await async_wait_for(lambda: steps.exists() and steps.stat().st_size, f"the first step of {capsule.name}")
         return capsule
@@ -150,13 +150,13 @@ class Node:
             lambda: not folder.exists() and name not in capsules, f"nothing left of {name} on {self.name}"
         )
 
-    async def result(self, capsule: MovableCapsule) -> Any:
+    async def result(self, capsule: MigratableProcess) -> Any:
         """Let a task end, and wait for what it returns."""
         (self.home(capsule.name) / ENOUGH).touch()
-        while (frame := await in_thread(capsule.read)).kind in (Kind.READY, Kind.EMIT):
+        while (frame := await in_thread(capsule.read)).kind in (FrameKind.READY, FrameKind.EMIT):
             pass
         capsule.channel.close()
-        assert frame.kind is Kind.RESULT, bytes(frame.parts[-1]).decode()
+        assert frame.kind is FrameKind.RESULT, bytes(frame.parts[-1]).decode()
         await self.has_nothing_of(capsule.name)
         return unpack(frame.parts[1:])
 
@@ -231,9 +231,9 @@ def departs(source: Node, target: Node, name: str, by: str = "", follows: bool =
     )
 
 
-async def adopts(source: Node, target: Node, name: str) -> MovableCapsule:
+async def adopts(source: Node, target: Node, name: str) -> MigratableProcess:
     """Have a task go on at its target, as the scheduler and the worker there do: its memory may still follow it."""
-    capsule: MovableCapsule = await in_thread(target.movables.adopt, name)
+    capsule: MigratableProcess = await in_thread(target.movables.adopt, name)
     await async_wait_for(lambda: not target.arrived().get("post_copy"), f"all memory of {name}")
     source.carrier.hear(MigrationResolved(transfer_id=name, resume=False))
     return capsule

@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from computemesh.node_agent.executors.process.channel import prepare
+from computemesh.node_agent.executors.process.channel import create_channel_files
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration import self_test as proving
 from computemesh.node_agent.migration.compatibility import (
@@ -311,7 +311,7 @@ def test_memory_is_compressed_for_a_slow_way_and_arrives_as_it_was(tmp_path: Pat
     source, target, folder = (tmp_path / name for name in ("source", "target", "folder"))
     for each in (source, target, folder):
         each.mkdir()
-    prepare(folder)
+    create_channel_files(folder)
     random = Random(1)
     pages = b"".join(random.randbytes(MB) if number % 8 == 7 else bytes(MB) for number in range(64))
     (source / "pages-1.img").write_bytes(pages)
@@ -341,7 +341,7 @@ def test_a_folder_arrives_as_it_left(tmp_path: Path) -> None:
     source, target, images = (tmp_path / name for name in ("source", "target", "images"))
     for folder in (source, target, images):
         folder.mkdir()
-    prepare(source)
+    create_channel_files(source)
     home = source / "home"
     (home / "kept").write_bytes(b"x" * 10)
     (home / "kept").chmod(0o640)

@@ -22,7 +22,7 @@ import dask
 import pytest
 import pytest_asyncio
 
-from computemesh.node_agent.executors.process.channel import Kind, unpack
+from computemesh.node_agent.executors.process.channel import FrameKind, unpack
 from computemesh.node_agent.migration import self_test as proving
 from computemesh.node_agent.migration.container import mounts as house
 from computemesh.node_agent.migration.container.mounts import end_leftovers
@@ -93,7 +93,7 @@ async def test_a_running_task_moves_and_does_not_notice(nodes: Pair) -> None:
     assert state_of(here.process_of(name)) == state_of(there.process_of(name)) == "T"
     right(await there.result(await adopts(here, there, name)))
     await here.has_nothing_of(name)
-    assert (capsule.why, capsule.code) == ("moved", -9)
+    assert (capsule.error, capsule.exit_code) == ("moved", -9)
 
 
 def speaks() -> int:
@@ -115,13 +115,13 @@ async def test_all_that_it_says_is_heard_on_its_way(nodes: Pair) -> None:
     heard = {}
     for _ in range(3):
         frame = await in_thread(capsule.read)
-        heard[capsule.place[1]] = frame
+        heard[capsule.position[1]] = frame
     departs(here, there, capsule.name)
     await there.says("arrived")
     after = await adopts(here, there, capsule.name)
     (there.home(capsule.name) / ENOUGH).touch()
-    while (frame := await in_thread(after.read)).kind is not Kind.RESULT:
-        heard[after.place[1]] = frame
+    while (frame := await in_thread(after.read)).kind is not FrameKind.RESULT:
+        heard[after.position[1]] = frame
     said = b"".join(bytes(each.parts[0]) for each in heard.values())
     numbers = [int(each) for each in re.findall(rb"number (\d+)\.", said)]
     assert numbers == list(range(unpack(frame.parts[1:]))), "by its place each is known, should it come twice"
@@ -343,7 +343,7 @@ async def test_a_killed_criu_leaves_its_task_running_or_without_blame(nodes: Pai
                 right(await here.result(capsule))
             except (EOFError, FileNotFoundError):  # it has ended, and its folder may be gone already
                 await here.has_nothing_of(capsule.name)
-                assert "damaged" in capsule.why, "CRIU was in the middle of changing it"
+                assert "damaged" in capsule.error, "CRIU was in the middle of changing it"
         else:  # it was quicker
             right(await there.result(await adopts(here, there, capsule.name)))
 
@@ -370,7 +370,7 @@ async def test_what_an_agent_left_that_was_killed_with_its_mover_ends_with_the_n
     assert here.house is not None
     end_leftovers(Path(here.house.tasks))
     await here.has_nothing_of(capsule.name)
-    assert capsule.code == -9
+    assert capsule.exit_code == -9
 
 
 def tracer_of(process: int) -> int:

@@ -13,7 +13,7 @@ import pytest_asyncio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.node_agent.executors.process.channel import life_at, life_file
+from computemesh.node_agent.executors.process.channel import find_generation, generation_filename
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.snapshots.store import BLOCK, BLOCKS, Shelf, joined, packed, without
 from computemesh.node_agent.migration.snapshots.writer import Tape
@@ -51,8 +51,8 @@ def test_blocks_are_counted_right(some: list[tuple[int, int]], others: list[tupl
 
 
 def test_what_was_said_belongs_to_the_life_in_which_it_was_said() -> None:
-    marks = [life_file(900, "b"), life_file(100, "a")]
-    assert [life_at(place, marks) for place in (50, 100, 101, 900, 950)] == ["", "", "a", "a", "b"]
+    marks = [generation_filename(900, "b"), generation_filename(100, "a")]
+    assert [find_generation(place, marks) for place in (50, 100, 101, 900, 950)] == ["", "", "a", "a", "b"]
 
 
 def put(shelf: Shelf, contents: bytes) -> tuple[str, int]:
@@ -154,7 +154,7 @@ async def test_a_task_goes_on_from_its_newest_whole_image_when_its_machine_is_go
     assert (said.phase, said.data["image"]) == ("arrived", second)
     assert state_of(there.process_of(name)) == "T"
     again = await in_thread(there.movables.adopt, name)
-    assert again.channel.life == ""
+    assert again.channel.generation == ""
     count, right = await there.result(again)
     assert right
     assert reached + 20 < count < between + 2000

@@ -19,8 +19,8 @@ from typing import Any
 import dask
 import msgspec
 
-from computemesh.node_agent.executors.process.channel import Kind, pack, unpack
-from computemesh.node_agent.executors.process.migratable import MovableCapsule
+from computemesh.node_agent.executors.process.channel import FrameKind, pack, unpack
+from computemesh.node_agent.executors.process.migratable import MigratableProcess
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container.mounts import NOBODYS, Bind, House
 from computemesh.node_agent.migration.helper import install, settings
@@ -75,23 +75,23 @@ def compute_and_attack(home: str) -> dict[str, Any]:
     return {**compute(), "attacks": hostile.run_attacks(home, home, "a-secret", "\0unused", "/unused")}
 
 
-async def start_task(node: Node, function: Callable[..., object], *arguments: object) -> MovableCapsule:
+async def start_task(node: Node, function: Callable[..., object], *arguments: object) -> MigratableProcess:
     """Start a migratable task and wait until it runs."""
     for name in ("gate", "begun"):
         (SHARED / name).unlink(missing_ok=True)
-    task: MovableCapsule = await in_thread(node.movables.start)
+    task: MigratableProcess = await in_thread(node.movables.start)
     header = json.dumps({"path": sys.path, "again": False}).encode()
-    task.send(Kind.RUN, [header, *pack((function, arguments))])
+    task.send(FrameKind.RUN, [header, *pack((function, arguments))])
     await async_wait_for((SHARED / "begun").exists, "the first step")
     return task
 
 
-async def finish_task(task: MovableCapsule) -> dict[str, Any]:
+async def finish_task(task: MigratableProcess) -> dict[str, Any]:
     """Open the gate and return the result of the task."""
     (SHARED / "gate").touch()
-    while (frame := await in_thread(task.read)).kind in (Kind.READY, Kind.EMIT):
+    while (frame := await in_thread(task.read)).kind in (FrameKind.READY, FrameKind.EMIT):
         pass
-    assert frame.kind is Kind.RESULT, bytes(frame.parts[-1]).decode()
+    assert frame.kind is FrameKind.RESULT, bytes(frame.parts[-1]).decode()
     result: dict[str, Any] = unpack(frame.parts[1:])
     return result
 
@@ -255,10 +255,10 @@ async def migrate_mixed(home: Path) -> dict[str, Any]:
     process = second_node.process_of(name)
     os.kill(second_node.carrier.stock.helper().pid, signal.SIGKILL)
     await async_wait_for(lambda: state_of(process) in "ZX", "the orphaned task to exit")
-    await in_thread(task.ended.wait)
+    await in_thread(task.exited.wait)
     store = next(item for item in shelves_of(first_node, name) if user_snapshot in item.images())
     refused = await revived(first_node, name, (altered(store, user_snapshot, next(TICKETS)),))
-    outcome = {"reason": task.why, "refused": refused.text, "intact": []}
+    outcome = {"reason": task.error, "refused": refused.text, "intact": []}
     for node, snapshot_id in ((first_node, user_snapshot), (second_node, root_snapshot)):
         arrived = await revived(node, name, (snapshot_id,))
         assert arrived.phase == "arrived", arrived

@@ -12,7 +12,7 @@ from typing import Any
 import dask
 import pytest
 
-from computemesh.node_agent.executors.process.output import Tail
+from computemesh.node_agent.executors.process.output import LogTail
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin, select_evictions
 from computemesh.runtime.output import MAX_LOG_CHARACTERS, make_log_event, parse_log_event
 from computemesh.scheduler_plugin.diagnostics.task_logs import EARLIER, AttemptLog, LogStatus, page_of, plain
@@ -84,7 +84,7 @@ def test_the_oldest_text_of_ended_tasks_makes_room(sizes, running, gone):
 
 
 def test_of_any_amount_of_text_the_end_is_kept():
-    tail = Tail()
+    tail = LogTail()
     for number in range(20_000):
         tail.add(f"line {number}\n")
         assert tail.size <= 2 * MAX_LOG_CHARACTERS

@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 
 from computemesh.exceptions import ComputeMeshError
 from computemesh.models.node import HarvestState, Health
-from computemesh.node_agent.executors.process.plugin import EveryTask
+from computemesh.node_agent.executors.process.plugin import MigrationDefaults
 from computemesh.placement.filters import EligibilityLimits
 from computemesh.protocol.base import Message
 from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, PROCESS_STARTED_OP
@@ -339,9 +339,9 @@ async def test_a_plain_task_on_a_node_that_wants_all_to_leave_does_and_holds_no_
     left = latch("home")
     gate = latch("b")
     async with both() as m:
-        every = EveryTask()
+        every = MigrationDefaults()
         every.install(m.workers["a"])
-        every.movable = True
+        every.enabled = True
         future, carriers = await begun(m, plain=True)
         await async_wait_for(lambda: (row := m.plugin.diagnostics.running.describe(future.key)) and row["isolated"])
         m.plugin.set_nodes((carrying("b"), carrying("a", harvest=HarvestState.SUSPENDED)))
