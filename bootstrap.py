@@ -11,7 +11,7 @@
     python3 bootstrap.py benchmarks       run every benchmark at full length
     python3 bootstrap.py lock [ARGS]      update requirements.lock; ARGS such as --upgrade go to uv
 
-Only test-all, the tiers, test-components and system-packages change the system. They say so first.
+Only test-all, the tiers, test-components and system-packages change the system. They list the changes first.
 This script uses only the standard library and old syntax, because its first job is to find a recent Python.
 """
 
@@ -23,12 +23,12 @@ import subprocess
 import sys
 import tempfile
 
-HERE = os.path.dirname(os.path.abspath(__file__))
-VENV = os.environ.get("COMPUTEMESH_VENV") or os.path.join(HERE, ".venv")
-OLDEST = (3, 11)
-NEWER = ("python3.13", "python3.12", "python3.11", "python3.14")
+ROOT = os.path.dirname(os.path.abspath(__file__))
+VENV = os.environ.get("COMPUTEMESH_VENV") or os.path.join(ROOT, ".venv")
+MIN_PYTHON = (3, 11)
+PYTHON_CANDIDATES = ("python3.13", "python3.12", "python3.11", "python3.14")
 
-LOCK = os.path.join(HERE, "requirements.lock")
+LOCK = os.path.join(ROOT, "requirements.lock")
 UV_VERSION = "0.13.15"
 SOURCES = ["computemesh", "scheduler_plugin", "driver", "node_agent", "kernel", "jupyterlab_ext"]
 BENCHMARKS = (
@@ -81,7 +81,7 @@ DASK_TESTS = [
 ]
 
 
-def say(text):
+def log(text):
     print("\033[1m==>\033[0m " + text if sys.stdout.isatty() else "==> " + text, flush=True)
 
 
@@ -89,25 +89,25 @@ def fail(text):
     sys.exit("Error: " + text)
 
 
-def use_new_enough_python():
-    if sys.version_info[:2] >= OLDEST:
+def ensure_python_version():
+    if sys.version_info[:2] >= MIN_PYTHON:
         return
-    for name in NEWER:
-        found = shutil.which(name)
-        if found and subprocess.call([found, "-c", "import sys; sys.exit(sys.version_info < (3, 11))"]) == 0:
-            os.execv(found, [found, os.path.abspath(__file__)] + sys.argv[1:])
-    fail("this is Python %d.%d, and no Python 3.11 or newer is on the PATH: install one" % sys.version_info[:2])
+    for name in PYTHON_CANDIDATES:
+        path = shutil.which(name)
+        if path and subprocess.call([path, "-c", "import sys; sys.exit(sys.version_info < (3, 11))"]) == 0:
+            os.execv(path, [path, os.path.abspath(__file__)] + sys.argv[1:])
+    fail("Python 3.11 or newer is required, but this is %d.%d. Install one and add it to PATH." % sys.version_info[:2])
 
 
 def venv_python(venv=VENV):
-    folder = "Scripts" if os.name == "nt" else "bin"
-    return os.path.join(venv, folder, "python.exe" if os.name == "nt" else "python")
+    directory = "Scripts" if os.name == "nt" else "bin"
+    return os.path.join(venv, directory, "python.exe" if os.name == "nt" else "python")
 
 
 def create_venv(venv):
     if not os.path.exists(venv_python(venv)):
-        say("Creating a virtual environment in " + venv)
-        check([sys.executable, "-m", "venv", "--without-pip", venv], "create the virtual environment")
+        log("Creating a virtual environment in " + venv)
+        run_checked([sys.executable, "-m", "venv", "--without-pip", venv], "create the virtual environment")
 
 
 def find_uv():
@@ -116,13 +116,13 @@ def find_uv():
     program = os.path.join(target, "bin", "uv.exe" if os.name == "nt" else "uv")
     create_venv(VENV)
     if not os.path.exists(program):
-        with tempfile.TemporaryDirectory() as folder:
-            pip = [python_with_pip(folder), "-m", "pip", "install", "--disable-pip-version-check"]
-            check(pip + ["--upgrade", "--target", target, "uv==" + UV_VERSION], "download uv")
+        with tempfile.TemporaryDirectory() as directory:
+            pip = [python_with_pip(directory), "-m", "pip", "install", "--disable-pip-version-check"]
+            run_checked(pip + ["--upgrade", "--target", target, "uv==" + UV_VERSION], "download uv")
     return program
 
 
-def python_with_pip(folder):
+def python_with_pip(directory):
     """Return an interpreter that has pip. If this one has none, create an environment in `folder`."""
     # Imported late, because an old Python cannot parse these modules.
     from importlib.util import find_spec
@@ -132,7 +132,7 @@ def python_with_pip(folder):
     from computemesh.exceptions import ComputeMeshError
 
     try:
-        return sys.executable if find_spec("pip") else str(create_environment(Path(folder, "pip"), say))
+        return sys.executable if find_spec("pip") else str(create_environment(Path(directory, "pip"), log))
     except ComputeMeshError as error:
         fail(str(error))
 
@@ -142,9 +142,9 @@ def install(extra, precompile=True, venv=VENV):
     uv = find_uv()
     create_venv(venv)
     stamp = os.path.join(venv, "computemesh-" + extra)
-    wanted = hashlib.sha256(os.fsencode(HERE) + read(os.path.join(HERE, "pyproject.toml")) + read(LOCK)).digest()
-    if not os.path.exists(stamp) or read(stamp) != wanted:
-        say("Installing ComputeMesh and its locked dependencies")
+    digest = hashlib.sha256(os.fsencode(ROOT) + read(os.path.join(ROOT, "pyproject.toml")) + read(LOCK)).digest()
+    if not os.path.exists(stamp) or read(stamp) != digest:
+        log("Installing ComputeMesh and its locked dependencies")
         command = [
             uv,
             "pip",
@@ -158,16 +158,16 @@ def install(extra, precompile=True, venv=VENV):
         ]
         # Relative, because uv splits these options at spaces.
         locked = ["--constraints", os.path.basename(LOCK), "--build-constraints", os.path.basename(LOCK)]
-        check(command + locked, "install the dependencies")
+        run_checked(command + locked, "install the dependencies")
         kernelspec = [venv_python(venv), "-m", "computemesh", "kernelspec", "install", "--sys-prefix"]
-        check(kernelspec, "install the Jupyter kernel")
+        run_checked(kernelspec, "install the Jupyter kernel")
         with open(stamp, "wb") as file:
-            file.write(wanted)
-    link_panel(venv)
+            file.write(digest)
+    link_labextension(venv)
     # Sandboxed processes cannot write bytecode, so each of them would compile its imports again.
     # The exit status is ignored, because some packages include files with invalid syntax.
-    folders = SOURCES + ([os.path.relpath(os.path.join(venv, "lib"), HERE)] if precompile else [])
-    python(["-W", "ignore", "-m", "compileall", "-qq", "-j", "0", "-x", "/tests/"] + folders, venv=venv)
+    directories = SOURCES + ([os.path.relpath(os.path.join(venv, "lib"), ROOT)] if precompile else [])
+    run_python(["-W", "ignore", "-m", "compileall", "-qq", "-j", "0", "-x", "/tests/"] + directories, venv=venv)
 
 
 def read(path):
@@ -175,13 +175,13 @@ def read(path):
         return file.read()
 
 
-def link_panel(venv=VENV):
+def link_labextension(venv=VENV):
     """Link the JupyterLab extension into the environment. An editable installation omits data files."""
-    ours = os.path.join(HERE, "jupyterlab_ext")
+    package = os.path.join(ROOT, "jupyterlab_ext")
     for source, target in (
-        (os.path.join(ours, "labextension"), "share/jupyter/labextensions/computemesh-lab"),
+        (os.path.join(package, "labextension"), "share/jupyter/labextensions/computemesh-lab"),
         (
-            os.path.join(ours, "jupyter_server_config", "computemesh.json"),
+            os.path.join(package, "jupyter_server_config", "computemesh.json"),
             "etc/jupyter/jupyter_server_config.d/computemesh.json",
         ),
     ):
@@ -222,16 +222,16 @@ def prepare_system(tiers):
     """Install the system packages that these tiers need, and CRIU. List all changes before making any."""
     if sys.platform != "linux":
         fail("the test tiers need Linux, and this is %s. Run `make test` instead." % sys.platform)
-    missing = sorted({DEBIAN_PACKAGES[each] for tier in tiers for each in TIERS[tier] if not is_installed(each)})
+    missing = sorted({DEBIAN_PACKAGES[name] for tier in tiers for name in TIERS[tier] if not is_installed(name)})
     privileged = [tier for tier in tiers if tier in ROOT_TIERS]
     needs_criu = any(tier in CRIU_TIERS for tier in tiers)
     if missing:
-        say("These system packages will be installed as root: " + " ".join(missing))
+        log("These system packages will be installed as root: " + " ".join(missing))
     if needs_criu:
-        say("If necessary, CRIU will be unpacked to /var/cache/computemesh")
-        say("If necessary, fs.pipe-max-size will be raised in /etc/sysctl.d/60-computemesh.conf")
+        log("If necessary, CRIU will be unpacked to /var/cache/computemesh")
+        log("If necessary, fs.pipe-max-size will be raised in /etc/sysctl.d/60-computemesh.conf")
     if privileged:
-        say("These tiers will run as root: " + " ".join(privileged))
+        log("These tiers will run as root: " + " ".join(privileged))
         as_root("run them")
     if missing:
         if not shutil.which("apt-get"):
@@ -239,27 +239,27 @@ def prepare_system(tiers):
         apt = as_root("install them") + ["env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-qq"]
         # An unreachable third-party repository fails the update, but need not fail the installation.
         subprocess.call(apt + ["update"])
-        check(apt + ["install", "--yes", "--no-install-recommends"] + missing, "install " + " ".join(missing))
+        run_checked(apt + ["install", "--yes", "--no-install-recommends"] + missing, "install " + " ".join(missing))
     if needs_criu:
         install("test")
-        check(
+        run_checked(
             as_root("install CRIU")
             + [venv_python(), "-m", "computemesh.testing.migration_service", "doctor", "--install"],
             "set up CRIU",
         )
 
 
-def check(command, purpose):
+def run_checked(command, purpose):
     """Run a command silently. If it fails, show its output and exit."""
-    result = subprocess.run(command, cwd=HERE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    result = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     if result.returncode != 0:
         sys.stderr.write(result.stdout.decode(errors="replace"))
         fail("could not %s. The output above shows the cause." % purpose)
 
 
-def python(arguments, prefix=(), venv=VENV):
+def run_python(arguments, prefix=(), venv=VENV):
     """Run the environment's Python and return its exit status."""
-    with subprocess.Popen(list(prefix) + [venv_python(venv)] + arguments, cwd=HERE) as process:
+    with subprocess.Popen(list(prefix) + [venv_python(venv)] + arguments, cwd=ROOT) as process:
         try:
             return process.wait()
         except KeyboardInterrupt:
@@ -270,8 +270,8 @@ def python(arguments, prefix=(), venv=VENV):
 
 def lint():
     for tool in (["ruff", "check", "."], ["ruff", "format", "--check", "."], ["lint-imports"], ["mypy"]):
-        say(" ".join(tool))
-        if subprocess.call([os.path.join(os.path.dirname(venv_python()), tool[0])] + tool[1:], cwd=HERE) != 0:
+        log(" ".join(tool))
+        if subprocess.call([os.path.join(os.path.dirname(venv_python()), tool[0])] + tool[1:], cwd=ROOT) != 0:
             sys.exit(1)
 
 
@@ -283,13 +283,13 @@ def marker_expression(tier):
 
 def run_tier(tier, arguments, expression=None):
     expression = expression or marker_expression(tier)
-    say('pytest -m "%s"' % expression)
+    log('pytest -m "%s"' % expression)
     prefix = as_root("run the %s tier" % tier) if tier in ROOT_TIERS else []
     options = ["-m", "pytest", "-m", expression] + (PARALLEL if tier in PARALLEL_TIERS else []) + arguments
     if prefix:
         prefix += ["env", "HYPOTHESIS_STORAGE_DIRECTORY=/var/cache/computemesh/hypothesis"]
     # Under sudo, leave no cache files in the clone that only root can remove.
-    return python(["-B"] + options + ["-p", "no:cacheprovider"] if prefix else options, prefix)
+    return run_python(["-B"] + options + ["-p", "no:cacheprovider"] if prefix else options, prefix)
 
 
 def run_with_newest_dask(arguments):
@@ -297,9 +297,11 @@ def run_with_newest_dask(arguments):
     venv = os.path.join(VENV, "dask-newest")
     install("test", precompile=False, venv=venv)
     upgrade = ["--upgrade-package", "dask", "--upgrade-package", "distributed", "dask", "distributed"]
-    check([find_uv(), "pip", "install", "--python", venv_python(venv)] + upgrade, "install the newest Dask")
-    python(["-c", "import distributed; print('Testing with distributed', distributed.__version__)"], venv=venv)
-    return python(["-m", "pytest", "-m", marker_expression("default")] + PARALLEL + DASK_TESTS + arguments, venv=venv)
+    run_checked([find_uv(), "pip", "install", "--python", venv_python(venv)] + upgrade, "install the newest Dask")
+    run_python(["-c", "import distributed; print('Testing with distributed', distributed.__version__)"], venv=venv)
+    return run_python(
+        ["-m", "pytest", "-m", marker_expression("default")] + PARALLEL + DASK_TESTS + arguments, venv=venv
+    )
 
 
 def run_tiers(tiers, arguments, newest_dask=False):
@@ -324,15 +326,15 @@ def main(command="demo", *arguments):
         os.environ.setdefault("UV_DEFAULT_INDEX", os.environ["PIP_INDEX_URL"])
     if command == "install":
         install("demo")
-        say("Installed. To use `mesh`, activate the environment in " + VENV)
+        log("Installed. To use `mesh`, activate the environment in " + VENV)
         return 0
     if command == "demo":
         # The demo imports few of the installed modules, and its kernel compiles them before the workers need them.
         install("demo", precompile=False)
         # A second core compiles the later imports while the kernel starts.
         warm_up = [venv_python(), "-c", "import pandas, scipy.stats, computemesh.local_mesh, matplotlib.pyplot"]
-        with subprocess.Popen(warm_up, cwd=HERE, stderr=subprocess.DEVNULL):
-            return python([os.path.join("notebooks", "demo.py")] + arguments)
+        with subprocess.Popen(warm_up, cwd=ROOT, stderr=subprocess.DEVNULL):
+            return run_python([os.path.join("notebooks", "demo.py")] + arguments)
     if command == "test":
         install("test")
         lint()
@@ -351,17 +353,19 @@ def main(command="demo", *arguments):
         return 0
     if command == "benchmarks":
         install("benchmarks")
-        return max(abs(python(["-m", "benchmarks", name] + arguments)) for name in BENCHMARKS)
+        return max(abs(run_python(["-m", "benchmarks", name] + arguments)) for name in BENCHMARKS)
     if command == "lock":
         options = "--all-extras --group clone --universal --python-version 3.11 --generate-hashes --no-annotate".split()
         output = ["--custom-compile-command", "make lock", "--output-file", LOCK]
-        check([find_uv(), "pip", "compile", "pyproject.toml"] + options + output + arguments, "resolve dependencies")
+        run_checked(
+            [find_uv(), "pip", "compile", "pyproject.toml"] + options + output + arguments, "resolve dependencies"
+        )
         return 0
     fail("unknown command %r.\n\n%s" % (command, __doc__))
 
 
 if __name__ == "__main__":
-    use_new_enough_python()
+    ensure_python_version()
     try:
         sys.exit(main(*sys.argv[1:]))
     except KeyboardInterrupt:

@@ -1,1 +1,1 @@
-"""Ratios against stock Dask and peers, measured side by side in one run: ``python -m benchmarks NAME``."""
+"""Benchmarks against stock Dask and similar tools. Run one with ``python -m benchmarks NAME``."""

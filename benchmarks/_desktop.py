@@ -1,4 +1,4 @@
-"""A mesh of one machine that has an owner: a real driver, a real agent, its worker in its sandbox."""
+"""A mesh with one non-dedicated node, and simulated keyboard input from its owner."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PRODUCTION_PRIORITY = {"DASK_COMPUTEMESH__AGENT__LOWER_PRIORITY": "True"}
 
 @contextlib.contextmanager
 def desktop_node(policy: str, **environment: str) -> Iterator[tuple[Path, int]]:
-    """Give the driver's home and the agent's process, once the worker runs; `environment` is the agent's."""
+    """Yield the driver's home directory and the agent's PID. `environment` applies to the agent."""
     with MeshHarness(environment=PRODUCTION_PRIORITY) as cluster:
         cluster.node_options = ("--not-dedicated",)
         cluster.get_home("laptop").mkdir()
@@ -31,35 +31,30 @@ def desktop_node(policy: str, **environment: str) -> Iterator[tuple[Path, int]]:
 
 
 @contextlib.contextmanager
-def screen() -> Iterator[str]:
-    """Give an X server without a screen.
-
-    Raises:
-        SystemExit: the programs are missing.
-    """
+def virtual_display() -> Iterator[str]:
+    """Start Xvfb and yield its display name."""
     for program in ("Xvfb", "xdotool"):
         if shutil.which(program) is None:
-            raise SystemExit(f"{program} is needed for real input and is not here: `make test-all` installs it")
-    read, write = os.pipe()
+            raise SystemExit(f"{program} is required to simulate input. Run `make test-all` to install it.")
+    read_fd, write_fd = os.pipe()
     server = subprocess.Popen(
-        ["Xvfb", "-displayfd", str(write), "-nolisten", "tcp", "-screen", "0", "64x64x24"],
-        pass_fds=[write], stderr=subprocess.DEVNULL,
+        ["Xvfb", "-displayfd", str(write_fd), "-nolisten", "tcp", "-screen", "0", "64x64x24"],
+        pass_fds=[write_fd], stderr=subprocess.DEVNULL,
     )  # fmt: skip
-    os.close(write)
-    with os.fdopen(read) as number:
-        name = f":{number.readline().strip()}"
+    os.close(write_fd)
+    with os.fdopen(read_fd) as pipe:
+        display = f":{pipe.readline().strip()}"
     try:
-        yield name
+        yield display
     finally:
         server.terminate()
         server.wait()
 
 
-def press_a_key(display: str) -> None:
-    """Be the owner; returns before the key is down."""
+def press_key(display: str) -> None:
+    """Send a key press without waiting for its delivery."""
     subprocess.Popen(["xdotool", "key", "a"], env={**os.environ, "DISPLAY": display})
 
 
-def below(agent: int) -> list[int]:
-    """Return what runs below the agent: its worker and all of that."""
+def descendant_pids(agent: int) -> list[int]:
     return [process.pid for process in psutil.Process(agent).children(recursive=True)]

@@ -1,6 +1,6 @@
-"""Many Dask workers in one process that answer every task at once, so that only the scheduler has work to do.
+"""Fake Dask workers that load only the scheduler: ``python -m benchmarks._fake_workers SCHEDULER COUNT``.
 
-``python -m benchmarks._fake_workers SCHEDULER COUNT``: real connections and heartbeats, no execution.
+They use real connections and heartbeats, but report every task as finished without running it.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from typing import Any
 
 from distributed.comm import connect
 
-TYPE = pickle.dumps(int)
-SECONDS = 0.001
-"""What each task says it took."""
+RESULT_TYPE = pickle.dumps(int)
+TASK_DURATION = 0.001
+"""The reported duration of each task, in seconds."""
 
 
-def metrics() -> dict[str, Any]:
-    """Return a heartbeat's metrics as a worker that does little sends them."""
+def make_metrics() -> dict[str, Any]:
+    """Return the heartbeat metrics of an idle worker."""
     transfer = dict.fromkeys(
         ("incoming_bytes", "incoming_count", "incoming_count_total", "outgoing_bytes", "outgoing_count",
          "outgoing_count_total"), 0,
@@ -33,20 +33,19 @@ def metrics() -> dict[str, Any]:
     }  # fmt: skip
 
 
-def answer(message: dict[str, Any]) -> dict[str, Any] | None:
-    """Return what a worker says to one message of the scheduler's stream."""
+def make_reply(message: dict[str, Any]) -> dict[str, Any] | None:
     if message.get("op") != "compute-task":
         return None
     now = time.time()
     return {
-        "op": "task-finished", "key": message["key"], "nbytes": 28, "type": TYPE, "typename": "int",
+        "op": "task-finished", "key": message["key"], "nbytes": 28, "type": RESULT_TYPE, "typename": "int",
         "metadata": {}, "thread": 1, "status": "OK", "stimulus_id": "fake", "run_id": message["run_id"],
-        "startstops": [{"action": "compute", "start": now, "stop": now + SECONDS}],
+        "startstops": [{"action": "compute", "start": now, "stop": now + TASK_DURATION}],
     }  # fmt: skip
 
 
-async def worker(scheduler: str, number: int) -> None:
-    """Be one worker until the scheduler goes."""
+async def run_worker(scheduler: str, number: int) -> None:
+    """Register a worker and serve until the scheduler disconnects."""
     address = f"tcp://127.0.{1 + number // 250}.{number % 250 + 1}:40000"
     comm = await connect(scheduler)
     await comm.write(
@@ -54,39 +53,37 @@ async def worker(scheduler: str, number: int) -> None:
             "op": "register-worker", "reply": False, "address": address, "status": "running", "nthreads": 1,
             "name": f"node-{number}", "now": time.time(), "resources": {}, "memory_limit": 2**34,
             "local_directory": "/tmp", "services": {}, "nanny": None, "pid": 1, "versions": {},
-            "metrics": metrics(), "extra": {}, "stimulus_id": "fake", "server_id": f"Worker-{number}",
+            "metrics": make_metrics(), "extra": {}, "stimulus_id": "fake", "server_id": f"Worker-{number}",
         }
     )  # fmt: skip
-    welcome = await comm.read()
-    if welcome.get("status") != "OK":
-        raise RuntimeError(f"the scheduler refused a fake worker: {welcome}")
-    beating = asyncio.create_task(heartbeats(scheduler, address, welcome["heartbeat-interval"]))
+    response = await comm.read()
+    if response.get("status") != "OK":
+        raise RuntimeError(f"The scheduler rejected a fake worker: {response}")
+    heartbeat_task = asyncio.create_task(send_heartbeats(scheduler, address, response["heartbeat-interval"]))
     try:
         while True:
             messages = await comm.read()
-            answers = [said for message in messages if (said := answer(message)) is not None]
-            if answers:
-                await comm.write(answers)
+            replies = [reply for message in messages if (reply := make_reply(message)) is not None]
+            if replies:
+                await comm.write(replies)
     finally:
-        beating.cancel()
+        heartbeat_task.cancel()
 
 
-async def heartbeats(scheduler: str, address: str, interval: float) -> None:
-    """Beat as a worker does."""
+async def send_heartbeats(scheduler: str, address: str, interval: float) -> None:
     comm = await connect(scheduler)
     while True:
         await asyncio.sleep(interval)
         await comm.write(
-            {"op": "heartbeat_worker", "reply": True, "address": address, "now": time.time(), "metrics": metrics(),
+            {"op": "heartbeat_worker", "reply": True, "address": address, "now": time.time(), "metrics": make_metrics(),
              "executing": {}, "extensions": {}}
         )  # fmt: skip
         await comm.read()
 
 
 async def main(scheduler: str, count: int) -> None:
-    """Be `count` workers."""
     print("ready", flush=True)
-    await asyncio.gather(*(worker(scheduler, number) for number in range(count)))
+    await asyncio.gather(*(run_worker(scheduler, number) for number in range(count)))
 
 
 if __name__ == "__main__":

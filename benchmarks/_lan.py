@@ -1,7 +1,6 @@
-"""Machines on one network, each with a cable of its own, and a cluster on them: the mesh's, or stock Dask's.
+"""ComputeMesh and stock Dask clusters on a virtual LAN.
 
-The machines are network namespaces, so only root on Linux can have them. Everything on them are real processes: the
-driver and its scheduler, agents and their workers in their sandboxes; or `dask scheduler` and `dask worker`.
+Each host is a network namespace that runs real processes. This requires root on Linux.
 """
 
 from __future__ import annotations
@@ -13,18 +12,20 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
+
+from distributed import Client
 
 from benchmarks._desktop import PRODUCTION_PRIORITY
 from computemesh.testing import DRIVER, MeshHarness
 from computemesh.testing.network import Host, virtual_network
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 ROOT = Path(__file__).parents[1]
 
 
 class Cluster(MeshHarness, ABC):
-    """A cluster with one host for its scheduler and one for each node. `threads` is how many tasks a node runs."""
+    """A cluster with one host for the scheduler and one for each node. `threads` applies per node."""
 
     def __init__(self, hosts: dict[str, Host], threads: int) -> None:
         # Workers import the benchmarks' task functions.
@@ -33,11 +34,10 @@ class Cluster(MeshHarness, ABC):
 
     @property
     def nodes(self) -> list[str]:
-        """Their names."""
         return [name for name in self.hosts if name != DRIVER]
 
     @abstractmethod
-    def up(self) -> None:
+    def start_scheduler(self) -> None:
         """Start the scheduler."""
 
     @abstractmethod
@@ -45,126 +45,110 @@ class Cluster(MeshHarness, ABC):
         """Start a node for the first time."""
 
     @abstractmethod
-    def lend(self, name: str) -> None:
-        """The owner of a node has gone: it may be used."""
+    def resume_node(self, name: str) -> None:
+        """Make a node available, as when its owner leaves."""
 
     @abstractmethod
-    def take_back(self, name: str) -> None:
-        """The owner of a node is back: nothing may run there."""
+    def reclaim_node(self, name: str) -> None:
+        """Stop all tasks on a node, as when its owner returns."""
 
     @abstractmethod
-    def client(self) -> Any:
-        """Return a client; called on the driver's host."""
+    def client(self) -> Client:
+        """Connect a client. Must be called on the driver's host."""
 
-    def with_client(self, act: Callable[[Any], Answer]) -> Answer:
-        """Call `act` on the driver's host with a client, once all nodes are there."""
+    def with_client(self, function: Callable[[Client], T]) -> T:
+        """Wait for all workers, then call `function` with a client on the driver's host."""
 
-        def there() -> Answer:
+        def call() -> T:
             with self.client() as client:
                 client.wait_for_workers(len(self.nodes), timeout=60)
-                return act(client)
+                return function(client)
 
-        return self.hosts[DRIVER].call(there)
+        return self.hosts[DRIVER].call(call)
 
 
-class Mesh(Cluster):
+class MeshCluster(Cluster):
     """A driver with agents."""
 
     memory = "1GB"
-    """Of each node."""
+    """The memory limit per node."""
 
-    def up(self) -> None:
-        """Start the driver."""
+    def start_scheduler(self) -> None:
         self.start_driver()
 
     def join(self, name: str) -> None:
-        """Start an agent; its node is a pool of its own, so that a task can ask for it by name."""
+        """Start an agent in its own pool, so that tasks can select the node by name."""
         self.start_node(name, "--pool", name, "--threads", str(self.threads), "--memory", self.memory)
 
-    def lend(self, name: str) -> None:
-        """End the owner's pause."""
-        self._ask(name, "resume")
+    def resume_node(self, name: str) -> None:
+        self._send_command(name, "resume")
 
-    def take_back(self, name: str) -> None:
-        """Pause it, which ends all tasks at once."""
-        self._ask(name, "pause")
+    def reclaim_node(self, name: str) -> None:
+        self._send_command(name, "pause")
 
-    def client(self) -> Any:
-        """Return the administrator's client."""
+    def client(self) -> Client:
         return self.dask_client()
 
-    def _ask(self, name: str, what: str) -> None:
+    def _send_command(self, name: str, command: str) -> None:
         from computemesh.node_agent.control_server import send_command
 
-        send_command(self.get_home(name) / "node", what)
+        send_command(self.get_home(name) / "node", command)
 
 
-class Stock(Cluster):
-    """Dask's own scheduler and workers."""
+class DaskCluster(Cluster):
+    """A stock Dask scheduler with workers."""
 
     @property
     def address(self) -> str:
-        """The scheduler's."""
         return f"tcp://{self.hosts[DRIVER].address}:8786"
 
-    def up(self) -> None:
-        """Start the scheduler."""
-        # A worker that is killed blames its task; after four such deaths stock Dask would give the task up.
+    def start_scheduler(self) -> None:
+        # By default, Dask fails a task after four of its workers have died.
         lenient = {"DASK_DISTRIBUTED__SCHEDULER__ALLOWED_FAILURES": "1000"}
         self.start(DRIVER, "distributed.cli.dask_scheduler", "--port", "8786", "--no-dashboard", **lenient)
 
     def join(self, name: str) -> None:
-        """Start a worker."""
-        self.lend(name)
+        self.resume_node(name)
 
-    def lend(self, name: str) -> None:
-        """Start a worker."""
+    def resume_node(self, name: str) -> None:
         self.start(
             name, "distributed.cli.dask_worker", self.address, "--name", name, "--nthreads", str(self.threads),
             "--no-nanny", "--no-dashboard", "--memory-limit", "1GB", "--local-directory", str(self.directory),
         )  # fmt: skip
 
-    def take_back(self, name: str) -> None:
-        """Kill the worker."""
+    def reclaim_node(self, name: str) -> None:
         self.kill(name)
 
-    def client(self) -> Any:
-        """Return a client."""
-        from distributed import Client
-
+    def client(self) -> Client:
         return Client(self.address, timeout=60)
 
 
 @contextlib.contextmanager
-def cluster(kind: type[Cluster], nodes: Sequence[str], threads: int) -> Iterator[Cluster]:
-    """Give a cluster whose nodes have all been started.
-
-    Raises:
-        SystemExit: this needs root on Linux.
-    """
+def start_cluster(cluster_type: type[Cluster], nodes: Sequence[str], threads: int) -> Iterator[Cluster]:
+    """Start a cluster and all its nodes."""
     if sys.platform != "linux" or os.geteuid() != 0:
-        raise SystemExit("This benchmark makes machines with cables out of network namespaces: run it as root on Linux")
-    with virtual_network() as wiring, kind(wiring.add_lan(DRIVER, *nodes), threads) as pool:
-        pool.up()
+        raise SystemExit("This benchmark uses network namespaces. Run it as root on Linux.")
+    with virtual_network() as network, cluster_type(network.add_lan(DRIVER, *nodes), threads) as cluster:
+        cluster.start_scheduler()
         for name in nodes:
-            pool.join(name)
-        yield pool
+            cluster.join(name)
+        yield cluster
 
 
-def note(log: str, *words: object) -> None:
-    """Write a line with the time and this process down, in a task; all machines here have one clock."""
+def append_log(log: str, *fields: object) -> None:
+    """Append the time, the PID and `fields` to a task log. All hosts share one clock."""
     with open(log, "ab", buffering=0) as file:  # noqa: PTH123
-        file.write(" ".join(map(str, (time.time(), os.getpid(), *words, "\n"))).encode())
+        file.write(" ".join(map(str, (time.time(), os.getpid(), *fields, "\n"))).encode())
 
 
-def notes(log: Path) -> list[list[str]]:
-    """Return what was written down, in words: when, in which process, and the rest."""
+def read_log(log: Path) -> list[list[str]]:
+    """Return the records of a task log as ``[time, pid, *fields]``."""
     return [line.split() for line in log.read_text("ascii").splitlines()]
 
 
-def new_log(folder: Path, name: str) -> Path:
-    """Return an empty log that tasks may write, whoever they are."""
-    log = folder / name
+def create_log(directory: Path, name: str) -> Path:
+    """Create a log that tasks can write under any user ID."""
+    log = directory / name
     log.touch()
     log.chmod(0o666)
     return log

@@ -1,4 +1,4 @@
-"""Workers of this machine with the plugin and capsules, as on a mesh, for benchmarks of the notebook's side."""
+"""A local Dask cluster with the scheduler plugin and the process executor, for the notebook benchmarks."""
 
 from __future__ import annotations
 
@@ -6,16 +6,15 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
+
+from distributed import Client, LocalCluster
 
 from computemesh.testing import wait_for
 
 
 @contextlib.contextmanager
-def mesh_cluster(workers: int, threads: int = 1) -> Iterator[tuple[Any, Any]]:
-    """Give a cluster and its client, once all workers have told of their capsules."""
-    from distributed import Client
-
+def mesh_cluster(workers: int, threads: int = 1) -> Iterator[tuple[LocalCluster, Client]]:
+    """Yield a cluster and its client once all workers offer the process executor."""
     from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
     from computemesh.scheduler_plugin import MeshPlugin
     from computemesh.testing.dask_cluster import process_cluster
@@ -25,19 +24,18 @@ def mesh_cluster(workers: int, threads: int = 1) -> Iterator[tuple[Any, Any]]:
         Client(cluster) as client,
     ):
         if hasattr(os, "fork"):
-            wait_for(lambda: with_capsules(client), "all workers to offer capsules")
+            wait_for(lambda: has_process_executor(client), "all workers to offer the process executor")
         yield cluster, client
 
 
-def with_capsules(client: Any) -> bool:
-    """Return whether all workers offer capsules."""
+def has_process_executor(client: Client) -> bool:
     workers = client.scheduler_info(n_workers=-1)["workers"].values()
     executors = [((worker.get("metrics") or {}).get("mesh") or {}).get("executors", ()) for worker in workers]
-    return bool(executors) and all("process" in found for found in executors)
+    return bool(executors) and all("process" in names for names in executors)
 
 
-def seconds_of(work: Callable[[], object]) -> float:
-    """Return how long `work` takes."""
-    begun = time.perf_counter()
-    work()
-    return time.perf_counter() - begun
+def time_call(function: Callable[[], object]) -> float:
+    """Return the duration of a call in seconds."""
+    start_time = time.perf_counter()
+    function()
+    return time.perf_counter() - start_time

@@ -1,7 +1,7 @@
-"""A Dask scheduler in a process of its own: stock, or with the plugin and its link to a driver.
+"""A scheduler process that prints its address: ``python -m benchmarks._scheduler [SOCKET]``.
 
-``python -m benchmarks._scheduler [LINK]``: without a link it is stock. Prints its address and serves until it is ended.
-Each looks for garbage as it does in use: stock as the command ``dask scheduler``, ours as the driver's child.
+With SOCKET, it loads the plugin and accepts a driver connection. Otherwise it is stock Dask.
+Both variants use their production garbage collection settings.
 """
 
 from __future__ import annotations
@@ -19,21 +19,20 @@ from computemesh.scheduler_plugin.server.driver_connection import Link
 
 
 async def main(link_socket: str) -> None:
-    """Serve."""
     async with Scheduler(host="127.0.0.1", port=0, dashboard=False, dashboard_address="127.0.0.1:0") as scheduler:
-        beside: list[asyncio.Task[None]] = []
+        background_tasks: list[asyncio.Task[None]] = []
         if link_socket:
             plugin = MeshPlugin(monitor_workers=False)
             link = Link(plugin, lambda update: None)
             listener = socket.create_server(link_socket, family=socket.AF_UNIX)
             await link.open(listener)
             await scheduler.register_scheduler_plugin(plugin, idempotent=True)
-            beside = [asyncio.create_task(link.run()), asyncio.create_task(collect_in_pauses())]
+            background_tasks = [asyncio.create_task(link.run()), asyncio.create_task(collect_in_pauses())]
         else:
-            gc.set_threshold(*(3 * each for each in gc.get_threshold()))
+            gc.set_threshold(*(3 * threshold for threshold in gc.get_threshold()))
         print(scheduler.address, flush=True)
         await scheduler.finished()
-        for task in beside:
+        for task in background_tasks:
             task.cancel()
 
 

@@ -1,11 +1,12 @@
-"""A cluster in this process whose nodes are simulated by timed waits: real Dask workers with one thread each."""
+"""An in-process cluster of single-threaded Dask workers whose tasks sleep to simulate node speeds."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from random import Random
-from typing import Any
+
+from distributed import Client, Scheduler
 
 from computemesh.models.node import Node, NodeInfo, Sample
 from computemesh.scheduler_plugin import MeshPlugin
@@ -14,8 +15,7 @@ from computemesh.testing.dask_cluster import in_process_cluster
 GB = 10**9
 
 
-def nodes(speeds: Mapping[str, float]) -> list[Node]:
-    """Return what an agent would have reported of the simulated nodes."""
+def make_nodes(speeds: Mapping[str, float]) -> list[Node]:
     return [
         Node(
             info=NodeInfo(name=name, cores=1, ram=8 * GB, core_speed=speed),
@@ -26,18 +26,17 @@ def nodes(speeds: Mapping[str, float]) -> list[Node]:
 
 
 @asynccontextmanager
-async def simulated(
+async def simulated_cluster(
     mesh: bool, speeds: Mapping[str, float], durations: Mapping[str, float]
-) -> AsyncIterator[tuple[Any, Any]]:
-    """Give a scheduler, with the mesh's plugin or without, and its client.
+) -> AsyncIterator[tuple[Scheduler, Client]]:
+    """Yield a scheduler and its client. The plugin is loaded if `mesh` is true.
 
-    `speeds` are those that the nodes' benchmarks promise; `durations` are the mean seconds of each task prefix, which
-    both sides know beforehand through Dask's own setting.
+    `speeds` holds each node's reported core speed. `durations` holds the mean seconds per task prefix.
     """
-    settings: dict[str, Any] = {
+    settings: dict[str, object] = {
         "distributed.scheduler.default-task-durations": {name: f"{mean}s" for name, mean in durations.items()},
         "distributed.admin.tick.limit": "60s",
     }
-    plugins = [MeshPlugin(nodes(speeds), monitor_workers=False, random=Random(0))] if mesh else []
+    plugins = [MeshPlugin(make_nodes(speeds), monitor_workers=False, random=Random(0))] if mesh else []
     async with in_process_cluster(dict.fromkeys(speeds, 1), plugins=plugins, config=settings) as cluster:
         yield cluster.scheduler, cluster.client

@@ -1,8 +1,7 @@
-"""What images of a running task cost it, and what they save when its machine is gone: beside beginning anew, and beside
-what the task keeps itself.
+"""Cost of process snapshots, and recovery from a snapshot compared with `mesh.resume` and a restart.
 
-Two hosts with real cables, a driver, agents and workers as people have them. A task with 435 MB of memory, a part of it
-being written, is saved every few seconds. Then a task's machine loses its cable, and another goes on with it.
+On two hosts, a 435 MB task that modifies part of its memory is snapshotted every few seconds. Then a node is
+disconnected while it runs a task, and the other node recovers that task.
 """
 
 from __future__ import annotations
@@ -12,221 +11,236 @@ from pathlib import Path
 from typing import Any, cast
 
 import dask
+from distributed import Client
 
 import computemesh as mesh
-from benchmarks._lan import Cluster, Mesh, cluster, new_log, note, notes
-from benchmarks.result import Direction, Result, median, spread_of
+from benchmarks._lan import Cluster, MeshCluster, append_log, create_log, read_log, start_cluster
+from benchmarks.result import Direction, Result, median, min_max
 from computemesh.scheduler_plugin.migration.snapshots import SHORTEST, interval
 from computemesh.testing import wait_for
 
 NODES = ("one", "two")
 MB = 1 << 20
-MEMORY, QUICK_MEMORY = 350, 20
-"""Megabytes that the task has beside its libraries; with them a Python process with NumPy takes some 85 more."""
-EVERY, QUICK_EVERY = "8 s", "2 s"
-SPACED, QUICK_SPACED = 16, 4
-"""Seconds between two images whose cost is measured."""
-BEFORE, AFTER = 3 / 16, 5 / 16
-"""Parts of them in which an image can cost the task something, before and after the moment at which it stands still.
+MEMORY_MB, QUICK_MEMORY_MB = 350, 20
+"""The size of the task's data. Python and NumPy add about 85 MB."""
+RECOVERY_INTERVAL, QUICK_RECOVERY_INTERVAL = "8 s", "2 s"
+COST_INTERVAL, QUICK_COST_INTERVAL = 16, 4
+"""Seconds between snapshots while their cost is measured."""
+WINDOW_BEFORE, WINDOW_AFTER = 3 / 16, 5 / 16
+"""Fractions of the interval, before and after the pause, during which a snapshot can slow the task.
 
-In the other half nothing is done for images: as fast as the task is then, just before and after, it could always be.
+The other half of the interval gives the task's baseline speed.
 """
-IMAGES, QUICK_IMAGES = 6, 2
-"""How often it is saved; all but the first time only what has changed is new."""
-NOTED = 0.03
-"""Seconds without the task that it notes."""
-WORK, QUICK_WORK = 12.0, 3.0
-"""Seconds that a task has worked when its machine is lost."""
+SNAPSHOTS, QUICK_SNAPSHOTS = 6, 2
+"""All snapshots but the first are incremental."""
+MIN_LOGGED_PAUSE = 0.03
+"""In seconds."""
+FAILURE_TIME, QUICK_FAILURE_TIME = 12.0, 3.0
+"""Seconds that a task runs before its node fails."""
 ROUNDS = 2
-LONG = 1_000_000
-IMAGED, KEPT, ANEW = "image", "kept", "anew"
-"""From what a lost task goes on: an image of its process, what it keeps itself by `mesh.resume`, nothing."""
+MAX_STEPS = 1_000_000
+SNAPSHOT, CHECKPOINT, RESTART = "snapshot", "checkpoint", "restart"
+"""Recovery modes: from a process snapshot, from a `mesh.resume` checkpoint, or from the beginning."""
 
 
-class Roomy(Mesh):
-    """Nodes with room for large tasks, which may lose their power."""
+class LargeMemoryCluster(MeshCluster):
+    """Nodes with enough memory for large tasks, and simulated power failures."""
 
     memory = "4GB"
 
-    def lose(self, name: str, silently: bool) -> None:
-        """Take a machine its power, and before that its cable if nobody is to hear of it."""
+    def power_off(self, name: str, silently: bool) -> None:
+        """Kill a node. If `silently` is true, disconnect it first so that peers see no connection reset."""
         if silently:
             self.hosts[name].unplug()
         self.kill(name)
 
     def restart(self, name: str) -> None:
-        """Give it both again."""
         self.hosts[name].plug_in()
         self.join(name)
 
 
-# ---------------------------------------------------------------- what an image costs
+# Snapshot cost
 
 
-def writes(log: str, gate: str, megabytes: int) -> bool:
-    """Write into a part of its memory until somebody opens the gate; return whether all of it is as it should be.
+def write_memory(log: str, stop_file: str, megabytes: int) -> bool:
+    """Modify 2 % of an array until `stop_file` exists, and return whether the array is intact.
 
-    Every tenth of a second it notes how far it is, and each moment in which it was not there.
+    Logs every pause, and the progress every 0.1 s.
     """
     import numpy as np
 
-    def fresh() -> Any:
+    def initial_data() -> Any:
         return np.random.default_rng(1).integers(1 << 60, size=megabytes * MB // 8)
 
-    numbers, steps = fresh(), 0
-    part = len(numbers) // 50
-    last = said = time.time()
-    while not Path(gate).exists():
-        numbers[:part] += 1
+    numbers, steps = initial_data(), 0
+    dirty_size = len(numbers) // 50
+    last = last_logged = time.time()
+    while not Path(stop_file).exists():
+        numbers[:dirty_size] += 1
         steps += 1
         now = time.time()
-        if now - last > NOTED:
-            note(log, "still", now - last)
-        if now - said > 0.1:
-            said = now
-            note(log, "at", steps)
+        if now - last > MIN_LOGGED_PAUSE:
+            append_log(log, "pause", now - last)
+        if now - last_logged > 0.1:
+            last_logged = now
+            append_log(log, "progress", steps)
         last = now
-    numbers[:part] -= steps
-    return bool((numbers == fresh()).all())
+    numbers[:dirty_size] -= steps
+    return bool((numbers == initial_data()).all())
 
 
-def images_of(key: str, dask_scheduler: Any = None) -> dict[str, tuple[int, float]]:
-    """Return the images of a task that both nodes have, newest first: bytes that were new in each, and what it cost."""
-    book = dask_scheduler.plugins["computemesh"].lifecycle.migration.snapshots.by_key.get(key)
-    saved = book.saved if book is not None else ()
-    return {image.name: (image.size, image.cost) for image in saved if len(image.holders) == len(NODES)}
+def get_snapshots(key: str, dask_scheduler: Any = None) -> dict[str, tuple[int, float]]:
+    """Return the incremental size in bytes and the cost of each fully replicated snapshot, newest first."""
+    history = dask_scheduler.plugins["computemesh"].lifecycle.migration.snapshots.by_key.get(key)
+    saved = history.saved if history is not None else ()
+    return {snapshot.name: (snapshot.size, snapshot.cost) for snapshot in saved if len(snapshot.holders) == len(NODES)}
 
 
-def lost_to(stills: list[float], at: list[tuple[float, int]], spaced: float) -> list[float]:
-    """Return how many seconds of a task's work each image cost, from when it stood still and `at` when it was how far.
+def estimate_work_lost(pause_times: list[float], progress: list[tuple[float, int]], period: float) -> list[float]:
+    """Return the seconds of work lost per snapshot, including the slowdown before and after its pause.
 
-    All that makes it slower counts: that it stands still, and what is done beside it before and after.
+    `progress` holds ``(time, steps)`` samples.
     """
     import numpy as np
 
-    spells = [(still - BEFORE * spaced, still + AFTER * spaced) for still in stills]
-    edges = np.array([at[0][0], *(edge for spell in spells for edge in spell), at[-1][0]])
-    steps = np.diff(np.interp(edges, [when for when, _ in at], [step for _, step in at]))
+    windows = [(pause - WINDOW_BEFORE * period, pause + WINDOW_AFTER * period) for pause in pause_times]
+    edges = np.array([progress[0][0], *(edge for window in windows for edge in window), progress[-1][0]])
+    steps = np.diff(np.interp(edges, [timestamp for timestamp, _ in progress], [step for _, step in progress]))
     seconds = np.diff(edges)
-    alone = (steps[:-1:2] + steps[2::2]) / (seconds[:-1:2] + seconds[2::2])
-    return [float(each) for each in seconds[1::2] - steps[1::2] / alone]
+    baseline_rate = (steps[:-1:2] + steps[2::2]) / (seconds[:-1:2] + seconds[2::2])
+    return [float(loss) for loss in seconds[1::2] - steps[1::2] / baseline_rate]
 
 
-def costs(pool: Cluster, client: Any, quick: bool) -> tuple[list[float], list[float], list[float], list[float]]:
-    """Save a task some times; return of each image for how long the task stood still, the megabytes that were new,
-    how many seconds of work it cost, and after how many the next would follow at the soonest if the mesh chose."""
-    log, gate, count = new_log(pool.shared, "cost"), pool.shared / "cost.gate", QUICK_IMAGES if quick else IMAGES
-    spaced = QUICK_SPACED if quick else SPACED
-    with dask.annotate(mesh={"checkpoint": f"{spaced} s"}):
-        task = client.submit(writes, str(log), str(gate), QUICK_MEMORY if quick else MEMORY, pure=False)
-    images: dict[str, tuple[int, float]] = {}
-    while len(images) < count:
-        images |= client.run_on_scheduler(images_of, task.key)
+def measure_snapshots(
+    cluster: Cluster, client: Client, quick: bool
+) -> tuple[list[float], list[float], list[float], list[float]]:
+    """Return four lists with one value per snapshot.
+
+    They hold the pause (s), the incremental size (MB), the work lost (s) and the shortest automatic interval (s).
+    """
+    log, stop_file, count = (
+        create_log(cluster.shared, "cost"),
+        cluster.shared / "cost.stop",
+        QUICK_SNAPSHOTS if quick else SNAPSHOTS,
+    )
+    period = QUICK_COST_INTERVAL if quick else COST_INTERVAL
+    with dask.annotate(mesh={"checkpoint": f"{period} s"}):
+        task = client.submit(
+            write_memory, str(log), str(stop_file), QUICK_MEMORY_MB if quick else MEMORY_MB, pure=False
+        )
+    snapshots: dict[str, tuple[int, float]] = {}
+    while len(snapshots) < count:
+        snapshots |= client.run_on_scheduler(get_snapshots, task.key)
         time.sleep(0.1)
-    time.sleep(spaced / 2)
-    ended = time.time()
-    gate.touch()
+    time.sleep(period / 2)
+    end_time = time.time()
+    stop_file.touch()
     if not task.result(timeout=60):
-        raise SystemExit("A task that was saved while it ran came to a wrong result")
-    said = [(float(when), what, float(value)) for when, _, what, value in notes(log)]
-    still = sorted((value, when) for when, what, value in said if what == "still" and when < ended)[-count:]
-    at = [(when, int(value)) for when, what, value in said if what == "at" and when < ended]
-    lost = lost_to(sorted(when for _, when in still), at, spaced)
-    new = [size / MB for size, _ in images.values()]
-    return [value for value, _ in still], new, lost, [interval(0.0, cost, 0.0) for _, cost in images.values()]
+        raise SystemExit("The task returned a wrong result after being snapshotted.")
+    records = [(float(timestamp), kind, float(value)) for timestamp, _, kind, value in read_log(log)]
+    pauses = sorted(
+        (value, timestamp) for timestamp, kind, value in records if kind == "pause" and timestamp < end_time
+    )[-count:]
+    progress = [
+        (timestamp, int(value)) for timestamp, kind, value in records if kind == "progress" and timestamp < end_time
+    ]
+    lost = estimate_work_lost(sorted(timestamp for _, timestamp in pauses), progress, period)
+    sizes = [size / MB for size, _ in snapshots.values()]
+    return [value for value, _ in pauses], sizes, lost, [interval(0.0, cost, 0.0) for _, cost in snapshots.values()]
 
 
-# ---------------------------------------------------------------- what it saves
+# Recovery
 
 
-def counts(log: str, gate: str, resumes: bool) -> None:
-    """Write down one number after another, each a hundredth of a second's work, until somebody opens the gate."""
+def count_steps(log: str, stop_file: str, resumable: bool) -> None:
+    """Log a step every 10 ms until `stop_file` exists."""
 
-    def goes_on(number: int) -> bool:
+    def run_step(number: int) -> bool:
         time.sleep(0.01)
-        note(log, number)
-        return not Path(gate).exists()
+        append_log(log, number)
+        return not Path(stop_file).exists()
 
-    if resumes:
-        for number in mesh.resume(range(LONG)):
-            if not goes_on(number):
+    if resumable:
+        for number in mesh.resume(range(MAX_STEPS)):
+            if not run_step(number):
                 return
     else:
-        for number in range(LONG):
-            if not goes_on(number):
+        for number in range(MAX_STEPS):
+            if not run_step(number):
                 return
 
 
-def runner_of(key: str, dask_scheduler: Any = None) -> str:
-    """Return the node that runs a task."""
+def get_task_node(key: str, dask_scheduler: Any = None) -> str:
     return str(dask_scheduler.tasks[key].processing_on.name)
 
 
-def one_loss(pool: Roomy, client: Any, way: str, number: int, quick: bool) -> tuple[float, float]:
-    """Take a task its machine; return how many seconds of its work are lost, and after how many it goes on."""
-    log, gate = new_log(pool.shared, f"loss-{number}"), pool.shared / f"loss-{number}.gate"
-    asked = {IMAGED: QUICK_EVERY if quick else EVERY, KEPT: True, ANEW: False}[way]
-    with dask.annotate(mesh={"checkpoint": asked, "executor": "process", "speculation": False}):
-        task = client.submit(counts, str(log), str(gate), way == KEPT, pure=False)
-    wait_for(lambda: notes(log))
-    time.sleep(QUICK_WORK if quick else WORK)
-    if way == IMAGED:
-        wait_for(lambda: client.run_on_scheduler(images_of, task.key))
-    node = client.run_on_scheduler(runner_of, task.key)
-    pool.lose(node, silently=not quick)
-    lost = time.time()
-    before = {int(item): float(when) for when, _, item in notes(log)}
-    when, item = wait_for(
-        lambda: [(float(when), int(item)) for when, _, item in notes(log)[len(before) :]], timeout=120
+def measure_recovery(
+    cluster: LargeMemoryCluster, client: Client, mode: str, number: int, quick: bool
+) -> tuple[float, float]:
+    """Power off a task's node. Return the work lost and the recovery delay in seconds."""
+    log, stop_file = create_log(cluster.shared, f"loss-{number}"), cluster.shared / f"loss-{number}.stop"
+    checkpoint = {SNAPSHOT: QUICK_RECOVERY_INTERVAL if quick else RECOVERY_INTERVAL, CHECKPOINT: True, RESTART: False}[
+        mode
+    ]
+    with dask.annotate(mesh={"checkpoint": checkpoint, "executor": "process", "speculation": False}):
+        task = client.submit(count_steps, str(log), str(stop_file), mode == CHECKPOINT, pure=False)
+    wait_for(lambda: read_log(log))
+    time.sleep(QUICK_FAILURE_TIME if quick else FAILURE_TIME)
+    if mode == SNAPSHOT:
+        wait_for(lambda: client.run_on_scheduler(get_snapshots, task.key))
+    node = client.run_on_scheduler(get_task_node, task.key)
+    cluster.power_off(node, silently=not quick)
+    failure_time = time.time()
+    before = {int(item): float(timestamp) for timestamp, _, item in read_log(log)}
+    timestamp, item = wait_for(
+        lambda: [(float(timestamp), int(item)) for timestamp, _, item in read_log(log)[len(before) :]], timeout=120
     )[0]
-    gate.touch()
+    stop_file.touch()
     client.gather(task)
     if not quick:
-        pool.restart(node)
-    return lost - before.get(item, lost), when - lost
+        cluster.restart(node)
+    return failure_time - before.get(item, failure_time), timestamp - failure_time
 
 
-def carrying(dask_scheduler: Any = None) -> int:
-    """Return how many nodes take running tasks."""
+def count_migration_targets(dask_scheduler: Any = None) -> int:
     return sum(node.accepts_migrations for node in dask_scheduler.plugins["computemesh"].registry.nodes.values())
 
 
 def run(quick: bool) -> list[Result]:
-    """Measure."""
-    ways = (IMAGED,) if quick else (IMAGED, KEPT, ANEW) * ROUNDS
+    modes = (SNAPSHOT,) if quick else (SNAPSHOT, CHECKPOINT, RESTART) * ROUNDS
 
-    def measured(pool: Roomy, client: Any) -> tuple[Any, dict[str, list[tuple[float, float]]]]:
-        wait_for(lambda: client.run_on_scheduler(carrying) == len(NODES))
-        cost, losses = costs(pool, client, quick), dict[str, list[tuple[float, float]]]()
-        for number, way in enumerate(ways):
-            wait_for(lambda: client.run_on_scheduler(carrying) == len(NODES))
-            losses.setdefault(way, []).append(one_loss(pool, client, way, number, quick))
+    def measure(cluster: LargeMemoryCluster, client: Client) -> tuple[Any, dict[str, list[tuple[float, float]]]]:
+        wait_for(lambda: client.run_on_scheduler(count_migration_targets) == len(NODES))
+        cost, losses = measure_snapshots(cluster, client, quick), dict[str, list[tuple[float, float]]]()
+        for number, mode in enumerate(modes):
+            wait_for(lambda: client.run_on_scheduler(count_migration_targets) == len(NODES))
+            losses.setdefault(mode, []).append(measure_recovery(cluster, client, mode, number, quick))
         return cost, losses
 
-    with cluster(Roomy, NODES, threads=1) as pool:
-        roomy = cast(Roomy, pool)
-        (still, new, lost, spaced), losses = pool.with_client(lambda client: measured(roomy, client))
-    size, every = f"{new[0]:.0f} MB", QUICK_EVERY if quick else EVERY
-    part = [100 * each / seconds for each, seconds in zip(lost, spaced, strict=True)]
-    beside = {
-        {KEPT: "from what it keeps itself", ANEW: "anew"}[way]: ", ".join(
-            f"{work:.1f} s lost, {after:.1f} s" for work, after in found
+    with start_cluster(LargeMemoryCluster, NODES, threads=1) as cluster:
+        mesh_cluster = cast(LargeMemoryCluster, cluster)
+        (pauses, sizes, lost, periods), losses = cluster.with_client(lambda client: measure(mesh_cluster, client))
+    size, recovery_interval = f"{sizes[0]:.0f} MB", QUICK_RECOVERY_INTERVAL if quick else RECOVERY_INTERVAL
+    overheads = [100 * loss / seconds for loss, seconds in zip(lost, periods, strict=True)]
+    baselines = {
+        {CHECKPOINT: "with mesh.resume", RESTART: "with a restart"}[mode]: ", ".join(
+            f"{work:.1f} s lost, {delay:.1f} s" for work, delay in samples
         )
-        for way, found in losses.items()
-        if way != IMAGED
+        for mode, samples in losses.items()
+        if mode != SNAPSHOT
     }
-    works, afters = zip(*losses[IMAGED], strict=True)
+    work_lost, delays = zip(*losses[SNAPSHOT], strict=True)
     return [
-        Result(f"a task of {size} stands still while it is saved", median(still), "s", spread_of(still), 0.3,
-               Direction.AT_MOST, "the same task between two images"),
-        Result("later images of it, a fiftieth being written", median(new[1:]), "MB", spread_of(new[1:]),
-               round(0.1 * new[0], 1), Direction.AT_MOST, f"the first one: {size}"),
-        Result("its work that is lost to images, as often as the mesh itself ever takes them", median(part), "%",
-               spread_of(part), 2.0, Direction.AT_MOST, "the same task between two images",
-               {"seconds for each image": round(median(lost), 2), "one every": f"{median(spaced):.0f} s",
-                f"% if its user wants one every {SHORTEST:.0f} s": round(100 * median(lost) / SHORTEST, 1)}),
-        Result("a machine falls silent: work that is lost", median(works), "s", spread_of(works),
-               float(every.split()[0]) + 2, Direction.AT_MOST, f"an image every {every}", beside),
-        Result("a machine falls silent, until its task goes on from its image", median(afters), "s", spread_of(afters),
-               15.0, Direction.AT_MOST, "10 s of them pass until it is given up"),
+        Result(f"snapshot pause, {size} task", median(pauses), "s", min_max(pauses), 0.3,
+               Direction.AT_MOST, "the same task between snapshots"),
+        Result("incremental snapshot size, 2 % of memory modified", median(sizes[1:]), "MB", min_max(sizes[1:]),
+               round(0.1 * sizes[0], 1), Direction.AT_MOST, f"the first one: {size}"),
+        Result("snapshot overhead at the shortest automatic interval", median(overheads), "%",
+               min_max(overheads), 2.0, Direction.AT_MOST, "the same task between snapshots",
+               {"seconds per snapshot": round(median(lost), 2), "interval": f"{median(periods):.0f} s",
+                f"% at a requested interval of {SHORTEST:.0f} s": round(100 * median(lost) / SHORTEST, 1)}),
+        Result("work lost to a node failure", median(work_lost), "s", min_max(work_lost),
+               float(recovery_interval.split()[0]) + 2, Direction.AT_MOST, f"a snapshot every {recovery_interval}", baselines),
+        Result("time from node failure to snapshot restore", median(delays), "s", min_max(delays),
+               15.0, Direction.AT_MOST, "the failure detection timeout of 10 s, which is included"),
     ]  # fmt: skip

@@ -1,10 +1,9 @@
-"""How much of the time that machines lend comes to something, while their owners come and go.
+"""Goodput (useful time divided by the time of all attempts) while owners reclaim and release their nodes.
 
-Six machines, each a host of its own, follow one seeded trace: a loan lasts a few tasks, then its owner takes the
-machine back at once (`mesh pause`; stock Dask's worker is killed), and lends it again after a while. A task is forty
-steps, each a timed wait that is written down: so two cores can be six machines, and what the start of a worker costs,
-which is the same few seconds for loans of hours, does not count. What is harvested is all the time that executions
-took; useful is the length of the tasks. Results are taken as they come: stock Dask loses those that lie on a worker.
+Six hosts replay a seeded availability trace. A node is reclaimed with `mesh pause`, or by killing the stock Dask
+worker. Tasks sleep in 40 logged steps, so two cores can simulate six nodes. Worker startup is excluded, because it is
+negligible for real availability periods. Results are fetched immediately, because stock Dask loses them with their
+worker.
 """
 
 from __future__ import annotations
@@ -17,151 +16,156 @@ from dataclasses import dataclass
 from functools import partial
 from math import log
 from random import Random
-from typing import Any
 
 import dask
+from distributed import Client, as_completed
 
 import computemesh as mesh_api
-from benchmarks._lan import Cluster, Mesh, Stock, cluster, new_log, note, notes
-from benchmarks.result import Direction, Result, median, spread_of
+from benchmarks._lan import Cluster, DaskCluster, MeshCluster, append_log, create_log, read_log, start_cluster
+from benchmarks.result import Direction, Result, median, min_max
 
-STEPS, STEP = 40, 0.125
-TASK = STEPS * STEP
-LOAN, AWAY = 4 * TASK, 1 * TASK
-"""Medians of how long a machine is lent, and is not, in seconds."""
+STEPS, STEP_DURATION = 40, 0.125
+TASK_DURATION = STEPS * STEP_DURATION
+MEDIAN_AVAILABLE, MEDIAN_IN_USE = 4 * TASK_DURATION, 1 * TASK_DURATION
+"""Median lengths of a node's available and in-use periods, in seconds."""
 TASKS, ROUNDS = 100, 3
-BEGUN = "begun"
+STARTED = "started"
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
-    """A machine is lent, or taken back, `at` so many seconds after the begin."""
+class Transition:
+    """A change of a node's availability, `offset` seconds after the start."""
 
-    at: float
+    offset: float
     node: str
-    lent: bool
+    available: bool
 
 
-def trace(random: Random, nodes: Iterable[str], seconds: float) -> list[Turn]:
-    """Return how owners come and go; all are away at the begin."""
-    turns = []
+def generate_trace(random: Random, nodes: Iterable[str], seconds: float) -> list[Transition]:
+    """Return random transitions in time order. All nodes start as available."""
+    transitions = []
     for node in nodes:
-        at, lent = 0.0, True
+        offset, available = 0.0, True
         while True:
-            at += random.expovariate(log(2) / (LOAN if lent else AWAY))
-            lent = not lent
-            if at >= seconds:
+            offset += random.expovariate(log(2) / (MEDIAN_AVAILABLE if available else MEDIAN_IN_USE))
+            available = not available
+            if offset >= seconds:
                 break
-            turns.append(Turn(at, node, lent))
-    return sorted(turns, key=lambda turn: turn.at)
+            transitions.append(Transition(offset, node, available))
+    return sorted(transitions, key=lambda transition: transition.offset)
 
 
-def useful_part(lines: Iterable[Sequence[str]]) -> float:
-    """Return useful ÷ harvested time of a job that is done, from its notes (when, process, task, step).
+def compute_goodput(records: Iterable[Sequence[str]]) -> float:
+    """Return the goodput of a finished job from its ``(time, pid, task, step)`` records.
 
-    A step's length is the median as it was measured, so that a busy machine, whose timers are late, is no waste. An
-    execution that was cut off has run for a part of a step more than it could write down; it counts as a whole one.
+    Useful time is based on the measured median step, so late timers on a busy machine do not count as waste.
+    The unlogged last step of an interrupted attempt counts as a full step.
     """
-    newest: dict[tuple[str, str], float] = {}
-    cut: set[tuple[str, str]] = set()
-    took, cuts = [], 0
-    for when, process, task, step in lines:
-        execution = process, task
-        if step == BEGUN:
-            # A process may run the same task again after it was cut off.
-            cuts += execution in cut
-            cut.add(execution)
+    last_seen: dict[tuple[str, str], float] = {}
+    unfinished: set[tuple[str, str]] = set()
+    durations, interruptions = [], 0
+    for timestamp, pid, task, step in records:
+        attempt = pid, task
+        if step == STARTED:
+            # A process can retry the same task after an interruption.
+            interruptions += attempt in unfinished
+            unfinished.add(attempt)
         else:
-            took.append(float(when) - newest[execution])
-        newest[execution] = float(when)
+            durations.append(float(timestamp) - last_seen[attempt])
+        last_seen[attempt] = float(timestamp)
         if step == str(STEPS - 1):
-            cut.remove(execution)
-    length, tasks = median(took), len({task for _, task in newest})
-    return tasks * STEPS * length / (sum(took) + (cuts + len(cut)) * length)
+            unfinished.remove(attempt)
+    step_duration, tasks = median(durations), len({task for _, task in last_seen})
+    return tasks * STEPS * step_duration / (sum(durations) + (interruptions + len(unfinished)) * step_duration)
 
 
-def steps(log: str, task: int) -> int:
-    """Take a while in steps."""
-    note(log, task, BEGUN)
+def run_steps(log: str, task: int) -> int:
+    append_log(log, task, STARTED)
     for step in range(STEPS):
-        time.sleep(STEP)
-        note(log, task, step)
+        time.sleep(STEP_DURATION)
+        append_log(log, task, step)
     return task
 
 
-def saved_steps(log: str, task: int) -> int:
-    """Take the same while, and go on where it was when the machine is taken back."""
-    note(log, task, BEGUN)
+def run_resumable_steps(log: str, task: int) -> int:
+    append_log(log, task, STARTED)
     for step in mesh_api.resume(range(STEPS)):
-        time.sleep(STEP)
-        note(log, task, step)
+        time.sleep(STEP_DURATION)
+        append_log(log, task, step)
     return task
 
 
-def live(pool: Cluster, turns: Sequence[Turn], over: threading.Event) -> None:
-    """Let the owners come and go until the job is over, then lend all again."""
-    begun, lent = time.monotonic(), dict.fromkeys(pool.nodes, True)
-    for turn in turns:
-        if over.wait(max(0.0, begun + turn.at - time.monotonic())):
+def replay_trace(cluster: Cluster, transitions: Sequence[Transition], finished: threading.Event) -> None:
+    """Apply transitions until the job finishes, then make all nodes available."""
+    start_time, available = time.monotonic(), dict.fromkeys(cluster.nodes, True)
+    for transition in transitions:
+        if finished.wait(max(0.0, start_time + transition.offset - time.monotonic())):
             break
-        (pool.lend if turn.lent else pool.take_back)(turn.node)
-        lent[turn.node] = turn.lent
-    over.wait()
-    for node in (node for node, there in lent.items() if not there):
-        pool.lend(node)
+        (cluster.resume_node if transition.available else cluster.reclaim_node)(transition.node)
+        available[transition.node] = transition.available
+    finished.wait()
+    for node in (node for node, is_available in available.items() if not is_available):
+        cluster.resume_node(node)
 
 
-def job(pool: Cluster, work: Callable[[str, int], int], tasks: int, turns: Sequence[Turn]) -> float:
-    """Run a job while owners come and go; return useful ÷ harvested time."""
-    notebook = new_log(pool.shared, f"{work.__name__}.notes")
+def run_job(
+    cluster: Cluster, function: Callable[[str, int], int], tasks: int, transitions: Sequence[Transition]
+) -> float:
+    """Run a job while the trace is replayed, and return its goodput."""
+    task_log = create_log(cluster.shared, f"{function.__name__}.log")
 
-    def there(client: Any) -> None:
-        from distributed import as_completed
-
-        over = threading.Event()
-        owners = threading.Thread(target=live, args=(pool, turns, over))
+    def compute(client: Client) -> None:
+        finished = threading.Event()
+        owners = threading.Thread(target=replay_trace, args=(cluster, transitions, finished))
         owners.start()
         try:
-            with dask.annotate(**({"mesh": {"checkpoint": True}} if work is saved_steps else {})):
-                ended = as_completed(client.map(partial(work, str(notebook)), range(tasks), pure=False))
-            done = sorted(future.result() for future in ended)
-            if done != list(range(tasks)):
-                raise RuntimeError(f"of tasks 0 to {tasks - 1} there are the results {done}")
+            with dask.annotate(**({"mesh": {"checkpoint": True}} if function is run_resumable_steps else {})):
+                completed = as_completed(client.map(partial(function, str(task_log)), range(tasks), pure=False))
+            results = sorted(future.result() for future in completed)
+            if results != list(range(tasks)):
+                raise RuntimeError(f"Expected the results 0 to {tasks - 1}, got {results}.")
         finally:
-            over.set()
+            finished.set()
             owners.join()
 
-    pool.with_client(there)
-    return useful_part(notes(notebook))
+    cluster.with_client(compute)
+    return compute_goodput(read_log(task_log))
 
 
 def run(quick: bool) -> list[Result]:
-    """Measure."""
     nodes = [f"node-{number}" for number in range(2 if quick else 6)]
     tasks, rounds = (2, 1) if quick else (TASKS, ROUNDS)
-    kinds: dict[type[Cluster], tuple[Callable[[str, int], int], ...]] = {Stock: (steps,), Mesh: (steps, saved_steps)}
-    found: dict[tuple[type[Cluster], Any], list[float]] = defaultdict(list)
+    workloads: dict[type[Cluster], tuple[Callable[[str, int], int], ...]] = {
+        DaskCluster: (run_steps,),
+        MeshCluster: (run_steps, run_resumable_steps),
+    }
+    goodput: dict[tuple[type[Cluster], object], list[float]] = defaultdict(list)
     for number in range(rounds):
-        # Longer than any job takes.
-        turns = trace(Random(number), nodes, 20 * tasks * TASK / len(nodes))
+        # The trace must outlast the job.
+        transitions = generate_trace(Random(number), nodes, 20 * tasks * TASK_DURATION / len(nodes))
         if quick:
-            turns = [Turn(TASK / 2, nodes[0], False), Turn(TASK / 2 + 1, nodes[0], True)]
-        for kind, works in kinds.items():
-            with cluster(kind, nodes, threads=1) as pool:
-                for work in works:
-                    found[kind, work].append(job(pool, work, tasks, turns))
-    stock = found[Stock, steps]
-    beside = f"{median(stock):.3f} ({min(stock):.3f} to {max(stock):.3f})"
+            transitions = [
+                Transition(TASK_DURATION / 2, nodes[0], False),
+                Transition(TASK_DURATION / 2 + 1, nodes[0], True),
+            ]
+        for cluster_type, functions in workloads.items():
+            with start_cluster(cluster_type, nodes, threads=1) as cluster:
+                for function in functions:
+                    goodput[cluster_type, function].append(run_job(cluster, function, tasks, transitions))
+    stock = goodput[DaskCluster, run_steps]
+    baseline = f"{median(stock):.3f} ({min(stock):.3f} to {max(stock):.3f})"
     return [
         Result(
-            name=f"useful part of harvested time, {name} checkpoints",
-            figure=median(found[Mesh, work]),
+            name=f"goodput {name} checkpoints",
+            value=median(goodput[MeshCluster, function]),
             unit="",
-            spread=spread_of(found[Mesh, work]),
+            spread=min_max(goodput[MeshCluster, function]),
             goal=goal,
             direction=Direction.AT_LEAST,
-            compared_with=f"stock Dask, same trace in the same run: {beside}",
-            detail={"tasks": f"{tasks} of {TASK:g} s on {len(nodes)} machines, median loan {LOAN:g} s"},
+            compared_with=f"stock Dask, same trace in the same run: {baseline}",
+            detail={
+                "tasks": f"{tasks} of {TASK_DURATION:g} s on {len(nodes)} machines, median availability {MEDIAN_AVAILABLE:g} s"
+            },
         )
-        for name, work, goal in (("without", steps, 0.85), ("with", saved_steps, 0.95))
+        for name, function, goal in (("without", run_steps, 0.85), ("with", run_resumable_steps, 0.95))
     ]

@@ -20,7 +20,7 @@ import psutil
 from playwright.sync_api import CDPSession, Page
 
 from benchmarks._lab import simulated_driver
-from benchmarks.result import Direction, Result, median, spread_of
+from benchmarks.result import Direction, Result, median, min_max
 from computemesh.testing.browser import JupyterLab, chromium
 
 SMALL_MESH, MEDIUM_MESH, LARGE_MESH = 60, 500, 2000
@@ -136,7 +136,7 @@ def profiled_lab(nodes: int, quick: bool) -> Iterator[tuple[JupyterLab, PageProf
 
 def at_most(name: str, values: list[float], unit: str, goal: float, baseline: str, **detail: Any) -> Result:
     """Return a result whose median must not exceed `goal`."""
-    return Result(name, median(values), unit, spread_of(values), goal, Direction.AT_MOST, baseline, detail)
+    return Result(name, median(values), unit, min_max(values), goal, Direction.AT_MOST, baseline, detail)
 
 
 def measure_closed_panel(lab: JupyterLab, profiler: PageProfiler) -> Result:

@@ -1,10 +1,10 @@
-"""What the silent end of a whole machine costs: nobody says goodbye, no connection is reset.
+"""Recovery times when a node fails without closing its connections.
 
-A driver, a laptop and a desk, each a host of its own with a real cable. The laptop runs two tasks when all of its
-processes are stopped, or its cable is pulled, or both, as when its lid is closed. One of them may run twice: the desk
-gets it as soon as the laptop is suspected. The other must not, and begins anew once the laptop counts as dead. Then all
-is undone, and the laptop has to serve again by itself. After a sleep too short for death its tasks go on instead; after
-a longer one the result of what it was in the middle of still counts, if it comes before that of the desk.
+The laptop node runs two tasks and is then stopped, unplugged, or both (suspended). The speculative task starts on the
+other node once the laptop is suspected. The exclusive task restarts once it is declared dead. The fault is then healed,
+and the laptop must rejoin by itself.
+
+After a short suspend, tasks continue. After a long one, the original attempt's result is used if it arrives first.
 """
 
 from __future__ import annotations
@@ -15,264 +15,272 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import dask
+from distributed import Client, Future
 
-from benchmarks._lan import Cluster, Mesh, Stock, cluster, new_log, note, notes
-from benchmarks.result import Direction, Result, median, spread_of
+from benchmarks._lan import Cluster, DaskCluster, MeshCluster, append_log, create_log, read_log, start_cluster
+from benchmarks.result import Direction, Result, median, min_max
 from computemesh.testing import wait_for
 
-TWICE, ONCE = "twice", "once"
+SPECULATIVE, EXCLUSIVE = "speculative", "exclusive"
 LAPTOP, NODES = "laptop", ("laptop", "desk")
-SHORT = 7.0
-"""Seconds of a sleep that is over before anybody counts as dead."""
-BEAT = 2.0
-GIVEN_UP = 20.0
-"""Seconds after which the interrupted run of a machine that woke is taken for lost."""
+SHORT_SUSPEND = 7.0
+"""In seconds. Too short for the node to be declared dead."""
+HEARTBEAT_INTERVAL = 2.0
+REATTACH_TIMEOUT = 20.0
+"""Seconds to wait for the original attempt's result after the node resumes."""
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
-    """What befalls the laptop."""
+class Fault:
+    """A failure mode of the laptop."""
 
     name: str
     stopped: bool = False
     unplugged: bool = False
 
 
-STOPPED, UNPLUGGED = Way("stopped", stopped=True), Way("unplugged", unplugged=True)
-ASLEEP = Way("asleep", stopped=True, unplugged=True)
+STOPPED, UNPLUGGED = Fault("stopped", stopped=True), Fault("unplugged", unplugged=True)
+SUSPENDED = Fault("suspended", stopped=True, unplugged=True)
 
 
 @dataclass(frozen=True, slots=True)
-class Silence:
-    """Seconds: from the silence until each task runs elsewhere, and from its end until the laptop serves again."""
+class RecoveryTimes:
+    """Seconds from the fault until each task starts elsewhere, and from healing until the laptop runs a task."""
 
-    twice: float
-    once: float
-    back: float
+    speculation: float
+    reschedule: float
+    rejoin: float
 
 
-def waits(log: str, name: str, gate: str) -> str:
-    """Write down that it starts, and run until somebody opens the gate."""
-    note(log, name)
+def block(log: str, name: str, stop_file: str) -> str:
+    """Log the start, then wait until `stop_file` exists."""
+    append_log(log, name)
     deadline = time.monotonic() + 600
-    while not Path(gate).exists() and time.monotonic() < deadline:
+    while not Path(stop_file).exists() and time.monotonic() < deadline:
         time.sleep(0.02)
     return name
 
 
-def goes_on(log: str, gate: str) -> str:
-    """Write down that it starts, and run until somebody opens the gate of this run, or of all."""
-    run = secrets.token_hex(4)
-    note(log, run)
+def block_attempt(log: str, stop_file: str) -> str:
+    """Log a random attempt ID, then wait until `stop_file` exists, with or without that ID as its suffix."""
+    attempt = secrets.token_hex(4)
+    append_log(log, attempt)
     deadline = time.monotonic() + 600
-    while not (Path(f"{gate}.{run}").exists() or Path(gate).exists()) and time.monotonic() < deadline:
+    while not (Path(f"{stop_file}.{attempt}").exists() or Path(stop_file).exists()) and time.monotonic() < deadline:
         time.sleep(0.02)
-    return run
+    return attempt
 
 
-def befall(pool: Cluster, way: Way) -> None:
-    """Silence the laptop."""
-    if way.unplugged:
-        pool.hosts[LAPTOP].unplug()
-    if way.stopped:
-        pool.signal_tree(LAPTOP, signal.SIGSTOP)
+def inject(cluster: Cluster, fault: Fault) -> None:
+    if fault.unplugged:
+        cluster.hosts[LAPTOP].unplug()
+    if fault.stopped:
+        cluster.signal_tree(LAPTOP, signal.SIGSTOP)
 
 
-def undo(pool: Cluster, way: Way) -> None:
-    """Let it speak again."""
-    if way.stopped:
-        pool.signal_tree(LAPTOP, signal.SIGCONT)
-    if way.unplugged:
-        pool.hosts[LAPTOP].plug_in()
+def heal(cluster: Cluster, fault: Fault) -> None:
+    if fault.stopped:
+        cluster.signal_tree(LAPTOP, signal.SIGCONT)
+    if fault.unplugged:
+        cluster.hosts[LAPTOP].plug_in()
 
 
-class Round:
-    """One silence: tasks on the laptop, a log of their starts, and a gate that ends them."""
+class Trial:
+    """Blocking tasks on the laptop, with a log of their attempts."""
 
-    def __init__(self, pool: Cluster, client: Any, name: str, tasks: tuple[str, ...] = (TWICE, ONCE)) -> None:
-        self._pool, self._client = pool, client
-        self._log, self._gate = new_log(pool.shared, f"{name}.notes"), pool.shared / f"{name}.gate"
-        # A machine that has been there for a while has a spare capsule; what is still starting would slow the rest.
+    def __init__(
+        self, cluster: Cluster, client: Client, name: str, tasks: tuple[str, ...] = (SPECULATIVE, EXCLUSIVE)
+    ) -> None:
+        self._cluster, self._client = cluster, client
+        self._log, self._stop_file = create_log(cluster.shared, f"{name}.log"), cluster.shared / f"{name}.stop"
+        # Warm up the process executor, so that its startup does not affect the measurement.
         with dask.annotate(mesh={"pool": LAPTOP, "executor": "process"}):
             client.submit(abs, 1, pure=False).result(timeout=60)
         self._tasks = [self._submit(task) for task in tasks]
-        wait_for(lambda: all(self.starts(task) for task in tasks))
+        wait_for(lambda: all(self.start_times(task) for task in tasks))
 
-    def _submit(self, task: str) -> Any:
-        with dask.annotate(**({"mesh": {"speculation": False}} if task == ONCE else {})):
+    def _submit(self, task: str) -> Future[str]:
+        with dask.annotate(**({"mesh": {"speculation": False}} if task == EXCLUSIVE else {})):
             return self._client.submit(
-                waits, str(self._log), task, str(self._gate), pure=False, workers=[LAPTOP], allow_other_workers=True
+                block,
+                str(self._log),
+                task,
+                str(self._stop_file),
+                pure=False,
+                workers=[LAPTOP],
+                allow_other_workers=True,
             )
 
-    def starts(self, name: str) -> list[float]:
-        """Return when a task has begun, each time."""
-        return [float(when) for when, _, task in notes(self._log) if task == name]
+    def start_times(self, name: str) -> list[float]:
+        return [float(timestamp) for timestamp, _, task in read_log(self._log) if task == name]
 
-    def seconds_until_again(self, name: str, since: float, bound: float) -> float:
-        """Return how long after `since` a task has begun a second time; `bound` when it has not by then."""
-        while len(self.starts(name)) < 2:
-            if time.time() - since > bound:
-                return bound
+    def measure_retry(self, name: str, since: float, timeout: float) -> float:
+        """Return the seconds from `since` until a task's second attempt, at most `timeout`."""
+        while len(self.start_times(name)) < 2:
+            if time.time() - since > timeout:
+                return timeout
             time.sleep(0.01)
-        return self.starts(name)[1] - since
+        return self.start_times(name)[1] - since
 
-    def serves_again(self) -> float:
-        """Return after how many seconds the laptop has begun a task that only it may run."""
+    def measure_rejoin(self) -> float:
+        """Return the seconds until the laptop starts a new task."""
         since = time.time()
         with dask.annotate(mesh={"pool": LAPTOP}):
-            self._client.submit(note, str(self._log), "back", pure=False).result(timeout=120)
-        return self.starts("back")[0] - since
+            self._client.submit(append_log, str(self._log), "rejoined", pure=False).result(timeout=120)
+        return self.start_times("rejoined")[0] - since
 
-    def end(self) -> None:
-        """Let the tasks end, and wait for their results."""
-        self._gate.touch()
+    def finish(self) -> None:
+        self._stop_file.touch()
         self._client.gather(self._tasks)
 
 
-def one_silence(pool: Cluster, client: Any, way: Way, name: str) -> Silence:
-    """Silence the laptop until its tasks run elsewhere, and wake it."""
-    silence = Round(pool, client, name)
+def measure_failure(cluster: Cluster, client: Client, fault: Fault, name: str) -> RecoveryTimes:
+    """Inject a fault until both tasks run elsewhere, then heal it."""
+    trial = Trial(cluster, client, name)
     since = time.time()
-    befall(pool, way)
-    twice = silence.seconds_until_again(TWICE, since, 60)
-    once = silence.seconds_until_again(ONCE, since, 60)
-    undo(pool, way)
-    back = silence.serves_again()
-    silence.end()
-    return Silence(twice, once, back)
+    inject(cluster, fault)
+    speculation = trial.measure_retry(SPECULATIVE, since, 60)
+    reschedule = trial.measure_retry(EXCLUSIVE, since, 60)
+    heal(cluster, fault)
+    rejoin = trial.measure_rejoin()
+    trial.finish()
+    return RecoveryTimes(speculation, reschedule, rejoin)
 
 
-def one_nap(pool: Cluster, client: Any, name: str) -> tuple[float, int]:
-    """Let the laptop sleep shortly; return when it serves again, and how often its interrupted task ran once more."""
-    # One thread is free, so that it can serve at once.
-    nap = Round(pool, client, name, (ONCE,))
-    befall(pool, ASLEEP)
-    time.sleep(SHORT)
-    undo(pool, ASLEEP)
-    back = nap.serves_again()
-    nap.end()
-    return back, len(nap.starts(ONCE)) - 1
+def measure_short_suspend(cluster: Cluster, client: Client, name: str) -> tuple[float, int]:
+    """Return the rejoin time in seconds and the number of retries of the interrupted task."""
+    # Leave one thread free for the task that measures the rejoin time.
+    trial = Trial(cluster, client, name, (EXCLUSIVE,))
+    inject(cluster, SUSPENDED)
+    time.sleep(SHORT_SUSPEND)
+    heal(cluster, SUSPENDED)
+    rejoin = trial.measure_rejoin()
+    trial.finish()
+    return rejoin, len(trial.start_times(EXCLUSIVE)) - 1
 
 
-def one_sleep(pool: Cluster, client: Any, name: str) -> float:
-    """Let the laptop sleep until its task has long begun at the desk; return when the first run's result is there."""
-    log, gate = new_log(pool.shared, f"{name}.notes"), pool.shared / f"{name}.gate"
-    there = {"workers": [LAPTOP], "allow_other_workers": True}
-    task = client.submit(goes_on, str(log), str(gate), pure=False, **there)
-    wait_for(lambda: notes(log))
-    first = notes(log)[0][2]
-    befall(pool, ASLEEP)
-    wait_for(lambda: len(notes(log)) > 1 and len(client.scheduler_info(-1)["workers"]) == 1)
-    undo(pool, ASLEEP)
+def measure_reattachment(cluster: Cluster, client: Client, name: str) -> float:
+    """Suspend the laptop until it is declared dead. Return the seconds from resuming until its result arrives."""
+    log, stop_file = create_log(cluster.shared, f"{name}.log"), cluster.shared / f"{name}.stop"
+    placement = {"workers": [LAPTOP], "allow_other_workers": True}
+    task = client.submit(block_attempt, str(log), str(stop_file), pure=False, **placement)
+    wait_for(lambda: read_log(log))
+    first = read_log(log)[0][2]
+    inject(cluster, SUSPENDED)
+    wait_for(lambda: len(read_log(log)) > 1 and len(client.scheduler_info(-1)["workers"]) == 1)
+    heal(cluster, SUSPENDED)
     since = time.time()
-    Path(f"{gate}.{first}").touch()
+    Path(f"{stop_file}.{first}").touch()
     try:
-        counts = task.result(timeout=GIVEN_UP) == first
+        accepted = task.result(timeout=REATTACH_TIMEOUT) == first
     except TimeoutError:
-        counts = False
-    took = time.time() - since if counts else GIVEN_UP
-    gate.touch()
+        accepted = False
+    delay = time.time() - since if accepted else REATTACH_TIMEOUT
+    stop_file.touch()
     client.gather(task)
     client.wait_for_workers(len(NODES), timeout=60)
-    return took
+    return delay
 
 
-def stock_silence(ways: tuple[Way, ...], bound: float) -> dict[str, float]:
-    """Return until when stock Dask has not begun the laptop's tasks elsewhere, `bound` at most, by way."""
+def measure_stock_dask(faults: tuple[Fault, ...], timeout: float) -> dict[str, float]:
+    """Return the seconds until stock Dask reschedules a task, at most `timeout`, for each fault."""
 
-    def measured(pool: Cluster, client: Any) -> dict[str, float]:
-        found = {}
-        for way in ways:
-            silence = Round(pool, client, way.name)
+    def measure(cluster: Cluster, client: Client) -> dict[str, float]:
+        delays = {}
+        for fault in faults:
+            trial = Trial(cluster, client, fault.name)
             since = time.time()
-            befall(pool, way)
-            found[way.name] = silence.seconds_until_again(ONCE, since, bound)
-            undo(pool, way)
-            silence.end()
-        return found
+            inject(cluster, fault)
+            delays[fault.name] = trial.measure_retry(EXCLUSIVE, since, timeout)
+            heal(cluster, fault)
+            trial.finish()
+        return delays
 
-    with cluster(Stock, NODES, threads=2) as pool:
-        return pool.with_client(lambda client: measured(pool, client))
+    with start_cluster(DaskCluster, NODES, threads=2) as cluster:
+        return cluster.with_client(lambda client: measure(cluster, client))
 
 
 def run(quick: bool) -> list[Result]:
-    """Measure."""
-    ways = (ASLEEP,) if quick else (STOPPED, UNPLUGGED, ASLEEP) * 4
-    bound = 2.0 if quick else 60.0
+    faults = (SUSPENDED,) if quick else (STOPPED, UNPLUGGED, SUSPENDED) * 4
+    timeout = 2.0 if quick else 60.0
     random = Random(0)
 
-    def measured(pool: Cluster, client: Any) -> tuple[list[Silence], list[tuple[float, int]], list[float]]:
-        silences, naps, sleeps = [], [], []
-        for number, way in enumerate(ways):
-            # The silence begins at any moment between two beats.
-            time.sleep(random.uniform(0, BEAT))
-            silences.append(one_silence(pool, client, way, f"{way.name}-{number}"))
+    def measure(cluster: Cluster, client: Client) -> tuple[list[RecoveryTimes], list[tuple[float, int]], list[float]]:
+        failures, suspends, reattachments = [], [], []
+        for number, fault in enumerate(faults):
+            # Inject the fault at a random point between heartbeats.
+            time.sleep(random.uniform(0, HEARTBEAT_INTERVAL))
+            failures.append(measure_failure(cluster, client, fault, f"{fault.name}-{number}"))
         for number in range(0 if quick else 4):
-            time.sleep(random.uniform(0, BEAT))
-            naps.append(one_nap(pool, client, f"nap-{number}"))
+            time.sleep(random.uniform(0, HEARTBEAT_INTERVAL))
+            suspends.append(measure_short_suspend(cluster, client, f"suspend-{number}"))
         for number in range(1 if quick else 4):
-            time.sleep(random.uniform(0, BEAT))
-            sleeps.append(one_sleep(pool, client, f"sleep-{number}"))
-        return silences, naps, sleeps
+            time.sleep(random.uniform(0, HEARTBEAT_INTERVAL))
+            reattachments.append(measure_reattachment(cluster, client, f"reattach-{number}"))
+        return failures, suspends, reattachments
 
-    with cluster(Mesh, NODES, threads=2) as pool:
-        silences, naps, sleeps = pool.with_client(lambda client: measured(pool, client))
-    stock = stock_silence((STOPPED,) if quick else (STOPPED, UNPLUGGED), bound)
-    beside = ", ".join(f"{way} {'> ' if took >= bound else ''}{took:.1f} s" for way, took in stock.items())
-    compared = f"stock Dask, same tasks and machines in the same run: {beside}"
+    with start_cluster(MeshCluster, NODES, threads=2) as cluster:
+        failures, suspends, reattachments = cluster.with_client(lambda client: measure(cluster, client))
+    stock = measure_stock_dask((STOPPED,) if quick else (STOPPED, UNPLUGGED), timeout)
+    summary = ", ".join(f"{fault} {'> ' if delay >= timeout else ''}{delay:.1f} s" for fault, delay in stock.items())
+    baseline = f"stock Dask, same tasks and machines in the same run: {summary}"
 
-    def result(name: str, found: list[float], goal: float, compared_with: str) -> Result:
-        by_way = {
-            f"{way.name}": ", ".join(f"{took:.1f}" for each, took in zip(ways, found, strict=False) if each is way)
-            for way in dict.fromkeys(ways)
+    def make_result(name: str, delays: list[float], goal: float, compared_with: str) -> Result:
+        by_fault = {
+            f"{fault.name}": ", ".join(
+                f"{delay:.1f}" for failure, delay in zip(faults, delays, strict=False) if failure is fault
+            )
+            for fault in dict.fromkeys(faults)
         }
-        return Result(name, median(found), "s", spread_of(found), goal, Direction.AT_MOST, compared_with, by_way)
+        return Result(name, median(delays), "s", min_max(delays), goal, Direction.AT_MOST, compared_with, by_fault)
 
-    found = [
-        result(
-            "silent machine, until its task runs on a spare one too", [each.twice for each in silences], 6.5, compared
+    results = [
+        make_result(
+            "time from node failure to speculative attempt",
+            [failure.speculation for failure in failures],
+            6.5,
+            baseline,
         ),
-        result(
-            "silent machine, until a task that must not run twice does",
-            [each.once for each in silences],
+        make_result(
+            "time from node failure to rescheduling",
+            [failure.reschedule for failure in failures],
             10.5,
-            compared,
+            baseline,
         ),
-        result("woken after its death, until it serves again", [each.back for each in silences], 5.0, "nothing"),
+        make_result("rejoin time of a dead node", [failure.rejoin for failure in failures], 5.0, "-"),
         Result(
-            "woken after its death, until the result of its interrupted task counts",
-            median(sleeps),
+            "time from resume to the result of a reattached task",
+            median(reattachments),
             "s",
-            spread_of(sleeps),
+            min_max(reattachments),
             5.0,
             Direction.AT_MOST,
-            "nothing",
+            "-",
         ),
     ]
-    if naps:
-        again = [float(count) for _, count in naps]
-        back = [took for took, _ in naps]
-        found += [
+    if suspends:
+        retries = [float(count) for _, count in suspends]
+        rejoin = [delay for delay, _ in suspends]
+        results += [
             Result(
-                "woken after a nap, until it serves again",
-                median(back),
+                "rejoin time after a short suspend",
+                median(rejoin),
                 "s",
-                spread_of(back),
+                min_max(rejoin),
                 5.0,
                 Direction.AT_MOST,
-                "nothing",
+                "-",
             ),
             Result(
-                "tasks interrupted by a nap that run again",
-                max(again),
+                "retries after a short suspend",
+                max(retries),
                 "",
-                spread_of(again),
+                min_max(retries),
                 0,
                 Direction.AT_MOST,
-                "nothing",
+                "-",
             ),
         ]
-    return found
+    return results

@@ -1,8 +1,7 @@
-"""How well the mesh uses nodes of different speeds: makespan of 200 tasks on speeds 1:2:4:8, ÷ work ÷ total speed.
+"""Makespan of 200 tasks on nodes with speeds 1:2:4:8, relative to the ideal (total work / total speed).
 
-The nodes are simulated by timed waits: real Dask workers with one thread each, whose tasks sleep for their length
-divided by the node's speed. So the figure shows placement, not the machine's CPU. Both sides know the mean length of
-each task prefix beforehand, through Dask's own setting.
+Tasks sleep for their length divided by the node's speed, so the result reflects only placement.
+Both schedulers are given the mean duration of each task prefix through Dask's configuration.
 """
 
 from __future__ import annotations
@@ -10,17 +9,16 @@ from __future__ import annotations
 import asyncio
 import time
 from random import Random
-from typing import Any
 
 from distributed import get_worker
 
-from benchmarks._simulated_cluster import simulated
-from benchmarks.result import Direction, Result, median, spread_of
+from benchmarks._simulated_cluster import simulated_cluster
+from benchmarks.result import Direction, Result, median, min_max
 
 GOAL = 1.10
 SPEEDS = {"node-1": 1.0, "node-2": 2.0, "node-4": 4.0, "node-8": 8.0}
 LENGTHS = (0.5, 0.7, 0.8, 0.9, 1.0, 1.2, 1.5, 2.0)
-"""Of the prefixes, in mean lengths."""
+"""The task length of each prefix, relative to the mean."""
 TASKS = 200
 
 
@@ -29,8 +27,8 @@ def work(length: float, _number: int) -> float:
     return length
 
 
-def plan(mean: float, random: Random) -> list[tuple[str, float]]:
-    """Return (key, seconds at speed 1) of each task, shuffled; the key's prefix tells the length."""
+def make_tasks(mean: float, random: Random) -> list[tuple[str, float]]:
+    """Return shuffled ``(key, seconds at speed 1)`` pairs. Tasks with the same prefix have the same length."""
     tasks = [
         (f"work{number % len(LENGTHS)}-{number}", LENGTHS[number % len(LENGTHS)] * mean) for number in range(TASKS)
     ]
@@ -38,46 +36,45 @@ def plan(mean: float, random: Random) -> list[tuple[str, float]]:
     return tasks
 
 
-async def makespan(mesh: bool, tasks: list[tuple[str, float]], mean: float) -> tuple[float, dict[str, int]]:
+async def measure_makespan(mesh: bool, tasks: list[tuple[str, float]], mean: float) -> tuple[float, dict[str, int]]:
     """Return the seconds from submission to the last result, and how many tasks each node ran."""
-    usual = len(SPEEDS) / sum(SPEEDS.values())
-    durations = {f"work{index}": length * mean * usual for index, length in enumerate(LENGTHS)}
-    async with simulated(mesh, SPEEDS, durations) as (scheduler, client):
-        begun = time.perf_counter()
+    mean_slowdown = len(SPEEDS) / sum(SPEEDS.values())
+    durations = {f"work{index}": length * mean * mean_slowdown for index, length in enumerate(LENGTHS)}
+    async with simulated_cluster(mesh, SPEEDS, durations) as (scheduler, client):
+        start_time = time.perf_counter()
         keys, lengths = zip(*tasks, strict=True)
         futures = client.map(work, lengths, range(len(tasks)), key=list(keys))
         await client.gather(futures)
-        taken = time.perf_counter() - begun
-        ran = dict.fromkeys(SPEEDS, 0)
+        elapsed = time.perf_counter() - start_time
+        task_counts = dict.fromkeys(SPEEDS, 0)
         for future in futures:
             for ws in scheduler.tasks[future.key].who_has or ():
-                ran[ws.name] += 1
-        return taken, ran
+                task_counts[ws.name] += 1
+        return elapsed, task_counts
 
 
 def run(quick: bool) -> Result:
-    """Measure."""
     mean, rounds = (0.3, 1) if quick else (0.7, 5)
-    ours: list[float] = []
-    stock: list[float] = []
-    detail: dict[str, Any] = {"nodes": "timed waits at speeds 1:2:4:8", "tasks": TASKS}
+    mesh_ratios: list[float] = []
+    stock_ratios: list[float] = []
+    detail: dict[str, object] = {"nodes": "simulated, speeds 1:2:4:8", "tasks": TASKS}
     for number in range(rounds):
-        tasks = plan(mean, Random(number))
+        tasks = make_tasks(mean, Random(number))
         ideal = sum(length for _, length in tasks) / sum(SPEEDS.values())
-        for mesh, found in ((False, stock), (True, ours)):
-            taken, ran = asyncio.run(makespan(mesh, tasks, mean))
-            found.append(taken / ideal)
+        for mesh, ratios in ((False, stock_ratios), (True, mesh_ratios)):
+            elapsed, task_counts = asyncio.run(measure_makespan(mesh, tasks, mean))
+            ratios.append(elapsed / ideal)
             label = "mesh" if mesh else "stock Dask"
             detail[f"{label}, round {number}"] = (
-                f"{taken:.2f} s of {ideal:.2f} s ideal: {taken / ideal:.3f}; tasks by node {list(ran.values())}"
+                f"{elapsed:.2f} s of {ideal:.2f} s ideal: {elapsed / ideal:.3f}; tasks by node {list(task_counts.values())}"
             )
     return Result(
         name="makespan",
-        figure=median(ours),
+        value=median(mesh_ratios),
         unit="× ideal",
-        spread=spread_of(ours),
+        spread=min_max(mesh_ratios),
         goal=GOAL,
         direction=Direction.AT_MOST,
-        compared_with=f"stock Dask, same tasks and nodes in the same run: {median(stock):.3f} × ideal",
+        compared_with=f"stock Dask, same tasks and nodes in the same run: {median(stock_ratios):.3f} × ideal",
         detail=detail,
     )

@@ -1,8 +1,7 @@
-"""What a running task loses when it goes to another machine: by its memory, by the way it goes, and without moving.
+"""Cost of live migration by memory size and transfer mode, compared with restarting the task.
 
-Two hosts with real cables, a driver, agents and workers as people have them. From one of the nodes a task's memory
-follows while it runs on, from the other the task takes it along; so one that goes to and fro shows both ways. It looks
-at the clock all the time, writes into a tenth of its memory, and notes each moment at which it was not there.
+One of two hosts sends tasks with post-copy and the other with stop-and-copy, so a round trip measures both modes.
+The task writes to a tenth of its memory and polls the clock to detect its own pauses.
 """
 
 from __future__ import annotations
@@ -20,372 +19,396 @@ from typing import Any
 import dask
 import numpy as np
 import psutil
+from distributed import Client
 
-from benchmarks._lan import Cluster, Mesh, cluster, new_log, note, notes
-from benchmarks.churn import STEP, TASK, saved_steps, steps
-from benchmarks.result import Direction, Result, median, spread_of
+from benchmarks._lan import Cluster, MeshCluster, append_log, create_log, read_log, start_cluster
+from benchmarks.churn import STEP_DURATION, TASK_DURATION, run_resumable_steps, run_steps
+from benchmarks.result import Direction, Result, median, min_max
 from computemesh.exceptions import RequestRejectedError
 from computemesh.net.api_client import DriverClient
-from computemesh.node_agent.migration.postcopy import session as pipes
+from computemesh.node_agent.migration.postcopy import session
 from computemesh.testing import wait_for
 from computemesh.testing.migration_service import private_migration_service
 
-FOLLOWED, ALONG, LATER = "follows it", "goes along", "later"
-NODES = ("follows", "along")
-"""By what happens to the memory of those who leave."""
+POST_COPY, STOP_AND_COPY, PAGE_STALL = "post-copy", "stop-and-copy", "page stall"
+NODES = ("post-copy", "full-copy")
+"""Each node is named after the mode of its outgoing migrations."""
 MB = 1 << 20
 ROUNDS = {10: 5, 100: 4, 1000: 3, 4000: 3}
-"""Moves there and back, by the megabytes that the task has beside its libraries."""
-LIBRARIES = 50
-"""Megabytes that Python and its libraries have in such a task."""
-WRITTEN = 5000
-"""Numbers of its memory that the task changes every two milliseconds: 20 MB a second."""
-SHORTEST = 0.1
-"""Seconds that a task stands still at least to move: for less it waits for a busy machine."""
-IDLE = 0.3
-"""Seconds in which nothing is done for tasks, once all is."""
-READ, READS = 1000, 2_000_000
-"""Megabytes of a task that needs all of its memory, and how often it looks at some place in it before it tells."""
-NOTED = 0.03
-"""Seconds without the task that it notes."""
-STILL, GROWS = 0.5, 3.0
-"""The goals where the memory follows: seconds at any size, and how many times longer with the most memory."""
-FIXED, TIMES = 0.3, 1.5
-"""The goal where it goes along: so many seconds, and so many times what it takes to send and to touch it."""
-IN_A_ROW, LONG, LONG_MOVES, LONG_ROUNDS = 100, 60.0, 5, 4
-PARTS = LONG_MOVES + 2
-"""Of a long task's work; after each but the last two it may move."""
-OWNERS = 1000
-"""Megabytes of a task whose machine's owner comes back."""
+"""The number of round trips for each data size in MB."""
+RUNTIME_MB = 50
+"""The memory that Python and its libraries add to the data."""
+WRITES_PER_STEP = 5000
+"""Array elements written every 2 ms, which is 20 MB/s."""
+MIN_DOWNTIME = 0.1
+"""In seconds. Shorter pauses are caused by CPU contention."""
+IDLE_WINDOW = 0.3
+"""Seconds without activity after which a migration counts as finished."""
+READER_MB, READS_PER_STEP = 1000, 2_000_000
+"""The data size of the random-access task, and its reads per log record."""
+MIN_LOGGED_PAUSE = 0.03
+"""In seconds."""
+DOWNTIME_GOAL, GROWTH_GOAL = 0.5, 3.0
+"""Post-copy goals: the downtime in seconds, and its ratio between the largest and the smallest task."""
+COPY_GOAL_BASE, COPY_GOAL_FACTOR = 0.3, 1.5
+"""The stop-and-copy goal: a base in seconds, plus a multiple of the raw copy time."""
+CONSECUTIVE_MIGRATIONS, LONG_DURATION, LONG_MIGRATIONS, LONG_ROUNDS = 100, 60.0, 5, 4
+PHASES = LONG_MIGRATIONS + 2
+"""The long task can migrate after each phase except the last two."""
+EVICTED_MB = 1000
+"""The data size of the task that is evicted when the owner returns."""
 
 
-class Roomy(Mesh):
-    """Nodes with room for large tasks."""
+class LargeMemoryCluster(MeshCluster):
+    """Nodes with enough memory for large tasks."""
 
     memory = "7GB"
 
     def start_node(self, name: str, /, *options: str, **environment: str) -> subprocess.Popen[bytes]:
-        """Let the memory follow from one of them alone."""
-        follows = {"DASK_COMPUTEMESH__AGENT__POST_COPY": str(name == NODES[0])}
-        return super().start_node(name, *options, **follows, **environment)
+        """Enable post-copy on the first node only."""
+        settings = {"DASK_COMPUTEMESH__AGENT__POST_COPY": str(name == NODES[0])}
+        return super().start_node(name, *options, **settings, **environment)
 
 
-# ---------------------------------------------------------------- tasks
+# Tasks
 
 
-def watches(log: str, gate: str, megabytes: int) -> bool:
-    """Note when this task stood still, until somebody opens the gate; return whether its memory is as it should be."""
+def write_memory(log: str, stop_file: str, megabytes: int) -> bool:
+    """Write to memory and log pauses until `stop_file` exists. Return whether the memory is intact."""
     size = megabytes * MB // 8
-    kept, written = np.random.default_rng(1).random(size - size // 10), np.zeros(size // 10, np.int64)
-    total, step, last = float(kept.sum()), 0, time.time()
-    note(log, "begins", 0)
-    while not Path(gate).exists():
-        start = step * WRITTEN % (len(written) - WRITTEN)
-        written[start : start + WRITTEN] += 1
+    constant, written = np.random.default_rng(1).random(size - size // 10), np.zeros(size // 10, np.int64)
+    total, step, last = float(constant.sum()), 0, time.time()
+    append_log(log, "start", 0)
+    while not Path(stop_file).exists():
+        start = step * WRITES_PER_STEP % (len(written) - WRITES_PER_STEP)
+        written[start : start + WRITES_PER_STEP] += 1
         step += 1
         time.sleep(0.002)
         now = time.time()
-        if now - last > NOTED:
-            note(log, "still", now - last)
+        if now - last > MIN_LOGGED_PAUSE:
+            append_log(log, "pause", now - last)
         last = now
-    return float(kept.sum()) == total and int(written.sum()) == step * WRITTEN
+    return float(constant.sum()) == total and int(written.sum()) == step * WRITES_PER_STEP
 
 
-def reads(log: str, gate: str, megabytes: int) -> bool:
-    """Look here and there in its memory until somebody opens the gate, and note how long that took each time."""
+def read_memory(log: str, stop_file: str, megabytes: int) -> bool:
+    """Log the durations of random reads until `stop_file` exists. Return whether all reads were correct."""
     numbers = np.ones(megabytes * MB // 8)
-    places, right = np.random.default_rng(1).integers(len(numbers), size=READS), True
-    note(log, "begins", 0)
-    while not Path(gate).exists():
-        began = time.time()
-        right &= float(numbers[places].sum()) == READS
-        note(log, "read", time.time() - began)
-    return right
+    indices, correct = np.random.default_rng(1).integers(len(numbers), size=READS_PER_STEP), True
+    append_log(log, "start", 0)
+    while not Path(stop_file).exists():
+        start_time = time.time()
+        correct &= float(numbers[indices].sum()) == READS_PER_STEP
+        append_log(log, "read", time.time() - start_time)
+    return correct
 
 
-def computes(log: str, steps: int) -> float:
-    """Compute so much, and note each of `PARTS`; return the seconds that it took."""
-    began = time.time()
-    for part in range(PARTS):
-        note(log, "begins", part)
-        for _ in range(steps // PARTS):
+def compute(log: str, steps: int) -> float:
+    """Run CPU-bound steps, log each phase, and return the elapsed seconds."""
+    start_time = time.time()
+    for phase in range(PHASES):
+        append_log(log, "start", phase)
+        for _ in range(steps // PHASES):
             sum(range(100_000))
-    return time.time() - began
+    return time.time() - start_time
 
 
-# ---------------------------------------------------------------- the mesh
+# Cluster helpers
 
 
-def moves(driver: DriverClient, key: str) -> tuple[float, str]:
-    """Move a task to the other node; return when it was told to, and what its memory did, once all of it is there."""
+def migrate(driver: DriverClient, key: str) -> tuple[float, str]:
+    """Migrate a task to the other node and wait. Return the request time and the transfer mode."""
 
-    def moved() -> float:
-        asked = time.time()
+    def try_migrate() -> float:
+        request_time = time.time()
         try:
-            return asked if driver.post("/v1/migrate", {"key": key, "node": ""}, timeout=600)["migrated"] else 0.0
+            return (
+                request_time if driver.post("/v1/migrate", {"key": key, "node": ""}, timeout=600)["migrated"] else 0.0
+            )
         except RequestRejectedError as error:
             if "No other node" not in str(error):
                 raise
-            return 0.0  # what it has just left there is heard to have ended within a second
+            return 0.0  # The target's slot is reported as free up to a second after the previous migration.
 
-    asked = float(wait_for(moved))
+    request_time = float(wait_for(try_migrate))
     last = [event for event in driver.get("/v1/events?count=100") if event["kind"] == "migration-completed"][-1]
-    return asked, FOLLOWED if last["data"]["post_copy"] else ALONG
+    return request_time, POST_COPY if last["data"]["post_copy"] else STOP_AND_COPY
 
 
-def running(client: Any, log: Path, work: Callable[..., Any], *arguments: Any) -> Any:
-    """Start a task that can move; return its future once it runs."""
+def start_task(client: Client, log: Path, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Submit a migratable task and return its future once it runs."""
     with dask.annotate(executor="process", mesh={"migrate": True, "speculation": False}):
-        task = client.submit(work, str(log), *arguments, pure=False)
-    wait_for(lambda: notes(log))
+        task = client.submit(function, str(log), *arguments, pure=False)
+    wait_for(lambda: read_log(log))
     return task
 
 
-def node_of(driver: DriverClient, key: str) -> str:
-    """Return where a task runs."""
+def get_task_node(driver: DriverClient, key: str) -> str:
     return str(driver.post("/v1/task", {"key": key})["attempts"][-1]["node"])
 
 
-def lends(pool: Cluster, name: str) -> None:
-    """Lend a node again, and wait until it takes running tasks."""
-    pool.lend(name)
+def resume_and_wait(cluster: Cluster, name: str) -> None:
+    """Resume a node and wait until it accepts migrations."""
+    cluster.resume_node(name)
     wait_for(
         lambda: all(
-            node["accepts_migrations"] and not node["unschedulable_reasons"] for node in pool.api.get("/v1/nodes")
+            node["accepts_migrations"] and not node["unschedulable_reasons"] for node in cluster.api.get("/v1/nodes")
         )
     )
 
 
-def settled(pool: Cluster) -> bool:
-    """Return whether no task still gets a part of its memory, or the large pages that it had."""
+def is_migration_idle(cluster: Cluster) -> bool:
+    """Return whether all page transfers and huge page restoration have finished."""
 
-    def work() -> tuple[bool, float]:
-        below = [each for name in NODES for each in pool.tree(name)]
-        programs = [(each, each.name(), " ".join(each.cmdline())) for each in below]
-        gives = any(name.startswith(("criu", "ld-linux")) or "fault_handler" in words for _, name, words in programs)
-        return gives, sum(sum(each.cpu_times()) for each, _, words in programs if "helper.daemon" in words)
+    def sample() -> tuple[bool, float]:
+        processes = [process for name in NODES for process in cluster.tree(name)]
+        programs = [(process, process.name(), " ".join(process.cmdline())) for process in processes]
+        paging = any(
+            name.startswith(("criu", "ld-linux")) or "fault_handler" in command for _, name, command in programs
+        )
+        return paging, sum(sum(process.cpu_times()) for process, _, command in programs if "helper.daemon" in command)
 
     try:
-        gives, before = work()
-        time.sleep(IDLE)
-        still_gives, after = work()
+        paging, before = sample()
+        time.sleep(IDLE_WINDOW)
+        still_paging, after = sample()
     except psutil.Error:
         return False
-    return not gives and not still_gives and after - before < IDLE / 5
+    return not paging and not still_paging and after - before < IDLE_WINDOW / 5
 
 
-def tells(log: Path, since: float) -> bool:
-    """Return whether a task has noted something after `since`."""
-    return float(notes(log)[-1][0]) > since
+def has_logged_since(log: Path, since: float) -> bool:
+    return float(read_log(log)[-1][0]) > since
 
 
-def gaps(log: Path, since: float, least: float) -> list[tuple[float, float]]:
-    """Return from when on a task has noted that it was not there, after `since`, and for how long."""
-    noted = [(float(when) - float(gap), float(gap)) for when, _, _, gap in notes(log) if float(when) > since]
-    return [(began, gap) for began, gap in noted if gap >= least]
+def get_pauses(log: Path, since: float, min_duration: float) -> list[tuple[float, float]]:
+    """Return the start time and duration of each pause logged after `since`."""
+    records = [
+        (float(timestamp) - float(duration), float(duration))
+        for timestamp, _, _, duration in read_log(log)
+        if float(timestamp) > since
+    ]
+    return [(start_time, duration) for start_time, duration in records if duration >= min_duration]
 
 
-# ---------------------------------------------------------------- what is measured
+# Measurements
 
 
-def seconds_per_byte(pool: Cluster) -> float:
-    """Return what a byte costs on its way: from one host to the other, and touched for the first time there."""
+def measure_copy_cost(cluster: Cluster) -> float:
+    """Return the seconds per byte to send data between the hosts and write it to new pages."""
     size = 512 * MB
 
     def receive(server: socket.socket) -> None:
-        taken, piece = server.accept()[0], bytearray(MB)
-        while taken.recv_into(piece):
+        connection, chunk = server.accept()[0], bytearray(MB)
+        while connection.recv_into(chunk):
             pass
 
-    one, two = (pool.hosts[name] for name in NODES)
-    server = two.call(lambda: socket.create_server((two.address, 0)))
+    source, target = (cluster.hosts[name] for name in NODES)
+    server = target.call(lambda: socket.create_server((target.address, 0)))
     thread = threading.Thread(target=receive, args=(server,))
     thread.start()
     address = server.getsockname()
-    began, piece = time.monotonic(), bytes(MB)
-    with one.call(lambda: socket.create_connection(address)) as sender:
+    start_time, chunk = time.monotonic(), bytes(MB)
+    with source.call(lambda: socket.create_connection(address)) as sender:
         for _ in range(size // MB):
-            sender.sendall(piece)
+            sender.sendall(chunk)
     thread.join()
     server.close()
     np.ones(size, np.uint8)
-    return (time.monotonic() - began) / size
+    return (time.monotonic() - start_time) / size
 
 
-def stands_still(pool: Cluster, megabytes: int, count: int, client: Any) -> dict[str, list[float]]:
-    """Move a task so often; return for how long it stood still, by what its memory did, and `LATER` for how long it
-    waited for memory at most when it ran again.
+def measure_downtime(cluster: Cluster, megabytes: int, count: int, client: Client) -> dict[str, list[float]]:
+    """Migrate a task `count` times and return the downtimes in seconds by mode.
+
+    The `PAGE_STALL` entry holds the longest stall after each post-copy restore.
     """
-    log, gate = new_log(pool.shared, f"still-{megabytes}-{count}"), pool.shared / f"gate-{megabytes}-{count}"
-    driver, found = pool.api, defaultdict(list)
-    task = running(client, log, watches, str(gate), megabytes)
+    log, stop_file = (
+        create_log(cluster.shared, f"pause-{megabytes}-{count}"),
+        cluster.shared / f"stop-{megabytes}-{count}",
+    )
+    driver, samples = cluster.api, defaultdict(list)
+    task = start_task(client, log, write_memory, str(stop_file), megabytes)
     for _ in range(count):
-        wait_for(partial(settled, pool))
-        asked, way = moves(driver, task.key)
-        stopped, *others = wait_for(partial(gaps, log, asked, SHORTEST))
-        found[way].append(stopped[1])
-        if way == FOLLOWED:
-            found[LATER].append(max((gap for _, gap in others), default=0.0))
-    gate.touch()
+        wait_for(partial(is_migration_idle, cluster))
+        request_time, mode = migrate(driver, task.key)
+        stopped, *others = wait_for(partial(get_pauses, log, request_time, MIN_DOWNTIME))
+        samples[mode].append(stopped[1])
+        if mode == POST_COPY:
+            samples[PAGE_STALL].append(max((duration for _, duration in others), default=0.0))
+    stop_file.touch()
     if not task.result(timeout=60):
-        raise SystemExit(f"A task with {megabytes} MB came to a wrong result after {count} moves")
-    return found
+        raise SystemExit(f"A {megabytes} MB task returned a wrong result after {count} migrations.")
+    return samples
 
 
-def loses(pool: Cluster, client: Any, megabytes: int, count: int) -> dict[str, list[float]]:
-    """Move a task so often that needs all of its memory; return the seconds of work that it lost each time until all of
-    that was there, by what its memory did.
-    """
-    log, gate, driver = new_log(pool.shared, "reads"), pool.shared / "gate-reads", pool.api
-    found, task = defaultdict(list), running(client, log, reads, str(gate), megabytes)
+def measure_work_lost(cluster: Cluster, client: Client, megabytes: int, count: int) -> dict[str, list[float]]:
+    """Migrate the random-access task `count` times. Return the seconds of work lost per migration, by mode."""
+    log, stop_file, driver = create_log(cluster.shared, "reads"), cluster.shared / "stop-reads", cluster.api
+    samples, task = defaultdict(list), start_task(client, log, read_memory, str(stop_file), megabytes)
     for _ in range(count):
-        wait_for(partial(settled, pool))
-        asked, way = moves(driver, task.key)
-        wait_for(partial(settled, pool), timeout=300)
-        wait_for(partial(tells, log, time.time()))
-        noted = [(float(when), float(seconds)) for when, _, what, seconds in notes(log) if what == "read"]
-        usual = median([seconds for when, seconds in noted if when < asked])
-        after = [when for when, _ in noted if when > asked]
-        found[way].append(after[-1] - asked - len(after) * usual)
-    gate.touch()
+        wait_for(partial(is_migration_idle, cluster))
+        request_time, mode = migrate(driver, task.key)
+        wait_for(partial(is_migration_idle, cluster), timeout=300)
+        wait_for(partial(has_logged_since, log, time.time()))
+        records = [
+            (float(timestamp), float(seconds)) for timestamp, _, kind, seconds in read_log(log) if kind == "read"
+        ]
+        baseline = median([seconds for timestamp, seconds in records if timestamp < request_time])
+        after = [timestamp for timestamp, _ in records if timestamp > request_time]
+        samples[mode].append(after[-1] - request_time - len(after) * baseline)
+    stop_file.touch()
     if not task.result(timeout=60):
-        raise SystemExit("A task that looked at all of its memory while it moved came to a wrong result")
-    return found
+        raise SystemExit("The random-access task returned a wrong result after migration.")
+    return samples
 
 
-def lost_without(pool: Cluster, work: Callable[[str, int], int], client: Any) -> float:
-    """Take the machine of a task that cannot move; return the seconds until it is as far as it was."""
-    log, driver = new_log(pool.shared, work.__name__), pool.api
-    with dask.annotate(executor="process", mesh={"checkpoint": work is saved_steps}):
-        task = client.submit(work, str(log), 0, pure=False)
-    half = str(int(TASK / STEP) // 2)
+def measure_restart(cluster: Cluster, function: Callable[[str, int], int], client: Client) -> float:
+    """Evict a non-migratable task halfway. Return the seconds until it has caught up."""
+    log, driver = create_log(cluster.shared, function.__name__), cluster.api
+    with dask.annotate(executor="process", mesh={"checkpoint": function is run_resumable_steps}):
+        task = client.submit(function, str(log), 0, pure=False)
+    half = str(int(TASK_DURATION / STEP_DURATION) // 2)
 
-    def passed() -> list[float]:
-        return [float(when) for when, _, _, step in notes(log) if step == half]
+    def halfway_times() -> list[float]:
+        return [float(timestamp) for timestamp, _, _, step in read_log(log) if step == half]
 
-    first = float(wait_for(passed)[0])
-    node = node_of(driver, task.key)
-    pool.take_back(node)
+    first = float(wait_for(halfway_times)[0])
+    node = get_task_node(driver, task.key)
+    cluster.reclaim_node(node)
     after = str(int(half) + 1)
     task.result(timeout=120)
-    times = [float(when) for when, _, _, step in notes(log) if step == after]
-    lends(pool, node)
-    return times[-1] - first - STEP
+    times = [float(timestamp) for timestamp, _, _, step in read_log(log) if step == after]
+    resume_and_wait(cluster, node)
+    return times[-1] - first - STEP_DURATION
 
 
-def owner_returns(pool: Cluster, client: Any) -> tuple[float, float]:
-    """Give a machine back under a large task; return the seconds until its CPU is free, and until its memory is."""
-    log, gate, driver = new_log(pool.shared, "owner"), pool.shared / "gate-owner", pool.api
-    task = running(client, log, watches, str(gate), OWNERS)
-    node = node_of(driver, task.key)
+def measure_eviction(cluster: Cluster, client: Client) -> tuple[float, float]:
+    """Evict a large task. Return the seconds until the CPU is free, and until the memory is free."""
+    log, stop_file, driver = create_log(cluster.shared, "owner"), cluster.shared / "stop-owner", cluster.api
+    task = start_task(client, log, write_memory, str(stop_file), EVICTED_MB)
+    node = get_task_node(driver, task.key)
 
-    def used() -> int:
-        found = 0
-        for process in pool.tree(node):
+    def total_rss() -> int:
+        total = 0
+        for process in cluster.tree(node):
             try:
-                found += process.memory_info().rss
+                total += process.memory_info().rss
             except psutil.NoSuchProcess:
                 continue
-        return found
+        return total
 
-    before, asked = used(), time.time()
-    pool.take_back(node)
-    wait_for(lambda: before - used() > 0.9 * OWNERS * MB)
-    freed = time.time() - asked
-    (stopped, _), *_ = wait_for(partial(gaps, log, asked, SHORTEST))
-    gate.touch()
+    before, request_time = total_rss(), time.time()
+    cluster.reclaim_node(node)
+    wait_for(lambda: before - total_rss() > 0.9 * EVICTED_MB * MB)
+    freed = time.time() - request_time
+    (stopped, _), *_ = wait_for(partial(get_pauses, log, request_time, MIN_DOWNTIME))
+    stop_file.touch()
     if not task.result(timeout=60):
-        raise SystemExit("A task whose owner came back came to a wrong result")
-    lends(pool, node)
-    return max(0.0, stopped - asked), freed
+        raise SystemExit("The task returned a wrong result after eviction.")
+    resume_and_wait(cluster, node)
+    return max(0.0, stopped - request_time), freed
 
 
-def reached(log: Path, part: int) -> bool:
-    """Return whether a long task is as far as that."""
-    return int(notes(log)[-1][-1]) >= part
+def has_reached(log: Path, phase: int) -> bool:
+    return int(read_log(log)[-1][-1]) >= phase
 
 
-def takes(pool: Cluster, client: Any, steps: int, moved: int, number: int) -> float:
-    """Return how many seconds a task takes that moves so often on its way."""
-    driver, log = pool.api, new_log(pool.shared, f"long-{number}")
-    task = running(client, log, computes, steps)
-    for part in range(moved):
-        wait_for(partial(reached, log, part + 1))
-        moves(driver, task.key)
+def measure_runtime(cluster: Cluster, client: Client, steps: int, migrations: int, number: int) -> float:
+    """Return the runtime in seconds of a task that migrates `migrations` times."""
+    driver, log = cluster.api, create_log(cluster.shared, f"long-{number}")
+    task = start_task(client, log, compute, steps)
+    for phase in range(migrations):
+        wait_for(partial(has_reached, log, phase + 1))
+        migrate(driver, task.key)
     return float(task.result())
 
 
-def takes_longer(pool: Cluster, client: Any) -> list[float]:
-    """Return how many times as long tasks take that move on their way as those that do not, one after the other."""
-    began, tried = time.time(), 0
-    while time.time() - began < 1:
+def measure_slowdown(cluster: Cluster, client: Client) -> list[float]:
+    """Return the runtimes of migrated tasks relative to the median without migration."""
+    start_time, steps_per_second = time.time(), 0
+    while time.time() - start_time < 1:
         sum(range(100_000))
-        tried += 1
-    found = defaultdict(list)
-    # This machine is not equally fast at all times.
-    for number, moved in enumerate((0, LONG_MOVES, LONG_MOVES, 0) * (LONG_ROUNDS // 2)):
-        found[moved].append(takes(pool, client, int(tried * LONG), moved, number))
-    undisturbed = median(found[0])
-    return [seconds / undisturbed for seconds in found[LONG_MOVES]]
+        steps_per_second += 1
+    samples = defaultdict(list)
+    # The ABBA order cancels drift in the machine's speed.
+    for number, migrations in enumerate((0, LONG_MIGRATIONS, LONG_MIGRATIONS, 0) * (LONG_ROUNDS // 2)):
+        samples[migrations].append(
+            measure_runtime(cluster, client, int(steps_per_second * LONG_DURATION), migrations, number)
+        )
+    baseline = median(samples[0])
+    return [seconds / baseline for seconds in samples[LONG_MIGRATIONS]]
 
 
-# ---------------------------------------------------------------- the table
+# Results
 
 
 def run(quick: bool) -> list[Result]:
-    """Return a row for each way and size, and for what a task loses that cannot move."""
-    with pipes.wide(), private_migration_service(), cluster(Roomy, NODES, 1) as pool:
-        pool.with_client(lambda _client: None)
-        wait_for(lambda: all(node["accepts_migrations"] for node in pool.api.nodes()))
-        cost = seconds_per_byte(pool)
-        return pool.with_client(partial(rows, pool, cost, quick))
+    with session.wide(), private_migration_service(), start_cluster(LargeMemoryCluster, NODES, 1) as cluster:
+        cluster.with_client(lambda _client: None)
+        wait_for(lambda: all(node["accepts_migrations"] for node in cluster.api.nodes()))
+        cost = measure_copy_cost(cluster)
+        return cluster.with_client(partial(measure_all, cluster, cost, quick))
 
 
-def rows(pool: Cluster, cost: float, quick: bool, client: Any) -> list[Result]:
-    """Measure all on a cluster on which a byte costs `cost` seconds."""
-    results, found = [], {}
+def measure_all(cluster: Cluster, cost: float, quick: bool, client: Client) -> list[Result]:
+    """Run all measurements. `cost` is the raw copy time in seconds per byte."""
+    results, samples = [], {}
     for megabytes, rounds in ({100: 1} if quick else ROUNDS).items():
-        found[megabytes] = still = stands_still(pool, megabytes, 2 * rounds, client)
-        name = f"a task with {megabytes} MB stands still while it moves, its memory"
-        alone = cost * (megabytes + LIBRARIES) * MB
+        samples[megabytes] = downtimes = measure_downtime(cluster, megabytes, 2 * rounds, client)
+        name = f"downtime, {megabytes} MB task,"
+        copy_time = cost * (megabytes + RUNTIME_MB) * MB
         results += [
-            at_most(f"{name} {FOLLOWED}", still[FOLLOWED], STILL),
-            at_most("and when it runs again, the longest that it waits for a part of it", still[LATER], STILL),
-            at_most(
-                f"{name} {ALONG}", still[ALONG], FIXED + TIMES * alone, f"the bytes sent and touched: {alone:.2f} s"
+            make_result(f"{name} {POST_COPY}", downtimes[POST_COPY], DOWNTIME_GOAL),
+            make_result("longest page stall after a post-copy restore", downtimes[PAGE_STALL], DOWNTIME_GOAL),
+            make_result(
+                f"{name} {STOP_AND_COPY}",
+                downtimes[STOP_AND_COPY],
+                COPY_GOAL_BASE + COPY_GOAL_FACTOR * copy_time,
+                f"raw copy time: {copy_time:.2f} s",
             ),
         ]
     if quick:
         return results
-    least, most = (median(found[megabytes][FOLLOWED]) for megabytes in (min(found), max(found)))
-    results.append(at_most("the most memory ÷ the least, where it follows", [most / least], GROWS, unit=""))
-    lost = loses(pool, client, READ, 2 * ROUNDS[READ])
-    name = f"a task that needs all of its {READ} MB loses, its memory {FOLLOWED}"
+    smallest, largest = (median(samples[megabytes][POST_COPY]) for megabytes in (min(samples), max(samples)))
     results.append(
-        at_most(name, lost[FOLLOWED], median(lost[ALONG]), f"its memory {ALONG}: {median(lost[ALONG]):.1f} s")
+        make_result("post-copy downtime, largest ÷ smallest task", [largest / smallest], GROWTH_GOAL, unit="")
     )
-    stopped, freed = owner_returns(pool, client)
+    lost = measure_work_lost(cluster, client, READER_MB, 2 * ROUNDS[READER_MB])
+    name = f"work lost, {READER_MB} MB random-access task, {POST_COPY}"
+    results.append(
+        make_result(
+            name, lost[POST_COPY], median(lost[STOP_AND_COPY]), f"{STOP_AND_COPY}: {median(lost[STOP_AND_COPY]):.1f} s"
+        )
+    )
+    stopped, freed = measure_eviction(cluster, client)
     name, goal = (
-        f"the owner is back on the machine of a task with {OWNERS} MB",
-        FIXED + TIMES * cost * (OWNERS + LIBRARIES) * MB + 1,
+        f"eviction of a {EVICTED_MB} MB task",
+        COPY_GOAL_BASE + COPY_GOAL_FACTOR * cost * (EVICTED_MB + RUNTIME_MB) * MB + 1,
     )
-    results.append(at_most(f"{name}, until the CPU is free", [stopped], 0.25))
-    results.append(at_most(f"{name}, until the memory is free", [freed], goal))
-    moved = stands_still(pool, min(found), IN_A_ROW, client)
-    in_a_row = moved[FOLLOWED] + moved[ALONG]
+    results.append(make_result(f"{name}, until the CPU is free", [stopped], 0.25))
+    results.append(make_result(f"{name}, until the memory is free", [freed], goal))
+    migrations = measure_downtime(cluster, min(samples), CONSECUTIVE_MIGRATIONS, client)
+    consecutive = migrations[POST_COPY] + migrations[STOP_AND_COPY]
     results.append(
-        at_most(f"{IN_A_ROW} moves in a row, after which the task is right: it stands still", in_a_row, STILL)
+        make_result(f"downtime over {CONSECUTIVE_MIGRATIONS} consecutive migrations", consecutive, DOWNTIME_GOAL)
     )
-    name = f"a task of {LONG:g} s that moves {LONG_MOVES} times ÷ undisturbed"
-    results.append(at_most(name, takes_longer(pool, client), 1.08, unit=""))
-    for how, work in (("begins anew", steps), ("goes on by `mesh.resume`", saved_steps)):
-        name = f"a task loses its machine after {TASK / 2:g} s and {how}: the time lost"
-        results.append(at_most(name, [lost_without(pool, work, client)], TASK))
+    name = f"slowdown of a {LONG_DURATION:g} s task with {LONG_MIGRATIONS} migrations"
+    results.append(make_result(name, measure_slowdown(cluster, client), 1.08, unit=""))
+    for recovery, function in (("a restart", run_steps), ("mesh.resume", run_resumable_steps)):
+        name = f"time lost to an eviction after {TASK_DURATION / 2:g} s, with {recovery}"
+        results.append(make_result(name, [measure_restart(cluster, function, client)], TASK_DURATION))
     return results
 
 
-def at_most(name: str, found: list[float], goal: float, beside: str = "-", unit: str = "s") -> Result:
-    """Return a row."""
+def make_result(name: str, samples: list[float], goal: float, baseline: str = "-", unit: str = "s") -> Result:
     return Result(
-        name, median(found), unit, spread_of(found), round(goal, 2), Direction.AT_MOST, beside, {"times": len(found)}
+        name,
+        median(samples),
+        unit,
+        min_max(samples),
+        round(goal, 2),
+        Direction.AT_MOST,
+        baseline,
+        {"samples": len(samples)},
     )

@@ -1,8 +1,7 @@
-"""From the owner's key to everything of the mesh on the machine standing still, with every core busy for the mesh.
+"""Time from the owner's key press until all processes under the agent are suspended.
 
-A real driver, a real agent with its worker, busy capsules with a child process each and a busy thread; real keys on a
-real X server. The clock starts before the program that presses the key is started, and ends when every process below
-the agent is stopped. Again and again: the tasks go on in place in between.
+The node runs a busy task process with a child, and a busy thread. Keys are sent to a real X server, and the time
+includes starting xdotool. The tasks resume between key presses.
 """
 
 from __future__ import annotations
@@ -12,8 +11,8 @@ import time
 
 import psutil
 
-from benchmarks._desktop import below, desktop_node, press_a_key, screen
-from benchmarks.result import Direction, Result, median, spread_of
+from benchmarks._desktop import descendant_pids, desktop_node, press_key, virtual_display
+from benchmarks.result import Direction, Result, median, min_max
 from computemesh.node_agent.platforms.processes import STOPPED, stands_still, state_of
 from computemesh.testing import wait_for
 
@@ -22,7 +21,7 @@ POLICY = (
     'idle-after = "2 s"\nresume-after = "2 s"\nevict-after = "1 h"\n'
     'owner-cpu-threshold = "100 %"\nreserved-disk = "0 B"\nreserved-memory = "0 B"\n'
 )
-BUSY = """
+BUSY_SCRIPT = """
 import subprocess, time
 child = subprocess.Popen(["sleep", "100000"])
 while True:
@@ -30,76 +29,73 @@ while True:
 """
 
 
-def busy_in_a_capsule() -> None:
-    """Compute for ever, with a child process."""
-    exec(BUSY, {})
+def burn_cpu_with_child() -> None:
+    exec(BUSY_SCRIPT, {})
 
 
-def busy_in_a_thread() -> None:
-    """Compute for ever in long calls that hold the interpreter."""
+def burn_cpu_with_gil() -> None:
+    """Compute forever in long calls that hold the GIL."""
     while True:
         sum(range(300_000))
 
 
-def _words_of(process: int) -> str:
+def _command_line(pid: int) -> str:
     with contextlib.suppress(psutil.Error):
-        return " ".join(psutil.Process(process).cmdline())[:200]
-    return str(process)
+        return " ".join(psutil.Process(pid).cmdline())[:200]
+    return str(pid)
 
 
-def moving(processes: list[int]) -> list[int]:
-    """Return which processes are not stopped."""
-    return [process for process in processes if not stands_still(process)]
+def filter_running(processes: list[int]) -> list[int]:
+    return [pid for pid in processes if not stands_still(pid)]
 
 
-def one_key(agent: int, display: str) -> float:
-    """Press a key; return the seconds until nothing below the agent moves, then wait until all goes on."""
-    begun = time.perf_counter()
-    press_a_key(display)
+def measure_reaction(agent: int, display: str) -> float:
+    """Press a key and return the seconds until all processes are suspended. Waits for them to resume."""
+    start_time = time.perf_counter()
+    press_key(display)
     while True:
-        left = below(agent)
-        while left := moving(left):
+        running = descendant_pids(agent)
+        while running := filter_running(running):
             time.sleep(0.001)
-            if time.perf_counter() - begun > 30:
+            if time.perf_counter() - start_time > 30:
                 raise RuntimeError(
-                    f"the machine was never given back: {[_words_of(process) for process in left]} go on"
+                    f"Processes were not suspended within 30 s: {[_command_line(pid) for pid in running]}"
                 )
-        took = time.perf_counter() - begun
-        if not moving(below(agent)):
+        latency = time.perf_counter() - start_time
+        if not filter_running(descendant_pids(agent)):
             break
-    wait_for(lambda: not any(state_of(process) in STOPPED for process in below(agent)))
+    wait_for(lambda: not any(state_of(pid) in STOPPED for pid in descendant_pids(agent)))
     time.sleep(0.4)
-    return took
+    return latency
 
 
 def run(quick: bool) -> Result:
-    """Measure."""
     import dask
 
     import computemesh
 
     inputs = 5 if quick else 100
-    with screen() as display, desktop_node(POLICY, DISPLAY=display) as (home, agent):
-        connected = computemesh.connect(home=home)
-        client = connected.client
+    with virtual_display() as display, desktop_node(POLICY, DISPLAY=display) as (home, agent):
+        mesh = computemesh.connect(home=home)
+        client = mesh.client
         with dask.annotate(mesh={"executor": "process"}):
-            tasks = [client.submit(busy_in_a_capsule, pure=False)]
+            tasks = [client.submit(burn_cpu_with_child, pure=False)]
         with dask.annotate(mesh={"executor": "thread"}):
-            tasks.append(client.submit(busy_in_a_thread, pure=False))
-        wait_for(lambda: len(below(agent)) >= 5)
-        processes = len(below(agent))
-        took = sorted(one_key(agent, display) for _ in range(inputs))
+            tasks.append(client.submit(burn_cpu_with_gil, pure=False))
+        wait_for(lambda: len(descendant_pids(agent)) >= 5)
+        processes = len(descendant_pids(agent))
+        latencies = sorted(measure_reaction(agent, display) for _ in range(inputs))
         for task in tasks:
             task.cancel()
         client.close()
-    p99 = took[min(len(took) - 1, round(0.99 * len(took)) - 1)] if len(took) > 1 else took[0]
+    p99 = latencies[min(len(latencies) - 1, round(0.99 * len(latencies)) - 1)] if len(latencies) > 1 else latencies[0]
     return Result(
         name="reaction, 99th percentile",
-        figure=p99,
+        value=p99,
         unit="s",
-        spread=spread_of(took),
+        spread=min_max(latencies),
         goal=GOAL,
         direction=Direction.AT_MOST,
-        compared_with="nothing: it is a promise to the owner",
-        detail={"inputs": inputs, "median": f"{median(took):.3f} s", "processes frozen": processes},
+        compared_with="-",
+        detail={"inputs": inputs, "median": f"{median(latencies):.3f} s", "processes suspended": processes},
     )

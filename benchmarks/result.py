@@ -1,4 +1,4 @@
-"""What a benchmark found, and how it is told."""
+"""Benchmark results and their output formats."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 
 class Direction(StrEnum):
-    """On which side of the goal a figure is good."""
+    """Whether the goal is a lower or an upper bound."""
 
     AT_LEAST = "at least"
     AT_MOST = "at most"
@@ -18,35 +18,33 @@ class Direction(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One figure with what it is compared with.
+    """A measured value with its goal and baseline.
 
-    `spread` is (lowest, highest) of the rounds. `detail` is shown line by line and goes into ``--json``.
+    `spread` is the minimum and maximum over all rounds. Each entry of `detail` is printed on its own line.
     """
 
     name: str
-    figure: float
+    value: float
     unit: str
     spread: tuple[float, float]
     goal: float
     direction: Direction
     compared_with: str
-    detail: dict[str, Any] = field(default_factory=dict)
+    detail: dict[str, object] = field(default_factory=dict)
 
     @property
     def met(self) -> bool:
         """Whether the goal is reached."""
-        return self.figure >= self.goal if self.direction is Direction.AT_LEAST else self.figure <= self.goal
+        return self.value >= self.goal if self.direction is Direction.AT_LEAST else self.value <= self.goal
 
     def as_dict(self) -> dict[str, Any]:
-        """Return everything as plain data."""
         return {**asdict(self), "met": self.met}
 
     def as_text(self) -> str:
-        """Return the result as people read it."""
         unit = f" {self.unit}" if self.unit else ""
         low, high = self.spread
         lines = [
-            f"{self.name}: {self.figure:.3g}{unit}   (rounds {low:.3g} to {high:.3g}{unit})",
+            f"{self.name}: {self.value:.3g}{unit}   (rounds {low:.3g} to {high:.3g}{unit})",
             f"  goal: {self.direction} {self.goal:g}{unit}: {'reached' if self.met else 'MISSED'}",
             f"  compared with: {self.compared_with}",
         ]
@@ -54,11 +52,9 @@ class Result:
         return "\n".join(lines)
 
 
-def spread_of(values: Sequence[float]) -> tuple[float, float]:
-    """Return lowest and highest."""
+def min_max(values: Sequence[float]) -> tuple[float, float]:
     return min(values), max(values)
 
 
 def median(values: Sequence[float]) -> float:
-    """Return the median."""
     return float(statistics.median(values))

@@ -1,4 +1,4 @@
-"""How long a person waits before anything happens: `import computemesh` and `mesh --help`."""
+"""Startup time of `import computemesh` and `mesh --help`."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ COMMANDS = {
 }
 
 
-def _seconds(command: list[str]) -> float:
-    begun = time.perf_counter()
+def _time_command(command: list[str]) -> float:
+    start_time = time.perf_counter()
     subprocess.run(command, check=True, capture_output=True)
-    return time.perf_counter() - begun
+    return time.perf_counter() - start_time
 
 
 def run(quick: bool) -> list[Result]:
     """Time each command, alternated with a bare interpreter's start."""
     rounds = 3 if quick else 15
     bare = [sys.executable, "-c", "pass"]
-    taken: dict[str, list[float]] = {name: [] for name in (*COMMANDS, "bare")}
+    durations: dict[str, list[float]] = {name: [] for name in (*COMMANDS, "bare")}
     for _ in range(rounds):
-        taken["bare"].append(_seconds(bare))
+        durations["bare"].append(_time_command(bare))
         for name, (command, _) in COMMANDS.items():
-            taken[name].append(_seconds(command))
-    floor = statistics.median(taken["bare"])
+            durations[name].append(_time_command(command))
+    baseline = statistics.median(durations["bare"])
     return [
         Result(
             name=name,
-            figure=statistics.median(taken[name]),
+            value=statistics.median(durations[name]),
             unit="s",
-            spread=(min(taken[name]), max(taken[name])),
+            spread=(min(durations[name]), max(durations[name])),
             goal=goal,
             direction=Direction.AT_MOST,
-            compared_with=f"a bare Python start in the same run: {floor:.3f} s",
+            compared_with=f"a bare Python start in the same run: {baseline:.3f} s",
         )
         for name, (_, goal) in COMMANDS.items()
     ]

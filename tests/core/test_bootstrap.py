@@ -12,7 +12,7 @@ from packaging.utils import canonicalize_name
 
 import bootstrap
 
-PROJECT = tomllib.loads(Path(bootstrap.HERE, "pyproject.toml").read_text("utf-8"))
+PROJECT = tomllib.loads(Path(bootstrap.ROOT, "pyproject.toml").read_text("utf-8"))
 
 
 def test_lock_satisfies_requirements():
