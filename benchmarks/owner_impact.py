@@ -20,10 +20,18 @@ from itertools import chain
 from pathlib import Path
 from random import Random
 
-from benchmarks._desktop import descendant_pids, desktop_node, press_key, virtual_display
-from benchmarks.result import Direction, Result, min_max
-from computemesh.node_agent.platforms.linux.cgroups import Wanted, make_group
-from computemesh.node_agent.platforms.processes import freeze, thaw, tree_of
+from benchmarks._desktop import descendant_pids
+from benchmarks._desktop import desktop_node
+from benchmarks._desktop import press_key
+from benchmarks._desktop import virtual_display
+from benchmarks.result import Direction
+from benchmarks.result import Result
+from benchmarks.result import min_max
+from computemesh.node_agent.platforms.linux.cgroups import CgroupLimits
+from computemesh.node_agent.platforms.linux.cgroups import create_cgroup
+from computemesh.node_agent.platforms.processes import resume_tree
+from computemesh.node_agent.platforms.processes import suspend_trees
+from computemesh.node_agent.platforms.processes import walk_tree
 from computemesh.testing import wait_for
 
 GOAL = 1.03
@@ -173,7 +181,7 @@ def busy_node(isolation: Isolation, display: str) -> Iterator[int]:
 
 def reset_priorities(agent: int) -> None:
     """Restore the normal priority of the worker and its tasks. Requires root."""
-    for process in list(tree_of(agent))[1:]:
+    for process in list(walk_tree(agent))[1:]:
         for thread in os.listdir(f"/proc/{process}/task"):  # noqa: PTH208
             os.sched_setscheduler(int(thread), os.SCHED_OTHER, os.sched_param(0))
             os.setpriority(os.PRIO_PROCESS, int(thread), 0)
@@ -191,11 +199,11 @@ def measure_pairs(agent: int, pairs: int, size: float, before_pair: Callable[[],
                 durations = {}
                 for loaded in (index % 2 == 0, index % 2 == 1):
                     if not loaded:
-                        freeze([worker])
+                        suspend_trees([worker])
                     try:
                         durations[loaded] = workload.measure(size / workload.slices)
                     finally:
-                        thaw(worker)
+                        resume_tree(worker)
                 samples[name].append((durations[True], durations[False]))
     return samples
 
@@ -221,7 +229,7 @@ def confidence_interval(pairs: Sequence[Pair], level: float, random: Random) -> 
 
 def supported_modes() -> list[Isolation]:
     """Return the isolation modes that this machine supports, strongest first."""
-    cgroup, _ = make_group(f"computemesh-benchmark-{os.getpid()}", Wanted(False, None, 1 << 30, 1000))
+    cgroup, _ = create_cgroup(f"computemesh-benchmark-{os.getpid()}", CgroupLimits(False, None, 1 << 30, 1000))
     if cgroup is not None:
         cgroup.remove()
     is_root = hasattr(os, "geteuid") and os.geteuid() == 0

@@ -11,9 +11,17 @@ import time
 
 import psutil
 
-from benchmarks._desktop import descendant_pids, desktop_node, press_key, virtual_display
-from benchmarks.result import Direction, Result, median, min_max
-from computemesh.node_agent.platforms.processes import STOPPED, stands_still, state_of
+from benchmarks._desktop import descendant_pids
+from benchmarks._desktop import desktop_node
+from benchmarks._desktop import press_key
+from benchmarks._desktop import virtual_display
+from benchmarks.result import Direction
+from benchmarks.result import Result
+from benchmarks.result import median
+from benchmarks.result import min_max
+from computemesh.node_agent.platforms.processes import STOPPED_STATES
+from computemesh.node_agent.platforms.processes import get_process_state
+from computemesh.node_agent.platforms.processes import is_stopped
 from computemesh.testing import wait_for
 
 GOAL = 0.250
@@ -46,7 +54,7 @@ def _command_line(pid: int) -> str:
 
 
 def filter_running(processes: list[int]) -> list[int]:
-    return [pid for pid in processes if not stands_still(pid)]
+    return [pid for pid in processes if not is_stopped(pid)]
 
 
 def measure_reaction(agent: int, display: str) -> float:
@@ -64,7 +72,7 @@ def measure_reaction(agent: int, display: str) -> float:
         latency = time.perf_counter() - start_time
         if not filter_running(descendant_pids(agent)):
             break
-    wait_for(lambda: not any(state_of(pid) in STOPPED for pid in descendant_pids(agent)))
+    wait_for(lambda: not any(get_process_state(pid) in STOPPED_STATES for pid in descendant_pids(agent)))
     time.sleep(0.4)
     return latency
 

@@ -16,23 +16,23 @@ from random import Random
 from computemesh import __version__
 from computemesh.models.node import NodeInfo, Sample
 from computemesh.net import wake_on_lan
-from computemesh.node_agent.availability.controller import Lending, Surface, clock
+from computemesh.node_agent.availability.controller import AvailabilityController, AvailabilityConfig, current_time
 from computemesh.node_agent.availability.enforcer import PolicyEnforcer
 from computemesh.node_agent.connection.client import Outbox
-from computemesh.node_agent.connection.reconnect import Roaming, Wakefulness
+from computemesh.node_agent.connection.reconnect import NetworkChangeMonitor, SuspendDetector
 from computemesh.node_agent.connection.session import DriverSession
 from computemesh.node_agent.control_server import ControlHandler, ControlServer, find_shared_socket
 from computemesh.node_agent.deploy.upgrade import AgentUpgrader
 from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.migration.integration import MigrationIntegration
-from computemesh.node_agent.monitor.accounting import Accounting
-from computemesh.node_agent.monitor.activity import Signs, find_signs, find_sources, has_desktop, least_age
-from computemesh.node_agent.monitor.gpu import Gpus
-from computemesh.node_agent.monitor.inventory import cards, waking_of
-from computemesh.node_agent.monitor.processes import Explorer
+from computemesh.node_agent.monitor.accounting import ProcessAccounting
+from computemesh.node_agent.monitor.activity import ActivityMonitor, find_signs, find_sources, has_desktop, min_input_age
+from computemesh.node_agent.monitor.gpu import GpuMonitor
+from computemesh.node_agent.monitor.inventory import list_interfaces, make_wake_on_lan_info
+from computemesh.node_agent.monitor.processes import ProcessExplorer
 from computemesh.node_agent.monitor.sampler import Sampler
-from computemesh.node_agent.platforms.linux.cgroups import group_name
-from computemesh.node_agent.platforms.processes import KILL, adopt_orphans, children_of, end_children
+from computemesh.node_agent.platforms.linux.cgroups import cgroup_name
+from computemesh.node_agent.platforms.processes import KILL, become_subreaper, list_children, kill_children
 from computemesh.node_agent.resources.allocation import Allocation, apply_policy
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.status import StatusSnapshot
@@ -80,15 +80,15 @@ class Agent:
 
     config: AgentConfig
     session: DriverSession
-    controller: Lending
+    controller: AvailabilityController
     enforcer: PolicyEnforcer
     resources: ResourceManager
     supervisor: WorkerSupervisor
     migration: MigrationIntegration
-    accounting: Accounting
+    accounting: ProcessAccounting
     sampler: Sampler
-    explorer: Explorer
-    network_monitor: Roaming
+    explorer: ProcessExplorer
+    network_monitor: NetworkChangeMonitor
     upgrader: AgentUpgrader
     worker_log: OutputLog
     get_input_age: Callable[[], float | None]
@@ -106,7 +106,7 @@ class Agent:
         DriverError
             If the driver rejects this node permanently.
         """
-        adopt_orphans()
+        become_subreaper()
         self._install_signal_handlers()
         handler = ControlHandler(self.controller, self.enforcer.update, self._leave, self._describe)
         control = ControlServer(self.config.home / "node", handler.handle, find_shared_socket())
@@ -115,8 +115,8 @@ class Agent:
         loops = [
             self._supervise(),
             self._monitor(),
-            self.session.reconnector.stay_certified(self.supervisor.update_certificate),
-            self.network_monitor.follow(self._handle_network_change, self.supervisor.check_address),
+            self.session.reconnector.renew_certificates(self.supervisor.update_certificate),
+            self.network_monitor.watch(self._handle_network_change, self.supervisor.check_address),
         ]
         if not self.config.dedicated:
             loops.append(self.enforcer.poll_input(self.get_input_age))
@@ -129,7 +129,7 @@ class Agent:
             if stopped in done:
                 logger.info("Shutting down")
                 await self.session.sync()
-                await self.session.connection.leave(self._get_stop_reason(), lasting=self._leaving)
+                await self.session.connection.leave(self._get_stop_reason(), permanent=self._leaving)
                 connection.cancel()
             await self.supervisor.stop()
         finally:
@@ -138,7 +138,7 @@ class Agent:
             await asyncio.gather(*tasks, return_exceptions=True)
             await control.stop()
             if sys.platform != "win32":
-                end_children(KILL_TIMEOUT)
+                kill_children(KILL_TIMEOUT)
             self.worker_log.close()
         for task in done:
             if not task.cancelled():
@@ -174,18 +174,18 @@ class Agent:
     async def _monitor(self) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.time()
-        sleep_detector = Wakefulness(self.config.sample_interval)
+        sleep_detector = SuspendDetector(self.config.sample_interval)
         while True:
-            if slept := sleep_detector.look():
+            if slept := sleep_detector.poll():
                 logger.info("The machine slept for %.0f s. Reconnecting.", slept)
-                self.session.reconnector.woke()
-                self.network_monitor.doubt()
+                self.session.reconnector.handle_system_resume()
+                self.network_monitor.invalidate()
             sample = replace(self.sampler.sample(), available=self.enforcer.accepting_tasks)
-            self.session.outbox.add(sample)
+            self.session.outbox.add_sample(sample)
             recent_input = sample.input_age is not None and sample.input_age < PRESENCE_TIMEOUT
             self.resources.enforce(self.sampler.members, owner_present=recent_input and not self.config.dedicated)
             self._kill_orphans()
-            self.explorer.look(self.sampler.members)
+            self.explorer.update(self.sampler.members)
             self.enforcer.update(sample)
             self.show_status(self._make_status(sample))
             deadline = max(deadline + self.config.sample_interval, loop.time())
@@ -196,33 +196,33 @@ class Agent:
         # A starting worker and the migration self-test are untracked children too.
         if sys.platform == "win32" or self.resources.starting or not self.migration.manager.opened:
             return
-        for pid in children_of(os.getpid()):
-            if not self.accounting.follows(pid):
+        for pid in list_children(os.getpid()):
+            if not self.accounting.is_tracked(pid):
                 with log_and_suppress(OSError):
                     os.kill(pid, KILL)
                     os.waitpid(pid, os.WNOHANG)
 
     def _handle_network_change(self) -> None:
-        self.session.reconnector.moved()
+        self.session.reconnector.handle_network_change()
         self.enforcer.refresh_interfaces()
 
     def _handle_message(self, message: Message) -> None:
         if isinstance(message, messages.Welcome):
             self.supervisor.set_scheduler(message.scheduler)
             self._handle_message(message.allowlist)
-            self.controller.rules_are(message.rules)
+            self.controller.set_admin_rules(message.rules)
             self.migration.manager.say_again()
             if self.config.self_test:
                 self._stop.set()
         elif isinstance(message, messages.PolicyUpdate):
-            self.controller.rules_are(message.rules)
+            self.controller.set_admin_rules(message.rules)
         elif isinstance(message, AllowlistUpdate):
             self.migration.manager.update_allowlist(message)
             self.supervisor.update_allowlist(message)
         elif isinstance(message, messages.MigrationCommand):
             self.migration.manager.hear(message)
         elif isinstance(message, messages.ProcessCommand):
-            self.explorer.obey(message)
+            self.explorer.handle_command(message)
         elif isinstance(message, messages.PrepareUpgrade):
             self._upgrade = asyncio.create_task(self.upgrader.prepare(message))
         elif isinstance(message, messages.ApplyUpgrade) and self.upgrader.apply():
@@ -234,7 +234,7 @@ class Agent:
     def _make_heartbeat(self, sequence: int) -> messages.Heartbeat:
         return messages.Heartbeat(
             sequence=sequence,
-            samples=self.session.outbox.samples_for(sequence),
+            samples=self.session.outbox.pop_samples(sequence),
             harvest=self.enforcer.state,
             reason=self.controller.explain(),
             task_allowlist=self.enforcer.task_allowlist,
@@ -253,7 +253,7 @@ class Agent:
             tasks=self.supervisor.running_tasks,
             cpu_mesh=sample.cpu_mesh,
             round_trip=self.session.network.round_trip,
-            unschedulable_reasons=self.session.connection.gates,
+            unschedulable_reasons=self.session.connection.unschedulable_reasons,
         )
 
     def _describe(self) -> dict[str, object]:
@@ -270,31 +270,31 @@ class Agent:
 
 
 def create_agent(
-    config: AgentConfig, gpus: Gpus, random: Random, show_status: Callable[[StatusSnapshot], None]
+    config: AgentConfig, gpus: GpuMonitor, random: Random, show_status: Callable[[StatusSnapshot], None]
 ) -> Agent:
     """Create an agent and its components. `show_status` is called after each sample."""
     identity, dedicated = config.identity, config.dedicated
-    outbox, accounting, input_sources = Outbox(config.initial_events), Accounting(), find_sources(config.displays)
+    outbox, accounting, input_sources = Outbox(config.initial_events), ProcessAccounting(), find_sources(config.displays)
 
     def report(kind: str, text: str) -> None:
-        outbox.report(NodeEvent(kind=kind, text=text))
+        outbox.add_event(NodeEvent(kind=kind, text=text))
 
     defaults = {"idle_after": config.idle_after}
-    machine = Surface(config.home / "node", dedicated, partial(has_desktop, config.displays), defaults)
-    controller = Lending(machine, clock, report)
+    machine = AvailabilityConfig(config.home / "node", dedicated, partial(has_desktop, config.displays), defaults)
+    controller = AvailabilityController(machine, current_time, report)
     allocate = partial(apply_policy, config.allocation, config.info, total_memory=config.total_memory)
     allocation, info = allocate(controller.policy)
-    info = replace(info, wake_on_lan=waking_of(controller.policy, controller.paused, cards()))
+    info = replace(info, wake_on_lan=make_wake_on_lan_info(controller.policy, controller.paused, list_interfaces()))
     session = DriverSession(identity, info, outbox, random)
-    send = session.connection.say
+    send = session.connection.send
 
     resources = ResourceManager(
-        identity.name, group_name(os.getpid()), config.sandbox, allocation, dedicated, accounting, session.report
+        identity.name, cgroup_name(os.getpid()), config.sandbox, allocation, dedicated, accounting, session.report
     )
     worker_log = OutputLog(config.home / "logs" / "worker.log")
     supervisor = WorkerSupervisor(identity, resources, worker_log, session.report, random)
     migration = resources.external = MigrationIntegration(identity, resources, supervisor, accounting, send, random)
-    activity = Signs([] if dedicated else [*find_signs(input_sources), resources.bandwidth.detect_owner_traffic])
+    activity = ActivityMonitor([] if dedicated else [*find_signs(input_sources), resources.bandwidth.detect_owner_traffic])
     enforcer = PolicyEnforcer(controller, activity, allocate, resources, supervisor, migration.manager, session)
     return Agent(
         config=config,
@@ -306,10 +306,10 @@ def create_agent(
         migration=migration,
         accounting=accounting,
         sampler=Sampler(accounting, gpus, input_sources, config.home),
-        explorer=Explorer(supervisor, resources, migration.manager, send, enforcer.set_remote_pause),
-        network_monitor=Roaming(),
+        explorer=ProcessExplorer(supervisor, resources, migration.manager, send, enforcer.set_remote_pause),
+        network_monitor=NetworkChangeMonitor(),
         upgrader=AgentUpgrader(identity, dedicated, accounting, report),
         worker_log=worker_log,
-        get_input_age=partial(least_age, input_sources),
+        get_input_age=partial(min_input_age, input_sources),
         show_status=show_status,
     )

@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 
 from computemesh.exceptions import AgentNotRunningError, ConfigurationError
-from computemesh.node_agent.availability.controller import Lending
+from computemesh.node_agent.availability.controller import AvailabilityController
 from computemesh.protocol.base import Message
 from computemesh.protocol.channel import AsyncChannel, ChannelClosedError, PeerError, request_once
 from computemesh.security.credentials import write_private
@@ -76,7 +76,7 @@ class ControlHandler:
 
     def __init__(
         self,
-        availability: Lending,
+        availability: AvailabilityController,
         reconcile: Callable[[], None],
         leave: Callable[[], None],
         get_status: Callable[[], Mapping[str, object]],
@@ -99,12 +99,12 @@ class ControlHandler:
                 self._availability.pause(request.seconds, uid)
                 self._reconcile()
             case "resume":
-                result["was_paused"] = self._availability.resume(by=uid)
+                result["was_paused"] = self._availability.resume(uid=uid)
                 self._reconcile()
             case "leave":
                 self._leave()
             case "policy":
-                self._availability.read_file()
+                self._availability.reload_policy()
         return {
             **result,
             **self._get_status(),
@@ -112,7 +112,7 @@ class ControlHandler:
             "message": self._availability.explain(),
             "policy_file": str(self._availability.file),
             "policy_error": self._availability.error,
-            "settings": self._availability.shown(),
+            "settings": self._availability.describe_settings(),
         }
 
 

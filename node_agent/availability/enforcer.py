@@ -9,11 +9,11 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from computemesh.models.node import HarvestState, NodeInfo, Sample
-from computemesh.node_agent.availability.controller import BY_MESH, Lending
+from computemesh.node_agent.availability.controller import REMOTE_UID, AvailabilityController
 from computemesh.node_agent.connection.session import DriverSession
 from computemesh.node_agent.migration.manager import Carrier
-from computemesh.node_agent.monitor.activity import Signs
-from computemesh.node_agent.monitor.inventory import cards, waking_of
+from computemesh.node_agent.monitor.activity import ActivityMonitor
+from computemesh.node_agent.monitor.inventory import list_interfaces, make_wake_on_lan_info
 from computemesh.node_agent.resources.allocation import Allocation
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.worker.supervisor import WorkerSupervisor
@@ -39,8 +39,8 @@ class PolicyEnforcer:
 
     def __init__(
         self,
-        controller: Lending,
-        activity: Signs,
+        controller: AvailabilityController,
+        activity: ActivityMonitor,
         allocate: Callable[[Policy], tuple[Allocation, NodeInfo]],
         resources: ResourceManager,
         supervisor: WorkerSupervisor,
@@ -50,10 +50,10 @@ class PolicyEnforcer:
         self._controller, self._activity, self._allocate = controller, activity, allocate
         self._resources, self._supervisor, self._migration, self._session = resources, supervisor, migration, session
         self.state = controller.state
-        self.task_allowlist = controller.terms
+        self.task_allowlist = controller.task_allowlist
         self._state_changed = asyncio.Event()
         self._sample: Sample | None = None
-        self._interfaces = cards()
+        self._interfaces = list_interfaces()
 
     @property
     def accepting_tasks(self) -> bool:
@@ -69,21 +69,21 @@ class PolicyEnforcer:
     def set_remote_pause(self, paused: bool) -> None:
         """Pause or resume at the owner's request through the driver. This cannot end a local pause."""
         if paused:
-            self._controller.pause(None, BY_MESH)
+            self._controller.pause(None, REMOTE_UID)
         else:
-            self._controller.resume("the owner resumed it remotely", BY_MESH)
+            self._controller.resume("the owner resumed it remotely", REMOTE_UID)
         self.update()
 
     def refresh_interfaces(self) -> None:
         """Reread the network interfaces that are advertised for Wake-on-LAN."""
-        self._interfaces = cards()
+        self._interfaces = list_interfaces()
 
     async def poll_input(self, get_input_age: Callable[[], float | None]) -> None:
         """Detect the owner's return between two samples. Runs until cancelled."""
         while True:
             await asyncio.sleep(INPUT_POLL_INTERVAL)
             if self.state is HarvestState.AVAILABLE and (age := get_input_age()) is not None and age < RECENT_INPUT_AGE:
-                self._apply(self._controller.glance(age, self._activity.seen, self._resources.pid is None))
+                self._apply(self._controller.handle_input(age, self._activity.last_activity, self._resources.pid is None))
 
     async def run(self) -> None:
         """Complete each state transition. Runs until cancelled."""
@@ -101,26 +101,26 @@ class PolicyEnforcer:
 
     def _apply(self, state: HarvestState) -> None:
         controller, connection = self._controller, self._session.connection
-        if controller.terms != self.task_allowlist:
-            self.task_allowlist = controller.terms
-            connection.beat_now()
-        self._advertise(connection.facts)
+        if controller.task_allowlist != self.task_allowlist:
+            self.task_allowlist = controller.task_allowlist
+            connection.send_heartbeat()
+        self._advertise(connection.info)
         self._resources.set_bandwidth_limit(controller.policy.network_rate)
         self._supervisor.set_migratable_default(controller.policy.migratable)
         if state is self.state:
             return
         previous, self.state = self.state, state
-        if state in (HarvestState.SUSPENDED, HarvestState.EVICTING) and not controller.standing.grace:
+        if state in (HarvestState.SUSPENDED, HarvestState.EVICTING) and not controller.status.grace:
             self._supervisor.suspend()
         elif state is HarvestState.AVAILABLE and previous is HarvestState.SUSPENDED:
             self._supervisor.resume()
         logger.info("Node state: %s. %s", state, controller.explain())
         self._state_changed.set()
-        connection.beat_now()
+        connection.send_heartbeat()
 
     def _advertise(self, info: NodeInfo) -> None:
-        wake_on_lan = waking_of(self._controller.policy, self._controller.paused, self._interfaces)
-        self._session.connection.says(replace(info, wake_on_lan=wake_on_lan))
+        wake_on_lan = make_wake_on_lan_info(self._controller.policy, self._controller.paused, self._interfaces)
+        self._session.connection.update_info(replace(info, wake_on_lan=wake_on_lan))
 
     async def _evict(self) -> None:
         while self._supervisor.running_tasks and self._in_grace_period():  # noqa: ASYNC110 - the period can shrink
@@ -134,5 +134,5 @@ class PolicyEnforcer:
         logger.info("Evicted the worker")
 
     def _in_grace_period(self) -> bool:
-        status = self._controller.standing
+        status = self._controller.status
         return self.state is HarvestState.EVICTING and time.monotonic() < status.since + status.grace

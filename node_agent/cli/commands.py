@@ -21,19 +21,19 @@ with_agent_home = home_option(f"Home of the agent.  {DEFAULT_HOME_HELP}")
 
 def _call_agent(home: Path | None, what: str, **about: Any) -> dict[str, Any]:
     from computemesh.node_agent.control_server import SHARED_COMMANDS, send_command, send_shared_command
-    from computemesh.node_agent.platforms.services import lent_by_system
+    from computemesh.node_agent.platforms.services import uses_system_agent
     from computemesh.security.credentials import home_directory
 
-    if what in SHARED_COMMANDS and lent_by_system(home_directory(home)):
+    if what in SHARED_COMMANDS and uses_system_agent(home_directory(home)):
         return send_shared_command(what, **about)
     return send_command(_resolve_home(home) / "node", what, **about)
 
 
 def _resolve_home(home: Path | None) -> Path:
-    from computemesh.node_agent.platforms.services import own_home
+    from computemesh.node_agent.platforms.services import require_user_agent
     from computemesh.security.credentials import home_directory
 
-    return own_home(home_directory(home))
+    return require_user_agent(home_directory(home))
 
 
 @click.command()
@@ -217,10 +217,10 @@ def _with_system(command: Callable[..., Any]) -> Callable[..., Any]:
 @with_agent_home
 def install_service(system: bool, home: Path | None) -> None:
     """Install and start the service of a machine that has joined; `mesh join --install-service` does both."""
-    from computemesh.node_agent.platforms.services import install, this_service
+    from computemesh.node_agent.platforms.services import install, get_service
     from computemesh.security.credentials import home_directory
 
-    install(*this_service(home_directory(home), system=system))
+    install(*get_service(home_directory(home), system=system))
     click.echo("Installed and started. `mesh status` says what it does, `mesh service uninstall` removes it.")
 
 
@@ -229,10 +229,10 @@ def install_service(system: bool, home: Path | None) -> None:
 @with_agent_home
 def uninstall_service(system: bool, home: Path | None) -> None:
     """Stop the service and remove every trace of it."""
-    from computemesh.node_agent.platforms.services import this_service, uninstall
+    from computemesh.node_agent.platforms.services import get_service, uninstall
     from computemesh.security.credentials import home_directory
 
-    _, manager = this_service(home_directory(home), system=system)
+    _, manager = get_service(home_directory(home), system=system)
     click.echo("Removed." if uninstall(manager) else "There was no service.")
 
 
@@ -241,11 +241,11 @@ def uninstall_service(system: bool, home: Path | None) -> None:
 @with_agent_home
 def service_status(system: bool, home: Path | None) -> None:
     """Say whether the service is installed and runs."""
-    from computemesh.node_agent.platforms.services import status as said
-    from computemesh.node_agent.platforms.services import this_service
+    from computemesh.node_agent.platforms.services import get_status as said
+    from computemesh.node_agent.platforms.services import get_service
     from computemesh.security.credentials import home_directory
 
-    _, manager = this_service(home_directory(home), system=system)
+    _, manager = get_service(home_directory(home), system=system)
     click.echo(said(manager))
 
 

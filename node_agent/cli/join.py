@@ -36,10 +36,10 @@ from computemesh.node_agent.deploy.upgrade import pop_upgrade_events, switch_ver
 from computemesh.node_agent.logs import configure_agent_logging
 from computemesh.node_agent.migration.helper.settings import find_user_directory
 from computemesh.node_agent.monitor.gpu import find_gpus
-from computemesh.node_agent.monitor.inventory import core_speed, cpu_model, node_facts
-from computemesh.node_agent.platforms.linux.cgroups import Wanted, lowers_priority, mechanism
+from computemesh.node_agent.monitor.inventory import get_core_speed, get_cpu_model, collect_node_info
+from computemesh.node_agent.platforms.linux.cgroups import CgroupLimits, lowers_priority, probe_mechanism
 from computemesh.node_agent.platforms.processes import die_with_parent
-from computemesh.node_agent.platforms.services import every_service, install, uninstall, usual_service
+from computemesh.node_agent.platforms.services import list_services, install, uninstall, get_default_service
 from computemesh.node_agent.resources.allocation import Allocation, CpuShare, parse_cpu_share, parse_memory_limit
 from computemesh.node_agent.resources.sandbox import select_sandbox
 from computemesh.node_agent.status import open_status_line
@@ -128,7 +128,7 @@ def join_as_service(options: JoinOptions, home: Path | None) -> str:
     """
     directory = home_directory(home)
     check_name(options.name)
-    service, manager = usual_service(directory)
+    service, manager = get_default_service(directory)
     # One that runs already would hold the home, and go on as the version that it was.
     uninstall(manager)
     with _lock_home(directory):
@@ -197,14 +197,14 @@ def _run(cli_options: JoinOptions, directory: Path) -> Path | None:
     configure_agent_logging(directory / "logs", on_stderr=options.plain_logs)
     identity = load_or_enroll(options, directory / "node")
     save_options(options, directory / "node" / "lending.json")
-    speed = core_speed(directory / "node" / "benchmark.json", cpu_model())
+    speed = get_core_speed(directory / "node" / "benchmark.json", get_cpu_model())
     gpus = find_gpus()
     dedicated = bool(options.dedicated)
     sandbox = select_sandbox(directory, memory, migratable_tasks=find_user_directory())
     quota = share.quota if share.throttled else None
-    priority = mechanism(Wanted(dedicated, quota, memory, sandbox.limits.processes, lower_priority))
+    priority = probe_mechanism(CgroupLimits(dedicated, quota, memory, sandbox.limits.processes, lower_priority))
     logger.info("kept from the owner's way by %s", priority)
-    info = node_facts(
+    info = collect_node_info(
         identity.name, share, memory, speed, gpus, options.site, resources.pools, dedicated, str(priority), str(sandbox)
     )
     agent_config = AgentConfig(
@@ -345,7 +345,7 @@ def uninstall_agent(home: Path) -> list[str]:
     Raises:
         ComputeMeshError: the agent does not end, or this user may not remove its service.
     """
-    for manager in every_service(home):
+    for manager in list_services(home):
         uninstall(manager)
     with contextlib.suppress(AgentNotRunningError):
         leave(home, forget=True)

@@ -5,22 +5,22 @@ from __future__ import annotations
 from random import Random
 
 
-class BackOff:
+class ExponentialBackoff:
     """Delays in seconds that double from `first` to `most`, each shortened by up to half at random."""
 
-    def __init__(self, first: float, most: float, random: Random) -> None:
-        self._first = first
-        self._most = most
+    def __init__(self, initial: float, maximum: float, random: Random) -> None:
+        self._initial = initial
+        self._maximum = maximum
         self._random = random
-        self._tries = 0
+        self._attempts = 0
 
     def next(self) -> float:
         """Return the next delay."""
         # The exponent is bounded too, lest a year of tries overflow.
-        whole = min(self._most, self._first * 2.0 ** min(self._tries, 40))
-        self._tries += 1
-        return whole * self._random.uniform(0.5, 1.0)
+        delay = min(self._maximum, self._initial * 2.0 ** min(self._attempts, 40))
+        self._attempts += 1
+        return delay * self._random.uniform(0.5, 1.0)
 
     def reset(self) -> None:
         """Begin anew after a success."""
-        self._tries = 0
+        self._attempts = 0

@@ -28,52 +28,52 @@ from computemesh.security.credentials import Identity
 logger = logging.getLogger("computemesh.node_agent")
 
 
-REFUSED_CODE = 4403
+REJECTED_CLOSE_CODE = 4403
 """WebSocket close code of the driver: the reason is for the person at this machine."""
-PATIENCE_SECONDS = 10.0
-DOUBT_SECONDS = 2.0
+CONNECT_TIMEOUT = 10.0
+PROBE_TIMEOUT = 2.0
 """How long the driver may take to answer after the network has changed."""
-GOODBYE_SECONDS = 2.0
-SILENT_BEATS = 5
+LEAVE_TIMEOUT = 2.0
+MAX_MISSED_ACKS = 5
 """Beats without an answer after which the connection counts as gone."""
 SMOOTHING = 0.2
 """Weight of the newest round trip in the running mean."""
 PROBE_BYTES = 2_000_000
 
 
-class Link:
+class DriverWebSocket:
     """One connection to the driver, from hello to its end."""
 
     def __init__(
         self,
         identity: Identity,
         hello: Hello,
-        beat: Callable[[int], Heartbeat],
-        ordered: Callable[[Message], None],
-        measured: Callable[[float], None],
-        kept: Callable[[int], None] = lambda sequence: None,
+        make_heartbeat: Callable[[int], Heartbeat],
+        on_message: Callable[[Message], None],
+        on_round_trip: Callable[[float], None],
+        on_persisted: Callable[[int], None] = lambda sequence: None,
     ) -> None:
         """`beat` makes the next beat, `ordered` takes what the driver says, `measured` a round trip in seconds, and
         `kept` the number of the last beat whose samples the driver has on disk."""
         self._identity = identity
         self._hello = hello
-        self._beat = beat
-        self._ordered = ordered
-        self._measured = measured
-        self._kept = kept
+        self._make_heartbeat = make_heartbeat
+        self._on_message = on_message
+        self._on_round_trip = on_round_trip
+        self._on_persisted = on_persisted
         self._socket: WebSocketClientConnection | None = None
-        self._sent: dict[int, float] = {}
-        self._sequence = self._asked_after = 0
-        self._beat_seconds = 2.0
-        self._hurry = asyncio.Event()
-        self._hung_up = asyncio.Event()
-        self._answered = asyncio.Event()
+        self._send_times: dict[int, float] = {}
+        self._sequence = self._sync_sequence = 0
+        self._heartbeat_interval = 2.0
+        self._heartbeat_due = asyncio.Event()
+        self._disconnect_requested = asyncio.Event()
+        self._acknowledged = asyncio.Event()
         self._welcomed = asyncio.Event()
-        self._conversing = False
-        self.gates: tuple[str, ...] = ()
+        self._running = False
+        self.unschedulable_reasons: tuple[str, ...] = ()
         """Why the driver gives this node no tasks, as it last said."""
 
-    async def converse(self) -> None:
+    async def run(self) -> None:
         """Connect and speak until the connection ends or is given up; it always ends by an error.
 
         Raises:
@@ -81,97 +81,97 @@ class Link:
             AuthenticationError: one of the two certificates does not count.
             DriverUnreachableError: nobody answers, or the connection broke.
         """
-        self._hung_up.clear()
-        self._conversing = True
-        speaking = asyncio.create_task(self._speak())
-        hung_up = asyncio.create_task(self._hung_up.wait())
+        self._disconnect_requested.clear()
+        self._running = True
+        communication = asyncio.create_task(self._communicate())
+        disconnect = asyncio.create_task(self._disconnect_requested.wait())
         try:
-            await asyncio.wait({speaking, hung_up}, return_when=asyncio.FIRST_COMPLETED)
-            if speaking.done():
-                speaking.result()
+            await asyncio.wait({communication, disconnect}, return_when=asyncio.FIRST_COMPLETED)
+            if communication.done():
+                communication.result()
             raise DriverUnreachableError(f"The connection to the driver at {self._identity.driver} is made anew")
         finally:
-            speaking.cancel()
-            hung_up.cancel()
-            await asyncio.gather(speaking, hung_up, return_exceptions=True)
-            self._conversing = False
+            communication.cancel()
+            disconnect.cancel()
+            await asyncio.gather(communication, disconnect, return_exceptions=True)
+            self._running = False
 
-    async def _speak(self) -> None:
+    async def _communicate(self) -> None:
         host, port = parse_address(self._identity.driver)
-        self._socket = await _open(self._identity, host, port)
+        self._socket = await _connect(self._identity, host, port)
         try:
             self._write(self._hello)
-            async with asyncio.timeout(PATIENCE_SECONDS):
+            async with asyncio.timeout(CONNECT_TIMEOUT):
                 welcome = await self._read()
-            self._take(welcome)
+            self._handle_message(welcome)
             self._welcomed.set()
-            beating = asyncio.create_task(self._beat_for_ever())
-            reading = asyncio.create_task(self._read_for_ever())
+            heartbeats = asyncio.create_task(self._heartbeat_loop())
+            reader = asyncio.create_task(self._read_loop())
             try:
-                await asyncio.wait({beating, reading}, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait({heartbeats, reader}, return_when=asyncio.FIRST_COMPLETED)
             finally:
-                beating.cancel()
-                reading.cancel()
-                ended = await asyncio.gather(beating, reading, return_exceptions=True)
-            for error in reversed(ended):
+                heartbeats.cancel()
+                reader.cancel()
+                results = await asyncio.gather(heartbeats, reader, return_exceptions=True)
+            for error in reversed(results):
                 if isinstance(error, Exception):
                     raise error
         except TimeoutError:
             raise DriverUnreachableError(f"The driver at {host}:{port} took the connection but says nothing") from None
         except WebSocketClosedError:
-            raise self._why_closed() from None
+            raise self._make_close_error() from None
         finally:
             self._welcomed.clear()
             self._socket.close()
             self._socket = None
 
-    def driver_is(self, identity: Identity) -> None:
+    def set_identity(self, identity: Identity) -> None:
         """Speak with the driver at another address from the next connection on."""
         self._identity = identity
 
     @property
-    def facts(self) -> NodeInfo:
+    def info(self) -> NodeInfo:
         """What the driver is told that this node is."""
         return self._hello.info
 
-    def says(self, facts: NodeInfo) -> None:
+    def update_info(self, info: NodeInfo) -> None:
         """Tell the driver of other facts, by a new hello, if they are other."""
-        if facts != self._hello.info:
-            self._hello = msgspec.structs.replace(self._hello, info=facts)
-            self.hang_up()
+        if info != self._hello.info:
+            self._hello = msgspec.structs.replace(self._hello, info=info)
+            self.disconnect()
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         """Let go of the connection: what is at its other end may have given it up long ago."""
-        self._hung_up.set()
+        self._disconnect_requested.set()
 
-    def doubt(self) -> None:
+    def check_alive(self) -> None:
         """The network is another: hang up unless the driver answers soon, and try no longer on the old one."""
         if self._socket is None:
-            self.hang_up()
+            self.disconnect()
         else:
-            self._doubting = asyncio.create_task(self._ask_back())
+            self._probe_task = asyncio.create_task(self._probe())
 
-    async def _ask_back(self) -> None:
-        if not await self.told(DOUBT_SECONDS):
-            self.hang_up()
+    async def _probe(self) -> None:
+        if not await self.sync(PROBE_TIMEOUT):
+            self.disconnect()
 
-    def beat_now(self) -> None:
+    def send_heartbeat(self) -> None:
         """Beat outside the rhythm: something has changed that the driver should know at once."""
-        self._hurry.set()
+        self._heartbeat_due.set()
 
-    async def told(self, patience: float) -> bool:
+    async def sync(self, timeout: float) -> bool:
         """Beat now and wait for the driver's answer; return whether it came within `patience` seconds."""
         if self._socket is None:
             return False
-        self._answered.clear()
-        self._asked_after = self._sequence
-        self._hurry.set()
+        self._acknowledged.clear()
+        self._sync_sequence = self._sequence
+        self._heartbeat_due.set()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(patience):
-                return await self._answered.wait()
+            async with asyncio.timeout(timeout):
+                return await self._acknowledged.wait()
         return False
 
-    def say(self, message: Message) -> bool:
+    def send(self, message: Message) -> bool:
         """Send `message` if the connection stands; returns whether it does."""
         if self._socket is None:
             return False
@@ -180,15 +180,15 @@ class Link:
             return True
         return False
 
-    async def leave(self, reason: str, lasting: bool = False) -> None:
+    async def leave(self, reason: str, permanent: bool = False) -> None:
         """Say goodbye, on the connection that is being made if need be, and wait a moment for it to be heard."""
-        if not self._conversing:
+        if not self._running:
             return
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(GOODBYE_SECONDS):
+            async with asyncio.timeout(LEAVE_TIMEOUT):
                 await self._welcomed.wait()
                 socket = self._socket
-                if socket is None or not self.say(Leaving(reason=reason, permanent=lasting)):
+                if socket is None or not self.send(Leaving(reason=reason, permanent=permanent)):
                     return
                 while socket.close_code is None:  # noqa: ASYNC110 - tornado has no event for it
                     await asyncio.sleep(0.02)
@@ -203,67 +203,67 @@ class Link:
             raise WebSocketClosedError
         data = await self._socket.read_message()
         if data is None:
-            raise self._why_closed()
+            raise self._make_close_error()
         return decode_known(data, DriverToAgent)
 
-    def _why_closed(self) -> DriverError:
+    def _make_close_error(self) -> DriverError:
         code = self._socket.close_code if self._socket is not None else None
         reason = self._socket.close_reason if self._socket is not None else None
-        if code == REFUSED_CODE:
+        if code == REJECTED_CLOSE_CODE:
             return RequestRejectedError(
                 f"The driver at {self._identity.driver} turned this node away: {reason or 'no reason'}", 403
             )
         return DriverUnreachableError(f"The connection to the driver at {self._identity.driver} broke")
 
-    def _take(self, order: Message | None) -> None:
-        if order is None:
+    def _handle_message(self, message: Message | None) -> None:
+        if message is None:
             return
-        if isinstance(order, HeartbeatAck):
-            sent = self._sent.pop(order.sequence, None)
+        if isinstance(message, HeartbeatAck):
+            sent = self._send_times.pop(message.sequence, None)
             if sent is not None:
-                self._measured(time.monotonic() - sent)
-            self._kept(order.persisted_sequence)
-            self.gates = order.unschedulable_reasons
-            if order.sequence > self._asked_after:
-                self._answered.set()
+                self._on_round_trip(time.monotonic() - sent)
+            self._on_persisted(message.persisted_sequence)
+            self.unschedulable_reasons = message.unschedulable_reasons
+            if message.sequence > self._sync_sequence:
+                self._acknowledged.set()
             return
-        if isinstance(order, Welcome):
-            self._beat_seconds = order.heartbeat_interval
-        if isinstance(order, Leave):
-            raise RequestRejectedError(f"The driver sent this node away: {order.reason}", 403)
-        self._ordered(order)
+        if isinstance(message, Welcome):
+            self._heartbeat_interval = message.heartbeat_interval
+        if isinstance(message, Leave):
+            raise RequestRejectedError(f"The driver sent this node away: {message.reason}", 403)
+        self._on_message(message)
 
-    async def _read_for_ever(self) -> None:
+    async def _read_loop(self) -> None:
         while True:
-            self._take(await self._read())
+            self._handle_message(await self._read())
 
-    async def _beat_for_ever(self) -> None:
-        self._sequence = self._asked_after = 0
-        self._sent.clear()
+    async def _heartbeat_loop(self) -> None:
+        self._sequence = self._sync_sequence = 0
+        self._send_times.clear()
         while True:
             self._sequence = sequence = self._sequence + 1
-            self._hurry.clear()
-            self._sent[sequence] = time.monotonic()
-            self._write(self._beat(sequence))
-            silent = [moment for moment in self._sent.values() if time.monotonic() - moment > self._beat_seconds / 2]
-            if len(silent) > SILENT_BEATS:
+            self._heartbeat_due.clear()
+            self._send_times[sequence] = time.monotonic()
+            self._write(self._make_heartbeat(sequence))
+            overdue = [sent for sent in self._send_times.values() if time.monotonic() - sent > self._heartbeat_interval / 2]
+            if len(overdue) > MAX_MISSED_ACKS:
                 raise DriverUnreachableError(f"The driver at {self._identity.driver} has stopped answering")
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._beat_seconds):
-                    await self._hurry.wait()
+                async with asyncio.timeout(self._heartbeat_interval):
+                    await self._heartbeat_due.wait()
 
 
-async def _open(identity: Identity, host: str, port: int) -> WebSocketClientConnection:
+async def _connect(identity: Identity, host: str, port: int) -> WebSocketClientConnection:
     request = HTTPRequest(
         f"wss://{f'[{host}]' if ':' in host else host}:{port}/v1/agent",
         ssl_options=identity.client_context((Role.DRIVER,)),
-        connect_timeout=PATIENCE_SECONDS,
-        request_timeout=PATIENCE_SECONDS,
+        connect_timeout=CONNECT_TIMEOUT,
+        request_timeout=CONNECT_TIMEOUT,
     )
     try:
         return await websocket_connect(request)
     except HTTPClientError as error:
-        raise _refusal(error, host, port) from None
+        raise _translate_http_error(error, host, port) from None
     except WebSocketError:
         raise DriverUnreachableError(f"What answers at {host}:{port} is no driver") from None
     except (OSError, TimeoutError) as error:
@@ -272,23 +272,23 @@ async def _open(identity: Identity, host: str, port: int) -> WebSocketClientConn
         raise translate_connection_error(error if isinstance(error, OSError) else TimeoutError(), host, port) from None
 
 
-def _refusal(error: HTTPClientError, host: str, port: int) -> DriverError:
-    said = ""
+def _translate_http_error(error: HTTPClientError, host: str, port: int) -> DriverError:
+    message = ""
     if error.response is not None and error.response.body:
         with contextlib.suppress(ValueError, AttributeError):
-            said = json.loads(error.response.body).get("error", "")
+            message = json.loads(error.response.body).get("error", "")
     if error.code == 401:
         return AuthenticationError(
-            said or f"The driver at {host}:{port} does not accept this node's certificate: join again"
+            message or f"The driver at {host}:{port} does not accept this node's certificate: join again"
         )
     if error.code == 599:
         return DriverUnreachableError(f"No answer from the driver at {host}:{port}: {error.message}")
     if error.code >= 500:
         return DriverUnreachableError(f"The driver at {host}:{port} answered with status {error.code}")
-    return RequestRejectedError(said or f"The driver at {host}:{port} answered with status {error.code}", error.code)
+    return RequestRejectedError(message or f"The driver at {host}:{port} answered with status {error.code}", error.code)
 
 
-def smoothed(mean: float, newest: float) -> float:
+def update_moving_average(mean: float, newest: float) -> float:
     """Return the running mean of round trips, in seconds; the first counts whole."""
     return newest if mean == 0 else mean + SMOOTHING * (newest - mean)
 
@@ -301,13 +301,13 @@ def measure_throughput(identity: Identity, size: int = PROBE_BYTES) -> float:
     """
     host, port = parse_address(identity.driver)
     connection = http.client.HTTPSConnection(
-        host, port, context=identity.client_context((Role.DRIVER,)), timeout=6 * PATIENCE_SECONDS
+        host, port, context=identity.client_context((Role.DRIVER,)), timeout=6 * CONNECT_TIMEOUT
     )
     try:
         connection.connect()
         times = [
-            _timed(connection, "POST", "/v1/throughput", bytes(size), 204),
-            _timed(connection, "GET", f"/v1/throughput?bytes={size}", None, 200),
+            _time_request(connection, "POST", "/v1/throughput", bytes(size), 204),
+            _time_request(connection, "GET", f"/v1/throughput?bytes={size}", None, 200),
         ]
     except (OSError, http.client.HTTPException) as error:
         raise DriverUnreachableError(f"The throughput to {host}:{port} could not be measured: {error}") from None
@@ -316,64 +316,64 @@ def measure_throughput(identity: Identity, size: int = PROBE_BYTES) -> float:
     return 8 * size / max(*times, 1e-6)
 
 
-def _timed(connection: http.client.HTTPSConnection, method: str, path: str, body: bytes | None, good: int) -> float:
-    began = time.monotonic()
+def _time_request(connection: http.client.HTTPSConnection, method: str, path: str, body: bytes | None, expected_status: int) -> float:
+    start = time.monotonic()
     connection.request(method, path, body)
     response = connection.getresponse()
     response.read()
-    if response.status != good:
+    if response.status != expected_status:
         raise http.client.HTTPException(f"{method} {path} was answered with status {response.status}")
-    return time.monotonic() - began
+    return time.monotonic() - start
 
 
-def hello_of(facts: NodeInfo, incarnation: int) -> Hello:
+def hello_of(info: NodeInfo, incarnation: int) -> Hello:
     """Return the first word of a connection."""
-    return Hello(version=PROTOCOL_VERSION, incarnation=incarnation, info=facts)
+    return Hello(version=PROTOCOL_VERSION, incarnation=incarnation, info=info)
 
 
 # What an agent has to tell its driver, kept while that is away and until it is on disk there.
 
 
-SAMPLES_KEPT = 600
+MAX_SAMPLES = 600
 """Samples that wait for a driver that is away."""
-SAMPLES_PER_BEAT = 120
-REPORTS_KEPT = 200
+SAMPLES_PER_HEARTBEAT = 120
+MAX_EVENTS = 200
 
 
 class Outbox:
     """Samples, which go with the beats, and reports for the journal."""
 
-    def __init__(self, reports: Iterable[NodeEvent] = ()) -> None:
-        self._samples: deque[Sample] = deque(maxlen=SAMPLES_KEPT)
-        self._unkept: deque[tuple[int, list[Sample]]] = deque(maxlen=SAMPLES_KEPT)
-        self._reports = deque(reports, maxlen=REPORTS_KEPT)
+    def __init__(self, events: Iterable[NodeEvent] = ()) -> None:
+        self._samples: deque[Sample] = deque(maxlen=MAX_SAMPLES)
+        self._unacknowledged: deque[tuple[int, list[Sample]]] = deque(maxlen=MAX_SAMPLES)
+        self._events = deque(events, maxlen=MAX_EVENTS)
 
-    def add(self, sample: Sample) -> None:
+    def add_sample(self, sample: Sample) -> None:
         """Take a new sample."""
         self._samples.append(sample)
 
-    def report(self, report: NodeEvent) -> None:
+    def add_event(self, event: NodeEvent) -> None:
         """Take something for the journal, told now or when the driver is there again."""
-        self._reports.append(report)
+        self._events.append(event)
 
-    def tell(self, say: Callable[[NodeEvent], bool]) -> None:
+    def flush_events(self, send: Callable[[NodeEvent], bool]) -> None:
         """Hand the reports to `say` for as long as it returns that it could."""
-        while self._reports and say(self._reports[0]):
-            self._reports.popleft()
+        while self._events and send(self._events[0]):
+            self._events.popleft()
 
-    def samples_for(self, beat: int) -> tuple[Sample, ...]:
+    def pop_samples(self, sequence: int) -> tuple[Sample, ...]:
         """Return what goes with the beat of this number."""
-        samples = [self._samples.popleft() for _ in range(min(len(self._samples), SAMPLES_PER_BEAT))]
-        self._unkept.append((beat, samples))
+        samples = [self._samples.popleft() for _ in range(min(len(self._samples), SAMPLES_PER_HEARTBEAT))]
+        self._unacknowledged.append((sequence, samples))
         return tuple(samples)
 
-    def kept(self, beat: int) -> None:
+    def acknowledge(self, sequence: int) -> None:
         """The driver has what was said up to a beat on disk."""
-        while self._unkept and self._unkept[0][0] <= beat:
-            self._unkept.popleft()
+        while self._unacknowledged and self._unacknowledged[0][0] <= sequence:
+            self._unacknowledged.popleft()
 
-    def say_again(self) -> None:
+    def requeue(self) -> None:
         """Say again to the next connection what this one's driver may not have kept."""
-        while self._unkept:
-            _, samples = self._unkept.pop()
+        while self._unacknowledged:
+            _, samples = self._unacknowledged.pop()
             self._samples.extendleft(reversed(samples))

@@ -11,8 +11,8 @@ from random import Random
 
 from computemesh.exceptions import DriverError
 from computemesh.models.node import NetworkStats, NodeInfo
-from computemesh.node_agent.connection.client import Link, Outbox, hello_of, measure_throughput, smoothed
-from computemesh.node_agent.connection.reconnect import Reaching
+from computemesh.node_agent.connection.client import DriverWebSocket, Outbox, hello_of, measure_throughput, update_moving_average
+from computemesh.node_agent.connection.reconnect import Reconnector
 from computemesh.protocol.agent import WORKER_DIED, Heartbeat, Welcome
 from computemesh.protocol.base import Message, NodeEvent
 from computemesh.security.credentials import Identity, write_private
@@ -29,35 +29,35 @@ class DriverSession:
         self.outbox = outbox
         self.network = NetworkStats()
         hello = hello_of(info, _next_incarnation(identity.directory / "incarnation"))
-        self.connection = Link(identity, hello, self._next_heartbeat, self._dispatch, self._add_round_trip, outbox.kept)
-        self.reconnector = Reaching(identity, self.connection, outbox.say_again, random)
+        self.connection = DriverWebSocket(identity, hello, self._next_heartbeat, self._dispatch, self._add_round_trip, outbox.acknowledge)
+        self.reconnector = Reconnector(identity, self.connection, outbox.requeue, random)
 
     async def run(self, make_heartbeat: Callable[[int], Heartbeat], handler: Callable[[Message], None]) -> None:
         """Send heartbeats and pass the driver's messages to `handler`. Raise `DriverError` if the node is rejected."""
         self._make_heartbeat, self._handler = make_heartbeat, handler
-        await self.reconnector.stay_connected()
+        await self.reconnector.run()
 
     def report(self, event: NodeEvent) -> None:
         """Queue an event for the next heartbeat."""
-        self.outbox.report(event)
+        self.outbox.add_event(event)
         if event.kind == WORKER_DIED:
-            self.connection.beat_now()  # the scheduler waits for the cause
+            self.connection.send_heartbeat()  # the scheduler waits for the cause
 
     async def sync(self) -> None:
         """Wait up to `SYNC_TIMEOUT` seconds for the driver to acknowledge the node's current state."""
-        await self.connection.told(SYNC_TIMEOUT)
+        await self.connection.sync(SYNC_TIMEOUT)
 
     def _next_heartbeat(self, sequence: int) -> Heartbeat:
-        self.outbox.tell(self.connection.say)
+        self.outbox.flush_events(self.connection.send)
         return self._make_heartbeat(sequence)
 
     def _dispatch(self, message: Message) -> None:
-        if isinstance(message, Welcome) and self.reconnector.welcomed():
+        if isinstance(message, Welcome) and self.reconnector.mark_connected():
             self._measurement = asyncio.create_task(self._measure_throughput())
         self._handler(message)
 
     def _add_round_trip(self, seconds: float) -> None:
-        self.network = replace(self.network, round_trip=smoothed(self.network.round_trip, seconds))
+        self.network = replace(self.network, round_trip=update_moving_average(self.network.round_trip, seconds))
 
     async def _measure_throughput(self) -> None:
         try:

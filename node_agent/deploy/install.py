@@ -198,9 +198,9 @@ def main() -> None:
     installation = Installation(directory)
     try:
         if "--beside" in options and current is not None:
-            from computemesh.node_agent.platforms.processes import step_back
+            from computemesh.node_agent.platforms.processes import lower_own_priority
 
-            step_back(dedicated="--dedicated" in options)
+            lower_own_priority(dedicated="--dedicated" in options)
             print(current.add(Path(wheel)))
             return
         environment = installation.add(Path(wheel), say)

@@ -23,8 +23,9 @@ from typing import NoReturn
 from computemesh import __version__, config
 from computemesh.exceptions import ComputeMeshError, ConfigurationError, DriverUnreachableError
 from computemesh.net.address import parse_address
-from computemesh.node_agent.deploy.install import current_installation, get_executable
-from computemesh.node_agent.monitor.accounting import Accounting
+from computemesh.node_agent.deploy.install import current_installation
+from computemesh.node_agent.deploy.install import get_executable
+from computemesh.node_agent.monitor.accounting import ProcessAccounting
 from computemesh.protocol.agent import PrepareUpgrade
 from computemesh.protocol.base import NodeEvent
 from computemesh.protocol.codec import decode, encode
@@ -43,7 +44,7 @@ class AgentUpgrader:
         self,
         identity: Identity,
         dedicated: bool,
-        accounting: Accounting,
+        accounting: ProcessAccounting,
         report: Callable[[str, str], None],
     ) -> None:
         self._identity, self._dedicated, self._accounting, self._report = identity, dedicated, accounting, report
@@ -89,12 +90,12 @@ class AgentUpgrader:
             process = subprocess.Popen(  # noqa: ASYNC220 - and at once
                 command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
             )
-            self._accounting.follow(process.pid)
+            self._accounting.track(process.pid)
             try:
                 stdout, stderr = await asyncio.to_thread(process.communicate)
             finally:
                 process.kill()
-                self._accounting.forget(process.pid)
+                self._accounting.untrack(process.pid)
         if process.returncode:
             raise ConfigurationError(stderr.strip().removeprefix("Error: "))
         return Path(stdout.strip())

@@ -23,9 +23,9 @@ from computemesh.node_agent.migration.container.mounts import TASK, House
 from computemesh.node_agent.migration.criu import cuda as graphics
 from computemesh.node_agent.migration.criu import runner as criu
 from computemesh.node_agent.migration.criu.cuda import Graphics
-from computemesh.node_agent.monitor.accounting import own_share
+from computemesh.node_agent.monitor.accounting import read_pss
 from computemesh.node_agent.platforms.linux import namespaces as kernel
-from computemesh.node_agent.platforms.processes import tree_of
+from computemesh.node_agent.platforms.processes import walk_tree
 from computemesh.sandbox import scratch, seccomp
 from computemesh.sandbox.scratch import directory_size
 
@@ -282,7 +282,7 @@ class Surveyor:
         Raises:
             MigrationError: it has something open that cannot be saved.
         """
-        members = list(tree_of(process))
+        members = list(walk_tree(process))
         for _ in range(LOOKS):
             opened = [each for member in members for each in _opened_by(member)]
             if not (why := what_holds(opened, graphics.look(self.program))):
@@ -292,13 +292,13 @@ class Surveyor:
             raise MigrationError(why)
         paths = {path for member in members for path in _mapped_by(member)}
         paths |= {each.link for each in opened if each.link.startswith("/") and not each.link.endswith(" (deleted)")}
-        memory = sum(own_share(member) or 0 for member in members)
+        memory = sum(read_pss(member) or 0 for member in members)
         uses = any(each.link.startswith(GRAPHICS) for each in opened)
         if uses:
             memory += graphics.parse_memory_limit(members)
         if free_memory() < memory // 2 + SPARE_MEMORY:
             raise MigrationError(f"its machine has too little memory left to save {memory >> 20} MB")
-        with kernel.files_as(self.house.user):
+        with kernel.filesystem_user(self.house.user):
             disk = directory_size(str(folder))
         found = self._with(paths, memory, disk)
         return found if uses else replace(found, graphics="")
@@ -344,7 +344,7 @@ class Surveyor:
         try:
             folder, below = self._outside(path)
             opened.append(os.open(folder, os.O_PATH))
-            with kernel.files_as(self.house.user):
+            with kernel.filesystem_user(self.house.user):
                 if below:
                     opened.append(kernel.open_beneath(opened[0], below, os.O_PATH))
                 return self._hash_of(opened[-1])

@@ -15,7 +15,7 @@ from computemesh.node_agent.migration import self_test
 from computemesh.node_agent.migration.container.mounts import CAPSULE, House, end_leftovers, house_of, seen_by_worker
 from computemesh.node_agent.migration.manager import Carrier
 from computemesh.node_agent.migration.registry import Surroundings
-from computemesh.node_agent.monitor.accounting import Accounting
+from computemesh.node_agent.monitor.accounting import ProcessAccounting
 from computemesh.node_agent.platforms.linux.cgroups import lowers_priority
 from computemesh.node_agent.resources.manager import ExternalProcesses, ResourceManager
 from computemesh.node_agent.worker.supervisor import WorkerSupervisor
@@ -38,7 +38,7 @@ class MigrationIntegration(ExternalProcesses):
         identity: Identity,
         resources: ResourceManager,
         supervisor: WorkerSupervisor,
-        accounting: Accounting,
+        accounting: ProcessAccounting,
         send_to_driver: Callable[[Message], bool],
         random: Random,
     ) -> None:
@@ -49,8 +49,8 @@ class MigrationIntegration(ExternalProcesses):
             host=lambda: supervisor.host,
             to_driver=send_to_driver,
             to_worker=supervisor.send,
-            follow=accounting.follow,
-            forget=accounting.forget,
+            follow=accounting.track,
+            forget=accounting.untrack,
             joins=lambda pid: resources.adopt(pid, join_cgroup=not self.manager.apart),
             room=resources.get_free_memory,
             rate=lambda: resources.bandwidth.rate,

@@ -32,7 +32,7 @@ from computemesh.node_agent.migration.transfer import protocol as crossing
 from computemesh.node_agent.migration.transfer import relay as courier
 from computemesh.node_agent.migration.transfer.protocol import Offer
 from computemesh.node_agent.migration.transfer.stream import Wire, address, listen, port_of
-from computemesh.node_agent.platforms.processes import kill_tree, tree_of
+from computemesh.node_agent.platforms.processes import kill_tree, walk_tree
 from computemesh.protocol.agent import (
     MigrationResolved,
     MigrationStatus,
@@ -199,7 +199,7 @@ class Carrier:
     def kill(self, process: int) -> None:
         """End a process of ours and all below it, in a capsule or not."""
         for capsule in self.stock.everyone() if self.apart else ():
-            if process in tree_of(capsule.pid):
+            if process in walk_tree(capsule.pid):
                 self.stock.kill(capsule)
                 return
         kill_tree(process)

@@ -86,7 +86,7 @@ class Capsule:
 
 def has_ended(process: int) -> bool:
     """Return whether a process is gone, or waits to be."""
-    return reins.state_of(process) in "ZXx"
+    return reins.get_process_state(process) in "ZXx"
 
 
 def must_live(capsule: Capsule) -> None:

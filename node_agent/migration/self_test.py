@@ -22,7 +22,7 @@ from computemesh.node_agent.migration.criu.install import place
 from computemesh.node_agent.migration.helper.client import HelperClient
 from computemesh.node_agent.migration.helper.protocol import HelperReady
 from computemesh.node_agent.migration.helper.settings import INSTALL_DIRECTORY, private_directory, socket_path
-from computemesh.node_agent.platforms.processes import LINUX, state_of
+from computemesh.node_agent.platforms.processes import LINUX, get_process_state
 from computemesh.sandbox.layers import Layer, Sandbox
 from computemesh.security.credentials import write_private
 
@@ -127,7 +127,7 @@ def _tried(sandbox: Sandbox) -> Ability:
 def _time_dump_and_restore(helper: HelperClient, house: House) -> tuple[float, float]:
     beat = Path(house.tasks, NAME, OUTBOX_FILE)
     process = helper.launch(NAME)
-    if state_of(process) == "X":
+    if get_process_state(process) == "X":
         raise MigrationError("other users' processes cannot be seen here (/proc is mounted with hidepid)")
     _next_beat(beat)
     os.close(helper.inspect(NAME)[1])

@@ -8,18 +8,18 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.node_agent.platforms.processes import LINUX, ProcessTimes, times_of, tree_of
+from computemesh.node_agent.platforms.processes import LINUX, ProcessUsage, get_usage, walk_tree
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class TrackedProcess:
     """One process of ours; memory in bytes."""
 
     pid: int
-    times: ProcessTimes
+    usage: ProcessUsage
 
 
-class Accounting:
+class ProcessAccounting:
     """Adds up what our processes have used, whichever of them have ended meanwhile.
 
     A parent's own figures include the children that it has reaped, so the sum over the living loses nothing; between
@@ -29,42 +29,42 @@ class Accounting:
     def __init__(
         self,
         own_time: Callable[[], float] = time.process_time,
-        members: Callable[[int], list[Member]] | None = None,
+        members: Callable[[int], list[TrackedProcess]] | None = None,
     ) -> None:
         self._own_time = own_time
-        self._members = members or members_of
+        self._sample_tree = members or sample_tree
         self._roots: dict[int, float] = {}
-        self._ended = 0.0
+        self._untracked_cpu = 0.0
 
-    def follow(self, root: int) -> None:
+    def track(self, root: int) -> None:
         """Count the tree under `root` from now on, until it is gone."""
         self._roots[root] = 0.0
 
-    def forget(self, root: int) -> None:
+    def untrack(self, root: int) -> None:
         """Keep what the tree under `root` has used, and look at it no more."""
-        self._ended += self._roots.pop(root, 0.0)
+        self._untracked_cpu += self._roots.pop(root, 0.0)
 
-    def follows(self, root: int) -> bool:
+    def is_tracked(self, root: int) -> bool:
         """Return whether the tree under `root` is one of ours."""
         return root in self._roots
 
-    def look(self) -> tuple[float, list[Member]]:
+    def sample(self) -> tuple[float, list[TrackedProcess]]:
         """Return the CPU seconds used by us so far, this process included, and who is there now."""
-        everyone: list[Member] = []
-        for root, most in self._roots.items():
-            members = self._members(root)
-            everyone.extend(members)
-            self._roots[root] = max(most, sum(member.times.cpu for member in members))
-        return self._own_time() + self._ended + sum(self._roots.values()), everyone
+        processes: list[TrackedProcess] = []
+        for root, cpu_time in self._roots.items():
+            members = self._sample_tree(root)
+            processes.extend(members)
+            self._roots[root] = max(cpu_time, sum(member.usage.cpu for member in members))
+        return self._own_time() + self._untracked_cpu + sum(self._roots.values()), processes
 
 
-def members_of(root: int) -> list[Member]:
+def sample_tree(root: int) -> list[TrackedProcess]:
     """Return `root` and all below it that are alive."""
-    found = ((pid, times_of(pid)) for pid in tree_of(root))
-    return [Member(pid, times) for pid, times in found if times is not None]
+    usages = ((pid, get_usage(pid)) for pid in walk_tree(root))
+    return [TrackedProcess(pid, usage) for pid, usage in usages if usage is not None]
 
 
-def own_share(pid: int) -> int | None:
+def read_pss(pid: int) -> int | None:
     """Return the memory of a process in bytes with shared pages counted in part (PSS); None when it cannot be known.
 
     Capsules share most of their pages with the process they were forked from, so adding up resident memory counts
@@ -78,23 +78,23 @@ def own_share(pid: int) -> int | None:
     return None
 
 
-def used_below(roots: Iterable[int]) -> int:
+def measure_tree_memory(roots: Iterable[int]) -> int:
     """Return the memory of the trees below `roots` in bytes; resident, where another user's is not told better."""
-    members = (member for root in roots for member in members_of(root))
-    return sum(own_share(member.pid) or member.times.memory for member in members)
+    members = (member for root in roots for member in sample_tree(root))
+    return sum(read_pss(member.pid) or member.usage.memory for member in members)
 
 
-def too_large(
-    members: list[Member], limit: int, share_of: Callable[[int], int | None] = own_share
-) -> tuple[Member, int] | None:
+def select_oom_victim(
+    members: list[TrackedProcess], limit: int, get_pss: Callable[[int], int | None] = read_pss
+) -> tuple[TrackedProcess, int] | None:
     """Return the process to end, and what all use, when our processes together use more than `limit` bytes.
 
     Resident memory is looked at first, since it costs nothing more; it is never less than the real sum.
     """
-    if sum(member.times.memory for member in members) <= limit:
+    if sum(member.usage.memory for member in members) <= limit:
         return None
-    real = {member.pid: share_of(member.pid) for member in members}
-    sizes = {member.pid: real[member.pid] or member.times.memory for member in members}
+    pss = {member.pid: get_pss(member.pid) for member in members}
+    sizes = {member.pid: pss[member.pid] or member.usage.memory for member in members}
     total = sum(sizes.values())
     if total <= limit:
         return None

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from computemesh.node_agent.platforms.linux.evdev import InputDevices
-from computemesh.node_agent.platforms.linux.x11 import Displays, displays_here, wayland_here
+from computemesh.node_agent.platforms.linux.x11 import DisplayMonitor, list_displays, is_wayland_running
 
 LOOK_SECONDS = 2.0
 AGAIN_SECONDS = 30.0
@@ -27,21 +27,21 @@ AGAIN_SECONDS = 30.0
 SignalSource = Callable[[], str]
 
 
-class Signs:
+class ActivityMonitor:
     """Asks all sources now and then, and remembers what they said."""
 
     def __init__(self, sources: Sequence[SignalSource], clock: Callable[[], float] = time.monotonic) -> None:
         self._sources, self._clock = sources, clock
         self._due = float("-inf")
-        self.seen = ""
+        self.last_activity = ""
         """What the last look said."""
 
     def __call__(self) -> str:
         """Return what shows that the machine is used; empty when nothing does."""
         if self._clock() >= self._due:
             self._due = self._clock() + LOOK_SECONDS
-            self.seen = next((seen for source in self._sources if (seen := _asked(source))), "")
-        return self.seen
+            self.last_activity = next((seen for source in self._sources if (seen := _asked(source))), "")
+        return self.last_activity
 
 
 def _asked(source: SignalSource) -> str:
@@ -52,7 +52,7 @@ def _asked(source: SignalSource) -> str:
         return ""
 
 
-class Coming:
+class ReconnectingSource:
     """A source that may come after the agent, as a desktop after a service, and come back after it went."""
 
     def __init__(self, connect: Callable[[], SignalSource], clock: Callable[[], float] = time.monotonic) -> None:
@@ -91,10 +91,10 @@ class LogindInhibitors:
 
     def __call__(self) -> str:
         """Return who it is."""
-        return inhibitor_words(self._ask("ListInhibitors")[0])
+        return describe_inhibitors(self._ask("ListInhibitors")[0])
 
 
-def inhibitor_words(inhibitors: Iterable[Sequence[Any]]) -> str:
+def describe_inhibitors(inhibitors: Iterable[Sequence[Any]]) -> str:
     """Return which of the inhibitors (what, who, why, mode, user, process) means that somebody looks at the screen."""
     for what, who, why, mode, *_ in inhibitors:
         if mode == "block" and "idle" in str(what).split(":"):
@@ -103,7 +103,7 @@ def inhibitor_words(inhibitors: Iterable[Sequence[Any]]) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Desktop:
+class InhibitorApi:
     """Whom a desktop's session is asked whether a program keeps its screen on. All have one object and interface."""
 
     name: str
@@ -113,8 +113,8 @@ class Desktop:
     """The kind of wish that counts, as its own interface numbers them."""
 
 
-GNOME = Desktop("org.gnome.SessionManager", "/org/gnome/SessionManager", "IsInhibited", 8)
-PLASMA = Desktop(
+GNOME = InhibitorApi("org.gnome.SessionManager", "/org/gnome/SessionManager", "IsInhibited", 8)
+PLASMA = InhibitorApi(
     "org.kde.Solid.PowerManagement.PolicyAgent", "/org/kde/Solid/PowerManagement/PolicyAgent", "HasInhibition", 4
 )
 
@@ -122,7 +122,7 @@ PLASMA = Desktop(
 class SessionInhibitors:
     """Whether a program keeps the session's screen on, as `desktop` tells."""
 
-    def __init__(self, desktop: Desktop, bus: str = "") -> None:
+    def __init__(self, desktop: InhibitorApi, bus: str = "") -> None:
         """Connect to the session's bus, or to the one at the address `bus`.
 
         Raises:
@@ -189,10 +189,10 @@ def macos_assertions() -> str:
     """Return whether a power assertion keeps the display awake, as ``pmset -g assertions`` tells."""
     command = ["/usr/bin/pmset", "-g", "assertions"]
     said = subprocess.run(command, capture_output=True, text=True, timeout=5, check=False).stdout
-    return assertion_words(said)
+    return parse_assertions(said)
 
 
-def assertion_words(said: str) -> str:
+def parse_assertions(said: str) -> str:
     """Return what ``pmset -g assertions`` means for us: its summary has a line of name and 0 or 1 each."""
     for line in said.splitlines():
         words = line.split()
@@ -208,9 +208,9 @@ def find_signs(activity: Iterable[object]) -> list[SignalSource]:
     if sys.platform == "darwin":
         return [macos_assertions]
     return [
-        *(source.filled for source in activity if isinstance(source, Displays)),
-        *(Coming(partial(SessionInhibitors, desktop)) for desktop in (GNOME, PLASMA)),
-        Coming(LogindInhibitors),
+        *(source.detect_fullscreen for source in activity if isinstance(source, DisplayMonitor)),
+        *(ReconnectingSource(partial(SessionInhibitors, desktop)) for desktop in (GNOME, PLASMA)),
+        ReconnectingSource(LogindInhibitors),
     ]
 
 
@@ -219,7 +219,7 @@ def find_signs(activity: Iterable[object]) -> list[SignalSource]:
 # answers.
 
 
-Source = Callable[[], float | None]
+InputSource = Callable[[], float | None]
 """Returns seconds since the last input, or None when it cannot say now."""
 
 LOGIND_SECONDS = 5.0
@@ -291,7 +291,7 @@ class LogindSource:
         self._connection.close()
 
 
-def terminal_source(
+def make_terminal_source(
     devices: Callable[[], Iterable[Path]], clock: Callable[[], float] = time.time
 ) -> Callable[[], float | None]:
     """Return a source over the terminals of logged-in users: the kernel notes their last input within 8 s."""
@@ -327,7 +327,7 @@ def windows_source() -> float | None:
     return float((libraries.kernel32.GetTickCount() - info.time) & 0xFFFFFFFF) / 1000
 
 
-def macos_source() -> Source:
+def macos_source() -> InputSource:
     """Return a source over the HID system: CGEventSourceSecondsSinceLastEventType(HIDSystemState, any event)."""
     framework = "/System/Library/Frameworks/ApplicationServices.framework/ApplicationServices"
     seconds = ctypes.CDLL(framework).CGEventSourceSecondsSinceLastEventType
@@ -336,26 +336,26 @@ def macos_source() -> Source:
     return lambda: float(seconds(1, 0xFFFFFFFF))
 
 
-def find_sources(displays: tuple[str, ...] | None = None) -> list[Source]:
+def find_sources(displays: tuple[str, ...] | None = None) -> list[InputSource]:
     """Return the sources of this machine; `displays` names the only X servers to ask, None: all, as they come."""
     if sys.platform == "win32":
         return [windows_source]
-    sources: list[Source] = []
+    sources: list[InputSource] = []
     if sys.platform == "darwin":
         with contextlib.suppress(OSError, AttributeError):
             sources.append(macos_source())
-        return [*sources, terminal_source(users_terminals)]
-    screens = Displays(displays)
-    screens.open_now()
+        return [*sources, make_terminal_source(users_terminals)]
+    screens = DisplayMonitor(displays)
+    screens.connect()
     sources.append(screens)
     with contextlib.suppress(OSError):
         sources.append(InputDevices(counts_from_start=has_desktop(displays)))
     with contextlib.suppress(OSError, ImportError):
         sources.append(LogindSource())
-    return [*sources, terminal_source(users_terminals)]
+    return [*sources, make_terminal_source(users_terminals)]
 
 
-def least_age(sources: Iterable[Source]) -> float | None:
+def min_input_age(sources: Iterable[InputSource]) -> float | None:
     """Return the least age that any source knows."""
     ages = (source() for source in sources)
     return min((age for age in ages if age is not None), default=None)
@@ -370,4 +370,4 @@ def has_desktop(displays: tuple[str, ...] | None = None) -> bool:
         return bool(displays)
     if sys.platform in ("win32", "darwin") or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"):
         return True
-    return bool(displays_here()) or wayland_here()
+    return bool(list_displays()) or is_wayland_running()

@@ -20,7 +20,7 @@ METERED = {1: True, 3: True, 2: False, 4: False}
 
 
 @dataclass(frozen=True, slots=True)
-class Networks:
+class NetworkState:
     """The networks of this machine at one moment."""
 
     addresses: frozenset[str] = frozenset()
@@ -29,46 +29,46 @@ class Networks:
     metered: bool | None = None
 
 
-def allowed(
-    networks: Networks, wanted: frozenset[str] | None, sites: Mapping[str, Sequence[str]] = MappingProxyType({})
+def is_network_allowed(
+    networks: NetworkState, allowlist: frozenset[str] | None, sites: Mapping[str, Sequence[str]] = MappingProxyType({})
 ) -> bool:
     """Return whether the machine is on a network that `wanted` names: by subnet, by name or by site; None allows all.
 
     `sites` has the subnets of the mesh's sites; a site such as london has all of london/floor2.
     """
-    if wanted is None or wanted & networks.names:
+    if allowlist is None or allowlist & networks.names:
         return True
-    subnets = [each for each in wanted if is_subnet(each)]
-    subnets += [subnet for site, its in sites.items() if wanted.intersection(enclosing_sites(site)) for subnet in its]
-    found = [ipaddress.ip_network(each, strict=False) for each in subnets]
-    return any(ipaddress.ip_address(address) in subnet for address in networks.addresses for subnet in found)
+    subnets = [entry for entry in allowlist if is_subnet(entry)]
+    subnets += [subnet for site, site_subnets in sites.items() if allowlist.intersection(enclosing_sites(site)) for subnet in site_subnets]
+    ranges = [ipaddress.ip_network(entry, strict=False) for entry in subnets]
+    return any(ipaddress.ip_address(address) in subnet for address in networks.addresses for subnet in ranges)
 
 
-def look(bus: str = "SYSTEM") -> Networks:
+def read_network_state(bus: str = "SYSTEM") -> NetworkState:
     """Look at this machine; on Linux NetworkManager is asked too, where there is one."""
-    addresses = frozenset(_addresses())
+    addresses = frozenset(_list_addresses())
     if sys.platform == "linux":
         with contextlib.suppress(OSError, ImportError, KeyError, ValueError):
-            metered, names = _ask_network_manager(bus)
-            return Networks(addresses, frozenset(names), metered)
+            metered, names = _query_network_manager(bus)
+            return NetworkState(addresses, frozenset(names), metered)
     if sys.platform == "win32":
         with contextlib.suppress(OSError, AttributeError):
-            return Networks(addresses, frozenset(), _windows_metered())
-    return Networks(addresses)
+            return NetworkState(addresses, frozenset(), _is_metered_on_windows())
+    return NetworkState(addresses)
 
 
-def _addresses() -> Iterable[str]:
+def _list_addresses() -> Iterable[str]:
     import psutil
 
-    for found in psutil.net_if_addrs().values():
-        for each in found:
-            if each.family in (socket.AF_INET, socket.AF_INET6):
-                address = each.address.partition("%")[0]
+    for entries in psutil.net_if_addrs().values():
+        for entry in entries:
+            if entry.family in (socket.AF_INET, socket.AF_INET6):
+                address = entry.address.partition("%")[0]
                 if not ipaddress.ip_address(address).is_loopback:
                     yield address
 
 
-def _ask_network_manager(bus: str) -> tuple[bool | None, list[str]]:
+def _query_network_manager(bus: str) -> tuple[bool | None, list[str]]:
     """Return its property ``Metered`` and the names of its active connections (NetworkManager's D-Bus API)."""
     from jeepney import DBusAddress, new_method_call
     from jeepney.io.blocking import open_dbus_connection
@@ -91,7 +91,7 @@ def _ask_network_manager(bus: str) -> tuple[bool | None, list[str]]:
         connection.close()
 
 
-def _windows_metered() -> bool | None:
+def _is_metered_on_windows() -> bool | None:
     """Return what INetworkCostManager says (netlistmgr.h): bits 2 and 4 are fixed and variable cost, 0x40000 roaming.
 
     Through PowerShell's WinRT projection, since COM from ctypes would be a page of its own.
@@ -105,14 +105,14 @@ def _windows_metered() -> bool | None:
     )
     command = ["powershell", "-NoProfile", "-NonInteractive", "-Command", script]
     try:
-        said = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout.split()
+        fields = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout.split()
     except (OSError, subprocess.SubprocessError):
         return None
-    return cost_is_metered(said)
+    return cost_is_metered(fields)
 
 
-def cost_is_metered(said: list[str]) -> bool | None:
+def cost_is_metered(fields: list[str]) -> bool | None:
     """Return whether a connection's cost type and roaming, as PowerShell prints them, mean that it is metered."""
-    if len(said) != 2:
+    if len(fields) != 2:
         return None
-    return said[0] in ("Fixed", "Variable") or said[1] == "True"
+    return fields[0] in ("Fixed", "Variable") or fields[1] == "True"

@@ -14,8 +14,8 @@ import psutil
 
 from computemesh.exceptions import ComputeMeshError, ConfigurationError
 from computemesh.node_agent.migration.manager import Carrier
-from computemesh.node_agent.monitor.accounting import Member
-from computemesh.node_agent.platforms.processes import LINUX, tree_of
+from computemesh.node_agent.monitor.accounting import TrackedProcess
+from computemesh.node_agent.platforms.processes import LINUX, walk_tree
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.worker.supervisor import WorkerSupervisor
 from computemesh.protocol.agent import (
@@ -30,40 +30,40 @@ from computemesh.protocol.agent import (
 from computemesh.protocol.base import Message
 from computemesh.protocol.worker import ListTaskProcesses, TaskProcessList, TaskProcessRef
 
-MOST = 100
+MAX_PROCESSES = 100
 """Processes that are told of."""
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class ProcessDetails:
     """What the system says of one process. `cpu` is in seconds so far, `began` in seconds since the epoch."""
 
     parent: int
     command: str
     cpu: float
-    began: float
+    start_time: float
 
 
-def look_at(process: int) -> Look | None:
+def inspect_process(pid: int) -> ProcessDetails | None:
     """Return what the system says of a process; None when it has ended, or is not ours to see."""
     try:
-        seen = psutil.Process(process)
-        with seen.oneshot():
-            times = seen.cpu_times()
-            return Look(seen.ppid(), seen.name(), times.user + times.system, seen.create_time())
+        proc = psutil.Process(pid)
+        with proc.oneshot():
+            times = proc.cpu_times()
+            return ProcessDetails(proc.ppid(), proc.name(), times.user + times.system, proc.create_time())
     except psutil.Error:
         return None
 
 
-def rows(
-    members: Iterable[Member],
-    looks: Mapping[int, Look],
-    before: Mapping[int, float],
-    since: float,
+def build_process_list(
+    members: Iterable[TrackedProcess],
+    details: Mapping[int, ProcessDetails],
+    previous_cpu: Mapping[int, float],
+    elapsed: float,
     now: float,
-    places: Mapping[int, str],
-    worker: frozenset[int],
-    parts: Mapping[int, float],
+    task_keys: Mapping[int, str],
+    worker_pids: frozenset[int],
+    duty_cycles: Mapping[int, float],
 ) -> list[ProcessInfo]:
     """Return the processes to tell of, parents before their children.
 
@@ -76,47 +76,47 @@ def rows(
         worker: the process that serves Dask, and those around it that confine it, which are not told of.
         parts: the part of the time that tasks are let run, by their first process.
     """
-    known = {member.pid: member.times.memory for member in members if member.pid in looks}
-    found: dict[int, ProcessInfo] = {}
-    around = {looks[process].parent for process in worker & looks.keys()} & worker
-    starters = {looks[process].parent for process in places.keys() & looks.keys()}
-    for process, memory in known.items():  # as the tree was walked: parents first
-        if process in around:
+    memory_by_pid = {member.pid: member.usage.memory for member in members if member.pid in details}
+    infos: dict[int, ProcessInfo] = {}
+    wrappers = {details[pid].parent for pid in worker_pids & details.keys()} & worker_pids
+    fork_servers = {details[pid].parent for pid in task_keys.keys() & details.keys()}
+    for pid, memory in memory_by_pid.items():  # as the tree was walked: parents first
+        if pid in wrappers:
             continue
-        look = looks[process]
-        above = found.get(look.parent)
-        task = places.get(process, above.task if above is not None else "")
-        role = "worker" if process in worker else "fork-server" if process in starters else ""
-        if process in places:
+        detail = details[pid]
+        parent = infos.get(detail.parent)
+        task = task_keys.get(pid, parent.task if parent is not None else "")
+        role = "worker" if pid in worker_pids else "fork-server" if pid in fork_servers else ""
+        if pid in task_keys:
             role = "task" if task else "warm"
-        spent = look.cpu - before.get(process, look.cpu)
-        found[process] = ProcessInfo(
-            pid=process,
-            parent=look.parent if above is not None else 0,
-            command=look.command,
+        cpu_time = detail.cpu - previous_cpu.get(pid, detail.cpu)
+        infos[pid] = ProcessInfo(
+            pid=pid,
+            parent=detail.parent if parent is not None else 0,
+            command=detail.command,
             role=role,
-            cpu=round(100 * max(0.0, spent) / since, 1) if since > 0 else 0.0,
+            cpu=round(100 * max(0.0, cpu_time) / elapsed, 1) if elapsed > 0 else 0.0,
             memory=memory,
-            seconds=round(max(0.0, now - look.began), 1),
+            seconds=round(max(0.0, now - detail.start_time), 1),
             task=task,
-            duty_cycle=parts.get(process, above.duty_cycle if above is not None else 1.0),
+            duty_cycle=duty_cycles.get(pid, parent.duty_cycle if parent is not None else 1.0),
         )
-    return list(found.values())
+    return list(infos.values())
 
 
-def numbered_inside(processes: Iterable[int]) -> dict[int, int]:
+def map_namespace_pids(pids: Iterable[int]) -> dict[int, int]:
     """Return processes by the numbers that they have to those that live with them (the innermost ``NSpid``)."""
     if not LINUX:
-        return {process: process for process in processes}
-    found: dict[int, int] = {}
-    for process in processes:
+        return {pid: pid for pid in pids}
+    host_pids: dict[int, int] = {}
+    for pid in pids:
         with contextlib.suppress(OSError, ValueError, IndexError):
-            text = Path(f"/proc/{process}/status").read_bytes()
-            found[int(text.partition(b"\nNSpid:")[2].partition(b"\n")[0].split()[-1])] = process
-    return found
+            text = Path(f"/proc/{pid}/status").read_bytes()
+            host_pids[int(text.partition(b"\nNSpid:")[2].partition(b"\n")[0].split()[-1])] = pid
+    return host_pids
 
 
-class Explorer:
+class ProcessExplorer:
     """What one agent does for those who look at its machine. Does nothing while nobody does.
 
     `say` speaks to the driver; `owner` pauses the machine's lending, or ends that.
@@ -127,114 +127,114 @@ class Explorer:
         supervisor: WorkerSupervisor,
         resources: ResourceManager,
         migration: Carrier,
-        say: Callable[[Message], bool],
-        owner: Callable[[bool], None],
+        send: Callable[[Message], bool],
+        set_paused: Callable[[bool], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._supervisor, self._say, self._owner, self._clock = supervisor, say, owner, clock
+        self._supervisor, self._send, self._set_paused, self._clock = supervisor, send, set_paused, clock
         self._resources, self._migration = resources, migration
-        self._until = float("-inf")
-        self._places: tuple[TaskProcessRef, ...] = ()
-        self._orders: list[ThrottleTask] = []
+        self._watch_deadline = float("-inf")
+        self._task_processes: tuple[TaskProcessRef, ...] = ()
+        self._pending: list[ThrottleTask] = []
         """That wait until it is known where their tasks run."""
-        self._slowed: dict[str, int] = {}
+        self._throttled: dict[str, int] = {}
         """First processes of the tasks that are slowed or paused, by key."""
-        self._before: dict[int, float] = {}
-        self._looked = 0.0
-        supervisor.subscribe(TaskProcessList, self._hear)
+        self._previous_cpu: dict[int, float] = {}
+        self._last_report_time = 0.0
+        supervisor.subscribe(TaskProcessList, self._handle_task_processes)
 
-    def obey(self, order: ProcessCommand) -> None:
+    def handle_command(self, command: ProcessCommand) -> None:
         """Do what the driver says."""
-        match order:
+        match command:
             case WatchProcesses(seconds=seconds):
-                self._until = self._clock() + seconds
+                self._watch_deadline = self._clock() + seconds
             case OwnerCommand(request_id=number, pause=pause):
-                self._answer(number, lambda: self._owner(pause))
+                self._run_and_acknowledge(number, lambda: self._set_paused(pause))
             case ThrottleTask() if self._resources.pid is None or self._resources.suspended:
                 error = "All of the mesh stands still on this machine: its owner is there"
-                self._say(CommandAck(request_id=order.request_id, error=error))
+                self._send(CommandAck(request_id=command.request_id, error=error))
             case ThrottleTask():
-                self._orders.append(order)
+                self._pending.append(command)
                 self._supervisor.send(ListTaskProcesses())
 
-    def _answer(self, number: int, act: Callable[[], None]) -> None:
+    def _run_and_acknowledge(self, number: int, action: Callable[[], None]) -> None:
         error = ""
         try:
-            act()
-        except ComputeMeshError as refusal:
-            error = str(refusal)
-        self._say(CommandAck(request_id=number, error=error))
+            action()
+        except ComputeMeshError as exc:
+            error = str(exc)
+        self._send(CommandAck(request_id=number, error=error))
 
     # ------------------------------------------------------------ telling
 
-    def look(self, members: list[Member]) -> None:
+    def update(self, members: list[TrackedProcess]) -> None:
         """Called once a second with the mesh's processes on this machine."""
-        watched = self._clock() < self._until
-        if watched or self._slowed:
+        watched = self._clock() < self._watch_deadline
+        if watched or self._throttled:
             self._supervisor.send(ListTaskProcesses())
         if watched:
-            self._tell(members)
+            self._send_process_list(members)
         else:
-            self._before = {}
+            self._previous_cpu = {}
 
-    def _tell(self, members: list[Member]) -> None:
-        looks = {member.pid: look for member in members if (look := look_at(member.pid)) is not None}
-        now, here = self._clock(), self._by_process()
-        found = rows(
+    def _send_process_list(self, members: list[TrackedProcess]) -> None:
+        details = {member.pid: detail for member in members if (detail := inspect_process(member.pid)) is not None}
+        now, running = self._clock(), self._resolve_task_pids()
+        infos = build_process_list(
             members,
-            looks,
-            self._before,
-            now - self._looked if self._before else 0.0,
+            details,
+            self._previous_cpu,
+            now - self._last_report_time if self._previous_cpu else 0.0,
             time.time(),
-            {process: key for key, process in here},
+            {pid: key for key, pid in running},
             self._supervisor.main_pids,
-            self._parts(),
+            self._get_duty_cycles(),
         )
-        self._before, self._looked = {process: look.cpu for process, look in looks.items()}, now
-        self._say(ProcessList(processes=tuple(found[:MOST]), omitted=max(0, len(found) - MOST)))
+        self._previous_cpu, self._last_report_time = {pid: detail.cpu for pid, detail in details.items()}, now
+        self._send(ProcessList(processes=tuple(infos[:MAX_PROCESSES]), omitted=max(0, len(infos) - MAX_PROCESSES)))
 
-    def _parts(self) -> dict[int, float]:
-        capsules = self._migration.stock.everyone()
-        return {**self._resources.throttle.task_fractions, **{each.pid: 0.0 for each in capsules if each.paused}}
+    def _get_duty_cycles(self) -> dict[int, float]:
+        migratable = self._migration.stock.everyone()
+        return {**self._resources.throttle.task_fractions, **{entry.pid: 0.0 for entry in migratable if entry.paused}}
 
-    def _by_process(self) -> list[tuple[str, int]]:
+    def _resolve_task_pids(self) -> list[tuple[str, int]]:
         """Return each task's key and its first process as this machine counts, without those that have ended."""
         root = self._resources.pid
-        inside = numbered_inside(tree_of(root)) if root is not None else {}
-        found = [
-            (place.key, self._migration.process_of(place.name) if place.name else inside.get(place.pid))
-            for place in self._places
+        host_pids = map_namespace_pids(walk_tree(root)) if root is not None else {}
+        task_pids = [
+            (ref.key, self._migration.process_of(ref.name) if ref.name else host_pids.get(ref.pid))
+            for ref in self._task_processes
         ]
-        return [(key, process) for key, process in found if process is not None]
+        return [(key, pid) for key, pid in task_pids if pid is not None]
 
     # ------------------------------------------------------------ holding back
 
-    def _hear(self, told: TaskProcessList) -> None:
+    def _handle_task_processes(self, message: TaskProcessList) -> None:
         """The worker has said where tasks run: do what waited for that, and let go of processes whose task is over."""
-        self._places = told.processes
-        orders, self._orders = self._orders, []
-        for order in orders:
-            self._answer(order.request_id, partial(self._pace, order.key, order.duty_cycle))
-        here = {place.key for place in told.processes}
-        for key in self._slowed.keys() - here:
+        self._task_processes = message.processes
+        commands, self._pending = self._pending, []
+        for command in commands:
+            self._run_and_acknowledge(command.request_id, partial(self._throttle, command.key, command.duty_cycle))
+        running = {ref.key for ref in message.processes}
+        for key in self._throttled.keys() - running:
             # The process may have another task by now.
-            self._resources.throttle.throttle_task(self._slowed.pop(key), 1.0)
+            self._resources.throttle.throttle_task(self._throttled.pop(key), 1.0)
 
-    def _pace(self, key: str, part: float) -> None:
-        name = next((place.name for place in self._places if place.key == key), "")
-        process = dict(self._by_process()).get(key)
-        if process is None:
+    def _throttle(self, key: str, duty_cycle: float) -> None:
+        name = next((ref.name for ref in self._task_processes if ref.key == key), "")
+        pid = dict(self._resolve_task_pids()).get(key)
+        if pid is None:
             raise ConfigurationError(f"{key} does not run here any more")
         if name:
-            if 0 < part < 1:
+            if 0 < duty_cycle < 1:
                 raise ConfigurationError(
                     f"{key} may move to another machine, and so cannot be slowed: pause it, or move it away"
                 )
-            self._migration.stock.pause(name, part == 0)
+            self._migration.stock.pause(name, duty_cycle == 0)
             return
         if sys.platform == "win32":
             raise ConfigurationError("Tasks on Windows cannot be slowed or paused yet: stop it, or run it elsewhere")
-        self._resources.throttle.throttle_task(process, part)
-        self._slowed.pop(key, None)
-        if part < 1:
-            self._slowed[key] = process
+        self._resources.throttle.throttle_task(pid, duty_cycle)
+        self._throttled.pop(key, None)
+        if duty_cycle < 1:
+            self._throttled[key] = pid

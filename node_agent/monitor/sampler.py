@@ -11,9 +11,9 @@ from pathlib import Path
 import psutil
 
 from computemesh.models.node import GpuSample, Sample
-from computemesh.node_agent.monitor.accounting import Accounting, Member
-from computemesh.node_agent.monitor.activity import Source, least_age
-from computemesh.node_agent.monitor.gpu import Gpus
+from computemesh.node_agent.monitor.accounting import ProcessAccounting, TrackedProcess
+from computemesh.node_agent.monitor.activity import InputSource, min_input_age
+from computemesh.node_agent.monitor.gpu import GpuMonitor
 
 # Charge and mains power of the machine's battery.
 
@@ -43,40 +43,40 @@ def read_battery(root: Path = SYSFS) -> Battery | None:
     charges: list[float] = []
     discharging = mains = False
     for supply in supplies:
-        kind = _text(supply / "type")
-        if kind == "Battery" and _text(supply / "scope") != "Device":
-            charge = _charge(supply)
+        kind = _read_text(supply / "type")
+        if kind == "Battery" and _read_text(supply / "scope") != "Device":
+            charge = _read_charge(supply)
             if charge is not None:
                 charges.append(charge)
-                discharging |= _text(supply / "status") == "Discharging"
-        elif kind in ("Mains", "USB") and _text(supply / "online") == "1":
+                discharging |= _read_text(supply / "status") == "Discharging"
+        elif kind in ("Mains", "USB") and _read_text(supply / "online") == "1":
             mains = True
     if not charges:
         return None
     return Battery(sum(charges) / len(charges), mains or not discharging)
 
 
-def _charge(supply: Path) -> float | None:
-    capacity = _number(supply / "capacity")
+def _read_charge(supply: Path) -> float | None:
+    capacity = _read_number(supply / "capacity")
     if capacity is not None:
         return min(100.0, capacity)
     for measure in ("energy", "charge"):
-        now, full = _number(supply / f"{measure}_now"), _number(supply / f"{measure}_full")
+        now, full = _read_number(supply / f"{measure}_now"), _read_number(supply / f"{measure}_full")
         if now is not None and full:
             return min(100.0, 100 * now / full)
     return None
 
 
-def _text(file: Path) -> str:
+def _read_text(file: Path) -> str:
     try:
         return file.read_text("ascii", "replace").strip()
     except OSError:
         return ""
 
 
-def _number(file: Path) -> float | None:
+def _read_number(file: Path) -> float | None:
     try:
-        return float(_text(file))
+        return float(_read_text(file))
     except ValueError:
         return None
 
@@ -93,33 +93,33 @@ def _elsewhere() -> Battery | None:
 # The machine's hottest sensor.
 
 
-SENSORS = ("class/hwmon/hwmon*/temp*_input", "class/hwmon/hwmon*/device/temp*_input")
-ZONES = ("class/thermal/thermal_zone*/temp",)
+HWMON_SENSORS = ("class/hwmon/hwmon*/temp*_input", "class/hwmon/hwmon*/device/temp*_input")
+THERMAL_ZONES = ("class/thermal/thermal_zone*/temp",)
 """Where there are no sensors by themselves, as on many boards."""
 
 
-def hottest(root: Path = SYSFS) -> float | None:
+def read_max_temperature(root: Path = SYSFS) -> float | None:
     """Return the hottest sensor in °C; None where there is none or the platform does not tell."""
     if sys.platform == "linux":
-        return highest(_degrees(root, SENSORS)) or highest(_degrees(root, ZONES))
+        return _max_plausible(_read_temperatures(root, HWMON_SENSORS)) or _max_plausible(_read_temperatures(root, THERMAL_ZONES))
     import psutil
 
     read = getattr(psutil, "sensors_temperatures", None)
     if read is None:
         return None
     try:
-        return highest(entry.current or 0 for entries in read().values() for entry in entries)
+        return _max_plausible(entry.current or 0 for entries in read().values() for entry in entries)
     except OSError:
         return None
 
 
-def highest(found: Iterable[float]) -> float | None:
+def _max_plausible(temperatures: Iterable[float]) -> float | None:
     """Return the highest that can be true."""
     # Some boards report absent sensors as 0 or below, or as far above what silicon survives.
-    return max((each for each in found if 0 < each < 150), default=None)
+    return max((value for value in temperatures if 0 < value < 150), default=None)
 
 
-def _degrees(root: Path, patterns: Iterable[str]) -> Iterator[float]:
+def _read_temperatures(root: Path, patterns: Iterable[str]) -> Iterator[float]:
     for pattern in patterns:
         for file in root.glob(pattern):
             try:
@@ -128,12 +128,12 @@ def _degrees(root: Path, patterns: Iterable[str]) -> Iterator[float]:
                 continue  # a sensor of a device that sleeps
 
 
-SLOW_SECONDS = 10.0
+SLOW_METRICS_INTERVAL = 10.0
 """How often slowly changing things are read: disk space, battery, temperature, users."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Slow:
+class _SlowMetrics:
     disk_free: int | None
     battery: Battery | None
     temperature: float | None
@@ -145,7 +145,7 @@ class _Counters:
     """Ever-growing counts, of which a sample shows the rate."""
 
     time: float
-    ours: float
+    mesh_cpu: float
     disk_read: int | None
     disk_write: int | None
     net_in: int | None
@@ -157,9 +157,9 @@ class Sampler:
 
     def __init__(
         self,
-        accounting: Accounting,
-        gpus: Gpus,
-        sources: Sequence[Source],
+        accounting: ProcessAccounting,
+        gpus: GpuMonitor,
+        sources: Sequence[InputSource],
         disk: Path,
         sysfs: Path = SYSFS,
         clock: Callable[[], float] = time.monotonic,
@@ -172,11 +172,11 @@ class Sampler:
         self._sysfs = sysfs
         self._clock = clock
         self._cores = psutil.cpu_count() or 1
-        self._slow: _Slow | None = None
+        self._slow: _SlowMetrics | None = None
         self._slow_due = 0.0
-        self._before: _Counters | None = None
-        self._number = 0
-        self.members: list[Member] = []
+        self._previous: _Counters | None = None
+        self._sequence = 0
+        self.members: list[TrackedProcess] = []
         """Our processes at the last sample."""
         psutil.cpu_percent()
 
@@ -184,15 +184,15 @@ class Sampler:
         """Look at the machine."""
         now = self._clock()
         if self._slow is None or now >= self._slow_due:
-            self._slow, self._slow_due = self._look_slowly(), now + SLOW_SECONDS
-        slow, before = self._slow, self._before
-        self._number += 1
+            self._slow, self._slow_due = self._read_slow_metrics(), now + SLOW_METRICS_INTERVAL
+        slow, before = self._slow, self._previous
+        self._sequence += 1
         cpu = psutil.cpu_percent()
-        after = self._before = self._count(now)
+        after = self._previous = self._read_counters(now)
         return Sample(
             time=time.time(),
             cpu=cpu,
-            cpu_mesh=cpu_percent(before.ours, after.ours, after.time - before.time, self._cores) if before else 0.0,
+            cpu_mesh=cpu_percent(before.mesh_cpu, after.mesh_cpu, after.time - before.time, self._cores) if before else 0.0,
             ram_free=int(psutil.virtual_memory().available),
             disk_free=slow.disk_free,
             disk_read=_rate(before, after, "disk_read"),
@@ -203,34 +203,34 @@ class Sampler:
             battery=slow.battery.charge if slow.battery else None,
             charging=slow.battery.charging if slow.battery else None,
             temperature=slow.temperature,
-            input_age=least_age(self._sources),
+            input_age=min_input_age(self._sources),
             users=slow.users,
-            sequence=self._number,
+            sequence=self._sequence,
             seconds=after.time - before.time if before else 0.0,
         )
 
     def _gpu_samples(self) -> tuple[GpuSample, ...]:
-        return self._gpus.samples()
+        return self._gpus.sample()
 
-    def _count(self, now: float) -> _Counters:
-        ours, self.members = self._accounting.look()
+    def _read_counters(self, now: float) -> _Counters:
+        mesh_cpu, self.members = self._accounting.sample()
         disk, net = psutil.disk_io_counters(), psutil.net_io_counters()
         return _Counters(
             now,
-            ours,
+            mesh_cpu,
             disk.read_bytes if disk else None,
             disk.write_bytes if disk else None,
             net.bytes_recv if net else None,
             net.bytes_sent if net else None,
         )
 
-    def _look_slowly(self) -> _Slow:
+    def _read_slow_metrics(self) -> _SlowMetrics:
         try:
             disk_free = psutil.disk_usage(str(self._disk)).free
         except OSError:
             disk_free = None
         users = tuple(sorted({user.name for user in psutil.users()}))
-        return _Slow(disk_free, read_battery(self._sysfs), hottest(self._sysfs), users)
+        return _SlowMetrics(disk_free, read_battery(self._sysfs), read_max_temperature(self._sysfs), users)
 
 
 def cpu_percent(before: float, after: float, seconds: float, cores: int) -> float:

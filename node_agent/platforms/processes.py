@@ -26,25 +26,25 @@ _IOPRIO_IDLE = 3 << 13
 _IOPRIO_SYSCALL = {"x86_64": 251, "aarch64": 30, "riscv64": 30, "ppc64le": 273, "s390x": 282}
 
 
-def die_with_parent(parent: int, number: int = KILL) -> None:
+def die_with_parent(parent: int, signum: int = KILL) -> None:
     """Have the kernel send `number` to this process when its parent's starting thread ends (Linux; else pipes do it).
 
     `parent` is the process that should be it; when that one is already gone, this process ends here.
     """
     if LINUX:
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signum, 0, 0, 0)
     # In a virtual environment on Windows, the direct parent is the python.exe launcher.
     if sys.platform != "win32" and os.getppid() != parent:
         os._exit(1)
 
 
-def adopt_orphans() -> None:
+def become_subreaper() -> None:
     """Make this process the parent of descendants whose own parent ends (Linux), so that none escapes it."""
     if LINUX:
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def step_back(dedicated: bool) -> None:
+def lower_own_priority(dedicated: bool) -> None:
     """Give this process and its future children low priority against the owner's.
 
     In a session of its own nice and SCHED_IDLE mean nothing while autogroup is on, so the session's autogroup is
@@ -68,22 +68,22 @@ def step_back(dedicated: bool) -> None:
         return
     with contextlib.suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-    number = _IOPRIO_SYSCALL.get(os.uname().machine)
-    if number is not None:
-        ctypes.CDLL(None).syscall(number, 1, 0, _IOPRIO_IDLE)
+    signum = _IOPRIO_SYSCALL.get(os.uname().machine)
+    if signum is not None:
+        ctypes.CDLL(None).syscall(signum, 1, 0, _IOPRIO_IDLE)
 
 
-def children_of(process: int) -> list[int]:
+def list_children(pid: int) -> list[int]:
     """Return the living and unreaped children of `process`; empty when it is gone."""
     if not LINUX:
         import psutil
 
         with contextlib.suppress(psutil.Error):
-            return [child.pid for child in psutil.Process(process).children()]
+            return [child.pid for child in psutil.Process(pid).children()]
         return []
     found: list[int] = []
     try:
-        for thread in Path(f"/proc/{process}/task").iterdir():
+        for thread in Path(f"/proc/{pid}/task").iterdir():
             with contextlib.suppress(OSError):
                 found.extend(map(int, (thread / "children").read_bytes().split()))
     except OSError:
@@ -91,59 +91,59 @@ def children_of(process: int) -> list[int]:
     return found
 
 
-def tree_of(root: int) -> Iterator[int]:
+def walk_tree(root: int) -> Iterator[int]:
     """Yield `root` and all its descendants."""
     waiting = [root]
     while waiting:
-        process = waiting.pop()
-        yield process
-        waiting.extend(children_of(process))
+        pid = waiting.pop()
+        yield pid
+        waiting.extend(list_children(pid))
 
 
 def kill_tree(root: int) -> None:
     """Kill `root` and everything below it, also what was stopped or has left its process group."""
-    for process in list(tree_of(root)):
+    for pid in list(walk_tree(root)):
         with contextlib.suppress(OSError):
-            os.kill(process, KILL)
+            os.kill(pid, KILL)
 
 
-def end_child(process: int) -> None:
+def kill_child(pid: int) -> None:
     """Kill a child of this process, and wait until it is gone.
 
     Raises:
         OSError: it is gone already, or is none.
     """
-    os.kill(process, KILL)
-    os.waitpid(process, 0)
+    os.kill(pid, KILL)
+    os.waitpid(pid, 0)
 
 
-def end_children(patience: float) -> None:
+def kill_children(timeout: float) -> None:
     """Kill all children, and what becomes one when its own parent ends, until there is none; POSIX.
 
     The kernel's list of children may miss some while others end, so only its word that none is left to wait for
     counts. Gives up after `patience` seconds.
     """
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + timeout
     while time.monotonic() < deadline:
-        for process in children_of(os.getpid()):
-            kill_tree(process)
+        for pid in list_children(os.getpid()):
+            kill_tree(pid)
         try:
             reaped, _ = os.waitpid(-1, os.WNOHANG)
         except ChildProcessError:
             return
         if not reaped:
             time.sleep(0.002)
-    logger.warning("processes that were killed are still there: %s", children_of(os.getpid()))
+    logger.warning("processes that were killed are still there: %s", list_children(os.getpid()))
 
 
-def signal_group(group: int, number: int) -> None:
+def signal_group(group: int, signum: int) -> None:
     """Send a signal to a process group; one that is gone is no error."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(group, number)
+        os.killpg(group, signum)
 
 
 @dataclass(frozen=True, slots=True)
-class ProcessTimes:
+class ProcessUsage:
     """CPU seconds and memory of one process. `cpu` includes what its ended and reaped children used."""
 
     cpu: float
@@ -151,56 +151,56 @@ class ProcessTimes:
     group: int
 
 
-def times_of(process: int) -> ProcessTimes | None:
+def get_usage(pid: int) -> ProcessUsage | None:
     """Return what `process` has used so far; None when it is gone."""
     if not LINUX:
         import psutil
 
         try:
-            seen = psutil.Process(process)
+            seen = psutil.Process(pid)
             times = seen.cpu_times()
             spent = times.user + times.system
             spent += getattr(times, "children_user", 0.0) + getattr(times, "children_system", 0.0)
-            group = os.getpgid(process) if sys.platform != "win32" else process
-            return ProcessTimes(spent, seen.memory_info().rss, group)
+            group = os.getpgid(pid) if sys.platform != "win32" else pid
+            return ProcessUsage(spent, seen.memory_info().rss, group)
         except (psutil.Error, OSError):
             return None
     try:
-        line = Path(f"/proc/{process}/stat").read_bytes()
+        line = Path(f"/proc/{pid}/stat").read_bytes()
     except OSError:
         return None
     # The name may hold blanks and brackets; after its last bracket the fields are plain.
     rest = line[line.rindex(b")") + 2 :].split()
     ticks = sum(map(int, rest[11:15]))
-    return ProcessTimes(ticks / _TICKS, int(rest[21]) * _PAGE, int(rest[2]))
+    return ProcessUsage(ticks / _TICKS, int(rest[21]) * _PAGE, int(rest[2]))
 
 
 _TICKS = os.sysconf("SC_CLK_TCK") if hasattr(os, "sysconf") else 100
 _PAGE = os.sysconf("SC_PAGE_SIZE") if hasattr(os, "sysconf") else 4096
 
 
-def forget_peak_memory() -> None:
+def reset_peak_memory() -> None:
     """Let this process's peak be counted from now on (Linux; elsewhere it stays that of its whole life)."""
     if LINUX:
         with contextlib.suppress(OSError):
             Path("/proc/self/clear_refs").write_text("5", "ascii")
 
 
-def peak_memory(process: int | str = "self") -> int:
+def get_peak_memory(pid: int | str = "self") -> int:
     """Return the largest resident memory of `process` so far in bytes; 0 when it cannot be known.
 
     Not from `resource.getrusage`: its peak includes that of the process it was forked from.
     """
     if LINUX:
         with contextlib.suppress(OSError):
-            for line in Path(f"/proc/{process}/status").read_bytes().splitlines():
+            for line in Path(f"/proc/{pid}/status").read_bytes().splitlines():
                 if line.startswith(b"VmHWM:"):
                     return int(line.split()[1]) * 1024
         return 0
     import psutil
 
     with contextlib.suppress(psutil.Error):
-        info = psutil.Process(None if process == "self" else int(process)).memory_info()
+        info = psutil.Process(None if pid == "self" else int(pid)).memory_info()
         return int(getattr(info, "peak_wset", info.rss))
     return 0
 
@@ -215,11 +215,11 @@ PASSES = 20
 LANDING_SECONDS = 0.0005
 """Between two looks, while nobody new is there and somebody has not come to a stop yet."""
 
-STOPPED, STILL = "Tt", "TtZXx"
+STOPPED_STATES, STILL = "Tt", "TtZXx"
 """The kernel's letters for processes that are stopped, and for those that do not run: also ended ones."""
 
 
-def freeze(roots: Iterable[int], but: frozenset[int] = frozenset()) -> set[int]:
+def suspend_trees(roots: Iterable[int], exclude: frozenset[int] = frozenset()) -> set[int]:
     """Stop the trees below `roots`, but for the processes `but` themselves; return whom it stopped.
 
     Most stand still when this returns. One that a busy machine does not let come to a stop may start another before
@@ -228,93 +228,93 @@ def freeze(roots: Iterable[int], but: frozenset[int] = frozenset()) -> set[int]:
     stopped: set[int] = set()
     asked = list(roots)
     for _ in range(PASSES):
-        new = [process for root in asked for process in tree_of(root) if process not in stopped | but]
-        for process in new:
-            _stop(process)
-            stopped.add(process)
+        new = [pid for root in asked for pid in walk_tree(root) if pid not in stopped | exclude]
+        for pid in new:
+            _stop(pid)
+            stopped.add(pid)
         if not new:
-            if all(map(stands_still, stopped)):
+            if all(map(is_stopped, stopped)):
                 break
             time.sleep(LANDING_SECONDS)
     return stopped
 
 
-def thaw(root: int) -> None:
+def resume_tree(root: int) -> None:
     """Let the tree below `root` go on, the leaves first: whoever goes on finds its children awake."""
-    go_on(reversed(list(tree_of(root))))
+    resume_processes(reversed(list(walk_tree(root))))
 
 
-def go_on(processes: Iterable[int]) -> None:
+def resume_processes(processes: Iterable[int]) -> None:
     """Let these processes go on, in order; what is below them stays as it is."""
-    for process in processes:
-        _go_on(process)
+    for pid in processes:
+        _go_on(pid)
 
 
 def interrupt(root: int) -> None:
     """Interrupt what the first child of `root` does, and all in its group."""
-    for child in children_of(root)[:1]:
+    for child in list_children(root)[:1]:
         with contextlib.suppress(ProcessLookupError):
             signal_group(os.getpgid(child), signal.SIGINT)
 
 
-def stands_still(process: int) -> bool:
+def is_stopped(pid: int) -> bool:
     """Return whether a process is stopped or gone, as far as one can tell: on Linux alone.
 
     One that was just starting another (vfork) waits for that one, uninterruptibly, and is as still as it.
     """
-    state = state_of(process)
-    return state in STILL or (state == "D" and any(state_of(child) in STOPPED for child in children_of(process)))
+    state = get_process_state(pid)
+    return state in STILL or (state == "D" and any(get_process_state(child) in STOPPED_STATES for child in list_children(pid)))
 
 
-def cores_for(cores: frozenset[int], present: bool) -> frozenset[int]:
+def select_task_cores(cores: frozenset[int], owner_present: bool) -> frozenset[int]:
     """Return which of a machine's `cores` tasks may use: all but the last while its owner is present, if it has two."""
-    return cores - {max(cores)} if present and len(cores) > 1 else cores
+    return cores - {max(cores)} if owner_present and len(cores) > 1 else cores
 
 
-def keep_to(cores: frozenset[int], root: int) -> None:
+def set_tree_affinity(cores: frozenset[int], root: int) -> None:
     """Let the tree below `root`, every thread of it, run on these cores alone; what it starts inherits that. Linux."""
-    for process in tree_of(root):
+    for pid in walk_tree(root):
         with contextlib.suppress(OSError):
-            for thread in os.listdir(f"/proc/{process}/task"):  # noqa: PTH208 - of many processes
+            for thread in os.listdir(f"/proc/{pid}/task"):  # noqa: PTH208 - of many processes
                 with contextlib.suppress(OSError):
                     os.sched_setaffinity(int(thread), cores)
 
 
-def state_of(process: int) -> str:
+def get_process_state(pid: int) -> str:
     """Return the kernel's letter for the state of a process; X when it is gone."""
     try:
-        with open(f"/proc/{process}/stat", "rb") as file:  # noqa: PTH123 - asked a thousand times a second
+        with open(f"/proc/{pid}/stat", "rb") as file:  # noqa: PTH123 - asked a thousand times a second
             line = file.read()
     except OSError:
         return "X"
     return chr(line[line.rindex(b")") + 2])
 
 
-def _stop(process: int) -> None:
+def _stop(pid: int) -> None:
     with contextlib.suppress(OSError):
         if LINUX or hasattr(signal, "SIGSTOP"):
-            os.kill(process, signal.SIGSTOP)
+            os.kill(pid, signal.SIGSTOP)
         else:
-            _psutil(process, "suspend")
+            _psutil(pid, "suspend")
 
 
-def _go_on(process: int) -> None:
+def _go_on(pid: int) -> None:
     with contextlib.suppress(OSError):
         if LINUX or hasattr(signal, "SIGCONT"):
-            os.kill(process, signal.SIGCONT)
+            os.kill(pid, signal.SIGCONT)
         else:
-            _psutil(process, "resume")
+            _psutil(pid, "resume")
 
 
-def _psutil(process: int, what: str) -> None:
+def _psutil(pid: int, what: str) -> None:
     import psutil
 
     with contextlib.suppress(psutil.Error):
-        getattr(psutil.Process(process), what)()
+        getattr(psutil.Process(pid), what)()
 
 
-def below(root: int) -> Iterator[int]:
+def walk_descendants(root: int) -> Iterator[int]:
     """Yield what runs below `root`, without it."""
-    tree = tree_of(root)
+    tree = walk_tree(root)
     next(tree, None)
     yield from tree

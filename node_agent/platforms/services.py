@@ -24,12 +24,12 @@ SYSTEM_UNITS = Path("/etc/systemd/system")
 LABEL = "org.computemesh.agent"
 TASK = "ComputeMesh agent"
 
-Run = Callable[[Sequence[str]], tuple[int, str]]
+CommandRunner = Callable[[Sequence[str]], tuple[int, str]]
 """Runs a command; returns its exit code and what it printed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Service:
+class AgentService:
     """What is to run: the interpreter, the agent's home, and whose service it is."""
 
     python: str
@@ -38,30 +38,30 @@ class Service:
     """Of the machine rather than of a user; systemd only."""
     user: str = ""
     """Whom a system's service runs as."""
-    mesh: str = ""
+    launcher: str = ""
     """The command of an installation, which starts whichever version is chosen there."""
 
     @property
     def command(self) -> list[str]:
         """The agent's command."""
-        program = [self.mesh] if self.mesh else [self.python, "-m", "computemesh"]
+        program = [self.launcher] if self.launcher else [self.python, "-m", "computemesh"]
         return [*program, "join", "--plain-logs", "--home", str(self.home), *log_level_arguments()]
 
 
-def run(command: Sequence[str]) -> tuple[int, str]:
+def run_command(command: Sequence[str]) -> tuple[int, str]:
     """Run a command of the system."""
     try:
         # schtasks writes in the console code page, which differs from the one that Python decodes with.
-        ran = subprocess.run(list(command), capture_output=True, text=True, errors="replace", check=False, timeout=60)
+        result = subprocess.run(list(command), capture_output=True, text=True, errors="replace", check=False, timeout=60)
     except FileNotFoundError:
         return 127, f"{command[0]} is not on this machine"
-    return ran.returncode, (ran.stdout + ran.stderr).strip()
+    return result.returncode, (result.stdout + result.stderr).strip()
 
 
 # ---------------------------------------------------------------- what is written
 
 
-def systemd_unit(service: Service) -> str:
+def render_unit(service: AgentService) -> str:
     """Return the unit; with ``Delegate`` the agent may make control groups below its own."""
     # The folder is where everybody who uses the machine finds the agent (`control_server.SHARED_SOCKET`).
     user = f"User={service.user}\nRuntimeDirectory=computemesh\n" if service.system else ""
@@ -94,7 +94,7 @@ def _quoted(word: str) -> str:
     return f'"{escaped}"' if escaped != word or " " in word else word
 
 
-def launchd_plist(service: Service) -> bytes:
+def launchd_plist(service: AgentService) -> bytes:
     """Return the agent's property list (launchd.plist(5)); it runs in its owner's session."""
     return plistlib.dumps(
         {
@@ -108,7 +108,7 @@ def launchd_plist(service: Service) -> bytes:
     )
 
 
-def windows_task(service: Service) -> list[str]:
+def windows_task(service: AgentService) -> list[str]:
     """Return the command that makes the task at logon."""
     words = subprocess.list2cmdline(service.command)
     return ["schtasks", "/Create", "/TN", TASK, "/TR", words, "/SC", "ONLOGON", "/RL", "LIMITED", "/F"]
@@ -118,7 +118,7 @@ def windows_task(service: Service) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Manager:
+class ServiceDefinition:
     """How a system is told: the file that it reads, and the commands."""
 
     file: Path | None
@@ -128,15 +128,15 @@ class Manager:
     reload: tuple[str, ...]
     """After the file is gone; empty: nothing."""
     status: tuple[str, ...]
-    there: tuple[str, ...] = ()
+    probe: tuple[str, ...] = ()
     """Says whether the system runs services at all; empty: it always does."""
 
 
-def manager_of(service: Service, platform: str, folder: Path) -> Manager:
+def define_service(service: AgentService, platform: str, folder: Path) -> ServiceDefinition:
     """Return how `platform` is told; `folder` is the user's home folder."""
     if platform == "win32":
         create = tuple(windows_task(service))
-        return Manager(
+        return ServiceDefinition(
             None,
             b"",
             (create, ("schtasks", "/Run", "/TN", TASK)),
@@ -147,7 +147,7 @@ def manager_of(service: Service, platform: str, folder: Path) -> Manager:
     if platform == "darwin":
         file = folder / "Library" / "LaunchAgents" / f"{LABEL}.plist"
         domain = f"gui/{os.getuid()}"
-        return Manager(
+        return ServiceDefinition(
             file,
             launchd_plist(service),
             (("launchctl", "bootstrap", domain, str(file)),),
@@ -157,9 +157,9 @@ def manager_of(service: Service, platform: str, folder: Path) -> Manager:
         )
     control = ("systemctl",) if service.system else ("systemctl", "--user")
     place = SYSTEM_UNITS if service.system else folder / ".config" / "systemd" / "user"
-    return Manager(
+    return ServiceDefinition(
         place / UNIT,
-        systemd_unit(service).encode(),
+        render_unit(service).encode(),
         ((*control, "daemon-reload"), (*control, "enable", "--now", UNIT)),
         ((*control, "disable", "--now", UNIT),),
         (*control, "daemon-reload"),
@@ -171,7 +171,7 @@ def manager_of(service: Service, platform: str, folder: Path) -> Manager:
 # ---------------------------------------------------------------- what an owner orders
 
 
-def install(service: Service, manager: Manager, execute: Run = run) -> None:
+def install(service: AgentService, definition: ServiceDefinition, execute: CommandRunner = run_command) -> None:
     """Write the file and start the service.
 
     Raises:
@@ -183,89 +183,89 @@ def install(service: Service, manager: Manager, execute: Run = run) -> None:
             f"This machine is in no mesh yet (home {service.home}): `mesh join HOST --token … --ca … --install-service` "
             "joins and installs the service"
         )
-    if manager.file is not None:
+    if definition.file is not None:
         try:
-            manager.file.parent.mkdir(parents=True, exist_ok=True)
-            manager.file.write_bytes(manager.content)
+            definition.file.parent.mkdir(parents=True, exist_ok=True)
+            definition.file.write_bytes(definition.content)
         except OSError as error:
-            raise ConfigurationError(f"{manager.file} cannot be written ({error.strerror}): run this as root") from None
-    for command in manager.install:
-        code, said = execute(command)
+            raise ConfigurationError(f"{definition.file} cannot be written ({error.strerror}): run this as root") from None
+    for command in definition.install:
+        code, output = execute(command)
         if code:
-            uninstall(manager, execute)
+            uninstall(definition, execute)
             raise ConfigurationError(
-                f"`{' '.join(command)}` failed, and nothing is installed: {said or f'code {code}'}"
+                f"`{' '.join(command)}` failed, and nothing is installed: {output or f'code {code}'}"
             )
 
 
-def uninstall(manager: Manager, execute: Run = run) -> bool:
+def uninstall(definition: ServiceDefinition, execute: CommandRunner = run_command) -> bool:
     """Stop the service and remove every trace of it; return whether there was one."""
-    there = [execute(command)[0] == 0 for command in manager.uninstall]
-    had_file = manager.file is not None and manager.file.exists()
-    if manager.file is not None and had_file:
+    succeeded = [execute(command)[0] == 0 for command in definition.uninstall]
+    had_file = definition.file is not None and definition.file.exists()
+    if definition.file is not None and had_file:
         try:
-            manager.file.unlink()
+            definition.file.unlink()
         except OSError as error:
-            raise ConfigurationError(f"{manager.file} cannot be removed ({error.strerror}): run this as root") from None
-    if manager.reload:
-        execute(manager.reload)
-    return had_file or any(there)
+            raise ConfigurationError(f"{definition.file} cannot be removed ({error.strerror}): run this as root") from None
+    if definition.reload:
+        execute(definition.reload)
+    return had_file or any(succeeded)
 
 
-def status(manager: Manager, execute: Run = run) -> str:
+def get_status(definition: ServiceDefinition, execute: CommandRunner = run_command) -> str:
     """Return how the service is, in words."""
-    code, said = execute(manager.status)
-    installed = manager.file.exists() if manager.file is not None else code == 0
+    code, output = execute(definition.status)
+    installed = definition.file.exists() if definition.file is not None else code == 0
     if not installed:
         return "not installed"
-    return "running" if code == 0 else f"installed, not running ({said.splitlines()[0] if said else f'code {code}'})"
+    return "running" if code == 0 else f"installed, not running ({output.splitlines()[0] if output else f'code {code}'})"
 
 
-def this_service(home: Path, *, system: bool) -> tuple[Service, Manager]:
+def get_service(home: Path, *, system: bool) -> tuple[AgentService, ServiceDefinition]:
     """Return the service of this interpreter and home, and how this system is told."""
     if system and sys.platform != "linux":
         raise ConfigurationError("--system is for systemd; on this system the agent runs as its owner's own")
     installation = current_installation()
-    mesh = str(installation.command) if installation is not None else ""
-    service = Service(sys.executable, home, system, getpass.getuser() if system else "", mesh)
-    return service, manager_of(service, sys.platform, Path.home())
+    launcher = str(installation.command) if installation is not None else ""
+    service = AgentService(sys.executable, home, system, getpass.getuser() if system else "", launcher)
+    return service, define_service(service, sys.platform, Path.home())
 
 
-def usual_service(home: Path, execute: Run = run) -> tuple[Service, Manager]:
+def get_default_service(home: Path, execute: CommandRunner = run_command) -> tuple[AgentService, ServiceDefinition]:
     """Return the service that this user should have: root's is the machine's, where systemd runs it.
 
     Raises:
         ConfigurationError: this machine runs no services for this user.
     """
-    service, manager = this_service(home, system=is_root() and sys.platform == "linux")
-    code, said = execute(manager.there) if manager.there else (0, "")
+    service, definition = get_service(home, system=is_root() and sys.platform == "linux")
+    code, output = execute(definition.probe) if definition.probe else (0, "")
     if code:
         raise ConfigurationError(
-            f"This machine runs no services for you ({said.splitlines()[0] if said else manager.there[0]}): add "
+            f"This machine runs no services for you ({output.splitlines()[0] if output else definition.probe[0]}): add "
             "--no-service to the install command, or leave --install-service out, and the agent runs until you stop it"
         )
-    return service, manager
+    return service, definition
 
 
-def lent_by_system(home: Path) -> bool:
+def uses_system_agent(home: Path) -> bool:
     """Return whether no agent of this user's can be in `home`, and the machine's own lends it."""
     return not is_root() and not (home / "node" / "identity.json").exists() and (SYSTEM_UNITS / UNIT).exists()
 
 
-def own_home(home: Path) -> Path:
+def require_user_agent(home: Path) -> Path:
     """Return `home` if an agent of this user's may be there.
 
     Raises:
         ConfigurationError: none has joined from there, and the machine is lent by the system's, which root speaks with.
     """
-    if lent_by_system(home):
+    if uses_system_agent(home):
         raise ConfigurationError(
             "This machine is lent by an agent of the system's, not by one of yours: put `sudo` before the command"
         )
     return home
 
 
-def every_service(home: Path) -> list[Manager]:
+def list_services(home: Path) -> list[ServiceDefinition]:
     """Return how each service that this user may have installed is told."""
-    kinds = (False, True) if is_root() and sys.platform == "linux" else (False,)
-    return [this_service(home, system=system)[1] for system in kinds]
+    scopes = (False, True) if is_root() and sys.platform == "linux" else (False,)
+    return [get_service(home, system=system)[1] for system in scopes]

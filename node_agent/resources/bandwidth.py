@@ -16,9 +16,9 @@ from pathlib import Path
 import psutil
 
 from computemesh import config
-from computemesh.node_agent.monitor.inventory import outward
-from computemesh.node_agent.platforms.linux.cgroups import OWN, ROOT, Group, remove_stale
-from computemesh.node_agent.platforms.linux.ebpf_rate_limit import RateProgram
+from computemesh.node_agent.monitor.inventory import filter_external_interfaces
+from computemesh.node_agent.platforms.linux.cgroups import PROC_CGROUP, CGROUP_ROOT, Cgroup, remove_stale
+from computemesh.node_agent.platforms.linux.ebpf_rate_limit import EbpfRateLimiter
 from computemesh.node_agent.platforms.processes import LINUX
 from computemesh.utils.errors import log_and_suppress
 
@@ -39,13 +39,13 @@ def update_debt(debt: float, bits: float, seconds: float, rate: float) -> float:
 
 def _read_interface_bytes() -> int:
     counters = psutil.net_io_counters(pernic=True)
-    return sum(counters[name].bytes_sent + counters[name].bytes_recv for name in outward(counters))
+    return sum(counters[name].bytes_sent + counters[name].bytes_recv for name in filter_external_interfaces(counters))
 
 
 def _create_traffic_cgroup() -> Path:
-    path = next(line[3:] for line in OWN.read_text("ascii").splitlines() if line.startswith("0::"))
+    path = next(line[3:] for line in PROC_CGROUP.read_text("ascii").splitlines() if line.startswith("0::"))
     # In a container, the path is the host's and only the container's subtree is mounted.
-    for parent in (mount / subpath for mount in (ROOT, ROOT / "unified") for subpath in (path[1:], "")):
+    for parent in (mount / subpath for mount in (CGROUP_ROOT, CGROUP_ROOT / "unified") for subpath in (path[1:], "")):
         if (parent / "cgroup.controllers").exists():
             remove_stale(parent)
             directory = parent / f"computemesh-traffic-{os.getpid()}"
@@ -62,7 +62,7 @@ class BandwidthLimiter:
     ) -> None:
         self._read_bytes, self._clock = read_bytes, clock
         self.rate = math.inf
-        self._program: RateProgram | None = None
+        self._program: EbpfRateLimiter | None = None
         self._cgroup: Path | None = None
         self._debt = 0.0
         self._exceeded_since: float | None = None
@@ -82,26 +82,26 @@ class BandwidthLimiter:
         self._apply_rate()
         return True
 
-    def attach(self, group: Group | None) -> Group | None:
+    def attach(self, group: Cgroup | None) -> Cgroup | None:
         """Move the limit to `group` and return the group. eBPF needs cgroup v2, so one is added if necessary."""
         if self._program is not None:
             self._program.close()
             self._program = None
-        directories = group.folders if group is not None else ()
+        directories = group.directories if group is not None else ()
         self._cgroup = next((path for path in directories if (path / "cgroup.controllers").exists()), None)
         if self._cgroup is None and LINUX and os.geteuid() == 0 and config.get("agent.cgroups"):
             with log_and_suppress(OSError):
                 self._cgroup = _create_traffic_cgroup()
                 directories = (*directories, self._cgroup)
         self._apply_rate()
-        return Group(directories, group is not None and group.paces) if directories else None
+        return Cgroup(directories, group is not None and group.has_quota) if directories else None
 
     def _apply_rate(self) -> None:
         if self._program is not None:
-            self._program.allow(self.rate)
+            self._program.set_rate(self.rate)
         elif self.rate != math.inf and self._cgroup is not None:
             try:
-                self._program = RateProgram(self._cgroup, self.rate)
+                self._program = EbpfRateLimiter(self._cgroup, self.rate)
             except OSError as error:
                 logger.info("Cannot load the eBPF bandwidth limiter: %s", error)
                 self._cgroup = None

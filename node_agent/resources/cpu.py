@@ -14,7 +14,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator
 
-from computemesh.node_agent.platforms.processes import children_of, tree_of
+from computemesh.node_agent.platforms.processes import list_children, walk_tree
 from computemesh.node_agent.resources.bandwidth import BandwidthLimiter
 
 logger = logging.getLogger(__name__)
@@ -31,7 +31,7 @@ async def duty_cycle(
     fraction: float,
     bandwidth_exceeded: Callable[[], bool] = lambda: False,
     suspended: Callable[[], bool] = lambda: False,
-    tree: Callable[[int], Iterable[int]] = tree_of,
+    tree: Callable[[int], Iterable[int]] = walk_tree,
     send: Callable[[int, int], None] = os.kill,
 ) -> None:
     """Let the process tree of `root` run for `fraction` of the time, and not at all while `bandwidth_exceeded`.
@@ -140,8 +140,8 @@ class CpuThrottle:
             pid = stack.pop()
             if pid not in self.task_fractions:
                 yield pid
-                stack.extend(children_of(pid))
+                stack.extend(list_children(pid))
 
     def _walk_task(self, pid: int) -> Iterable[int]:
         # An unrelated process may have reused the PID of a finished task.
-        return tree_of(pid) if pid in tree_of(self._root) else ()
+        return walk_tree(pid) if pid in walk_tree(self._root) else ()

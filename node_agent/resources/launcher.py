@@ -14,7 +14,7 @@ import sys
 
 import msgspec
 
-from computemesh.node_agent.platforms.processes import die_with_parent, step_back
+from computemesh.node_agent.platforms.processes import die_with_parent, lower_own_priority
 from computemesh.sandbox.confinement import Confinement, confine
 
 
@@ -31,7 +31,7 @@ def _main(command: list[str]) -> None:
     with open(0, "rb", buffering=0, closefd=False) as stdin:
         config = msgspec.json.decode(stdin.readline(), type=LaunchConfig)
     if config.lower_priority:
-        step_back(config.dedicated)
+        lower_own_priority(config.dedicated)
     if config.confinement is not None:
         confine(config.confinement)
         os.chdir(os.environ["HOME"])

@@ -15,9 +15,9 @@ from typing import cast
 
 import msgspec
 
-from computemesh.node_agent.monitor.accounting import Accounting, Member, too_large, used_below
+from computemesh.node_agent.monitor.accounting import ProcessAccounting, TrackedProcess, select_oom_victim, measure_tree_memory
 from computemesh.node_agent.platforms import processes
-from computemesh.node_agent.platforms.linux.cgroups import Group, Wanted, lowers_priority, make_group
+from computemesh.node_agent.platforms.linux.cgroups import Cgroup, CgroupLimits, lowers_priority, create_cgroup
 from computemesh.node_agent.resources import launcher
 from computemesh.node_agent.resources.allocation import Allocation
 from computemesh.node_agent.resources.bandwidth import BandwidthLimiter
@@ -103,7 +103,7 @@ class ResourceManager:
         sandbox: Sandbox,
         allocation: Allocation,
         dedicated: bool,
-        accounting: Accounting,
+        accounting: ProcessAccounting,
         report: Callable[[NodeEvent], None],
     ) -> None:
         self._node, self._cgroup_name, self._accounting, self._report = node, cgroup_name, accounting, report
@@ -116,7 +116,7 @@ class ResourceManager:
         """Whether a child process may exist that `pid` does not report yet."""
         self._fully_suspended = False
         self._process: Process | None = None
-        self._cgroup: Group | None = None
+        self._cgroup: Cgroup | None = None
         self._cores = frozenset(os.sched_getaffinity(0)) if processes.LINUX else frozenset()
         self._owner_present = False
         self._affinity_passes = 0
@@ -134,26 +134,26 @@ class ResourceManager:
     @property
     def cpu_duty_cycling(self) -> bool:
         """Whether the CPU limit is enforced by signals because there is no cgroup quota."""
-        return self.allocation.cpu.throttled and not (self._cgroup is not None and self._cgroup.paces)
+        return self.allocation.cpu.throttled and not (self._cgroup is not None and self._cgroup.has_quota)
 
     def get_main_pids(self) -> frozenset[int]:
         """Return the command's own process and the sandbox processes above it."""
         chain = [] if self.pid is None else [self.pid]
         depth = 3 if self.sandbox.layer is Layer.BUBBLEWRAP else 1  # bubblewrap adds a monitor and an init process
-        while 0 < len(chain) < depth and (children := processes.children_of(chain[-1])):
+        while 0 < len(chain) < depth and (children := processes.list_children(chain[-1])):
             chain.append(children[0])
         return frozenset(chain)
 
     def get_free_memory(self) -> int:
         """Return the unused part of the allocation's memory in bytes."""
-        return self.allocation.memory - used_below([self.pid or 0, *self.external.get_roots().values()])
+        return self.allocation.memory - measure_tree_memory([self.pid or 0, *self.external.get_roots().values()])
 
     def prepare(self) -> None:
         """Create the cgroup and empty sandbox directories, or raise OSError."""
         cpu = self.allocation.cpu
         quota = cpu.quota if cpu.throttled else None
-        limits = Wanted(self.dedicated, quota, self.allocation.memory, self.sandbox.limits.processes, lowers_priority())
-        cgroup, _ = make_group(self._cgroup_name, limits)
+        limits = CgroupLimits(self.dedicated, quota, self.allocation.memory, self.sandbox.limits.processes, lowers_priority())
+        cgroup, _ = create_cgroup(self._cgroup_name, limits)
         self._cgroup = self.bandwidth.attach(cgroup)
         if cpu.throttled:
             method = "duty cycling" if self.cpu_duty_cycling else "a cgroup quota"
@@ -197,10 +197,10 @@ class ResourceManager:
             if process.returncode is None:
                 processes.kill_tree(process.pid)
                 await process.wait()
-            self._accounting.forget(process.pid)
+            self._accounting.untrack(process.pid)
             # This must precede the next await: a stopping agent waits only for the process to exit.
             if self._cgroup is not None:
-                self._cgroup.end()
+                self._cgroup.kill()
             await self.external.kill_all()
             self.sandbox.clean_up()
             if communication is not None:
@@ -219,7 +219,7 @@ class ResourceManager:
                 env={**self.sandbox.environment(os.environ), **self.environment},
                 start_new_session=True,
             )
-            self._accounting.follow(self._process.pid)
+            self._accounting.track(self._process.pid)
         finally:
             self.starting = False
         self._affinity_passes = 2
@@ -248,12 +248,12 @@ class ResourceManager:
             return
         self.suspended, self._fully_suspended = True, not exempt
         self.throttle.stop()
-        processes.freeze([self.pid], exempt)
+        processes.suspend_trees([self.pid], exempt)
         self.external.suspend()
         # The duty cycle may have stopped the exempt processes, and an idle cgroup gets no CPU on a busy machine.
-        processes.go_on(exempt)
+        processes.resume_processes(exempt)
         if exempt and self._cgroup is not None:
-            self._cgroup.hurry()
+            self._cgroup.boost()
 
     def end_exemption(self) -> None:
         """Let the next call of `enforce` suspend the exempt processes."""
@@ -264,11 +264,11 @@ class ResourceManager:
         self.end_exemption()
         self._suspend_remaining()
         if self._cgroup is not None:
-            self._cgroup.rest()
+            self._cgroup.unboost()
 
     def _suspend_remaining(self) -> None:
         if self.suspended and self._fully_suspended and self.pid is not None:
-            processes.freeze([self.pid])
+            processes.suspend_trees([self.pid])
             self.external.suspend()
 
     def resume(self) -> None:
@@ -277,8 +277,8 @@ class ResourceManager:
         if self.pid is None:
             return
         if self._cgroup is not None:
-            self._cgroup.rest()
-        processes.thaw(self.pid)
+            self._cgroup.unboost()
+        processes.resume_tree(self.pid)
         self.external.resume()
         self._start_throttle(self.pid)
 
@@ -290,14 +290,14 @@ class ResourceManager:
     def _start_throttle(self, root: int) -> None:
         self.throttle.start(root, self.allocation.cpu.thread_speed if self.cpu_duty_cycling else 1.0)
 
-    def enforce(self, members: list[Member], owner_present: bool) -> None:
+    def enforce(self, members: list[TrackedProcess], owner_present: bool) -> None:
         """Enforce the memory limit on `members`, and keep one core free while the owner is present."""
         if (root := self.pid) is None:
             return
         self._suspend_remaining()  # a fork that was in progress escapes the first SIGSTOP
-        if excess := too_large(members, self.allocation.memory):
+        if excess := select_oom_victim(members, self.allocation.memory):
             largest, used = excess
-            is_task = largest.pid == largest.times.group and largest.pid != root  # each task leads a process group
+            is_task = largest.pid == largest.usage.group and largest.pid != root  # each task leads a process group
             self._kill_consumer("memory", used, self.allocation.memory, largest.pid if is_task else root)
         if owner_present != self._owner_present:
             # The second pass catches processes that were forked during the first.
@@ -309,7 +309,7 @@ class ResourceManager:
 
     def _set_affinity(self, root: int) -> None:
         if self._cores:
-            processes.keep_to(processes.cores_for(self._cores, self._owner_present), root)
+            processes.set_tree_affinity(processes.select_task_cores(self._cores, self._owner_present), root)
 
     async def enforce_disk_limit(self) -> None:
         """Kill the largest consumer whenever the disk limit is exceeded. There is no limit without a sandbox."""
@@ -328,7 +328,7 @@ class ResourceManager:
         if parent != "tasks":
             return None
         if name.isdigit():
-            return scratch.find_host_pid(int(name), processes.tree_of(root))
+            return scratch.find_host_pid(int(name), processes.walk_tree(root))
         return self.external.get_roots().get(name)
 
     def _kill_consumer(self, resource: str, used: int, limit: int, pid: int) -> None:

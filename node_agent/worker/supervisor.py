@@ -15,8 +15,8 @@ from types import UnionType
 from typing import Any, cast
 
 from computemesh.net.address import parse_address
-from computemesh.node_agent.connection.backoff import BackOff
-from computemesh.node_agent.connection.reconnect import addresses
+from computemesh.node_agent.connection.backoff import ExponentialBackoff
+from computemesh.node_agent.connection.reconnect import get_routable_addresses
 from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.resources.manager import ResourceManager, is_disk_full
 from computemesh.node_agent.worker.config import RETIRE_TIMEOUT, WorkerConfig, WorkerExit
@@ -66,7 +66,7 @@ class WorkerSupervisor:
         self.running_tasks = 0
         self.main_pids: frozenset[int] = frozenset()
         """The registered worker's process and the sandbox processes above it."""
-        self._backoff = BackOff(MIN_RESTART_DELAY, MAX_RESTART_DELAY, random)
+        self._backoff = ExponentialBackoff(MIN_RESTART_DELAY, MAX_RESTART_DELAY, random)
         self._channel: AsyncChannel | None = None
         self._subscribers: list[tuple[type[Message] | UnionType, Callable[[Any], None]]] = [(NodeEvent, report)]
         self._scheduler = ""
@@ -126,7 +126,7 @@ class WorkerSupervisor:
             return False
         if self._resources.pid is None or host == self.host:
             return True
-        if self.host in addresses():  # for example, a docked laptop that is still on Wi-Fi
+        if self.host in get_routable_addresses():  # for example, a docked laptop that is still on Wi-Fi
             logger.info("This machine has the additional address %s; the worker stays at %s", host, self.host)
         else:
             logger.info("This machine's address changed from %s to %s. Restarting the worker.", self.host, host)

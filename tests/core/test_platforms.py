@@ -46,7 +46,7 @@ def test_cli_with_legacy_encoding():
 
 
 def test_undecodable_service_output():
-    assert service.run([sys.executable, "-c", r"import os; os.write(1, b'\x81')"])[0] == 0
+    assert service.run_command([sys.executable, "-c", r"import os; os.write(1, b'\x81')"])[0] == 0
 
 
 @pytest.mark.parametrize(("command", "message"), [("doctor", "only Linux"), ("up", "does not run on Windows")])

@@ -12,7 +12,7 @@ import pytest
 
 from computemesh.exceptions import TaskDiedError, TaskInterruptedError
 from computemesh.models.node import HarvestState
-from computemesh.node_agent.platforms.linux.cgroups import OWN, ROOT, Wanted, group_name, make_group, mechanism, places
+from computemesh.node_agent.platforms.linux.cgroups import PROC_CGROUP, CGROUP_ROOT, CgroupLimits, cgroup_name, create_cgroup, probe_mechanism, find_parent_cgroups
 from computemesh.protocol.agent import Heartbeat, Hello, Leave, Leaving
 from computemesh.protocol.base import PROTOCOL_VERSION, NodeEvent
 from computemesh.security.allowlist import AllowlistUpdate
@@ -265,8 +265,8 @@ cpu.duty_cycle = logged
 
 def _cpu_quota(agent: int, worker: int) -> float:
     """Return the number of cores that the kernel allows the worker's cgroup."""
-    for parent in places(ROOT, OWN, []):
-        group = parent.folder / group_name(agent)
+    for parent in find_parent_cgroups(CGROUP_ROOT, PROC_CGROUP, []):
+        group = parent.directory / cgroup_name(agent)
         files = [group / name for name in ("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")]
         if values := " ".join(file.read_text() for file in files if file.exists()).split():
             assert str(worker) in (group / "cgroup.procs").read_text().split()
@@ -276,7 +276,7 @@ def _cpu_quota(agent: int, worker: int) -> float:
 
 @pytest.mark.parametrize("method", [pytest.param("quota", marks=pytest.mark.netns), "duty-cycle"])
 async def test_cpu_limit(mesh: Mesh, method: str) -> None:
-    if method == "quota" and not mechanism(Wanted(True, 0.4, 1 << 30, 100)).name.startswith("a control group"):
+    if method == "quota" and not probe_mechanism(CgroupLimits(True, 0.4, 1 << 30, 100)).name.startswith("a control group"):
         pytest.skip("this user cannot create a cgroup")
     setup = WITHOUT_CGROUP if method == "duty-cycle" else ""
     cores = psutil.cpu_count() or 1
@@ -366,7 +366,7 @@ async def test_worker_lowers_priority(mesh: Mesh) -> None:
 @pytest.mark.netns
 async def test_tasks_have_idle_priority(mesh: Mesh) -> None:
     # Priority counts only within a cgroup. In one of normal weight, other load cannot starve the worker.
-    group, _ = make_group(group_name(os.getpid()), Wanted(True, None, 1 << 32, 1000, lower_priority=False))
+    group, _ = create_cgroup(cgroup_name(os.getpid()), CgroupLimits(True, None, 1 << 32, 1000, lower_priority=False))
     if group is None:
         pytest.skip("this user cannot create a cgroup")
     try:
@@ -384,7 +384,7 @@ async def test_tasks_have_idle_priority(mesh: Mesh) -> None:
         agent.process.terminate()
         await agent.wait()
     finally:
-        group.end()
+        group.kill()
 
 
 async def test_tasks_inherit_lower_priority(mesh: Mesh) -> None:

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from computemesh.exceptions import ConfigurationError, TaskDiedError, TaskInterruptedError
 from computemesh.models.node import HarvestState
 from computemesh.node_agent.cli.join import check_name, default_name
-from computemesh.node_agent.connection.backoff import BackOff
-from computemesh.node_agent.connection.client import smoothed
+from computemesh.node_agent.connection.backoff import ExponentialBackoff
+from computemesh.node_agent.connection.client import update_moving_average
 from computemesh.node_agent.executors.process.outcomes import (
     Deliver,
     Died,
@@ -31,9 +31,9 @@ from computemesh.node_agent.executors.process.outcomes import (
     describe_exit,
 )
 from computemesh.node_agent.logs import OutputLog
-from computemesh.node_agent.monitor.accounting import Accounting, Member, too_large
+from computemesh.node_agent.monitor.accounting import ProcessAccounting, TrackedProcess, select_oom_victim
 from computemesh.node_agent.monitor.sampler import cpu_percent
-from computemesh.node_agent.platforms.processes import ProcessTimes
+from computemesh.node_agent.platforms.processes import ProcessUsage
 from computemesh.node_agent.resources.allocation import parse_cpu_share, parse_memory_limit
 from computemesh.node_agent.status import StatusSnapshot, format_status
 
@@ -129,7 +129,7 @@ def test_invalid_memory_option(text: str) -> None:
 
 @given(st.floats(0.01, 10), st.floats(10, 100), st.integers(1, 5000), st.integers())
 def test_backoff_is_bounded(first: float, maximum: float, attempts: int, seed: int) -> None:
-    delays = BackOff(first, maximum, Random(seed))
+    delays = ExponentialBackoff(first, maximum, Random(seed))
     for count in range(min(attempts, 60)):
         ceiling = min(maximum, first * 2.0**count)
         assert ceiling / 2 <= delays.next() <= ceiling
@@ -137,8 +137,8 @@ def test_backoff_is_bounded(first: float, maximum: float, attempts: int, seed: i
     assert delays.next() <= first
 
 
-def member(pid: int, cpu: float = 0.0, memory: int = 0, group: int | None = None) -> Member:
-    return Member(pid, ProcessTimes(cpu, memory, pid if group is None else group))
+def member(pid: int, cpu: float = 0.0, memory: int = 0, group: int | None = None) -> TrackedProcess:
+    return TrackedProcess(pid, ProcessUsage(cpu, memory, pid if group is None else group))
 
 
 def test_cpu_time_includes_exited_processes() -> None:
@@ -150,24 +150,24 @@ def test_cpu_time_includes_exited_processes() -> None:
             [member(1, 1.0), member(2, 5.6)],
         ]
     )
-    accounting = Accounting(own_time=lambda: 0.0, members=lambda _root: next(samples))
-    accounting.follow(1)
-    assert accounting.look()[0] == pytest.approx(6.5)
-    assert accounting.look()[0] == pytest.approx(6.5)
-    assert accounting.look()[0] == pytest.approx(6.6)
-    accounting.forget(1)
-    assert accounting.look()[0] == pytest.approx(6.6)
+    accounting = ProcessAccounting(own_time=lambda: 0.0, members=lambda _root: next(samples))
+    accounting.track(1)
+    assert accounting.sample()[0] == pytest.approx(6.5)
+    assert accounting.sample()[0] == pytest.approx(6.5)
+    assert accounting.sample()[0] == pytest.approx(6.6)
+    accounting.untrack(1)
+    assert accounting.sample()[0] == pytest.approx(6.6)
 
 
 @given(st.lists(st.lists(st.floats(0, 100), max_size=4), min_size=2, max_size=8))
 def test_cpu_time_is_monotonic(samples: list[list[float]]) -> None:
     remaining = iter(samples)
-    accounting = Accounting(
+    accounting = ProcessAccounting(
         own_time=lambda: 0.0,
         members=lambda _root: [member(pid, cpu) for pid, cpu in enumerate(next(remaining))],
     )
-    accounting.follow(1)
-    totals = [accounting.look()[0] for _ in samples]
+    accounting.track(1)
+    totals = [accounting.sample()[0] for _ in samples]
     assert totals == sorted(totals)
 
 
@@ -178,18 +178,18 @@ def test_cpu_percent_range(before: float, after: float, seconds: float, cores: i
 
 def test_shared_pages_count_once() -> None:
     members = [member(1, memory=80), member(2, memory=70), member(3, memory=60)]
-    assert too_large(members, 210, lambda _pid: 0) is None
-    assert too_large(members, 100, {1: 50, 2: 20, 3: 30}.get) is None
-    assert too_large(members, 90, {1: 50, 2: 20, 3: 30}.get) == (members[0], 100)
-    assert too_large(members, 90, lambda _pid: None) == (members[0], 210)
+    assert select_oom_victim(members, 210, lambda _pid: 0) is None
+    assert select_oom_victim(members, 100, {1: 50, 2: 20, 3: 30}.get) is None
+    assert select_oom_victim(members, 90, {1: 50, 2: 20, 3: 30}.get) == (members[0], 100)
+    assert select_oom_victim(members, 90, lambda _pid: None) == (members[0], 210)
 
 
 @given(st.floats(0.001, 1), st.lists(st.floats(0.001, 1), min_size=1))
 def test_smoothed_round_trip_range(first: float, rest: list[float]) -> None:
-    mean = smoothed(0.0, first)
+    mean = update_moving_average(0.0, first)
     assert mean == first
     for newest in rest:
-        mean = smoothed(mean, newest)
+        mean = update_moving_average(mean, newest)
     assert min(first, *rest) - 1e-9 <= mean <= max(first, *rest) + 1e-9
 
 

@@ -24,7 +24,7 @@ from distributed.diagnostics.plugin import SchedulerPlugin
 from computemesh.driver.nodes.registry import HeartbeatConfig, NodeRegistry
 from computemesh.driver.state.model import EnrolledNode
 from computemesh.models.node import HarvestState, Node, NodeInfo, Sample
-from computemesh.node_agent.availability.state_machine import Moment, Signs, Standing, decide
+from computemesh.node_agent.availability.state_machine import Timestamp, Observation, AvailabilityStatus, decide
 from computemesh.policy.model import Policy, build_policy, resolve_settings
 from computemesh.policy.parser import parse_policy
 from computemesh.protocol.agent import Heartbeat
@@ -146,8 +146,8 @@ class Clock:
         self.seconds += by.total_seconds()
 
     @property
-    def now(self) -> Moment:
-        return Moment(self.seconds, self.wall)
+    def now(self) -> Timestamp:
+        return Timestamp(self.seconds, self.wall)
 
 
 @dataclass
@@ -160,7 +160,7 @@ class Machine:
     dedicated: bool
     leaves: float
     """Hour of the day at which its owner goes home; nobody is there before 8."""
-    standing: Standing = field(default_factory=Standing)
+    standing: AvailabilityStatus = field(default_factory=AvailabilityStatus)
     worker: Worker | None = None
     visited: bool = False
 
@@ -181,13 +181,13 @@ class Machine:
             return False
         return standing.state is not HarvestState.EVICTING or now - standing.since >= standing.grace
 
-    def decides(self, now: Moment) -> HarvestState:
-        signs = Signs(
+    def decides(self, now: Timestamp) -> HarvestState:
+        signs = Observation(
             sample=Sample(now.wall.timestamp(), ram_free=8 * 10**9, disk_free=10**11),
             input_age=self.input_age(now.wall),
             desktop=not self.dedicated,
             dedicated=self.dedicated,
-            cleared=self.worker is None,
+            evicted=self.worker is None,
         )
         self.standing = decide(self.policy, signs, self.standing, now)
         return self.standing.state

@@ -32,7 +32,8 @@ from computemesh.node_agent.executors.process.channel import (
 )
 from computemesh.node_agent.executors.process.forkserver import uses_deferred_modules
 from computemesh.node_agent.executors.process.output import LogForwarder
-from computemesh.node_agent.platforms.processes import forget_peak_memory, peak_memory
+from computemesh.node_agent.platforms.processes import get_peak_memory
+from computemesh.node_agent.platforms.processes import reset_peak_memory
 from computemesh.utils.time import install_steady_clock
 
 # The keeper of the task in a capsule: it hands checkpoints to the worker, and asks it for the newest.
@@ -214,7 +215,7 @@ def serve(channel: ByteStream) -> None:
         computemesh.security.delegation.install(ask)
         computemesh.runtime.checkpoints.install(checkpoints.create_backend())
         logs.reset()
-        forget_peak_memory()
+        reset_peak_memory()
         header, cpu_start = json.loads(bytes(task[0])), _cpu_time()
         kind, parts = _run_interruptibly(header["path"], task[1:])
         for stream in (sys.stdout, sys.stderr):
@@ -283,7 +284,7 @@ def _cpu_time() -> float:
 def _encode_stats(cpu_start: float, reusable: bool) -> bytes:
     stats = {
         "cpu": _cpu_time() - cpu_start,
-        "peak": peak_memory(),
+        "peak": get_peak_memory(),
         "stop": time.monotonic(),
         "again": reusable,
         "later": uses_deferred_modules(),

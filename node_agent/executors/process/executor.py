@@ -52,8 +52,11 @@ from computemesh.node_agent.executors.process.outcomes import (
     TaskAction,
     choose_action,
 )
-from computemesh.node_agent.executors.process.pool import REUSE_TIMEOUT, ForkedProcess, ReusePool, WarmPool
-from computemesh.node_agent.platforms.processes import peak_memory
+from computemesh.node_agent.executors.process.pool import ForkedProcess
+from computemesh.node_agent.executors.process.pool import REUSE_TIMEOUT
+from computemesh.node_agent.executors.process.pool import ReusePool
+from computemesh.node_agent.executors.process.pool import WarmPool
+from computemesh.node_agent.platforms.processes import get_peak_memory
 from computemesh.node_agent.worker.credentials import DelegatedCredentials
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin
 from computemesh.protocol.dask_extensions import (
@@ -134,7 +137,7 @@ class TaskAttempt:
             # A cancel outweighs all: nobody waits for the task's error any more.
             self.stop_reason = reason if reason is StopReason.CANCEL else self.stop_reason or reason
             if self._process is not None:
-                self.peak_memory = max(self.peak_memory, peak_memory(self._process.pid))
+                self.peak_memory = max(self.peak_memory, get_peak_memory(self._process.pid))
                 self._process.kill()
 
     def get_process_ref(self) -> TaskProcessRef | None:
@@ -150,7 +153,7 @@ class TaskAttempt:
         """Note the capsule's peak memory so far and return it."""
         process = self._process
         if process is not None:
-            self.peak_memory = max(self.peak_memory, peak_memory(process.pid))
+            self.peak_memory = max(self.peak_memory, get_peak_memory(process.pid))
         return self.peak_memory
 
 

@@ -31,10 +31,10 @@ import msgspec
 import computemesh
 from computemesh.node_agent.platforms.descriptors import close_on_fork
 from computemesh.node_agent.platforms.processes import (
-    adopt_orphans,
-    children_of,
+    become_subreaper,
+    list_children,
     die_with_parent,
-    end_children,
+    kill_children,
     signal_group,
 )
 from computemesh.sandbox.confinement import Confinement, confine_task_process
@@ -101,7 +101,7 @@ def main() -> None:
     """
     # Not killed with its worker but woken, in case it was stopped: it then sees its socket's end, and sweeps.
     die_with_parent(int(sys.argv[2]), signal.SIGCONT)
-    adopt_orphans()
+    become_subreaper()
     os.dup2(2, 1)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     preload(get_preload_modules())
@@ -147,7 +147,7 @@ def _kill_descendants(children: set[int]) -> None:
     """End all capsules and whatever they started, also what has left their groups."""
     for pid in children:
         signal_group(pid, signal.SIGKILL)
-    end_children(CLEANUP_TIMEOUT)
+    kill_children(CLEANUP_TIMEOUT)
 
 
 def _fork(control: socket.socket, channel: int, pipe: tuple[int, int], confinement: Confinement | None) -> int:
@@ -174,7 +174,7 @@ def _run_child(parent: int, channel: socket.socket, confinement: Confinement | N
     try:
         os.setpgid(0, 0)
         die_with_parent(parent)
-        adopt_orphans()
+        become_subreaper()
         if confinement is not None:
             os.chdir(confine_task_process(confinement))
         channel.set_inheritable(False)
@@ -215,7 +215,7 @@ def _reap(control: socket.socket, children: set[int], confinement: Confinement |
         }
         with contextlib.suppress(OSError):  # the worker may be closing; then its end of the socket says so too
             control.sendall(json.dumps(report).encode() + b"\n")
-    for pid in children_of(os.getpid()):
+    for pid in list_children(os.getpid()):
         if pid not in children:
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)

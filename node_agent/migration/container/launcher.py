@@ -19,7 +19,7 @@ import msgspec
 
 from computemesh.node_agent.migration.container.mounts import LOG, TASK, House, enter
 from computemesh.node_agent.platforms.linux import namespaces as kernel
-from computemesh.node_agent.platforms.processes import step_back
+from computemesh.node_agent.platforms.processes import lower_own_priority
 from computemesh.sandbox import seccomp
 from computemesh.sandbox.confinement import Confinement, drop_privileges, set_rlimits
 
@@ -31,7 +31,7 @@ def main() -> None:
     """Start the capsule, say how that went, and end."""
     house = msgspec.json.decode(sys.stdin.buffer.read(), type=House)
     hears, says = os.pipe()
-    kernel.unshare(kernel.NEW_PROCESSES | kernel.NEW_MOUNTS | kernel.NEW_IPC)
+    kernel.unshare(kernel.CLONE_NEWPID | kernel.CLONE_NEWNS | kernel.CLONE_NEWIPC)
     capsule = os.fork()
     if capsule == 0:
         _become_capsule(house, sys.argv[1], fcntl.fcntl(says, fcntl.F_DUPFD_CLOEXEC, FIRST_FREE))
@@ -46,7 +46,7 @@ def _become_capsule(house: House, name: str, trouble: int) -> NoReturn:
     try:
         os.setsid()
         if house.lower_priority:
-            step_back(house.dedicated)
+            lower_own_priority(house.dedicated)
         # Found before the machine's folders are out of sight: what is seen then may be anybody's.
         seccomp.library()
         import_module("resource")

@@ -203,20 +203,20 @@ def end_leftovers(tasks: Path) -> None:
 
 def build(house: House) -> None:
     """Leave the machine's mounts, and lay the ground for all capsules in memory that is gone with this process."""
-    kernel.unshare(kernel.NEW_MOUNTS)
+    kernel.unshare(kernel.CLONE_NEWNS)
     # What is mounted on the machine later is seen here too, and nothing of ours there.
-    kernel.mount("", "/", flags=kernel.RECURSIVE | kernel.SLAVE)
+    kernel.mount("", "/", flags=kernel.MS_REC | kernel.MS_SLAVE)
     place = Path(house.place)
     place.mkdir(mode=0o700, parents=True, exist_ok=True)
     options = f"mode=700,size={house.images}"
     try:
         # Large pages: a process is saved into them in half the time.
-        kernel.mount("tmpfs", house.place, "tmpfs", kernel.NO_SUID, f"{options},huge=within_size")
+        kernel.mount("tmpfs", house.place, "tmpfs", kernel.MS_NOSUID, f"{options},huge=within_size")
     except OSError:  # this kernel has none for files
-        kernel.mount("tmpfs", house.place, "tmpfs", kernel.NO_SUID, options)
+        kernel.mount("tmpfs", house.place, "tmpfs", kernel.MS_NOSUID, options)
     if Path("/run").stat().st_dev == Path("/").stat().st_dev:
         # CRIU keeps what it has found out of the kernel there, if it is gone when the machine starts anew.
-        kernel.mount("tmpfs", "/run", "tmpfs", kernel.NO_SUID | kernel.NO_DEVICES, "mode=755,size=1m")
+        kernel.mount("tmpfs", "/run", "tmpfs", kernel.MS_NOSUID | kernel.MS_NODEV, "mode=755,size=1m")
     root = place / "root"
     for name in ("proc", "dev", "etc", "var/tmp", TASK[1:]):
         (root / name).mkdir(parents=True)
@@ -229,7 +229,7 @@ def build(house: House) -> None:
     _copy_etc(root)
     _make_devices(place / "dev")
     (place / "images").mkdir(mode=0o700)
-    kernel.mount(str(root), str(root), flags=kernel.BIND)
+    kernel.mount(str(root), str(root), flags=kernel.MS_BIND)
 
 
 def _make_point(point: Path, folder: bool) -> None:
@@ -294,24 +294,24 @@ def _copy_device(device: Path, copy: Path) -> None:
 def enter(house: House, folder: str) -> None:
     """Move this process, the first of its namespaces, into a house whose `TASK` is `folder`."""
     root = f"{house.place}/root"
-    kernel.mount("", "/", flags=kernel.RECURSIVE | kernel.PRIVATE)
+    kernel.mount("", "/", flags=kernel.MS_REC | kernel.MS_PRIVATE)
     own = (Bind(f"{house.place}/dev", "/dev"), Bind(folder, TASK, writable=True))
     for bind in (*house.binds, *own):
         at = f"{root}{bind.target}"
-        kernel.mount(bind.source, at, flags=kernel.BIND)
-        kernel.mount("", at, flags=_flags(bind) | kernel.BIND | kernel.REMOUNT)
-    plain = kernel.NO_SUID | kernel.NO_DEVICES
-    kernel.mount("proc", f"{root}/proc", "proc", plain | kernel.NO_PROGRAMS)
+        kernel.mount(bind.source, at, flags=kernel.MS_BIND)
+        kernel.mount("", at, flags=_flags(bind) | kernel.MS_BIND | kernel.MS_REMOUNT)
+    plain = kernel.MS_NOSUID | kernel.MS_NODEV
+    kernel.mount("proc", f"{root}/proc", "proc", plain | kernel.MS_NOEXEC)
     # Read-only for this mount alone: much of the machine can be set through it, and root needs no capability for that.
-    kernel.mount("", f"{root}/proc", flags=plain | kernel.NO_PROGRAMS | kernel.READ_ONLY | kernel.BIND | kernel.REMOUNT)
+    kernel.mount("", f"{root}/proc", flags=plain | kernel.MS_NOEXEC | kernel.MS_RDONLY | kernel.MS_BIND | kernel.MS_REMOUNT)
     kernel.mount("tmpfs", f"{root}/dev/shm", "tmpfs", plain, f"mode=1777,size={house.shared}")  # noqa: S108
-    kernel.mount("", root, flags=plain | kernel.READ_ONLY | kernel.BIND | kernel.REMOUNT)
-    kernel.become_root(root)
+    kernel.mount("", root, flags=plain | kernel.MS_RDONLY | kernel.MS_BIND | kernel.MS_REMOUNT)
+    kernel.pivot_root(root)
 
 
 def _flags(bind: Bind) -> int:
-    devices = 0 if bind.target == "/dev" else kernel.NO_DEVICES
-    return kernel.NO_SUID | devices | (0 if bind.writable else kernel.READ_ONLY)
+    devices = 0 if bind.target == "/dev" else kernel.MS_NODEV
+    return kernel.MS_NOSUID | devices | (0 if bind.writable else kernel.MS_RDONLY)
 
 
 def externals(house: House, folder: str) -> dict[str, str]:

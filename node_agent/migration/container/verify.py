@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh.node_agent.migration.container.mounts import House, externals
-from computemesh.node_agent.platforms.processes import tree_of
+from computemesh.node_agent.platforms.processes import walk_tree
 from computemesh.sandbox import seccomp
 
 # Which system calls another process may use, as the kernel itself says: the programs that filter a thread's.
@@ -137,7 +137,7 @@ def strange(process: int, house: House, folder: str) -> str:
         if not os.path.samestat(Path(f"/proc/{process}/root{target}").stat(), Path(source).stat()):
             return f"another {target}"
     allowed = {each.lstat().st_rdev for each in Path(house.place, "dev").rglob("*")}
-    for each in tree_of(process):
+    for each in walk_tree(process):
         for name in NAMESPACES:
             own = Path(f"/proc/{each}/ns/{name}").stat()
             if os.path.samestat(own, Path(f"/proc/self/ns/{name}").stat()):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.criu.install import place
-from computemesh.node_agent.platforms.processes import end_child
+from computemesh.node_agent.platforms.processes import kill_child
 
 COMMON = (
     "-v1", "--manage-cgroups=ignore", "--tcp-close", "--file-locks", "--link-remap", "--ghost-limit", "1G",
@@ -77,7 +77,7 @@ def restore(
         _run([*command, "--pidfile", str(pid), *_of(images, "restore"), *given], images / "restore.log", gives)
     except MigrationError:
         with suppress(OSError, ValueError):  # none was made
-            end_child(int(pid.read_text("ascii")))
+            kill_child(int(pid.read_text("ascii")))
         raise
     return int(pid.read_text("ascii"))
 

@@ -107,8 +107,8 @@ def restrict_container(requested: House, caller: Caller, task_uid: int) -> Itera
         If the caller may not use a requested directory.
     """
     with _lock_tasks_directory(Path(requested.tasks).parent.name, caller.uid) as tasks:
-        namespaces.unshare(namespaces.NEW_MOUNTS)
-        namespaces.mount("", "/", flags=namespaces.RECURSIVE | namespaces.SLAVE)
+        namespaces.unshare(namespaces.CLONE_NEWNS)
+        namespaces.mount("", "/", flags=namespaces.MS_REC | namespaces.MS_SLAVE)
         # The agent may omit system directories, for example one that contains its keys.
         binds = mounts.binds_for({bind.target: False for bind in requested.binds if bind.target in mounts.OWN_SYSTEM})
         binds += _pin_sources((bind for bind in requested.binds if bind.target not in mounts.OWN_SYSTEM), caller)
@@ -146,7 +146,7 @@ def _pin_sources(binds: Iterable[Bind], caller: Caller) -> tuple[Bind, ...]:
         os.setegid(0)
         os.setgroups([])
     BINDS_MOUNT_POINT.mkdir(mode=0o700, exist_ok=True)
-    flags = namespaces.NO_SUID | namespaces.NO_DEVICES
+    flags = namespaces.MS_NOSUID | namespaces.MS_NODEV
     namespaces.mount("tmpfs", str(BINDS_MOUNT_POINT), "tmpfs", flags, "mode=700,size=1m")
     pinned = []
     for index, (bind, fd) in enumerate(sources):
@@ -155,7 +155,7 @@ def _pin_sources(binds: Iterable[Bind], caller: Caller) -> tuple[Bind, ...]:
             mount_point.mkdir()
         else:
             mount_point.touch()
-        namespaces.mount(f"/proc/self/fd/{fd}", str(mount_point), flags=namespaces.BIND)
+        namespaces.mount(f"/proc/self/fd/{fd}", str(mount_point), flags=namespaces.MS_BIND)
         os.close(fd)
         pinned.append(replace(bind, source=str(mount_point)))
     return tuple(pinned)

@@ -69,7 +69,7 @@ def main(module_command: Sequence[str] = (sys.executable, "-m")) -> None:
     # sudo and login give root supplementary groups. CRIU would pass them on to a restored task that had none.
     os.setgroups([])
     os.umask(0o022)
-    processes.adopt_orphans()
+    processes.become_subreaper()
     for signum in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signum, lambda *_: sys.exit())
     listener = _listen(socket_path())
@@ -77,7 +77,7 @@ def main(module_command: Sequence[str] = (sys.executable, "-m")) -> None:
         _accept_connections(listener, module_command)
     finally:
         socket_path().unlink(missing_ok=True)
-        processes.end_children(CLEANUP_TIMEOUT)
+        processes.kill_children(CLEANUP_TIMEOUT)
 
 
 def _check_host() -> None:
@@ -103,7 +103,7 @@ def _listen(path: Path) -> socket.socket:
 def _accept_connections(listener: socket.socket, module_command: Sequence[str]) -> NoReturn:
     uid_by_helper: dict[int, int] = {}
     while True:
-        listener.settimeout(REAP_INTERVAL if processes.children_of(os.getpid()) else None)
+        listener.settimeout(REAP_INTERVAL if processes.list_children(os.getpid()) else None)
         with suppress(TimeoutError), listener.accept()[0] as connection:
             caller = Caller.from_socket(connection)
             if (pid := os.fork()) == 0:
@@ -111,7 +111,7 @@ def _accept_connections(listener: socket.socket, module_command: Sequence[str]) 
                 _run_helper(connection, caller, list(uid_by_helper.values()).count(caller.uid), module_command)
             uid_by_helper[pid] = caller.uid
         # Any other child is an orphan of a helper that was killed.
-        for child in processes.children_of(os.getpid()):
+        for child in processes.list_children(os.getpid()):
             if child not in uid_by_helper:
                 processes.kill_tree(child)
         with suppress(ChildProcessError):
@@ -126,7 +126,7 @@ def _run_helper(connection: socket.socket, caller: Caller, connections: int, mod
         # The helper exits when its agent disconnects. SIG_IGN would be inherited by CRIU, which relies on SIGTERM.
         for signum in (signal.SIGINT, signal.SIGTERM):
             signal.signal(signum, lambda *_: None)
-        processes.adopt_orphans()
+        processes.become_subreaper()
         # The name shows in `ps` which agent a helper belongs to.
         Path("/proc/self/comm").write_text(f"helper-{caller.pid}", "ascii")
         _serve_connection(channel, caller, connections, module_command)
@@ -166,7 +166,7 @@ def _serve_connection(channel: Channel, caller: Caller, connections: int, module
             container = stack.enter_context(restrict_container(container, caller, settings.task_uids[caller.uid]))
         else:
             raise MigrationError(f"a root agent must prove that it can read {settings_path()}")
-        stack.callback(processes.end_children, CLEANUP_TIMEOUT)
+        stack.callback(processes.kill_children, CLEANUP_TIMEOUT)
         if container.lower_priority and not container.dedicated:
             os.setpriority(os.PRIO_PROCESS, 0, HELPER_NICE)
         mounts.build(container)

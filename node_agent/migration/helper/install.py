@@ -72,7 +72,7 @@ def install_service(
     users: Iterable[str],
     key: str,
     echo: Callable[[str], None],
-    execute: services.Run = services.run,
+    execute: services.CommandRunner = services.run_command,
     unit_directory: Path = services.SYSTEM_UNITS,
 ) -> None:
     """Install or update the service, and start it if systemd is running.
@@ -130,7 +130,7 @@ def install_service(
             raise MigrationError(f"`systemctl {' '.join(arguments)}` failed: {output or f'exit status {status}'}")
 
 
-def uninstall_service(execute: services.Run = services.run, unit_directory: Path = services.SYSTEM_UNITS) -> None:
+def uninstall_service(execute: services.CommandRunner = services.run_command, unit_directory: Path = services.SYSTEM_UNITS) -> None:
     """Stop the service and remove everything that `install_service` created."""
     if (unit_directory / UNIT_NAME).exists():
         execute(("systemctl", "disable", "--now", UNIT_NAME))

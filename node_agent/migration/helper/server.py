@@ -59,8 +59,8 @@ MAX_NICE = 19
 
 _AGENT = Peer(Role.NODE, "the local agent", 0)
 _SIGNAL_OPERATIONS: dict[Operation, Callable[[int], object]] = {
-    Operation.SUSPEND: lambda pid: processes.freeze([pid]),
-    Operation.RESUME: processes.thaw,
+    Operation.SUSPEND: lambda pid: processes.suspend_trees([pid]),
+    Operation.RESUME: processes.resume_tree,
     Operation.INTERRUPT: processes.interrupt,
     Operation.KILL: processes.kill_tree,
 }
@@ -152,7 +152,7 @@ class HelperServer:
             Operation.CHECK: lambda: self._check(name),
             Operation.RECEIVE: lambda: self._receive(name, request.post_copy, fd),
             Operation.RESTORE: lambda: self._restore(name),
-            Operation.RESTORE_GPU: lambda: cuda.give_back(processes.tree_of(self._get_pid(name))),
+            Operation.RESTORE_GPU: lambda: cuda.give_back(processes.walk_tree(self._get_pid(name))),
             Operation.RELEASE: lambda: self._release(name),
         }
         with self._channel.reporting_errors(incoming):
@@ -271,7 +271,7 @@ class HelperServer:
         else:
             self._page_servers[name] = MemoryKept(command, images, page_socket)
             # CRIU would resume the process if the target fails, but only the scheduler may decide that.
-            processes.freeze([pid])
+            processes.suspend_trees([pid])
         del self._exit_reasons[pid]
 
     def _send(self, name: str, nonce: str, post_copy: bool, fd: int | None) -> dict[str, object]:
@@ -373,7 +373,7 @@ class HelperServer:
             self._verify_sandbox(pid, directory)
         except BaseException as error:
             if pid:
-                processes.end_child(pid)
+                processes.kill_child(pid)
             pages_missing = not handler.gives() and not handler.done()
             handler.give_up()
             if pages_missing:  # CRIU reports only a closed connection.

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from computemesh.node_agent.migration.criu.image_format import PAGE
 from computemesh.node_agent.platforms import processes as reins
-from computemesh.node_agent.platforms.linux.namespaces import join_pages
-from computemesh.node_agent.platforms.processes import tree_of
+from computemesh.node_agent.platforms.linux.namespaces import collapse_huge_pages
+from computemesh.node_agent.platforms.processes import walk_tree
 
 SIZE = Path("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size")
 THERE = 1 << 63
@@ -42,7 +42,7 @@ def give_back(process: int) -> None:
     """
     try:
         size = int(SIZE.read_text("ascii"))
-        for each in tree_of(process):
+        for each in walk_tree(process):
             _join(each, size)
     except OSError:  # it has ended, there is no more memory, or this system cannot; it does without
         return
@@ -53,13 +53,13 @@ def _join(process: int, size: int) -> None:
     try:
         with Path(f"/proc/{process}/pagemap").open("rb", buffering=0) as pages:
             for place in places(Path(f"/proc/{process}/smaps").read_text("utf-8", "replace"), size):
-                while reins.state_of(process) in reins.STOPPED:
+                while reins.get_process_state(process) in reins.STOPPED_STATES:
                     time.sleep(PAUSE_SECONDS)
                 pages.seek(place // PAGE * 8)
                 small = memoryview(pages.read(size // PAGE * 8)).cast("Q")
                 if small and min(small) >= THERE:
                     try:
-                        join_pages(number, place, size)
+                        collapse_huge_pages(number, place, size)
                     except OSError as error:
                         if error.errno not in LEAVE_OUT:
                             raise

@@ -18,7 +18,7 @@ from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.snapshots.store import BLOCK, HASH, Record, Shelf, packed, pieces_of, write
 from computemesh.node_agent.migration.transfer.relay import SERVICE
 from computemesh.node_agent.migration.transfer.stream import WORD, Wire
-from computemesh.node_agent.platforms.processes import step_back
+from computemesh.node_agent.platforms.processes import lower_own_priority
 from computemesh.protocol.base import Message
 from computemesh.protocol.channel import Channel, PipeTransport
 
@@ -123,7 +123,7 @@ class _SnapshotWriter:
         self._store_records()
 
     def store_memory(self) -> dict[str, float]:
-        step_back(self._request.dedicated)
+        lower_own_priority(self._request.dedicated)
         self._store_records()
         self._store.add(self._request.snapshot_id, packed(self._recorder.records), self._request.manifest.encode())
         return {"bytes": self._recorder.size, "kept": self._recorder.kept, "busy": time.process_time()}

@@ -16,22 +16,22 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from computemesh import config
-from computemesh.node_agent.platforms.processes import KILL, LINUX, tree_of
+from computemesh.node_agent.platforms.processes import KILL, LINUX, walk_tree
 
-ROOT = Path("/sys/fs/cgroup")
-OWN = Path("/proc/self/cgroup")
-PERIOD_SECONDS = 0.05
+CGROUP_ROOT = Path("/sys/fs/cgroup")
+PROC_CGROUP = Path("/proc/self/cgroup")
+QUOTA_PERIOD = 0.05
 """Of the quota: short enough that a held-back worker still answers its scheduler promptly."""
 DEDICATED_WEIGHT = 50
 """Of 100 that the agent and the system have; one that is lent by an owner has the least there is, and is idle."""
 CONTROLLERS = ("cpu", "memory", "io", "pids")
 """What a group of ours is made for; ``cpu`` alone is needed."""
-EMPTY_SECONDS = 2.0
+REMOVE_TIMEOUT = 2.0
 """How long the end of a group's last processes may take."""
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class CgroupLimits:
     """What a group is to do."""
 
     dedicated: bool
@@ -51,253 +51,253 @@ def lowers_priority() -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Mechanism:
+class PriorityMechanism:
     """How our processes are kept from the owner's way; `why_not` says why not by something better."""
 
     name: str
-    why_not: str = ""
+    fallback_reason: str = ""
 
     def __str__(self) -> str:
-        return f"{self.name} ({self.why_not})" if self.why_not else self.name
+        return f"{self.name} ({self.fallback_reason})" if self.fallback_reason else self.name
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class ParentCgroup:
     """A group in which ours can be made, for some controllers."""
 
-    folder: Path
+    directory: Path
     version: int
     controllers: frozenset[str]
 
 
-class Group:
+class Cgroup:
     """A control group of ours: one folder in version 2, one for each controller in version 1."""
 
-    def __init__(self, folders: tuple[Path, ...], paces: bool) -> None:
-        self.folders = folders
-        self.paces = paces
+    def __init__(self, directories: tuple[Path, ...], has_quota: bool) -> None:
+        self.directories = directories
+        self.has_quota = has_quota
         """It holds its processes to a quota."""
-        self._hurried: list[Path] = []
+        self._boosted: list[Path] = []
 
     def add(self, root: int) -> None:
         """Put a process and all below it into the group; what they start later is in it by itself."""
         moved: set[int] = set()
         # What a process started before it was moved is seen in the next pass, what it starts after that is inside.
-        while new := [process for process in tree_of(root) if process not in moved]:
-            for process in new:
-                moved.add(process)
-                for folder in self.folders:
+        while new := [pid for pid in walk_tree(root) if pid not in moved]:
+            for pid in new:
+                moved.add(pid)
+                for directory in self.directories:
                     with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-                        (folder / "cgroup.procs").write_text(str(process), "ascii")
+                        (directory / "cgroup.procs").write_text(str(pid), "ascii")
 
-    def hurry(self) -> None:
+    def boost(self) -> None:
         """Give what runs in an idle group its turn beside the owner's processes, until `rest`."""
         with contextlib.suppress(OSError):
-            for folder in self.folders:
-                idle = folder / "cpu.idle"
+            for directory in self.directories:
+                idle = directory / "cpu.idle"
                 if idle.exists() and idle.read_text("ascii").strip() == "1":
                     idle.write_text("0", "ascii")
-                    self._hurried.append(folder)
+                    self._boosted.append(directory)
 
-    def rest(self) -> None:
+    def unboost(self) -> None:
         """Give the group idle time alone again."""
-        while self._hurried:
+        while self._boosted:
             with contextlib.suppress(OSError):
-                _write(self._hurried.pop(), "cpu.idle", "1")
+                _write(self._boosted.pop(), "cpu.idle", "1")
 
-    def end(self) -> None:
+    def kill(self) -> None:
         """Kill all that is in the group, whoever its parents are by now, and remove it."""
-        for folder in self.folders:
+        for directory in self.directories:
             with contextlib.suppress(OSError):
-                for process in (folder / "cgroup.procs").read_text("ascii").split():
+                for pid in (directory / "cgroup.procs").read_text("ascii").split():
                     with contextlib.suppress(OSError):
-                        os.kill(int(process), KILL)
+                        os.kill(int(pid), KILL)
         self.remove()
 
     def remove(self) -> None:
         """Remove the group; its processes have been killed, and may need a moment to be gone."""
-        deadline = time.monotonic() + EMPTY_SECONDS
-        for folder in self.folders:
-            while not _removed(folder) and time.monotonic() < deadline:
+        deadline = time.monotonic() + REMOVE_TIMEOUT
+        for directory in self.directories:
+            while not _try_remove(directory) and time.monotonic() < deadline:
                 time.sleep(0.005)
 
 
-def group_name(process: int) -> str:
+def cgroup_name(pid: int) -> str:
     """Return the name of the group of the agent with this process id."""
-    return f"computemesh-{process}"
+    return f"computemesh-{pid}"
 
 
-def make_group(name: str, wanted: Wanted, root: Path = ROOT, own: Path = OWN) -> tuple[Group | None, Mechanism]:
+def create_cgroup(name: str, limits: CgroupLimits, root: Path = CGROUP_ROOT, proc_file: Path = PROC_CGROUP) -> tuple[Cgroup | None, PriorityMechanism]:
     """Make the best group that this process may make, removing those of agents that were killed."""
-    priority = "low priority" if wanted.lower_priority else "normal priority"
+    priority = "low priority" if limits.lower_priority else "normal priority"
     if not LINUX:
-        return None, Mechanism(priority, "this system has no control groups")
+        return None, PriorityMechanism(priority, "this system has no control groups")
     if not config.get("agent.cgroups"):
-        return None, Mechanism(f"{priority} of each process", "computemesh.agent.cgroups is off")
-    why: list[str] = []
-    for place in places(root, own, why):
-        remove_stale(place.folder)
-    for version, make in ((2, _make_2), (1, _make_1)):
-        candidates = [place for place in places(root, own, []) if place.version == version]
+        return None, PriorityMechanism(f"{priority} of each process", "computemesh.agent.cgroups is off")
+    problems: list[str] = []
+    for parent in find_parent_cgroups(root, proc_file, problems):
+        remove_stale(parent.directory)
+    for version, create in ((2, _create_v2), (1, _create_v1)):
+        candidates = [parent for parent in find_parent_cgroups(root, proc_file, []) if parent.version == version]
         try:
-            made = make(name, wanted, candidates)
+            group = create(name, limits, candidates)
         except OSError as error:
-            why.append(f"version {version}: {error.strerror or error}: {error.filename or name}")
+            problems.append(f"version {version}: {error.strerror or error}: {error.filename or name}")
             continue
-        if made is not None:
-            words = "a weight" if wanted.dedicated else "idle CPU time alone"
-            words = words if wanted.lower_priority else priority
-            return made, Mechanism(f"a control group (version {version}, {words})", "; ".join(why))
-    return None, Mechanism(f"{priority} of each process", "; ".join(why) or "no control group that we may use")
+        if group is not None:
+            mode = "a weight" if limits.dedicated else "idle CPU time alone"
+            mode = mode if limits.lower_priority else priority
+            return group, PriorityMechanism(f"a control group (version {version}, {mode})", "; ".join(problems))
+    return None, PriorityMechanism(f"{priority} of each process", "; ".join(problems) or "no control group that we may use")
 
 
-def mechanism(wanted: Wanted, root: Path = ROOT, own: Path = OWN) -> Mechanism:
+def probe_mechanism(limits: CgroupLimits, root: Path = CGROUP_ROOT, proc_file: Path = PROC_CGROUP) -> PriorityMechanism:
     """Return by what this machine keeps our processes from the owner's way: found by making a group."""
-    group, found = make_group(group_name(os.getpid()), wanted, root, own)
+    group, result = create_cgroup(cgroup_name(os.getpid()), limits, root, proc_file)
     if group is not None:
         group.remove()
-    return found
+    return result
 
 
-def places(root: Path, own: Path, why: list[str]) -> list[Place]:
+def find_parent_cgroups(root: Path, proc_file: Path, problems: list[str]) -> list[ParentCgroup]:
     """Return the groups that this process is in; `why` is told what is missing in them."""
     try:
-        lines = own.read_text("ascii", "replace").splitlines()
+        lines = proc_file.read_text("ascii", "replace").splitlines()
     except OSError as error:
-        why.append(f"{own}: {error.strerror}")
+        problems.append(f"{proc_file}: {error.strerror}")
         return []
-    found = []
+    parents = []
     for line in lines:
-        number, controllers, path = line.split(":", 2)
-        below = path.lstrip("/")
-        if number == "0" and not controllers:
-            for mounted in (root, root / "unified"):
-                folder = mounted / below
+        hierarchy, controllers, path = line.split(":", 2)
+        relative = path.lstrip("/")
+        if hierarchy == "0" and not controllers:
+            for mount_point in (root, root / "unified"):
+                directory = mount_point / relative
                 with contextlib.suppress(OSError):
-                    have = frozenset((folder / "cgroup.controllers").read_text("ascii").split())
-                    if "cpu" in have:
-                        found.append(Place(folder, 2, have & set(CONTROLLERS)))
+                    available = frozenset((directory / "cgroup.controllers").read_text("ascii").split())
+                    if "cpu" in available:
+                        parents.append(ParentCgroup(directory, 2, available & set(CONTROLLERS)))
                     else:
-                        why.append("version 2: its cpu controller is not here")
+                        problems.append("version 2: its cpu controller is not here")
                     break
             else:
-                why.append("version 2: not mounted")
+                problems.append("version 2: not mounted")
             continue
         names = {"io" if name == "blkio" else name for name in controllers.split(",")}
         for mount in (controllers, *controllers.split(",")):
             # In a container the path is the host's, and what is mounted is our own part of it.
-            for folder in (root / mount / below, root / mount):
-                if names & set(CONTROLLERS) and (folder / "cgroup.procs").exists():
-                    found.append(Place(folder, 1, frozenset(names & set(CONTROLLERS))))
+            for directory in (root / mount / relative, root / mount):
+                if names & set(CONTROLLERS) and (directory / "cgroup.procs").exists():
+                    parents.append(ParentCgroup(directory, 1, frozenset(names & set(CONTROLLERS))))
                     break
             else:
                 continue
             break
-    return found
+    return parents
 
 
 # ---------------------------------------------------------------- version 2
 
 
-def _make_2(name: str, wanted: Wanted, candidates: Iterable[Place]) -> Group | None:
-    for place in candidates:
-        enabled = _enable(place)
+def _create_v2(name: str, limits: CgroupLimits, candidates: Iterable[ParentCgroup]) -> Cgroup | None:
+    for parent in candidates:
+        enabled = _enable_controllers(parent)
         if "cpu" not in enabled:
-            raise OSError(errno.EACCES, "its cpu controller is not delegated to this agent", str(place.folder))
-        folder = place.folder / name
-        folder.mkdir(exist_ok=True)
+            raise OSError(errno.EACCES, "its cpu controller is not delegated to this agent", str(parent.directory))
+        directory = parent.directory / name
+        directory.mkdir(exist_ok=True)
         try:
-            if wanted.lower_priority:
-                weight = DEDICATED_WEIGHT if wanted.dedicated else 1
-                _write(folder, "cpu.weight", str(weight))
-                if not wanted.dedicated:
-                    _write(folder, "cpu.idle", "1")
+            if limits.lower_priority:
+                weight = DEDICATED_WEIGHT if limits.dedicated else 1
+                _write(directory, "cpu.weight", str(weight))
+                if not limits.dedicated:
+                    _write(directory, "cpu.idle", "1")
                 with contextlib.suppress(OSError):  # the io controller is optional
-                    _write(folder, "io.weight", f"default {weight}")
-            if wanted.quota is not None:
-                period = int(PERIOD_SECONDS * 1e6)
-                _write(folder, "cpu.max", f"{max(1000, round(wanted.quota * period))} {period}")
+                    _write(directory, "io.weight", f"default {weight}")
+            if limits.quota is not None:
+                period = int(QUOTA_PERIOD * 1e6)
+                _write(directory, "cpu.max", f"{max(1000, round(limits.quota * period))} {period}")
         except OSError:
-            _removed(folder)
+            _try_remove(directory)
             raise
         for file, text in (
-            ("memory.high", str(wanted.memory)),
-            ("pids.max", str(wanted.processes)),
+            ("memory.high", str(limits.memory)),
+            ("pids.max", str(limits.processes)),
         ):
             # Good to have: without the controller the file is not there.
             with contextlib.suppress(OSError):
-                _write(folder, file, text)
-        return Group((folder,), wanted.quota is not None)
+                _write(directory, file, text)
+        return Cgroup((directory,), limits.quota is not None)
     return None
 
 
-def _enable(place: Place) -> set[str]:
+def _enable_controllers(parent: ParentCgroup) -> set[str]:
     """Have groups below `place` use its controllers; return those that they do.
 
     A group that hands controllers on may hold no processes of its own (but for the topmost), so we go into a leaf.
     """
-    control = place.folder / "cgroup.subtree_control"
+    control = parent.directory / "cgroup.subtree_control"
     enabled = set(control.read_text("ascii").split())
     if "cpu" in enabled:
         return enabled
-    wanted = " ".join(f"+{each}" for each in sorted(place.controllers))
+    limits = " ".join(f"+{item}" for item in sorted(parent.controllers))
     try:
-        control.write_text(wanted, "ascii")
+        control.write_text(limits, "ascii")
     except OSError as error:
         if error.errno != errno.EBUSY:
             return enabled
-        inside = (place.folder / "cgroup.procs").read_text("ascii").split()
-        ours = {str(process) for process in tree_of(os.getpid())}
-        if not set(inside) <= ours:
+        members = (parent.directory / "cgroup.procs").read_text("ascii").split()
+        own_pids = {str(pid) for pid in walk_tree(os.getpid())}
+        if not set(members) <= own_pids:
             return enabled  # others live here too; it is not ours to rearrange
-        leaf = place.folder / "computemesh-agent"
+        leaf = parent.directory / "computemesh-agent"
         leaf.mkdir(exist_ok=True)
-        for process in inside:
+        for pid in members:
             with contextlib.suppress(ProcessLookupError):
-                (leaf / "cgroup.procs").write_text(process, "ascii")
-        control.write_text(wanted, "ascii")
+                (leaf / "cgroup.procs").write_text(pid, "ascii")
+        control.write_text(limits, "ascii")
     return set(control.read_text("ascii").split())
 
 
 # ---------------------------------------------------------------- version 1
 
 
-def _make_1(name: str, wanted: Wanted, candidates: Iterable[Place]) -> Group | None:
-    folders: list[Path] = []
-    paces = False
-    for place in sorted(candidates, key=lambda each: "cpu" not in each.controllers):
-        folder = place.folder / name
+def _create_v1(name: str, limits: CgroupLimits, candidates: Iterable[ParentCgroup]) -> Cgroup | None:
+    directories: list[Path] = []
+    has_quota = False
+    for parent in sorted(candidates, key=lambda item: "cpu" not in item.controllers):
+        directory = parent.directory / name
         try:
-            folder.mkdir(exist_ok=True)
-            if "cpu" in place.controllers:
+            directory.mkdir(exist_ok=True)
+            if "cpu" in parent.controllers:
                 # Shares first: an idle group has no say in them.
-                if wanted.lower_priority:
-                    _write(folder, "cpu.shares", "512" if wanted.dedicated else "2")
-                if wanted.lower_priority and not wanted.dedicated:
+                if limits.lower_priority:
+                    _write(directory, "cpu.shares", "512" if limits.dedicated else "2")
+                if limits.lower_priority and not limits.dedicated:
                     with contextlib.suppress(OSError):  # Linux 5.15 and later
-                        _write(folder, "cpu.idle", "1")
-                if wanted.quota is not None:
-                    period = int(PERIOD_SECONDS * 1e6)
-                    _write(folder, "cpu.cfs_period_us", str(period))
-                    _write(folder, "cpu.cfs_quota_us", str(max(1000, round(wanted.quota * period))))
-                    paces = True
-            optional = {"memory.soft_limit_in_bytes": str(wanted.memory), "pids.max": str(wanted.processes)}
-            if wanted.lower_priority:
-                optional["blkio.bfq.weight"] = str(DEDICATED_WEIGHT * 10 if wanted.dedicated else 1)
+                        _write(directory, "cpu.idle", "1")
+                if limits.quota is not None:
+                    period = int(QUOTA_PERIOD * 1e6)
+                    _write(directory, "cpu.cfs_period_us", str(period))
+                    _write(directory, "cpu.cfs_quota_us", str(max(1000, round(limits.quota * period))))
+                    has_quota = True
+            optional = {"memory.soft_limit_in_bytes": str(limits.memory), "pids.max": str(limits.processes)}
+            if limits.lower_priority:
+                optional["blkio.bfq.weight"] = str(DEDICATED_WEIGHT * 10 if limits.dedicated else 1)
             for file, text in optional.items():
-                if (folder / file).exists():
+                if (directory / file).exists():
                     with contextlib.suppress(OSError):
-                        _write(folder, file, text)
+                        _write(directory, file, text)
         except OSError:
-            _removed(folder)
-            if "cpu" in place.controllers:
+            _try_remove(directory)
+            if "cpu" in parent.controllers:
                 raise
             continue
-        folders.append(folder)
-        if len(folders) == 1 and "cpu" not in place.controllers:
-            _removed(folder)
+        directories.append(directory)
+        if len(directories) == 1 and "cpu" not in parent.controllers:
+            _try_remove(directory)
             return None
-    return Group(tuple(folders), paces) if folders else None
+    return Cgroup(tuple(directories), has_quota) if directories else None
 
 
 # ---------------------------------------------------------------- both
@@ -308,19 +308,19 @@ def remove_stale(parent: Path) -> None:
     # Without write access, the removal of each group would block until its timeout.
     if not os.access(parent, os.W_OK):
         return
-    for folder in parent.glob("computemesh-*"):
-        agent = folder.name.rpartition("-")[2]
+    for directory in parent.glob("computemesh-*"):
+        agent = directory.name.rpartition("-")[2]
         if agent.isdigit() and not Path("/proc", agent).exists():
-            Group((folder,), False).end()
+            Cgroup((directory,), False).kill()
 
 
-def _write(folder: Path, file: str, text: str) -> None:
-    (folder / file).write_text(text, "ascii")
+def _write(directory: Path, file: str, text: str) -> None:
+    (directory / file).write_text(text, "ascii")
 
 
-def _removed(folder: Path) -> bool:
+def _try_remove(directory: Path) -> bool:
     try:
-        folder.rmdir()
+        directory.rmdir()
     except FileNotFoundError:
         return True
     except OSError:

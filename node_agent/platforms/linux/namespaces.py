@@ -8,17 +8,17 @@ import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-NEW_MOUNTS, NEW_IPC, NEW_PROCESSES = 0x00020000, 0x08000000, 0x20000000
-READ_ONLY, NO_SUID, NO_DEVICES, NO_PROGRAMS, REMOUNT, BIND, RECURSIVE, PRIVATE, SLAVE = (
+CLONE_NEWNS, CLONE_NEWIPC, CLONE_NEWPID = 0x00020000, 0x08000000, 0x20000000
+MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_REMOUNT, MS_BIND, MS_REC, MS_PRIVATE, MS_SLAVE = (
     1, 2, 4, 8, 32, 1 << 12, 1 << 14, 1 << 18, 1 << 19,
 )  # fmt: skip
 """Flags of mount(2)."""
-_DETACH = 2
-_DROP_FROM_BOUNDING_SET = 24
+_MNT_DETACH = 2
+_PR_CAPBSET_DROP = 24
 _PUNCH_HOLE = 1 | 2
 _OPENAT2, _PROCESS_MADVISE = 437, 440
-_COLLAPSE = 25
-_BENEATH, _NO_MAGIC_LINKS = 8, 2
+_MADV_COLLAPSE = 25
+_RESOLVE_BENEATH, _RESOLVE_NO_MAGICLINKS = 8, 2
 _PIVOT_ROOT = {"x86_64": 155, "aarch64": 41, "riscv64": 41, "ppc64le": 203, "s390x": 217}
 
 
@@ -26,10 +26,10 @@ def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 
 
-def _check(result: int, what: str) -> None:
+def _check(result: int, context: str) -> None:
     if result < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), what)
+        errno = ctypes.get_errno()
+        raise OSError(errno, os.strerror(errno), context)
 
 
 def unshare(namespaces: int) -> None:
@@ -47,18 +47,18 @@ def join_network(pid: int) -> None:
         _check(_libc().setns(namespace.fileno(), 0), "setns")
 
 
-def mount(source: str, target: str, kind: str = "", flags: int = 0, options: str = "") -> None:
+def mount(source: str, target: str, fstype: str = "", flags: int = 0, options: str = "") -> None:
     """Mount `source` at `target`."""
-    words = [word.encode() or None for word in (source, target, kind)]
-    _check(_libc().mount(*words, ctypes.c_ulong(flags), options.encode() or None), target)
+    arguments = [word.encode() or None for word in (source, target, fstype)]
+    _check(_libc().mount(*arguments, ctypes.c_ulong(flags), options.encode() or None), target)
 
 
-def become_root(folder: str) -> None:
+def pivot_root(directory: str) -> None:
     """Make `folder`, a mount, the root of this process's mounts, and let go of the one before."""
-    os.chdir(folder)
-    _check(_libc().syscall(_PIVOT_ROOT[os.uname().machine], b".", b"."), f"pivot_root {folder}")
+    os.chdir(directory)
+    _check(_libc().syscall(_PIVOT_ROOT[os.uname().machine], b".", b"."), f"pivot_root {directory}")
     # The old root lies on top of the new one now.
-    _check(_libc().umount2(b".", _DETACH), "umount")
+    _check(_libc().umount2(b".", _MNT_DETACH), "umount")
     os.chdir("/")
 
 
@@ -66,7 +66,7 @@ def drop_bounding_set() -> None:
     """Give up every capability that a program started from here could get, whoever starts it."""
     libc = _libc()
     for capability in range(64):
-        libc.prctl(_DROP_FROM_BOUNDING_SET, capability, 0, 0, 0)
+        libc.prctl(_PR_CAPBSET_DROP, capability, 0, 0, 0)
 
 
 def punch_hole(descriptor: int, start: int, length: int) -> None:
@@ -74,26 +74,26 @@ def punch_hole(descriptor: int, start: int, length: int) -> None:
     _check(_libc().fallocate(descriptor, _PUNCH_HOLE, ctypes.c_int64(start), ctypes.c_int64(length)), "fallocate")
 
 
-def open_beneath(folder: int, path: str, flags: int) -> int:
+def open_beneath(directory: int, path: str, flags: int) -> int:
     """Open what lies at `path` in `folder`; no link leads out of it."""
-    how = struct.pack("=QQQ", flags | os.O_CLOEXEC, 0, _BENEATH | _NO_MAGIC_LINKS)
-    opened = int(_libc().syscall(_OPENAT2, folder, os.fsencode(path), how, len(how)))
-    _check(opened, path)
-    return opened
+    how = struct.pack("=QQQ", flags | os.O_CLOEXEC, 0, _RESOLVE_BENEATH | _RESOLVE_NO_MAGICLINKS)
+    descriptor = int(_libc().syscall(_OPENAT2, directory, os.fsencode(path), how, len(how)))
+    _check(descriptor, path)
+    return descriptor
 
 
-def join_pages(process: int, start: int, length: int) -> None:
+def collapse_huge_pages(pidfd: int, start: int, length: int) -> None:
     """Have a part of the memory of a process, given by its descriptor, in large pages from now on."""
-    part = struct.pack("@NN", start, length)
-    _check(_libc().syscall(_PROCESS_MADVISE, process, part, 1, _COLLAPSE, 0), "process_madvise")
+    iovec = struct.pack("@NN", start, length)
+    _check(_libc().syscall(_PROCESS_MADVISE, pidfd, iovec, 1, _MADV_COLLAPSE, 0), "process_madvise")
 
 
 @contextmanager
-def files_as(user: int) -> Iterator[None]:
+def filesystem_user(uid: int) -> Iterator[None]:
     """Let this thread of root's reach only those files that `user` can; all else that it may do stays."""
     libc = _libc()
-    libc.setfsgid(user)
-    libc.setfsuid(user)
+    libc.setfsgid(uid)
+    libc.setfsuid(uid)
     try:
         yield
     finally:

@@ -22,7 +22,7 @@ from typing import Any, ClassVar
 _ignore_x_error = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p)(lambda _display, _event: 0)
 
 
-class Screen:
+class _FullscreenDetector:
     """What is shown on one connection to an X server. `x11` is Xlib, `display` its pointer."""
 
     def __init__(self, x11: Any, display: Any) -> None:
@@ -39,19 +39,19 @@ class Screen:
         names = (b"_NET_ACTIVE_WINDOW", b"_NET_WM_STATE", b"_NET_WM_STATE_FULLSCREEN")
         self._active, self._state, self._fullscreen = (x11.XInternAtom(display, name, 0) for name in names)
 
-    def is_filled(self) -> bool:
+    def is_fullscreen(self) -> bool:
         """Return whether one window fills it."""
-        active = self._property(self._root, self._active)
-        return bool(active and active[0]) and self._fullscreen in self._property(active[0], self._state)
+        active = self._get_property(self._root, self._active)
+        return bool(active and active[0]) and self._fullscreen in self._get_property(active[0], self._state)
 
-    def _property(self, window: int, name: int) -> list[int]:
+    def _get_property(self, window: int, name: int) -> list[int]:
         """Return a property's values of 32 bits, which Xlib hands over as longs."""
         kind, size = ctypes.c_ulong(), ctypes.c_int()
-        count, left = ctypes.c_ulong(), ctypes.c_ulong()
+        count, remaining = ctypes.c_ulong(), ctypes.c_ulong()
         data = ctypes.POINTER(ctypes.c_ulong)()
         failed = self._x11.XGetWindowProperty(
             self._display, window, name, 0, 64, 0, 0, ctypes.byref(kind), ctypes.byref(size), ctypes.byref(count),
-            ctypes.byref(left), ctypes.byref(data),
+            ctypes.byref(remaining), ctypes.byref(data),
         )  # fmt: skip
         if failed or not data:
             return []
@@ -61,14 +61,14 @@ class Screen:
             self._x11.XFree(data)
 
 
-SOCKETS = Path("/tmp/.X11-unix")  # noqa: S108 - where X servers have their sockets
-SESSIONS = Path("/run/user")
+X11_SOCKET_DIRECTORY = Path("/tmp/.X11-unix")  # noqa: S108 - where X servers have their sockets
+USER_RUNTIME_ROOT = Path("/run/user")
 """Where each user's session has its sockets."""
-LOOK_SECONDS = 5.0
+SCAN_INTERVAL = 5.0
 """How often it is looked for new displays."""
-AGAIN_SECONDS = 60.0
+RETRY_INTERVAL = 60.0
 """How long a display that could not be opened is left alone."""
-_CONNECTING = threading.Lock()
+_CONNECT_LOCK = threading.Lock()
 """Xlib reads the file of cookies' name from the environment, which is one for all threads."""
 
 
@@ -86,7 +86,7 @@ class _ScreenSaverInfo(ctypes.Structure):
 
 
 @cache
-def _libraries() -> tuple[Any, Any]:
+def _load_libraries() -> tuple[Any, Any]:
     x11 = ctypes.CDLL(ctypes.util.find_library("X11") or "libX11.so.6")
     saver = ctypes.CDLL(ctypes.util.find_library("Xss") or "libXss.so.1")
     x11.XOpenDisplay.restype = ctypes.c_void_p
@@ -103,24 +103,24 @@ def _libraries() -> tuple[Any, Any]:
 class X11Source:
     """An X server's own count, by the extension MIT-SCREEN-SAVER."""
 
-    _open: ClassVar[dict[int, X11Source]] = {}
+    _instances: ClassVar[dict[int, X11Source]] = {}
     """By Xlib's pointer: its one handler of errors is told no more than that."""
 
-    def __init__(self, display: str, cookies: str = "") -> None:
+    def __init__(self, display: str, xauthority: str = "") -> None:
         """Connect to `display`; `cookies` is its file of them, by default the environment's or the user's own.
 
         Raises:
             OSError: there is no such library, display or extension.
         """
-        self._x11, self._saver = _libraries()
-        with _CONNECTING, _environment("XAUTHORITY", cookies):
+        self._x11, self._saver = _load_libraries()
+        with _CONNECT_LOCK, _override_environment("XAUTHORITY", xauthority):
             self._display = self._x11.XOpenDisplay(display.encode())
         if not self._display:
             raise OSError(f"no X server at {display!r}")
         self.name = display
-        self.gone = False
+        self.disconnected = False
         """Whether the server has ended."""
-        X11Source._open[self._display] = self
+        X11Source._instances[self._display] = self
         # Xlib ends the whole process when its server goes; this keeps the agent alive, and the source falls silent.
         self._x11.XSetIOErrorHandler(_on_error)
         with contextlib.suppress(AttributeError):  # since libX11 1.7
@@ -130,143 +130,143 @@ class X11Source:
         self._info = self._saver.XScreenSaverAllocInfo()
         if self() is None:
             raise OSError(f"the X server at {display!r} does not count idle time")
-        self._screen = Screen(self._x11, self._display)
+        self._screen = _FullscreenDetector(self._x11, self._display)
 
     def __call__(self) -> float | None:
         """Return the age of the last input."""
-        if self.gone or not self._saver.XScreenSaverQueryInfo(self._display, self._root, self._info):
+        if self.disconnected or not self._saver.XScreenSaverQueryInfo(self._display, self._root, self._info):
             return None
-        if self.gone:
+        if self.disconnected:
             return None
         return float(self._info.contents.idle) / 1000
 
-    def is_filled(self) -> bool:
+    def is_fullscreen(self) -> bool:
         """Return whether one window fills its screen, as films and presentations do."""
-        return not self.gone and self._screen.is_filled()
+        return not self.disconnected and self._screen.is_fullscreen()
 
 
-def _note_end(display: int) -> int:
-    source = X11Source._open.pop(display, None)
+def _handle_io_error(display: int) -> int:
+    source = X11Source._instances.pop(display, None)
     if source is not None:
-        source.gone = True
+        source.disconnected = True
     return 0
 
 
-_on_error = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)(_note_end)
+_on_error = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)(_handle_io_error)
 _on_exit = ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.c_void_p)(lambda _display, _data: None)
 
 
 @contextlib.contextmanager
-def _environment(name: str, value: str) -> Iterator[None]:
-    before = os.environ.get(name)
+def _override_environment(name: str, value: str) -> Iterator[None]:
+    previous = os.environ.get(name)
     if value:
         os.environ[name] = value
     try:
         yield
     finally:
-        if value and before is None:
+        if value and previous is None:
             del os.environ[name]
-        elif value and before is not None:
-            os.environ[name] = before
+        elif value and previous is not None:
+            os.environ[name] = previous
 
 
-class Displays:
+class DisplayMonitor:
     """Keeps one source for each X server that answers. `sources` are those that answer now."""
 
     def __init__(
         self,
-        wanted: tuple[str, ...] | None,
+        names: tuple[str, ...] | None,
         connect: Callable[[str, str], X11Source] = X11Source,
-        sockets: Path = SOCKETS,
+        sockets: Path = X11_SOCKET_DIRECTORY,
         processes: Path = Path("/proc"),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """`wanted` names the only displays to look at; None: all of this machine, and the environment's."""
-        self._wanted, self._connect, self._clock = wanted, connect, clock
+        self._names, self._connect, self._clock = names, connect, clock
         self._sockets, self._processes = sockets, processes
         self.sources: list[X11Source] = []
-        self._due = float("-inf")
-        self._not_before: dict[str, float] = {}
-        self._opening: threading.Thread | None = None
+        self._next_scan = float("-inf")
+        self._retry_times: dict[str, float] = {}
+        self._connect_thread: threading.Thread | None = None
 
     def __call__(self) -> float | None:
         """Return the least age that any of them knows."""
-        if self._clock() >= self._due:
-            self._due = self._clock() + LOOK_SECONDS
-            self._look()
+        if self._clock() >= self._next_scan:
+            self._next_scan = self._clock() + SCAN_INTERVAL
+            self._scan()
         ages = [age for source in self.sources if (age := source()) is not None]
         return min(ages, default=None)
 
-    def filled(self) -> str:
+    def detect_fullscreen(self) -> str:
         """Return in words that something fills one of their screens; empty when nothing does."""
-        return "something fills its screen" if any(source.is_filled() for source in self.sources) else ""
+        return "something fills its screen" if any(source.is_fullscreen() for source in self.sources) else ""
 
-    def open_now(self) -> None:
+    def connect(self) -> None:
         """Connect to what is there, and wait for it."""
-        self._look()
-        if self._opening is not None:
-            self._opening.join(LOOK_SECONDS)
+        self._scan()
+        if self._connect_thread is not None:
+            self._connect_thread.join(SCAN_INTERVAL)
 
-    def _look(self) -> None:
-        self.sources = [source for source in self.sources if not source.gone]
-        if self._opening is not None and self._opening.is_alive():
+    def _scan(self) -> None:
+        self.sources = [source for source in self.sources if not source.disconnected]
+        if self._connect_thread is not None and self._connect_thread.is_alive():
             # A server that hangs holds up nobody but this thread.
             return
         known = {source.name for source in self.sources}
         new = [
             display
-            for display in self._there()
-            if display not in known and self._not_before.get(display, 0.0) <= self._clock()
+            for display in self._list_candidates()
+            if display not in known and self._retry_times.get(display, 0.0) <= self._clock()
         ]
         if new:
-            self._opening = threading.Thread(target=self._open, args=(new,), name="displays", daemon=True)
-            self._opening.start()
+            self._connect_thread = threading.Thread(target=self._connect_all, args=(new,), name="displays", daemon=True)
+            self._connect_thread.start()
 
-    def _there(self) -> list[str]:
-        if self._wanted is not None:
-            return list(self._wanted)
-        own = os.environ.get("DISPLAY", "")
-        here = displays_here(self._sockets)
-        return [*([own] if own and own not in here else []), *here]
+    def _list_candidates(self) -> list[str]:
+        if self._names is not None:
+            return list(self._names)
+        default = os.environ.get("DISPLAY", "")
+        local = list_displays(self._sockets)
+        return [*([default] if default and default not in local else []), *local]
 
-    def _open(self, displays: list[str]) -> None:
-        cookies = cookies_of(self._processes)
+    def _connect_all(self, displays: list[str]) -> None:
+        xauthority = find_xauthority_files(self._processes)
         for display in displays:
             try:
-                self.sources.append(self._connect(display, cookies.get(display, "")))
+                self.sources.append(self._connect(display, xauthority.get(display, "")))
             except (OSError, AttributeError):
-                self._not_before[display] = self._clock() + AGAIN_SECONDS
+                self._retry_times[display] = self._clock() + RETRY_INTERVAL
 
 
-def displays_here(sockets: Path = SOCKETS) -> list[str]:
+def list_displays(sockets: Path = X11_SOCKET_DIRECTORY) -> list[str]:
     """Return this machine's displays; not those whose server is gone and left its socket behind."""
     paths = [path for path in sockets.glob("X*") if path.name[1:].isdigit()]
-    return sorted(f":{path.name[1:]}" for path in paths if _is_served(path))
+    return sorted(f":{path.name[1:]}" for path in paths if _is_listening(path))
 
 
-def wayland_here(folders: Path = SESSIONS) -> bool:
+def is_wayland_running(runtime_root: Path = USER_RUNTIME_ROOT) -> bool:
     """Return whether a Wayland desktop runs here that this user may know of."""
-    return any(path.is_socket() and _is_served(path) for path in folders.glob("*/wayland-*"))
+    return any(path.is_socket() and _is_listening(path) for path in runtime_root.glob("*/wayland-*"))
 
 
-def _is_served(path: Path) -> bool:
+def _is_listening(path: Path) -> bool:
     with socket.socket(socket.AF_UNIX) as probe:
         # A server that hangs, or lets only its own user in, is one all the same.
         probe.setblocking(False)
         return probe.connect_ex(str(path)) not in (errno.ECONNREFUSED, errno.ENOENT)
 
 
-def cookies_of(processes: Path) -> Mapping[str, str]:
+def find_xauthority_files(processes: Path) -> Mapping[str, str]:
     """Return by display the file of cookies that this user's programs on it use; `processes` is /proc.
 
     A desktop's own is seldom the one in the user's home, and a service is not told of it.
     """
-    found: dict[str, str] = {}
+    files: dict[str, str] = {}
     for process in processes.glob("[0-9]*"):
         with contextlib.suppress(OSError):
             lines = (process / "environ").read_bytes().split(b"\0")
-            about = dict(line.split(b"=", 1) for line in lines if line.startswith((b"DISPLAY=", b"XAUTHORITY=")))
-            display, file = (os.fsdecode(about.get(name, b"")) for name in (b"DISPLAY", b"XAUTHORITY"))
-            if display and file and display.split(".")[0] not in found and os.access(file, os.R_OK):
-                found[display.split(".")[0]] = file
-    return found
+            variables = dict(line.split(b"=", 1) for line in lines if line.startswith((b"DISPLAY=", b"XAUTHORITY=")))
+            display, file = (os.fsdecode(variables.get(name, b"")) for name in (b"DISPLAY", b"XAUTHORITY"))
+            if display and file and display.split(".")[0] not in files and os.access(file, os.R_OK):
+                files[display.split(".")[0]] = file
+    return files

@@ -12,36 +12,36 @@ import pytest
 from click.testing import CliRunner
 
 from computemesh.models.node import HarvestState, Sample
-from computemesh.node_agent.availability.controller import Lending, Surface, clock
-from computemesh.node_agent.availability.state_machine import Moment
+from computemesh.node_agent.availability.controller import AvailabilityController, AvailabilityConfig, current_time
+from computemesh.node_agent.availability.state_machine import Timestamp
 from computemesh.node_agent.cli.commands import commands, pause, policy
-from computemesh.node_agent.monitor.network import Networks
+from computemesh.node_agent.monitor.network import NetworkState
 from computemesh.node_agent.platforms import services as service
-from computemesh.node_agent.platforms.linux.x11 import wayland_here
+from computemesh.node_agent.platforms.linux.x11 import is_wayland_running
 
 UNREADABLE = Sample(0.0, ram_free=8 * 10**9, disk_free=10**11, input_age=None)
 
 
 def test_a_desktop_that_starts_after_the_agent_counts_as_in_use_where_nothing_can_tell(tmp_path: Path) -> None:
     desktop = [False]
-    minutes = (Moment(60.0 * number, dt.datetime(2026, 12, 1, tzinfo=dt.UTC)) for number in count())
-    surface = Surface(tmp_path / "node", dedicated=False, desktop=lambda: desktop[0])
-    lending = Lending(surface, lambda: next(minutes), lambda _kind, _text: None, Networks)
-    assert lending.decide(UNREADABLE, "", cleared=True) is HarvestState.AVAILABLE
+    minutes = (Timestamp(60.0 * number, dt.datetime(2026, 12, 1, tzinfo=dt.UTC)) for number in count())
+    surface = AvailabilityConfig(tmp_path / "node", dedicated=False, desktop=lambda: desktop[0])
+    lending = AvailabilityController(surface, lambda: next(minutes), lambda _kind, _text: None, NetworkState)
+    assert lending.decide(UNREADABLE, "", evicted=True) is HarvestState.AVAILABLE
     desktop[0] = True
-    assert lending.decide(UNREADABLE, "", cleared=False) is HarvestState.SUSPENDED
+    assert lending.decide(UNREADABLE, "", evicted=False) is HarvestState.SUSPENDED
     assert "nothing here can tell whether somebody uses it" in lending.explain()
 
 
 def test_a_wayland_desktop_is_one_while_it_runs(tmp_path: Path) -> None:
     (tmp_path / "1000").mkdir()
     (tmp_path / "1000" / "wayland-0.lock").touch()
-    assert not wayland_here(tmp_path)
+    assert not is_wayland_running(tmp_path)
     with socket.socket(socket.AF_UNIX) as compositor:
         compositor.bind(str(tmp_path / "1000" / "wayland-0"))
         compositor.listen()
-        assert wayland_here(tmp_path)
-    assert not wayland_here(tmp_path), "it has ended, and left its socket behind"
+        assert is_wayland_running(tmp_path)
+    assert not is_wayland_running(tmp_path), "it has ended, and left its socket behind"
 
 
 @pytest.mark.parametrize(
@@ -57,25 +57,25 @@ def test_a_wayland_desktop_is_one_while_it_runs(tmp_path: Path) -> None:
 )
 def test_a_machine_is_lent_at_the_sites_that_its_owner_names(tmp_path: Path, address, wanted, state) -> None:
     (tmp_path / "policy.toml").write_text(f'networks = ["{wanted}"]\n')
-    here = Networks(frozenset({address}), frozenset({"Office"}))
-    surface = Surface(tmp_path / "node", dedicated=False, desktop=lambda: False)
-    lending = Lending(surface, clock, lambda _kind, _text: None, lambda: here)
-    lending.rules_are({"sites": {"london": ["10.1.0.0/16"], "london/floor2": ["10.1.2.0/24"]}})
-    assert lending.decide(UNREADABLE, "", cleared=True) is state
-    again = Lending(surface, clock, lambda _kind, _text: None, lambda: here)
-    assert again.decide(UNREADABLE, "", cleared=True) is state, "with the driver away too"
+    here = NetworkState(frozenset({address}), frozenset({"Office"}))
+    surface = AvailabilityConfig(tmp_path / "node", dedicated=False, desktop=lambda: False)
+    lending = AvailabilityController(surface, current_time, lambda _kind, _text: None, lambda: here)
+    lending.set_admin_rules({"sites": {"london": ["10.1.0.0/16"], "london/floor2": ["10.1.2.0/24"]}})
+    assert lending.decide(UNREADABLE, "", evicted=True) is state
+    again = AvailabilityController(surface, current_time, lambda _kind, _text: None, lambda: here)
+    assert again.decide(UNREADABLE, "", evicted=True) is state, "with the driver away too"
 
 
 def test_what_a_changed_policy_allows_is_lent_at_once(tmp_path: Path) -> None:
     """The owner waits for no dwell time, and a machine that is busy by the old ceiling is not held to it."""
-    surface = Surface(tmp_path / "node", dedicated=False, desktop=lambda: False)
-    lending = Lending(surface, clock, lambda _kind, _text: None, Networks)
+    surface = AvailabilityConfig(tmp_path / "node", dedicated=False, desktop=lambda: False)
+    lending = AvailabilityController(surface, current_time, lambda _kind, _text: None, NetworkState)
     on_battery = replace(UNREADABLE, battery=50.0, charging=False)
-    assert lending.decide(on_battery, "", cleared=True) is HarvestState.BLOCKED_BY_POLICY
+    assert lending.decide(on_battery, "", evicted=True) is HarvestState.BLOCKED_BY_POLICY
     lending.file.write_text('min-battery = "51 %"\n')
-    assert lending.decide(on_battery, "", cleared=True) is HarvestState.BLOCKED_BY_POLICY
+    assert lending.decide(on_battery, "", evicted=True) is HarvestState.BLOCKED_BY_POLICY
     lending.file.write_text('min-battery = "49 %"\n')
-    assert lending.decide(on_battery, "", cleared=True) is HarvestState.AVAILABLE
+    assert lending.decide(on_battery, "", evicted=True) is HarvestState.AVAILABLE
 
 
 @pytest.mark.parametrize(

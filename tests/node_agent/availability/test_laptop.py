@@ -10,7 +10,7 @@ import pytest
 
 from computemesh.models.node import HarvestState
 from computemesh.testing import async_wait_for
-from tests.node_agent.availability.test_owner import all_frozen, harvest, said
+from tests.node_agent.availability.test_owner import all_suspended, node_state, cli_output
 from tests.node_agent.programs import require_program
 from tests.node_agent.real_agent import Mesh
 
@@ -52,7 +52,7 @@ async def test_a_laptop_that_is_unplugged_and_hot_freezes_what_it_lent_and_says_
         sensors,
         power_supply__AC__online=0, power_supply__BAT0__status="Discharging", thermal__thermal_zone0__temp=95_000,
     )  # fmt: skip
-    await async_wait_for(lambda: harvest(mesh) is HarvestState.SUSPENDED and all_frozen(agent), "all stands still")
-    assert (await said(agent.home, "policy", "explain")).endswith(
+    await async_wait_for(lambda: node_state(mesh) is HarvestState.SUSPENDED and all_suspended(agent), "all stands still")
+    assert (await cli_output(agent.home, "policy", "explain")).endswith(
         "on battery at 40 %, and 95 °C hot (ceiling 90 °C); lent again on the charger or from 65 % and below 85 °C."
     )

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.models.node import GpuSample, HarvestState, Sample
-from computemesh.node_agent.availability.reasons import explanation
-from computemesh.node_agent.availability.state_machine import Cause, Latch, Moment, Signs, Standing, decide
+from computemesh.node_agent.availability.reasons import explain_status
+from computemesh.node_agent.availability.state_machine import Cause, Latch, Timestamp, Observation, AvailabilityStatus, decide
 from computemesh.policy.model import Policy
 from computemesh.policy.schedule import parse_calendar
 
@@ -25,14 +25,14 @@ class Machine:
 
     def __init__(self, policy: Policy = POLICY, **signs: object) -> None:
         self.policy = policy
-        self.signs = Signs(QUIET, input_age=1e9, **signs)  # type: ignore[arg-type]
+        self.signs = Observation(QUIET, input_age=1e9, **signs)  # type: ignore[arg-type]
         self.seconds = 1000.0
-        self.standing = Standing(since=self.seconds)
+        self.standing = AvailabilityStatus(since=self.seconds)
         self.seen: list[HarvestState] = []
 
     @property
-    def moment(self) -> Moment:
-        return Moment(self.seconds, START + dt.timedelta(seconds=self.seconds - 1000))
+    def moment(self) -> Timestamp:
+        return Timestamp(self.seconds, START + dt.timedelta(seconds=self.seconds - 1000))
 
     def now(self, **changes: object) -> HarvestState:
         """Decide at this moment."""
@@ -62,7 +62,7 @@ class Machine:
         return self.now(input_age=0.0)
 
     def words(self, paused_until: dt.datetime | None = None) -> str:
-        return explanation(self.policy, self.signs, self.standing, self.moment, paused_until)
+        return explain_status(self.policy, self.signs, self.standing, self.moment, paused_until)
 
 
 def lending(policy: Policy = POLICY, **signs: object) -> Machine:
@@ -145,7 +145,7 @@ def test_a_pause_wins_over_everything_and_gives_back_at_once():
 CAUSES = {
     Cause.LOAD: ({"cpu": 40.0}, {"cpu": 10.0}, 2),
     Cause.BATTERY: ({"battery": 50.0, "charging": False}, {"battery": 50.0, "charging": True}, 0),
-    Cause.HEAT: ({"temperature": 95.0}, {"temperature": 60.0}, 0),
+    Cause.TEMPERATURE: ({"temperature": 95.0}, {"temperature": 60.0}, 0),
     Cause.MEMORY: ({"ram_free": 10**8}, {"ram_free": 4 * 10**9}, 2),
     Cause.DISK: ({"disk_free": 10**9}, {"disk_free": 10**11}, 0),
 }
@@ -297,7 +297,7 @@ def test_a_latch_turns_only_when_the_opposite_has_held(looks, rises, falls):
         under = under and not over
         opposite = under if latch.on else over
         before = latch
-        latch = latch.moved(over, under, float(second), rises, falls)
+        latch = latch.update(over, under, float(second), rises, falls)
         held = held + 1 if opposite else 0
         if latch.on is not before.on:
             assert held - 1 >= (falls if before.on else rises)
@@ -324,7 +324,7 @@ def test_whatever_happens_the_owner_comes_first(history):
         # What was given back is never thawed, and what is lent was never evicted in the same breath.
         if before is HarvestState.EVICTING:
             assert state is not HarvestState.SUSPENDED
-            assert machine.signs.cleared or state is HarvestState.EVICTING
+            assert machine.signs.evicted or state is HarvestState.EVICTING
         if state is HarvestState.IN_USE:
-            assert {Cause.INPUT, Cause.BUSY} & set(causes)
+            assert {Cause.INPUT, Cause.ACTIVITY} & set(causes)
         machine.after(seconds)

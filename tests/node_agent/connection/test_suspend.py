@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.node_agent.connection.reconnect import LATE_SECONDS, Clocks, Wakefulness, slept
-from computemesh.node_agent.platforms.processes import freeze, stands_still, thaw
+from computemesh.node_agent.connection.reconnect import MAX_POLL_DELAY, Clocks, SuspendDetector, compute_suspend_time
+from computemesh.node_agent.platforms.processes import suspend_trees, is_stopped, resume_tree
 from computemesh.protocol.agent import Heartbeat, Hello
 from computemesh.testing import async_wait_for
 from computemesh.testing.clock import OffsetClock
@@ -30,23 +30,23 @@ from tests.node_agent.real_agent import Mesh
     ],
 )
 def test_sleep_is_told_from_waiting(before, after, seconds):
-    assert slept(before, after, 1.0) == seconds
+    assert compute_suspend_time(before, after, 1.0) == seconds
 
 
 def test_each_sleep_is_noticed_once():
     read = iter([Clocks(0, 0), Clocks(1, 1), Clocks(2, 102), Clocks(3, 103)])
-    wakefulness = Wakefulness(1.0, lambda: next(read))
-    assert [wakefulness.look() for _ in range(3)] == [0, 100, 0]
+    wakefulness = SuspendDetector(1.0, lambda: next(read))
+    assert [wakefulness.poll() for _ in range(3)] == [0, 100, 0]
 
 
 async def test_a_stopped_machine_is_back_at_once_when_it_goes_on(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.wait_for_worker(agent)
-    stopped = freeze([agent.process.pid])
-    await async_wait_for(lambda: all(map(stands_still, stopped)), "all processes to stop")
-    await asyncio.sleep(LATE_SECONDS + 1.1)  # A minimum, including one sample period. Any longer stop also counts.
+    stopped = suspend_trees([agent.process.pid])
+    await async_wait_for(lambda: all(map(is_stopped, stopped)), "all processes to stop")
+    await asyncio.sleep(MAX_POLL_DELAY + 1.1)  # A minimum, including one sample period. Any longer stop also counts.
     hellos = len(mesh.driver.received(Hello))
-    thaw(agent.process.pid)
+    resume_tree(agent.process.pid)
     await async_wait_for(lambda: "slept for" in agent.log(), "the agent to detect the stop")
     await async_wait_for(lambda: len(mesh.driver.received(Hello)) > hellos, "a new connection")
     beats = len(mesh.driver.received(Heartbeat))

@@ -9,9 +9,13 @@ from pathlib import Path
 import dask.config
 import pytest
 
-from computemesh.node_agent.deploy.install import COMPLETE_MARKER, Installation, find_missing, get_install_paths
-from computemesh.node_agent.deploy.upgrade import AgentUpgrader, run_self_test
-from computemesh.node_agent.monitor.accounting import Accounting
+from computemesh.node_agent.deploy.install import COMPLETE_MARKER
+from computemesh.node_agent.deploy.install import Installation
+from computemesh.node_agent.deploy.install import find_missing
+from computemesh.node_agent.deploy.install import get_install_paths
+from computemesh.node_agent.deploy.upgrade import AgentUpgrader
+from computemesh.node_agent.deploy.upgrade import run_self_test
+from computemesh.node_agent.monitor.accounting import ProcessAccounting
 from computemesh.protocol.agent import PrepareUpgrade
 
 
@@ -74,14 +78,14 @@ def test_where_it_is_installed(environ, root, expected):
 async def test_an_owner_may_keep_upgrades_to_himself():
     said: list[str] = []
     with dask.config.set({"computemesh.agent.upgrade": False}):
-        upgrading = AgentUpgrader(None, False, Accounting(), lambda _, text: said.append(text))
+        upgrading = AgentUpgrader(None, False, ProcessAccounting(), lambda _, text: said.append(text))
         await upgrading.prepare(PrepareUpgrade(wheel="computemesh-0.2.0-py3-none-any.whl", digest=""))
     assert said == ["its owner upgrades it: computemesh.agent.upgrade is false there"]
 
 
 async def test_an_agent_in_somebody_elses_environment_declines_in_a_sentence():
     said: list[tuple[str, str]] = []
-    upgrading = AgentUpgrader(None, False, Accounting(), lambda kind, text: said.append((kind, text)))
+    upgrading = AgentUpgrader(None, False, ProcessAccounting(), lambda kind, text: said.append((kind, text)))
     await upgrading.prepare(PrepareUpgrade(wheel="computemesh-0.2.0-py3-none-any.whl", digest=""))
     ((kind, text),) = said
     assert kind == "upgrade-declined"

@@ -29,7 +29,7 @@ from computemesh.node_agent.migration.container.mounts import CAPSULE, House, ho
 from computemesh.node_agent.migration.manager import Carrier
 from computemesh.node_agent.migration.registry import Surroundings
 from computemesh.node_agent.migration.snapshots.store import Shelf
-from computemesh.node_agent.platforms.processes import state_of
+from computemesh.node_agent.platforms.processes import get_process_state
 from computemesh.protocol.agent import (
     MigrationResolved,
     MigrationStatus,
@@ -327,10 +327,10 @@ async def interrupted(node: Node, name: str) -> tuple[str, str]:
         # A busy machine may have been too slow to see it stand still.
         told = partial(said_of, node, transfer_id)
         await async_wait_for(
-            lambda told=told: state_of(node.process_of(name)) in "Tt" or told(), "a task that is saved"
+            lambda told=told: get_process_state(node.process_of(name)) in "Tt" or told(), "a task that is saved"
         )
         node.carrier.freeze()
-        said, state = await says(node, transfer_id, "saved", "failed"), state_of(node.process_of(name))
+        said, state = await says(node, transfer_id, "saved", "failed"), get_process_state(node.process_of(name))
         node.carrier.thaw()
         if said.phase == "failed":
             break

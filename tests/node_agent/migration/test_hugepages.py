@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from computemesh.node_agent.migration.postcopy import hugepages as large_pages
-from computemesh.node_agent.platforms.linux.namespaces import join_pages
+from computemesh.node_agent.platforms.linux.namespaces import collapse_huge_pages
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux joins pages")
 
@@ -84,7 +84,7 @@ def must_be_allowed(process: int) -> None:
     number = os.pidfd_open(process)
     try:
         large_pages.SIZE.read_text()
-        join_pages(number, 0, 0)
+        collapse_huge_pages(number, 0, 0)
     except OSError as error:
         pytest.skip(str(error))
     finally:

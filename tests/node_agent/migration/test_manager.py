@@ -28,7 +28,7 @@ from computemesh.node_agent.migration.container import mounts as house
 from computemesh.node_agent.migration.container.mounts import end_leftovers
 from computemesh.node_agent.migration.helper.protocol import Operation
 from computemesh.node_agent.platforms.linux.namespaces import mount
-from computemesh.node_agent.platforms.processes import state_of
+from computemesh.node_agent.platforms.processes import get_process_state
 from computemesh.protocol.agent import MigrationResolved, PrepareMigration, StartMigration
 from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits
 from computemesh.testing import async_wait_for
@@ -90,7 +90,7 @@ async def test_a_running_task_moves_and_does_not_notice(nodes: Pair) -> None:
     said = await there.says("arrived")
     assert said.data["bytes"] > 20 * MB
     assert (await here.says("sent")).data == said.data
-    assert state_of(here.process_of(name)) == state_of(there.process_of(name)) == "T"
+    assert get_process_state(here.process_of(name)) == get_process_state(there.process_of(name)) == "T"
     right(await there.result(await adopts(here, there, name)))
     await here.has_nothing_of(name)
     assert (capsule.error, capsule.exit_code) == ("moved", -9)
@@ -237,7 +237,7 @@ async def test_from_its_arrival_on_only_the_schedulers_word_lets_a_copy_go_on(no
     for node in nodes:
         node.carrier.freeze()
         node.carrier.thaw()
-    assert [state_of(copy) for copy in copies] == ["T", "T"]
+    assert [get_process_state(copy) for copy in copies] == ["T", "T"]
     # The target is lost before it says that the task runs.
     there.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=False))
     here.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=True))
@@ -249,7 +249,7 @@ async def test_what_the_owner_froze_moves_and_goes_on_elsewhere(nodes: Pair) -> 
     here, there = nodes
     capsule = await here.runs(counts)
     here.carrier.freeze()
-    await async_wait_for(lambda: state_of(here.process_of(capsule.name)) == "T", "a frozen capsule")
+    await async_wait_for(lambda: get_process_state(here.process_of(capsule.name)) == "T", "a frozen capsule")
     departs(here, there, capsule.name)
     await there.says("arrived")
     right(await there.result(await adopts(here, there, capsule.name)))

@@ -18,7 +18,7 @@ from computemesh.node_agent.migration.postcopy import fault_handler as pager
 from computemesh.node_agent.migration.postcopy import session as memory_later
 from computemesh.node_agent.migration.postcopy import session as pipes
 from computemesh.node_agent.migration.transfer import protocol as crossing
-from computemesh.node_agent.platforms.processes import state_of
+from computemesh.node_agent.platforms.processes import get_process_state
 from computemesh.protocol.agent import MigrationResolved
 from computemesh.protocol.worker import ProcessExited
 from computemesh.testing import async_wait_for
@@ -95,7 +95,7 @@ async def test_a_task_runs_elsewhere_before_its_memory_is_there(nodes: Pair) -> 
     await async_wait_for(lambda: there.said[-1] != said, "all of its memory")
     assert (await there.says("arrived")).data["post_copy"] is False
     left = here.process_of(capsule.name)
-    await async_wait_for(lambda: state_of(left) == "T", "CRIU's end, after which it stands still by itself")
+    await async_wait_for(lambda: get_process_state(left) == "T", "CRIU's end, after which it stands still by itself")
     here.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=False))
     right(await there.result(after))
     await here.has_nothing_of(capsule.name)
@@ -194,10 +194,10 @@ async def test_without_its_memory_a_task_ends_and_goes_on_where_that_is(nodes: P
     ended = [each for each in there.told if isinstance(each, ProcessExited) and each.name == capsule.name]
     assert ended[-1].text, "no task is to blame"
     process = here.process_of(capsule.name)
-    await async_wait_for(lambda: state_of(process) in "Tt", "a copy that only the scheduler lets go on")
+    await async_wait_for(lambda: get_process_state(process) in "Tt", "a copy that only the scheduler lets go on")
     here.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=True))
     left = here.carrier.stock.capsules[capsule.name]
-    await async_wait_for(lambda: not left.transfer_id and state_of(process) not in "Tt", "the copy that goes on")
+    await async_wait_for(lambda: not left.transfer_id and get_process_state(process) not in "Tt", "the copy that goes on")
     departs(here, there, capsule.name, follows=True)
     assert not (await there.says("arrived")).data["post_copy"], "it takes no chance twice"
     right(await there.result(await adopts(here, there, capsule.name)))

@@ -11,12 +11,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from computemesh.node_agent.platforms.processes import stands_still
+from computemesh.node_agent.platforms.processes import is_stopped
 from computemesh.protocol.agent import Heartbeat
 from computemesh.protocol.dask_extensions import PROCESS_STARTED_OP
 from computemesh.testing import async_wait_for
 from computemesh.testing.processes import helper_processes
-from tests.node_agent.availability.test_owner import said
+from tests.node_agent.availability.test_owner import cli_output
 from tests.node_agent.real_agent import AgentProcess, Mesh
 
 pytestmark = pytest.mark.criu
@@ -54,10 +54,10 @@ async def test_a_task_that_may_travel_is_frozen_for_the_owner_and_gone_with_the_
     module.unlink()
     task = mesh.submit(waits, str(mesh.directory), migrate=True)
     await async_wait_for((mesh.directory / "begun").exists, "the task's start")
-    await said(agent.home, "pause")
-    await async_wait_for(lambda: all(stands_still(each.pid) for each in capsules(agent)), "frozen capsules")
+    await cli_output(agent.home, "pause")
+    await async_wait_for(lambda: all(is_stopped(each.pid) for each in capsules(agent)), "frozen capsules")
     await async_wait_for(lambda: not mesh.driver.received(Heartbeat)[-1].migration_address, "who is frozen takes none")
-    await said(agent.home, "resume")
+    await cli_output(agent.home, "resume")
     (mesh.directory / "enough").touch()
     assert await task == (2, "/task/home")
     left = await async_wait_for(lambda: capsules(agent), "one that is ready for the next task")

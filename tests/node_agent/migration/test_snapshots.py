@@ -18,7 +18,7 @@ from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.snapshots.store import BLOCK, BLOCKS, Shelf, joined, packed, without
 from computemesh.node_agent.migration.snapshots.writer import Tape
 from computemesh.node_agent.migration.transfer.archive import FILE_PIECE
-from computemesh.node_agent.platforms.processes import state_of
+from computemesh.node_agent.platforms.processes import get_process_state
 from computemesh.protocol.agent import PruneSnapshots, TakeSnapshot
 from computemesh.testing import async_wait_for
 from tests.node_agent.migration.harness import (
@@ -152,7 +152,7 @@ async def test_a_task_goes_on_from_its_newest_whole_image_when_its_machine_is_go
     await here.has_nothing_of(name)
     said = await revived(there, name, (third, second, first))
     assert (said.phase, said.data["image"]) == ("arrived", second)
-    assert state_of(there.process_of(name)) == "T"
+    assert get_process_state(there.process_of(name)) == "T"
     again = await in_thread(there.movables.adopt, name)
     assert again.channel.generation == ""
     count, right = await there.result(again)

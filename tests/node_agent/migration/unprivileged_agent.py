@@ -30,7 +30,7 @@ from computemesh.node_agent.migration.snapshots.store import BLOCK, Record, Shel
 from computemesh.node_agent.migration.transfer import archive, protocol
 from computemesh.node_agent.migration.transfer.relay import SERVICE
 from computemesh.node_agent.migration.transfer.stream import Wire
-from computemesh.node_agent.platforms.processes import state_of
+from computemesh.node_agent.platforms.processes import get_process_state
 from computemesh.protocol.agent import MigrationResolved, MigrationStatus
 from computemesh.protocol.worker import ProcessExited
 from computemesh.sandbox import seccomp
@@ -104,12 +104,12 @@ async def migrate(home: Path) -> dict[str, Any]:
     # Without post-copy, the transfer is large enough to interrupt.
     dask.config.set({"computemesh.agent.post-copy": False})
     first_node.carrier.freeze()
-    await async_wait_for(lambda: state_of(first_node.process_of(task.name)) == "T", "the task to be suspended")
+    await async_wait_for(lambda: get_process_state(first_node.process_of(task.name)) == "T", "the task to be suspended")
     first_node.carrier.thaw()
     async with cable(second_node.carrier.address, 20 << 20, lambda: CUT) as address:
         departs(first_node, second_node, task.name, address)
         failed = await first_node.says("failed")
-    await async_wait_for(lambda: state_of(first_node.process_of(task.name)) != "T", "the task to resume")
+    await async_wait_for(lambda: get_process_state(first_node.process_of(task.name)) != "T", "the task to resume")
     await second_node.has_nothing_of(task.name)
     departs(first_node, second_node, task.name)
     await second_node.says("arrived")
@@ -144,7 +144,7 @@ async def migrate_post_copy(home: Path) -> dict[str, Any]:
     exit_reasons["altered"] = last_exit_reason(second_node)
     first_node.carrier.hear(MigrationResolved(transfer_id=name, resume=True))
     await async_wait_for(
-        lambda: not remaining.transfer_id and state_of(remaining.pid) not in "Tt", "the source to resume"
+        lambda: not remaining.transfer_id and get_process_state(remaining.pid) not in "Tt", "the source to resume"
     )
     protocol.follow, remaining.heavy = original_follow, False
     departs(first_node, second_node, name, follows=True)
@@ -254,7 +254,7 @@ async def migrate_mixed(home: Path) -> dict[str, Any]:
     user_snapshot, _ = await saved(second_node, first_node, name)
     process = second_node.process_of(name)
     os.kill(second_node.carrier.stock.helper().pid, signal.SIGKILL)
-    await async_wait_for(lambda: state_of(process) in "ZX", "the orphaned task to exit")
+    await async_wait_for(lambda: get_process_state(process) in "ZX", "the orphaned task to exit")
     await in_thread(task.exited.wait)
     store = next(item for item in shelves_of(first_node, name) if user_snapshot in item.images())
     refused = await revived(first_node, name, (altered(store, user_snapshot, next(TICKETS)),))

@@ -23,7 +23,7 @@ import pytest
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.criu import runner
 from computemesh.node_agent.migration.helper import install, settings
-from computemesh.node_agent.platforms.linux.namespaces import BIND, READ_ONLY, RECURSIVE, REMOUNT, mount
+from computemesh.node_agent.platforms.linux.namespaces import MS_BIND, MS_RDONLY, MS_REC, MS_REMOUNT, mount
 from computemesh.testing import wait_for
 from computemesh.testing.network import unavailable_reason, unshare_mounts
 
@@ -97,7 +97,7 @@ def expose(descriptor: int, path: Path) -> None:
             mount("tmpfs", str(parent), "tmpfs", options="mode=755")
     if not path.exists():
         path.mkdir(parents=True)
-        mount(f"/proc/self/fd/{descriptor}", str(path), flags=BIND)
+        mount(f"/proc/self/fd/{descriptor}", str(path), flags=MS_BIND)
 
 
 def main() -> None:
@@ -112,7 +112,7 @@ def main() -> None:
     for path in PRIVATE_PATHS:
         backing = directory / path[1:]
         backing.mkdir(parents=True, exist_ok=True)
-        mount(str(backing), path, flags=BIND)
+        mount(str(backing), path, flags=MS_BIND)
     mount("tmpfs", "/run", "tmpfs", options="mode=755")
     for path, descriptor in descriptors.items():
         expose(descriptor, path)
@@ -126,8 +126,8 @@ def main() -> None:
         mount("tmpfs", path, "tmpfs")
     # Apply the restrictions of the systemd unit.
     for path in ("/usr", "/etc"):
-        mount(path, path, flags=BIND | RECURSIVE)
-        mount("", path, flags=BIND | REMOUNT | READ_ONLY)
+        mount(path, path, flags=MS_BIND | MS_REC)
+        mount("", path, flags=MS_BIND | MS_REMOUNT | MS_RDONLY)
     capabilities = ",".join(["-all", *(f"+{name.lower()}" for name in install.CAPABILITIES if name != "SYS_RESOURCE")])
     python = install.find_safe_python()
     os.execvp("setpriv", ["setpriv", f"--bounding-set={capabilities}", python, "-I", str(settings.INSTALL_DIRECTORY)])

@@ -15,14 +15,14 @@ import pytest
 from computemesh.node_agent.monitor.activity import (
     GNOME,
     PLASMA,
-    Coming,
-    Desktop,
+    ReconnectingSource,
+    InhibitorApi,
     SessionInhibitors,
-    Signs,
-    assertion_words,
-    inhibitor_words,
+    ActivityMonitor,
+    parse_assertions,
+    describe_inhibitors,
 )
-from computemesh.node_agent.platforms.linux.x11 import Displays
+from computemesh.node_agent.platforms.linux.x11 import DisplayMonitor
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
@@ -39,7 +39,7 @@ from computemesh.testing.waiting import DEFAULT_TIMEOUT
 )
 def test_what_keeps_the_session_awake(inhibitors, seen):
     """Rows as logind's ListInhibitors returns them."""
-    assert inhibitor_words(inhibitors) == seen
+    assert describe_inhibitors(inhibitors) == seen
 
 
 ASSERTIONS = """\
@@ -54,9 +54,9 @@ Listed by owning process:
 
 
 def test_macos_assertions_as_pmset_tells():
-    assert assertion_words(ASSERTIONS.format(0)) == ""
-    assert assertion_words(ASSERTIONS.format(1)) == "a film, call or presentation keeps it awake"
-    assert assertion_words("") == ""
+    assert parse_assertions(ASSERTIONS.format(0)) == ""
+    assert parse_assertions(ASSERTIONS.format(1)) == "a film, call or presentation keeps it awake"
+    assert parse_assertions("") == ""
 
 
 def test_sources_are_asked_now_and_then_and_one_that_breaks_is_silent():
@@ -69,7 +69,7 @@ def test_sources_are_asked_now_and_then_and_one_that_breaks_is_silent():
         asked.append(now[0])
         return "a film"
 
-    signs = Signs([broken, film], lambda: now[0])
+    signs = ActivityMonitor([broken, film], lambda: now[0])
     assert [signs(), signs()] == ["a film", "a film"]
     now[0] = 2.5
     signs()
@@ -101,10 +101,10 @@ WINDOW = """
 
 @pytest.mark.parametrize(("kind", "seen"), [("full", "something fills its screen"), ("normal", "")])
 def test_a_window_that_fills_the_screen_is_seen(display, kind, seen):
-    screens = Displays((display,))
-    screens.open_now()
+    screens = DisplayMonitor((display,))
+    screens.connect()
     assert screens.sources
-    assert screens.filled() == ""
+    assert screens.detect_fullscreen() == ""
     window = subprocess.Popen(
         [sys.executable, "-c", textwrap.dedent(WINDOW), display, kind],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
@@ -112,11 +112,11 @@ def test_a_window_that_fills_the_screen_is_seen(display, kind, seen):
     try:
         assert window.stdout is not None
         assert window.stdout.readline() == "ready\n"
-        assert screens.filled() == seen
+        assert screens.detect_fullscreen() == seen
     finally:
         window.communicate(timeout=DEFAULT_TIMEOUT)
     # The window that is named as active is gone: Xlib's error ends nobody.
-    assert screens.filled() == ""
+    assert screens.detect_fullscreen() == ""
 
 
 SESSION = """
@@ -138,7 +138,7 @@ SESSION = """
 
 
 @contextmanager
-def session(bus: str, desktop: Desktop) -> Iterator[None]:
+def session(bus: str, desktop: InhibitorApi) -> Iterator[None]:
     """Answer as a desktop's session in which a film runs; other kinds of wishes are none."""
     arguments = [bus, desktop.name, desktop.path, desktop.method, str(desktop.flag)]
     process = subprocess.Popen(
@@ -157,7 +157,7 @@ def session(bus: str, desktop: Desktop) -> Iterator[None]:
 @pytest.mark.parametrize("desktop", [GNOME, PLASMA], ids=["gnome", "plasma"])
 def test_a_film_is_seen_in_a_session_that_began_after_the_agent_and_in_the_next(bus, desktop):
     hours = partial(next, count(0.0, 3600.0))
-    signs = Signs([Coming(partial(SessionInhibitors, desktop, bus), hours)], hours)
+    signs = ActivityMonitor([ReconnectingSource(partial(SessionInhibitors, desktop, bus), hours)], hours)
     assert signs() == ""
     for _ in range(2):
         with session(bus, desktop):
@@ -172,7 +172,7 @@ def test_a_source_that_is_not_there_is_looked_for_now_and_then():
         tried.append(now[0])
         raise OSError("no bus")
 
-    signs = Signs([Coming(connect, lambda: now[0])], lambda: now[0])
+    signs = ActivityMonitor([ReconnectingSource(connect, lambda: now[0])], lambda: now[0])
     for second in range(0, 61, 3):
         now[0] = float(second)
         assert signs() == ""

@@ -25,11 +25,11 @@ from computemesh.node_agent.platforms.linux.evdev import (
     KEY,
     RELATIVE,
     InputDevices,
-    bits,
-    is_use,
-    kinds_of,
+    parse_bitmap,
+    has_user_event,
+    get_user_event_types,
 )
-from computemesh.node_agent.platforms.linux.x11 import Displays, X11Source, cookies_of, displays_here
+from computemesh.node_agent.platforms.linux.x11 import DisplayMonitor, X11Source, find_xauthority_files, list_displays
 from computemesh.testing import wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.node_agent.programs import require_program
@@ -56,7 +56,7 @@ def server(*options: str) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
         process.wait(DEFAULT_TIMEOUT)
 
 
-def age_of(displays: Displays) -> float:
+def age_of(displays: DisplayMonitor) -> float:
     """Wait until they know an age."""
     (age,) = wait_for(lambda: None if (found := displays()) is None else [found], "a display to answer")
     return age
@@ -77,7 +77,7 @@ def test_a_display_that_starts_later_is_found_and_one_that_ends_is_let_go(monkey
     monkeypatch.delenv("DISPLAY", raising=False)
     require_program("xdotool")
     with server() as (name, _):
-        displays = Displays(None, clock=Clock())
+        displays = DisplayMonitor(None, clock=Clock())
         assert displays() is None or displays.sources, "the first look waits for nobody"
         assert age_of(displays) >= 0
         # The display of a concurrent test may answer first.
@@ -98,12 +98,12 @@ def test_a_socket_that_a_server_left_behind_is_no_display(tmp_path: Path) -> Non
     with socket.socket(socket.AF_UNIX) as there:
         there.bind(str(tmp_path / "X2"))
         there.listen()
-        assert displays_here(tmp_path) == [":2"]
+        assert list_displays(tmp_path) == [":2"]
 
 
 def test_only_the_displays_that_are_named_count() -> None:
     with server() as (one, _), server() as (other, _):
-        displays = Displays((one,), clock=Clock())
+        displays = DisplayMonitor((one,), clock=Clock())
         age_of(displays)
         assert [source.name for source in displays.sources] == [one]
         assert other != one
@@ -116,13 +116,13 @@ def test_two_servers_and_one_of_them_ends() -> None:
         process.wait(DEFAULT_TIMEOUT)
         assert sources[0]() is None
         assert sources[1]() is not None
-        assert (sources[0].gone, sources[1].gone) == (True, False)
+        assert (sources[0].disconnected, sources[1].disconnected) == (True, False)
 
 
 def test_a_server_that_hangs_holds_nobody_up() -> None:
     with server() as (name, process):
         os.kill(process.pid, signal.SIGSTOP)
-        displays = Displays((name,))
+        displays = DisplayMonitor((name,))
         assert displays() is None
         os.kill(process.pid, signal.SIGCONT)
         assert age_of(displays) >= 0
@@ -137,13 +137,13 @@ def test_the_cookies_of_a_desktop_are_found_at_its_programs(tmp_path: Path) -> N
 
     cookies.write_bytes(b"".join(entry(str(number).encode()) for number in range(1000)))
     with server("-auth", str(cookies)) as (name, _):
-        refused = Displays((name,), processes=tmp_path)
-        refused.open_now()
+        refused = DisplayMonitor((name,), processes=tmp_path)
+        refused.connect()
         assert refused() is None
         environment = {**os.environ, "DISPLAY": f"{name}.0", "XAUTHORITY": str(cookies)}
         with subprocess.Popen([sys.executable, "-c", "input()"], env=environment, stdin=subprocess.PIPE) as program:
-            assert cookies_of(Path("/proc"))[name] == str(cookies)
-            assert age_of(Displays((name,))) >= 0
+            assert find_xauthority_files(Path("/proc"))[name] == str(cookies)
+            assert age_of(DisplayMonitor((name,))) >= 0
             program.communicate(b"\n")
     assert os.environ.get("XAUTHORITY") != str(cookies)
 
@@ -221,7 +221,7 @@ def plugged(tmp_path: Path) -> Iterator[Plugged]:
 )
 def test_which_devices_are_a_persons(plugged: Plugged, key: str, properties: str, kinds: set[int]) -> None:
     plugged.plug("event0", key, properties)
-    assert kinds_of(plugged.about / "event0" / "device") == kinds
+    assert get_user_event_types(plugged.about / "event0" / "device") == kinds
 
 
 def test_a_key_is_seen_a_device_plugged_in_later_too_and_one_pulled_out_is_let_go(plugged: Plugged) -> None:
@@ -260,9 +260,9 @@ def test_nothing_to_read_is_no_source(plugged: Plugged) -> None:
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 700), st.integers(-9, 9))), st.binary(max_size=20))
 def test_any_events_are_read_to_the_last_whole_one(events: list[tuple[int, int, int]], rest: bytes) -> None:
     data = b"".join(event(*each) for each in events)
-    assert is_use(data + rest[: EVENT.size - 1], frozenset({KEY})) == any(kind == KEY for kind, _, _ in events)
+    assert has_user_event(data + rest[: EVENT.size - 1], frozenset({KEY})) == any(kind == KEY for kind, _, _ in events)
 
 
 def test_bitmaps_of_the_kernel() -> None:
-    assert bits("1 0") == 1 << (struct.calcsize("l") * 8)
-    assert bits("") == 0
+    assert parse_bitmap("1 0") == 1 << (struct.calcsize("l") * 8)
+    assert parse_bitmap("") == 0

@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.models.node import HarvestState
-from computemesh.node_agent.monitor.accounting import Member
-from computemesh.node_agent.monitor.processes import Look, rows
-from computemesh.node_agent.platforms.processes import ProcessTimes
+from computemesh.node_agent.monitor.accounting import TrackedProcess
+from computemesh.node_agent.monitor.processes import ProcessDetails, build_process_list
+from computemesh.node_agent.platforms.processes import ProcessUsage
 from computemesh.protocol.agent import (
     CommandAck,
     Heartbeat,
@@ -26,7 +26,7 @@ from computemesh.protocol.agent import (
 )
 from computemesh.protocol.dask_extensions import PROCESS_STARTED_OP
 from computemesh.testing import async_wait_for
-from tests.node_agent.availability.test_owner import below, harvest, said
+from tests.node_agent.availability.test_owner import descendants, node_state, cli_output
 from tests.node_agent.real_agent import AgentProcess, Mesh
 
 NUMBERS = itertools.count(1)
@@ -78,7 +78,7 @@ async def test_a_tasks_processes_are_shown_while_somebody_looks_and_stand_still_
     )
     assert (mine[0].role, mine[0].duty_cycle, mine[0].memory > 10**6) == ("task", 1.0, True)
     assert [each.role for each in seen(mesh)].count("worker") == 1
-    assert {each.pid for each in seen(mesh)} <= set(below(agent))
+    assert {each.pid for each in seen(mesh)} <= set(descendants(agent))
 
     process = mine[0].pid
     assert await ordered(mesh, ThrottleTask, key=task.key, duty_cycle=0.0) == ""
@@ -103,31 +103,31 @@ async def one_that_may_travel_is_paused_too(mesh: Mesh, tmp_path: Path) -> None:
 async def an_owners_pause_by_the_driver(mesh: Mesh, agent: AgentProcess) -> None:
     assert await ordered(mesh, OwnerCommand, pause=True) == ""
     await async_wait_for(
-        lambda: harvest(mesh) is HarvestState.BLOCKED_BY_POLICY and not below(agent), "all is given back"
+        lambda: node_state(mesh) is HarvestState.BLOCKED_BY_POLICY and not descendants(agent), "all is given back"
     )
     assert await ordered(mesh, OwnerCommand, pause=False) == ""
-    await async_wait_for(lambda: harvest(mesh) is HarvestState.AVAILABLE, "it is lent again")
-    await said(agent.home, "pause")
+    await async_wait_for(lambda: node_state(mesh) is HarvestState.AVAILABLE, "it is lent again")
+    await cli_output(agent.home, "pause")
     assert "only `mesh resume` there" in await ordered(mesh, OwnerCommand, pause=False)
     await async_wait_for(lambda: "paused" in mesh.driver.received(Heartbeat)[-1].reason, "the pause in a heartbeat")
-    await said(agent.home, "resume")
+    await cli_output(agent.home, "resume")
     await mesh.wait_for_worker(agent)
 
 
-def member(process: int) -> Member:
-    return Member(process, ProcessTimes(0.0, 10, process))
+def member(process: int) -> TrackedProcess:
+    return TrackedProcess(process, ProcessUsage(0.0, 10, process))
 
 
 def test_a_task_is_all_that_it_has_started_and_one_process_is_the_worker() -> None:
     looks = {
-        1: Look(0, "bwrap", 0.0, 90.0),
-        2: Look(1, "python3", 5.0, 90.0),
-        3: Look(2, "python3", 1.0, 95.0),
-        4: Look(3, "ffmpeg", 8.0, 99.0),
-        5: Look(2, "python3", 0.0, 99.0),
+        1: ProcessDetails(0, "bwrap", 0.0, 90.0),
+        2: ProcessDetails(1, "python3", 5.0, 90.0),
+        3: ProcessDetails(2, "python3", 1.0, 95.0),
+        4: ProcessDetails(3, "ffmpeg", 8.0, 99.0),
+        5: ProcessDetails(2, "python3", 0.0, 99.0),
     }
     members, tasks, own = map(member, (1, 2, 3, 4, 5, 6)), {3: "sum-1", 5: ""}, frozenset({1, 2})
-    found = rows(members, looks, {2: 4.0, 4: 7.5}, 2.0, 100.0, tasks, own, {3: 0.25})
+    found = build_process_list(members, looks, {2: 4.0, 4: 7.5}, 2.0, 100.0, tasks, own, {3: 0.25})
     assert [(each.pid, each.parent, each.role, each.task, each.duty_cycle) for each in found] == [
         (2, 0, "worker", "", 1.0),
         (3, 2, "task", "sum-1", 0.25),
@@ -140,7 +140,7 @@ def test_a_task_is_all_that_it_has_started_and_one_process_is_the_worker() -> No
 
 @given(st.dictionaries(st.integers(1, 9), st.integers(0, 9), min_size=1))
 def test_whatever_the_system_says_all_are_told_of_and_parents_are_there(parents: dict[int, int]) -> None:
-    looks = {process: Look(parent, "x", 0.0, 0.0) for process, parent in parents.items()}
-    found = rows(map(member, parents), looks, {}, 0.0, float(os.getpid()), {}, frozenset(), {})
+    looks = {process: ProcessDetails(parent, "x", 0.0, 0.0) for process, parent in parents.items()}
+    found = build_process_list(map(member, parents), looks, {}, 0.0, float(os.getpid()), {}, frozenset(), {})
     assert {each.pid for each in found} == set(parents)
     assert {each.parent for each in found} <= {0, *parents}

@@ -19,20 +19,20 @@ import psutil
 import pytest
 
 from computemesh.models.node import GpuInfo, GpuSample
-from computemesh.node_agent.monitor.accounting import Accounting
-from computemesh.node_agent.monitor.activity import LogindSource, has_desktop, least_age, terminal_source
-from computemesh.node_agent.monitor.gpu import Gpus, find_gpus
+from computemesh.node_agent.monitor.accounting import ProcessAccounting
+from computemesh.node_agent.monitor.activity import LogindSource, has_desktop, min_input_age, make_terminal_source
+from computemesh.node_agent.monitor.gpu import GpuMonitor, find_gpus
 from computemesh.node_agent.monitor.inventory import (
-    container,
-    core_speed,
-    cpu_model,
-    installed_packages,
-    measure,
-    node_facts,
+    detect_container,
+    get_core_speed,
+    get_cpu_model,
+    list_packages,
+    benchmark_core,
+    collect_node_info,
 )
-from computemesh.node_agent.monitor.sampler import Battery, Sampler, hottest, read_battery
+from computemesh.node_agent.monitor.sampler import Battery, Sampler, read_max_temperature, read_battery
 from computemesh.node_agent.platforms.linux.x11 import X11Source
-from computemesh.node_agent.platforms.processes import children_of, kill_tree, peak_memory, times_of
+from computemesh.node_agent.platforms.processes import list_children, kill_tree, get_peak_memory, get_usage
 from computemesh.node_agent.resources.allocation import parse_cpu_share
 from computemesh.node_agent.resources.cpu import duty_cycle
 from computemesh.testing import async_wait_for, wait_for
@@ -43,15 +43,15 @@ from tests.node_agent.programs import require_program
 
 
 def test_samples_hold_what_the_machine_did(tmp_path: Path) -> None:
-    accounting = Accounting()
+    accounting = ProcessAccounting()
     child = subprocess.Popen([sys.executable, "-c", "while True: pass"])
     try:
-        accounting.follow(child.pid)
-        sampler = Sampler(accounting, Gpus(None), [lambda: 5.0, lambda: None, lambda: 3.0], tmp_path)
+        accounting.track(child.pid)
+        sampler = Sampler(accounting, GpuMonitor(None), [lambda: 5.0, lambda: None, lambda: 3.0], tmp_path)
         first = sampler.sample()
-        used = times_of(child.pid)
+        used = get_usage(child.pid)
         assert used is not None
-        wait_for(lambda: times_of(child.pid).cpu - used.cpu >= 0.5, "the child to use CPU time")
+        wait_for(lambda: get_usage(child.pid).cpu - used.cpu >= 0.5, "the child to use CPU time")
         sample = sampler.sample()
         assert {member.pid for member in sampler.members} == {child.pid}
     finally:
@@ -73,16 +73,16 @@ def test_process_figures_are_the_systems_own() -> None:
     child = subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
         child.stdout.readline()
-        seen = times_of(child.pid)
+        seen = get_usage(child.pid)
         assert seen.memory == pytest.approx(psutil.Process(child.pid).memory_info().rss, rel=0.1)
         assert seen.group == os.getpgid(child.pid)
-        assert peak_memory(child.pid) >= 50_000_000
-        assert child.pid in children_of(os.getpid())
+        assert get_peak_memory(child.pid) >= 50_000_000
+        assert child.pid in list_children(os.getpid())
     finally:
         child.kill()
         child.communicate()
-    assert times_of(child.pid) is None
-    assert peak_memory(child.pid) == 0
+    assert get_usage(child.pid) is None
+    assert get_peak_memory(child.pid) == 0
 
 
 def test_kill_tree_reaches_stopped_and_detached_descendants() -> None:
@@ -174,7 +174,7 @@ def test_the_hottest_sensor_of_sysfs(tmp_path: Path, sensors: dict[str, object],
         file = tmp_path / "class" / name
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(f"{value}\n")
-    assert hottest(tmp_path) == expected
+    assert read_max_temperature(tmp_path) == expected
 
 
 # ---------------------------------------------------------------- GPU
@@ -213,17 +213,17 @@ class RecordedNvml:
 
 
 def test_gpus_as_nvml_tells() -> None:
-    gpus = Gpus(RecordedNvml())
-    assert gpus.facts() == (GpuInfo("NVIDIA H100 80GB HBM3", 85_520_809_984), GpuInfo("Tesla K80", 11_997_020_160))
-    assert gpus.cuda() == (12, 4)
-    assert gpus.samples() == (GpuSample(85_520_808_984, 37.0, 44.0), GpuSample(11_997_019_160, 0.0, 45.0))
+    gpus = GpuMonitor(RecordedNvml())
+    assert gpus.get_info() == (GpuInfo("NVIDIA H100 80GB HBM3", 85_520_809_984), GpuInfo("Tesla K80", 11_997_020_160))
+    assert gpus.get_cuda_version() == (12, 4)
+    assert gpus.sample() == (GpuSample(85_520_808_984, 37.0, 44.0), GpuSample(11_997_019_160, 0.0, 45.0))
 
 
 def test_no_gpu_is_a_normal_state() -> None:
-    gpus = Gpus(None)
-    assert (gpus.facts(), gpus.cuda(), gpus.samples()) == ((), (0, 0), ())
+    gpus = GpuMonitor(None)
+    assert (gpus.get_info(), gpus.get_cuda_version(), gpus.sample()) == ((), (0, 0), ())
     if not Path("/proc/driver/nvidia").exists():
-        assert find_gpus().facts() == ()
+        assert find_gpus().get_info() == ()
 
 
 # ---------------------------------------------------------------- input
@@ -332,14 +332,14 @@ def test_terminals_count_by_their_last_input(tmp_path: Path) -> None:
     for terminal, moment in zip(terminals, (1000.0, 1300.0), strict=False):
         terminal.touch()
         os.utime(terminal, (moment, 0))
-    assert terminal_source(lambda: terminals, clock=lambda: 1400.0)() == 100.0
-    assert terminal_source(list, clock=lambda: 1400.0)() is None
+    assert make_terminal_source(lambda: terminals, clock=lambda: 1400.0)() == 100.0
+    assert make_terminal_source(list, clock=lambda: 1400.0)() is None
 
 
 def test_least_age_of_those_that_answer() -> None:
-    assert least_age([]) is None
-    assert least_age([lambda: None]) is None
-    assert least_age([lambda: 9.0, lambda: None, lambda: 4.0]) == 4.0
+    assert min_input_age([]) is None
+    assert min_input_age([lambda: None]) is None
+    assert min_input_age([lambda: 9.0, lambda: None, lambda: 4.0]) == 4.0
 
 
 def test_display_means_a_desktop(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -359,36 +359,36 @@ def test_benchmark_is_kept_for_the_same_cpu_and_python_only(tmp_path: Path) -> N
         measured.append(1.0 + len(measured))
         return measured[-1]
 
-    assert core_speed(kept, "CPU A", fake) == 1.0
-    assert core_speed(kept, "CPU A", fake) == 1.0
-    assert core_speed(kept, "CPU B", fake) == 2.0
+    assert get_core_speed(kept, "CPU A", fake) == 1.0
+    assert get_core_speed(kept, "CPU A", fake) == 1.0
+    assert get_core_speed(kept, "CPU B", fake) == 2.0
     for broken in ("", "{}", "[]", '{"speed": -1}'):
         kept.write_text(broken)
-        assert core_speed(kept, "CPU B", fake) == measured[-1]
+        assert get_core_speed(kept, "CPU B", fake) == measured[-1]
     assert len(measured) == 6
 
 
 def test_benchmark_measures() -> None:
-    assert 0.1 < measure() < 1000
+    assert 0.1 < benchmark_core() < 1000
     # Twice as much CPU time for the same passes is half the speed.
     ticks = iter(range(1000))
-    slow = measure(lambda: float(next(ticks)))
+    slow = benchmark_core(lambda: float(next(ticks)))
     ticks = iter(range(0, 2000, 2))
-    assert measure(lambda: float(next(ticks))) == pytest.approx(slow / 2)
+    assert benchmark_core(lambda: float(next(ticks))) == pytest.approx(slow / 2)
 
 
 def test_facts_of_a_share() -> None:
-    facts = node_facts("n1", parse_cpu_share(8, "25%", 4), 1000, 20.0, Gpus(RecordedNvml()), "lab", ("gpu",), False)
+    facts = collect_node_info("n1", parse_cpu_share(8, "25%", 4), 1000, 20.0, GpuMonitor(RecordedNvml()), "lab", ("gpu",), False)
     assert (facts.cores, facts.core_speed, facts.ram) == (4.0, 10.0, 1000)
     assert (facts.cuda, len(facts.gpus), facts.site, facts.pools) == ((12, 4), 2, "lab", ("gpu",))
     assert facts.python == f"{sys.version_info.major}.{sys.version_info.minor}"
     assert facts.owner
     assert re.search(r"\d", facts.system), "its version too"
-    assert facts.packages == installed_packages()
+    assert facts.packages == list_packages()
 
 
 def test_packages_are_what_imports_find() -> None:
-    packages = installed_packages()
+    packages = list_packages()
     assert packages["dask"] == importlib.metadata.version("dask")
     assert packages["nvidia-ml-py"]
     assert all(name == name.lower() and "_" not in name for name in packages)
@@ -398,8 +398,8 @@ def test_cpu_model_from_cpuinfo(tmp_path: Path) -> None:
     file = tmp_path / "cpuinfo"
     file.write_text("processor\t: 0\nmodel name\t: AMD  EPYC 9B14\nflags\t: fpu\n")
     if sys.platform == "linux":
-        assert cpu_model(file) == "AMD EPYC 9B14"
-    assert cpu_model(tmp_path / "none")
+        assert get_cpu_model(file) == "AMD EPYC 9B14"
+    assert get_cpu_model(tmp_path / "none")
 
 
 @pytest.mark.parametrize(
@@ -412,7 +412,7 @@ def test_cpu_model_from_cpuinfo(tmp_path: Path) -> None:
 def test_containers_tell_what_they_are(tmp_path: Path, file: str, text: str, kind: str) -> None:
     (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / file).write_text(text)
-    assert container(tmp_path) == kind
+    assert detect_container(tmp_path) == kind
 
 
 # ---------------------------------------------------------------- pacing

@@ -14,11 +14,11 @@ import pytest
 
 from computemesh.exceptions import ConfigurationError
 from computemesh.node_agent.platforms.linux import cgroups
-from computemesh.node_agent.platforms.linux.cgroups import Group, Mechanism, Wanted, make_group, places, remove_stale
+from computemesh.node_agent.platforms.linux.cgroups import Cgroup, PriorityMechanism, CgroupLimits, create_cgroup, find_parent_cgroups, remove_stale
 
-HARVESTED = Wanted(dedicated=False, quota=None, memory=1 << 30, processes=100)
-HALF_A_CORE = Wanted(dedicated=False, quota=0.5, memory=1 << 30, processes=100)
-DEDICATED = Wanted(dedicated=True, quota=None, memory=1 << 30, processes=100)
+HARVESTED = CgroupLimits(dedicated=False, quota=None, memory=1 << 30, processes=100)
+HALF_A_CORE = CgroupLimits(dedicated=False, quota=0.5, memory=1 << 30, processes=100)
+DEDICATED = CgroupLimits(dedicated=True, quota=None, memory=1 << 30, processes=100)
 
 
 def version_2(root: Path, enabled: str = "cpu memory io pids") -> tuple[Path, Path]:
@@ -45,7 +45,7 @@ def version_1(root: Path) -> tuple[Path, dict[str, Path]]:
 
 def test_version_2_gives_idle_time_alone_and_bounds_the_rest(tmp_path: Path) -> None:
     own, folder = version_2(tmp_path)
-    group, mechanism = make_group("computemesh-1", HARVESTED, tmp_path, own)
+    group, mechanism = create_cgroup("computemesh-1", HARVESTED, tmp_path, own)
     assert group is not None
     made = folder / "computemesh-1"
     assert {file.name: file.read_text() for file in made.iterdir()} == {
@@ -55,13 +55,13 @@ def test_version_2_gives_idle_time_alone_and_bounds_the_rest(tmp_path: Path) -> 
         "io.weight": "default 1",
         "pids.max": "100",
     }
-    assert mechanism == Mechanism("a control group (version 2, idle CPU time alone)")
-    assert not group.paces
+    assert mechanism == PriorityMechanism("a control group (version 2, idle CPU time alone)")
+    assert not group.has_quota
 
 
 def test_a_dedicated_node_has_a_weight_and_is_not_idle(tmp_path: Path) -> None:
     own, folder = version_2(tmp_path)
-    make_group("computemesh-1", DEDICATED, tmp_path, own)
+    create_cgroup("computemesh-1", DEDICATED, tmp_path, own)
     assert (folder / "computemesh-1" / "cpu.weight").read_text() == "50"
     assert not (folder / "computemesh-1" / "cpu.idle").exists()
 
@@ -69,8 +69,8 @@ def test_a_dedicated_node_has_a_weight_and_is_not_idle(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("layout", "quota"), [(version_1, "cpu.cfs_quota_us"), (version_2, "cpu.max")])
 def test_normal_priority_sets_limits_only(tmp_path: Path, layout, quota: str) -> None:
     own, _ = layout(tmp_path)
-    group, mechanism = make_group("computemesh-1", replace(HALF_A_CORE, lower_priority=False), tmp_path, own)
-    written = {file.name for folder in group.folders for file in folder.iterdir()}
+    group, mechanism = create_cgroup("computemesh-1", replace(HALF_A_CORE, lower_priority=False), tmp_path, own)
+    written = {file.name for folder in group.directories for file in folder.iterdir()}
     assert quota in written
     assert not written & {"cpu.weight", "cpu.shares", "cpu.idle", "io.weight"}
     assert "normal priority" in mechanism.name
@@ -87,9 +87,9 @@ def test_lower_priority_setting() -> None:
 
 def test_version_2_holds_to_a_quota(tmp_path: Path) -> None:
     own, folder = version_2(tmp_path)
-    group, _ = make_group("computemesh-1", HALF_A_CORE, tmp_path, own)
+    group, _ = create_cgroup("computemesh-1", HALF_A_CORE, tmp_path, own)
     assert group is not None
-    assert group.paces
+    assert group.has_quota
     assert (folder / "computemesh-1" / "cpu.max").read_text() == "25000 50000"
 
 
@@ -97,16 +97,16 @@ def test_a_group_that_is_not_delegated_is_said_and_left_alone(tmp_path: Path) ->
     own, folder = version_2(tmp_path, enabled="")
     (folder / "cgroup.subtree_control").unlink()
     (folder / "cgroup.subtree_control").mkdir()  # what may be read and written by nobody
-    group, mechanism = make_group("computemesh-1", HARVESTED, tmp_path, own)
+    group, mechanism = create_cgroup("computemesh-1", HARVESTED, tmp_path, own)
     assert group is None
     assert mechanism.name == "low priority of each process"
-    assert "version 2" in mechanism.why_not
+    assert "version 2" in mechanism.fallback_reason
     assert not (folder / "computemesh-1").exists()
 
 
 def test_a_group_hands_its_controllers_on_when_asked(tmp_path: Path) -> None:
     own, folder = version_2(tmp_path, enabled="")
-    assert cgroups._enable(places(tmp_path, own, [])[0]) == {"+cpu", "+io", "+memory", "+pids"}
+    assert cgroups._enable_controllers(find_parent_cgroups(tmp_path, own, [])[0]) == {"+cpu", "+io", "+memory", "+pids"}
     assert (folder / "cgroup.subtree_control").read_text() == "+cpu +io +memory +pids"
 
 
@@ -116,9 +116,9 @@ def test_version_1_uses_each_hierarchy(tmp_path: Path) -> None:
         for folder in folders.values():
             (folder / "computemesh-1").mkdir(exist_ok=True)
             (folder / "computemesh-1" / each).touch()
-    group, mechanism = make_group("computemesh-1", HALF_A_CORE, tmp_path, own)
+    group, mechanism = create_cgroup("computemesh-1", HALF_A_CORE, tmp_path, own)
     assert group is not None
-    assert set(group.folders) == {folder / "computemesh-1" for folder in folders.values()}
+    assert set(group.directories) == {folder / "computemesh-1" for folder in folders.values()}
     cpu = folders["cpu"] / "computemesh-1"
     assert (cpu / "cpu.shares").read_text() == "2"
     assert (cpu / "cpu.idle").read_text() == "1"
@@ -131,10 +131,10 @@ def test_version_1_uses_each_hierarchy(tmp_path: Path) -> None:
 
 
 def test_without_control_groups_each_process_steps_back(tmp_path: Path) -> None:
-    group, mechanism = make_group("ours", HARVESTED, tmp_path, tmp_path / "none")
+    group, mechanism = create_cgroup("ours", HARVESTED, tmp_path, tmp_path / "none")
     assert group is None
     assert mechanism.name == "low priority of each process"
-    assert "No such file" in mechanism.why_not
+    assert "No such file" in mechanism.fallback_reason
 
 
 def test_groups_of_agents_that_were_killed_are_removed(tmp_path: Path) -> None:
@@ -150,10 +150,10 @@ def test_groups_of_agents_that_were_killed_are_removed(tmp_path: Path) -> None:
 
 def test_this_machines_own_groups_hold_a_whole_tree_and_are_gone_at_the_end() -> None:
     name = f"computemesh-test-{os.getpid()}"
-    group, mechanism = make_group(name, HARVESTED)
+    group, mechanism = create_cgroup(name, HARVESTED)
     if group is None:
         # An ordinary user without a delegated group: then the reason must be told.
-        assert mechanism.why_not
+        assert mechanism.fallback_reason
         return
     tree = "import subprocess, sys, time; subprocess.Popen(['sleep', '600']); print('x', flush=True); time.sleep(600)"
     parent = subprocess.Popen([sys.executable, "-c", tree], stdout=subprocess.PIPE, start_new_session=True)
@@ -161,24 +161,24 @@ def test_this_machines_own_groups_hold_a_whole_tree_and_are_gone_at_the_end() ->
         assert parent.stdout is not None
         parent.stdout.readline()
         group.add(parent.pid)
-        for folder in group.folders:
+        for folder in group.directories:
             assert len((folder / "cgroup.procs").read_text().split()) == 2
         with contextlib.suppress(FileNotFoundError):
-            assert (group.folders[0] / "cpu.idle").read_text().strip() == "1"
+            assert (group.directories[0] / "cpu.idle").read_text().strip() == "1"
     finally:
         os.killpg(parent.pid, 9)
         parent.wait()
         assert parent.stdout is not None
         parent.stdout.close()
     group.remove()
-    assert not any(folder.exists() for folder in group.folders)
+    assert not any(folder.exists() for folder in group.directories)
 
 
 @pytest.mark.parametrize("line", ["", "7:hugetlb:/\n"])
 def test_hierarchies_of_no_use_are_no_place(tmp_path: Path, line: str) -> None:
     own = tmp_path / "own"
     own.write_text(line)
-    assert places(tmp_path, own, []) == []
+    assert find_parent_cgroups(tmp_path, own, []) == []
 
 
 def test_an_idle_group_is_hurried_for_a_moment_and_a_dedicated_one_left_alone(tmp_path: Path) -> None:
@@ -186,10 +186,10 @@ def test_an_idle_group_is_hurried_for_a_moment_and_a_dedicated_one_left_alone(tm
         folder = tmp_path / name
         folder.mkdir()
         (folder / "cpu.idle").write_text(idle)
-        group = Group((folder, tmp_path / "not-there"), paces=False)
-        group.hurry()
+        group = Cgroup((folder, tmp_path / "not-there"), has_quota=False)
+        group.boost()
         assert (folder / "cpu.idle").read_text() == "0"
-        group.rest()
+        group.unboost()
         assert (folder / "cpu.idle").read_text() == idle
 
 

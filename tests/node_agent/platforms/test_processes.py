@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from computemesh.node_agent.platforms.processes import freeze, kill_tree, stands_still, state_of, thaw, tree_of
+from computemesh.node_agent.platforms.processes import suspend_trees, kill_tree, is_stopped, get_process_state, resume_tree, walk_tree
 from computemesh.testing import wait_for
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
@@ -16,11 +16,11 @@ def test_a_process_that_was_just_starting_another_stands_still_as_that_one_does(
     busy = subprocess.Popen([sys.executable, "-c", STARTS_OTHERS])
 
     def state_when_frozen():
-        stopped = freeze([busy.pid])
-        wait_for(lambda: all(map(stands_still, stopped)), "all processes to stop")
-        assert set(tree_of(busy.pid)) <= stopped
-        state = state_of(busy.pid)
-        thaw(busy.pid)
+        stopped = suspend_trees([busy.pid])
+        wait_for(lambda: all(map(is_stopped, stopped)), "all processes to stop")
+        assert set(walk_tree(busy.pid)) <= stopped
+        state = get_process_state(busy.pid)
+        resume_tree(busy.pid)
         return state
 
     try:
@@ -33,8 +33,8 @@ def test_a_process_that_was_just_starting_another_stands_still_as_that_one_does(
 def test_a_process_that_runs_does_not_stand_still():
     busy = subprocess.Popen([sys.executable, "-c", "while True: pass"])
     try:
-        assert not stands_still(busy.pid)
+        assert not is_stopped(busy.pid)
     finally:
         busy.kill()
         busy.wait()
-    assert stands_still(busy.pid)
+    assert is_stopped(busy.pid)

@@ -13,12 +13,12 @@ import pytest
 from computemesh.exceptions import ConfigurationError, NotConnectedError
 from computemesh.node_agent.control_server import SHARED_SOCKET
 from computemesh.node_agent.platforms.services import (
-    Manager,
-    Service,
+    ServiceDefinition,
+    AgentService,
     install,
-    manager_of,
-    status,
-    systemd_unit,
+    define_service,
+    get_status,
+    render_unit,
     uninstall,
 )
 
@@ -51,7 +51,7 @@ def parsed(unit: str) -> configparser.ConfigParser:
 
 
 def test_a_systemd_unit_starts_this_home_and_is_delegated_its_group():
-    unit = parsed(systemd_unit(Service("/opt/venv/bin/python", Path("/home/ada/50% $mine"), system=True, user="ada")))
+    unit = parsed(render_unit(AgentService("/opt/venv/bin/python", Path("/home/ada/50% $mine"), system=True, user="ada")))
     assert shlex.split(unit["Service"]["ExecStart"]) == [
         "/opt/venv/bin/python", "-m", "computemesh", "join", "--plain-logs", "--home", "/home/ada/50%% $$mine"
     ]  # fmt: skip
@@ -59,7 +59,7 @@ def test_a_systemd_unit_starts_this_home_and_is_delegated_its_group():
     assert unit["Service"]["User"] == "ada"
     assert f"/run/{unit['Service']['RuntimeDirectory']}" == str(SHARED_SOCKET.parent)
     assert unit["Install"]["WantedBy"] == "multi-user.target"
-    own = parsed(systemd_unit(Service("python", Path("/h"))))
+    own = parsed(render_unit(AgentService("python", Path("/h"))))
     assert "User" not in own["Service"]
     assert own["Install"]["WantedBy"] == "default.target"
 
@@ -71,9 +71,9 @@ SYSTEMS = {
 }
 
 
-def made(platform: str, tmp_path: Path) -> tuple[Service, Manager]:
-    service = Service("/venv/bin/python", joined(tmp_path))
-    return service, manager_of(service, platform, tmp_path)
+def made(platform: str, tmp_path: Path) -> tuple[AgentService, ServiceDefinition]:
+    service = AgentService("/venv/bin/python", joined(tmp_path))
+    return service, define_service(service, platform, tmp_path)
 
 
 @pytest.mark.parametrize("platform", list(SYSTEMS))
@@ -83,11 +83,11 @@ def test_installing_tells_the_system_and_uninstalling_leaves_nothing(platform, t
     system = System()
     install(service, manager, system)
     assert [told.startswith(asked) for told, asked in zip(system.told, SYSTEMS[platform], strict=True)]
-    assert status(manager, system) == "running"
+    assert get_status(manager, system) == "running"
     assert uninstall(manager, system)
     assert sorted(path for path in tmp_path.rglob("*") if path.is_file()) == before
     gone = System(refuses=manager.status[-1])
-    assert status(manager, gone) == "not installed"
+    assert get_status(manager, gone) == "not installed"
 
 
 @pytest.mark.parametrize(("platform", "word"), [("linux", "enable"), ("darwin", "bootstrap"), ("win32", "/Run")])
@@ -100,9 +100,9 @@ def test_a_system_that_refuses_is_left_as_it_was(platform, word, tmp_path):
 
 
 def test_a_machine_that_has_not_joined_is_told_how(tmp_path):
-    service = Service("python", tmp_path)
+    service = AgentService("python", tmp_path)
     with pytest.raises(NotConnectedError, match="--install-service` joins and installs the service"):
-        install(service, manager_of(service, "linux", tmp_path), System())
+        install(service, define_service(service, "linux", tmp_path), System())
 
 
 def test_launchds_list_reads_back(tmp_path):

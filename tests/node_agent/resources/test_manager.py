@@ -16,7 +16,7 @@ import dask.config
 import psutil
 import pytest
 
-from computemesh.node_agent.monitor.accounting import Accounting, members_of
+from computemesh.node_agent.monitor.accounting import ProcessAccounting, sample_tree
 from computemesh.node_agent.resources.allocation import Allocation, CpuShare
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.resources.sandbox import select_sandbox
@@ -43,7 +43,7 @@ def manager(request: pytest.FixtureRequest, tmp_path: Path, events: list[NodeEve
         sandbox = select_sandbox(tmp_path, 1 << 30)
     allocation = Allocation(CpuShare(1, 1.0, threads=3), 1 << 30)
     cgroup = f"computemesh-test-{os.getpid()}"
-    return ResourceManager("n1", cgroup, sandbox, allocation, True, Accounting(), events.append)
+    return ResourceManager("n1", cgroup, sandbox, allocation, True, ProcessAccounting(), events.append)
 
 
 @asynccontextmanager
@@ -94,10 +94,10 @@ async def test_suspend_resume_cancel(manager: ResourceManager) -> None:
 
 async def test_memory_limit(manager: ResourceManager, events: list[NodeEvent]) -> None:
     async with shell(manager, "echo ready; exec sleep 600") as (run, _):
-        manager.enforce(members_of(manager.pid), owner_present=False)
+        manager.enforce(sample_tree(manager.pid), owner_present=False)
         assert not events
         manager.allocation = replace(manager.allocation, memory=1)
-        manager.enforce(members_of(manager.pid), owner_present=False)
+        manager.enforce(sample_tree(manager.pid), owner_present=False)
         assert await run == -signal.SIGKILL
     assert [event.kind for event in events] == ["memory-exceeded"]
 
