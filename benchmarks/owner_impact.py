@@ -20,18 +20,10 @@ from itertools import chain
 from pathlib import Path
 from random import Random
 
-from benchmarks._desktop import descendant_pids
-from benchmarks._desktop import desktop_node
-from benchmarks._desktop import press_key
-from benchmarks._desktop import virtual_display
-from benchmarks.result import Direction
-from benchmarks.result import Result
-from benchmarks.result import min_max
-from computemesh.node_agent.platforms.linux.cgroups import CgroupLimits
-from computemesh.node_agent.platforms.linux.cgroups import create_cgroup
-from computemesh.node_agent.platforms.processes import resume_tree
-from computemesh.node_agent.platforms.processes import suspend_trees
-from computemesh.node_agent.platforms.processes import walk_tree
+from benchmarks._desktop import descendant_pids, desktop_node, press_key, virtual_display
+from benchmarks.result import Direction, Result, min_max
+from computemesh.node_agent.platforms.linux.cgroups import CgroupLimits, create_cgroup
+from computemesh.node_agent.platforms.processes import resume_tree, suspend_trees, walk_tree
 from computemesh.testing import wait_for
 
 GOAL = 1.03

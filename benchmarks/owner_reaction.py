@@ -11,17 +11,9 @@ import time
 
 import psutil
 
-from benchmarks._desktop import descendant_pids
-from benchmarks._desktop import desktop_node
-from benchmarks._desktop import press_key
-from benchmarks._desktop import virtual_display
-from benchmarks.result import Direction
-from benchmarks.result import Result
-from benchmarks.result import median
-from benchmarks.result import min_max
-from computemesh.node_agent.platforms.processes import STOPPED_STATES
-from computemesh.node_agent.platforms.processes import get_process_state
-from computemesh.node_agent.platforms.processes import is_stopped
+from benchmarks._desktop import descendant_pids, desktop_node, press_key, virtual_display
+from benchmarks.result import Direction, Result, median, min_max
+from computemesh.node_agent.platforms.processes import STOPPED_STATES, get_process_state, is_stopped
 from computemesh.testing import wait_for
 
 GOAL = 0.250

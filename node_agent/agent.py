@@ -16,7 +16,7 @@ from random import Random
 from computemesh import __version__
 from computemesh.models.node import NodeInfo, Sample
 from computemesh.net import wake_on_lan
-from computemesh.node_agent.availability.controller import AvailabilityController, AvailabilityConfig, current_time
+from computemesh.node_agent.availability.controller import AvailabilityConfig, AvailabilityController, current_time
 from computemesh.node_agent.availability.enforcer import PolicyEnforcer
 from computemesh.node_agent.connection.client import Outbox
 from computemesh.node_agent.connection.reconnect import NetworkChangeMonitor, SuspendDetector
@@ -26,13 +26,13 @@ from computemesh.node_agent.deploy.upgrade import AgentUpgrader
 from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.migration.integration import MigrationIntegration
 from computemesh.node_agent.monitor.accounting import ProcessAccounting
-from computemesh.node_agent.monitor.activity import ActivityMonitor, find_signs, find_sources, has_desktop, min_input_age
+from computemesh.node_agent.monitor.activity import ActivityMonitor, get_desktop, min_input_age
 from computemesh.node_agent.monitor.gpu import GpuMonitor
 from computemesh.node_agent.monitor.inventory import list_interfaces, make_wake_on_lan_info
 from computemesh.node_agent.monitor.processes import ProcessExplorer
 from computemesh.node_agent.monitor.sampler import Sampler
 from computemesh.node_agent.platforms.linux.cgroups import cgroup_name
-from computemesh.node_agent.platforms.processes import KILL, become_subreaper, list_children, kill_children
+from computemesh.node_agent.platforms.processes import KILL, become_subreaper, kill_children, list_children
 from computemesh.node_agent.resources.allocation import Allocation, apply_policy
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.status import StatusSnapshot
@@ -274,13 +274,14 @@ def create_agent(
 ) -> Agent:
     """Create an agent and its components. `show_status` is called after each sample."""
     identity, dedicated = config.identity, config.dedicated
-    outbox, accounting, input_sources = Outbox(config.initial_events), ProcessAccounting(), find_sources(config.displays)
+    desktop = get_desktop(config.displays)
+    outbox, accounting, input_sources = Outbox(config.initial_events), ProcessAccounting(), desktop.open_input_sources()
 
     def report(kind: str, text: str) -> None:
         outbox.add_event(NodeEvent(kind=kind, text=text))
 
     defaults = {"idle_after": config.idle_after}
-    machine = AvailabilityConfig(config.home / "node", dedicated, partial(has_desktop, config.displays), defaults)
+    machine = AvailabilityConfig(config.home / "node", dedicated, desktop.is_present, defaults)
     controller = AvailabilityController(machine, current_time, report)
     allocate = partial(apply_policy, config.allocation, config.info, total_memory=config.total_memory)
     allocation, info = allocate(controller.policy)
@@ -294,7 +295,9 @@ def create_agent(
     worker_log = OutputLog(config.home / "logs" / "worker.log")
     supervisor = WorkerSupervisor(identity, resources, worker_log, session.report, random)
     migration = resources.external = MigrationIntegration(identity, resources, supervisor, accounting, send, random)
-    activity = ActivityMonitor([] if dedicated else [*find_signs(input_sources), resources.bandwidth.detect_owner_traffic])
+    activity = ActivityMonitor(
+        [] if dedicated else [*desktop.open_activity_sources(), resources.bandwidth.detect_owner_traffic]
+    )
     enforcer = PolicyEnforcer(controller, activity, allocate, resources, supervisor, migration.manager, session)
     return Agent(
         config=config,

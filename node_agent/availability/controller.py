@@ -1,10 +1,11 @@
-"""Keeps what the decision needs: the owner's policy file, the driver's rules, a pause, and how the machine stands."""
+"""Runs the availability state machine and manages its inputs: policy file, administrator's rules and pauses."""
 
 from __future__ import annotations
 
 import datetime as dt
 import json
 import logging
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,7 +14,13 @@ from typing import Any
 from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import HarvestState, Sample, TaskAllowlist
 from computemesh.node_agent.availability.reasons import explain_status
-from computemesh.node_agent.availability.state_machine import Timestamp, Observation, AvailabilityStatus, decide, apply_policy_change
+from computemesh.node_agent.availability.state_machine import (
+    AvailabilityStatus,
+    Observation,
+    Timestamp,
+    apply_policy_change,
+    decide,
+)
 from computemesh.node_agent.monitor.network import NetworkState, is_network_allowed, read_network_state
 from computemesh.policy.model import (
     Policy,
@@ -26,33 +33,32 @@ from computemesh.policy.model import (
 from computemesh.policy.parser import parse_policy, read_policy_file
 from computemesh.security.credentials import write_private
 
-logger = logging.getLogger("computemesh.node_agent")
+logger = logging.getLogger(__name__)
 
 ALL_EXECUTORS = ("process", "thread")
 REMOTE_UID = -1
-"""Stands for the owner's number where they speak from elsewhere, by the driver."""
+"""Placeholder user ID for pauses that are requested through the driver."""
 PROBE_INTERVAL = 10.0
-"""How often it is looked for networks and a desktop."""
+"""Seconds between checks of the network state and for a desktop session."""
 
 
 @dataclass(frozen=True, slots=True)
 class AvailabilityConfig:
-    """What the agent knows from its start."""
+    """Settings that are fixed when the agent starts."""
 
     directory: Path
-    """The node's part of the home."""
+    """The node's state directory."""
     dedicated: bool
     desktop: Callable[[], bool]
-    """Says whether somebody may sit before it: a desktop may start after the agent."""
+    """Returns whether a desktop session exists. One may start after the agent."""
     defaults: Mapping[str, Any] = field(default_factory=dict)
-    """Values, by attribute of `Policy`, that this agent was started with; they count like the administrator's
-    defaults, and under them."""
+    """`Policy` attributes from the agent's options. The administrator's defaults override them."""
 
 
 class AvailabilityController:
-    """Decides whether the machine is lent. All methods are called in the agent's loop.
+    """Decides whether this node is available for tasks. Not thread-safe.
 
-    `clock` gives monotonic seconds and the wall clock; `report` is called with what belongs into the journal.
+    `report` receives the kind and text of each event for the driver's journal.
     """
 
     def __init__(
@@ -69,7 +75,7 @@ class AvailabilityController:
         self._owner_settings: dict[str, Any] = {}
         self._rules = _load_rules(config.directory / "policy-rules.json")
         self.error = ""
-        """What is wrong with the policy file; the last good policy counts meanwhile."""
+        """The error in the policy file, if any. The last valid policy applies until it is fixed."""
         self.settings: dict[str, PolicySetting] = {}
         self.policy = Policy()
         self._pauses = _load_pauses(config.directory / "pause.json")
@@ -82,34 +88,32 @@ class AvailabilityController:
 
     @property
     def state(self) -> HarvestState:
-        """How the machine stands."""
+        """The current state."""
         return self.status.state
 
     @property
     def task_allowlist(self) -> TaskAllowlist:
-        """Which tasks the owner lets run; on a dedicated machine too."""
+        """The tasks that the policy permits. This also applies to dedicated nodes."""
         policy = self.policy
         users, pools, executors = (
             None if names is None else tuple(sorted(names)) for names in (policy.users, policy.pools, policy.executors)
         )
         return TaskAllowlist(users, pools, None if executors == ALL_EXECUTORS else executors)
 
-    # ------------------------------------------------------------ deciding
-
     def decide(self, sample: Sample, activity: str, evicted: bool) -> HarvestState:
-        """Decide from a new sample; `cleared` says that nothing of the mesh runs any more."""
+        """Update the state from a new sample. See `Observation` for the arguments."""
         now = self._clock()
         self.reload_policy()
         if now.seconds >= self._next_probe:
             self._next_probe = now.seconds + PROBE_INTERVAL
             self._networks, self._desktop = self._read_networks(), self._config.desktop()
         if self.paused and self.paused_until is not None and now.wall >= self.paused_until:
-            self.resume("the pause is over")
+            self.resume("the pause expired")
         self._sample = sample
         return self._decide(now, sample.input_age, activity, evicted)
 
     def handle_input(self, input_age: float | None, activity: str, evicted: bool) -> HarvestState:
-        """Decide between two samples, from a fresh age of the last input."""
+        """Update the state between two samples, using a newer input age."""
         return self._decide(self._clock(), input_age, activity, evicted)
 
     def _decide(self, now: Timestamp, input_age: float | None, activity: str, evicted: bool) -> HarvestState:
@@ -128,13 +132,11 @@ class AvailabilityController:
         return self.status.state
 
     def explain(self) -> str:
-        """Return in one sentence why the machine is or is not lent, and when that changes."""
+        """Describe why the node is available or unavailable, and when that changes."""
         return explain_status(self.policy, self._observation, self.status, self._clock(), self.paused_until)
 
-    # ------------------------------------------------------------ the policy
-
     def reload_policy(self) -> None:
-        """Let a changed policy file count; a bad one is said once, and changes nothing."""
+        """Apply the policy file if it has changed. An invalid file is reported once and ignored."""
         try:
             text = read_policy_file(self.file)
             if text == self._text:
@@ -144,26 +146,26 @@ class AvailabilityController:
         except ConfigurationError as error:
             if str(error) != self.error:
                 self.error = str(error)
-                logger.warning("%s; the last good policy counts", error)
-                self._report("policy-rejected", f"The owner's policy cannot be used: {error}")
+                logger.warning("Keeping the last valid policy: %s", error)
+                self._report("policy-rejected", f"The owner's policy is invalid: {error}")
                 if self._text is None:
                     self._owner_settings = _load_last_valid_policy(self._last_valid_file)
                     self._rebuild_policy()
             return
         if self._text is not None:
-            logger.info("the policy file has changed")
+            logger.info("Reloaded the policy file")
             self._report("policy-changed", "The owner's policy has changed")
         self._text, self._owner_settings, self.error = text, owner, ""
         write_private(self._last_valid_file, text.encode())
         self._rebuild_policy()
 
     def set_admin_rules(self, rules: Mapping[str, Mapping[str, Any]]) -> None:
-        """Take the administrator's defaults, ceilings and sites in; they are kept for when the driver is away."""
+        """Apply the administrator's defaults, ceilings and sites. Save them for restarts without the driver."""
         try:
             for section in ("default", "ceiling"):
                 parse_fields(rules.get(section, {}))
         except ConfigurationError as error:
-            logger.warning("the driver's policy rules cannot be used here: %s", error)
+            logger.warning("Ignoring invalid policy rules from the driver: %s", error)
             return
         if dict(rules) != self._rules:
             self._rules = {name: dict(values) for name, values in rules.items()}
@@ -177,60 +179,63 @@ class AvailabilityController:
         self.status = apply_policy_change(self.policy, self._sample, self.status)
 
     def describe_settings(self) -> dict[str, tuple[str, str]]:
-        """Return each field's value and its source in words."""
+        """Return the formatted value and the source of each policy field."""
         return {name: (line.value, line.source) for name, line in format_settings(self.settings).items()}
-
-    # ------------------------------------------------------------ the owner's word
 
     @property
     def paused(self) -> bool:
-        """Whether anybody has paused it."""
+        """Whether any user has paused sharing."""
         return bool(self._pauses)
 
     @property
     def paused_until(self) -> dt.datetime | None:
-        """When the last pause ends; None: not by itself."""
+        """When the last pause expires, or None if there is no pause or an indefinite one."""
         ends = [end for end in self._pauses.values() if end is not None]
         return max(ends) if ends and len(ends) == len(self._pauses) else None
 
     def pause(self, seconds: float | None, uid: int | None = None) -> None:
-        """Lend nothing from now on, for a while or until who said so says otherwise.
+        """Pause sharing for `seconds`, or indefinitely if None.
 
-        `by` is the number of a person who uses a machine that the system's agent lends; None: the agent's own user.
+        Each user of a system-wide agent has a separate pause. A `uid` of None stands for the agent's own user.
         """
         until = None if seconds is None else self._clock().wall + dt.timedelta(seconds=seconds)
         self._save_pauses({**self._pauses, uid: until})
         suffix = f" until {until:%Y-%m-%d %H:%M} UTC" if until is not None else ""
-        self._report("node-paused", f"Its owner has paused it{suffix}")
+        self._report("node-paused", f"The owner paused sharing{suffix}")
 
-    def resume(self, reason: str = "its owner said so", uid: int | None = None) -> bool:
-        """End the pause of `by`, or all of them; return whether there was one.
+    def resume(self, reason: str = "requested by the owner", uid: int | None = None) -> bool:
+        """End the pause of `uid`, or all pauses if None. Return whether the node was paused.
 
-        Raises:
-            ConfigurationError: only others than `by` have paused it.
+        Raises
+        ------
+        ConfigurationError
+            If only other users have paused the node.
         """
         if uid == REMOTE_UID and self._pauses and uid not in self._pauses:
-            raise ConfigurationError("This machine was paused at itself: only `mesh resume` there ends that")
+            raise ConfigurationError("This node was paused locally. Run `mesh resume` on the node itself.")
         if uid is not None and self._pauses and uid not in self._pauses:
-            raise ConfigurationError("Somebody else has paused this machine; only they and `sudo mesh resume` end that")
+            raise ConfigurationError(
+                "Another user has paused this node. Ask them to resume, or run `sudo mesh resume`."
+            )
         was_paused = self.paused
         self._save_pauses({} if uid is None else {user: end for user, end in self._pauses.items() if user != uid})
         if was_paused and not self.paused:
-            self._report("node-resumed", f"It may be lent again: {reason}")
+            self._report("node-resumed", f"Sharing resumed: {reason}")
         return was_paused
 
     def _save_pauses(self, pauses: dict[int | None, dt.datetime | None]) -> None:
-        """Have these count, also after a restart."""
         self._pauses, file = pauses, self._config.directory / "pause.json"
         if pauses:
-            records = [{"by": uid, "until": end.isoformat() if end is not None else None} for uid, end in pauses.items()]
+            records = [
+                {"by": uid, "until": end.isoformat() if end is not None else None} for uid, end in pauses.items()
+            ]
             write_private(file, json.dumps(records).encode())
         else:
             file.unlink(missing_ok=True)
 
 
 def _load_last_valid_policy(file: Path) -> dict[str, Any]:
-    """Return the policy that counted before; without one nothing is lent: nobody knows what the owner allows."""
+    """Load the last valid policy. Without one, disable sharing, because the owner's intent is unknown."""
     if file.exists():
         try:
             return parse_policy(read_policy_file(file), str(file))
@@ -247,30 +252,28 @@ def _load_rules(file: Path) -> dict[str, dict[str, Any]]:
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, TypeError, AttributeError, ConfigurationError) as error:
-        # The driver tells them anew; until then what is built in and the owner's own counts.
-        logger.warning("%s cannot be used: %s", file, error)
+        # The driver sends the rules again on the next connection.
+        logger.warning("Ignoring the invalid file %s: %s", file, error)
         return {}
     return rules
 
 
 def _load_pauses(file: Path) -> dict[int | None, dt.datetime | None]:
-    """Return until when each person has paused the machine; None: until they say otherwise."""
+    """Return the end of each user's pause, or None for an indefinite pause."""
     try:
         records = json.loads(file.read_text("utf-8"))
         return {
             record.get("by"): dt.datetime.fromisoformat(record["until"]) if record["until"] else None
-            # An older agent kept one alone.
+            # Older agents stored a single record.
             for record in (records if isinstance(records, list) else [records])
         }
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
-        # Somebody has paused it, and nobody knows for how long: the owner comes first.
+        logger.debug("Cannot read %s. Assuming an indefinite pause.", file, exc_info=True)
         return {None: None}
 
 
 def current_time() -> Timestamp:
-    """Return this moment."""
-    import time
-
+    """Read the monotonic clock and the wall clock."""
     return Timestamp(time.monotonic(), dt.datetime.now(dt.UTC))

@@ -83,7 +83,9 @@ class PolicyEnforcer:
         while True:
             await asyncio.sleep(INPUT_POLL_INTERVAL)
             if self.state is HarvestState.AVAILABLE and (age := get_input_age()) is not None and age < RECENT_INPUT_AGE:
-                self._apply(self._controller.handle_input(age, self._activity.last_activity, self._resources.pid is None))
+                self._apply(
+                    self._controller.handle_input(age, self._activity.last_activity, self._resources.pid is None)
+                )
 
     async def run(self) -> None:
         """Complete each state transition. Runs until cancelled."""

@@ -1,7 +1,7 @@
-"""Says in one sentence why a machine is or is not lent, and when that changes.
+"""Explains to the owner why a node is available or unavailable, and when that changes.
 
-Each cause either ends at a time that is known (a pause, a calendar, the patience after the last input), or under a
-condition that is said (a load, a charge). Whoever reads it learns all that must come true, not the first of it alone.
+A cause ends either at a known time, like a timed pause, or on a condition, like a low battery. The explanation lists
+every condition that must be met.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from computemesh.models.node import HarvestState
 from computemesh.node_agent.availability.state_machine import (
     BATTERY_MARGIN,
-    TEMPERATURE_MARGIN,
     LOAD_CLEAR_FACTOR,
     RESERVE_CLEAR_FACTOR,
-    Cause,
-    Timestamp,
-    Observation,
+    TEMPERATURE_MARGIN,
     AvailabilityStatus,
+    Cause,
+    Observation,
+    Timestamp,
     get_clear_delay,
     get_idle_threshold,
 )
@@ -26,69 +26,94 @@ from computemesh.placement.filters import format_size
 from computemesh.policy.model import Policy
 
 RECOVERING = {
-    Cause.LOAD: "its owner's programs were busy until just now",
-    Cause.BATTERY: "its battery was in need until just now",
-    Cause.TEMPERATURE: "it was too hot until just now",
-    Cause.MEMORY: "its memory was short until just now",
-    Cause.DISK: "its disk was full until just now",
-    Cause.VRAM: "its GPU's memory was short until just now",
+    Cause.LOAD: "the owner's CPU usage was recently high",
+    Cause.BATTERY: "recently on battery",
+    Cause.TEMPERATURE: "the temperature was recently high",
+    Cause.MEMORY: "memory was recently low",
+    Cause.DISK: "disk space was recently low",
+    Cause.VRAM: "GPU memory was recently low",
 }
-"""What is over, and counts for its dwell time yet."""
+"""Descriptions of causes that have ended but whose clear delay has not yet passed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reason:
-    """One cause in words, with when it ends or what must change for that."""
+    """The description of a cause, with the time or the condition that ends it."""
 
     text: str
     end_time: dt.datetime | None = None
     condition: str = ""
-    """Without a time: what must come true."""
 
 
-def explain_status(policy: Policy, observation: Observation, status: AvailabilityStatus, now: Timestamp, paused_until: dt.datetime | None) -> str:
-    """Return in one sentence why the machine is or is not lent, and when that changes."""
+def explain_status(
+    policy: Policy,
+    observation: Observation,
+    status: AvailabilityStatus,
+    now: Timestamp,
+    paused_until: dt.datetime | None,
+) -> str:
+    """Return a one-sentence explanation of the node's state."""
     match status.state:
         case HarvestState.AVAILABLE:
             change = None if observation.dedicated else policy.calendar.next_change(now.wall)
             until = f" until {_format_time(change, now)}" if change is not None else ""
-            return "Lent: it is dedicated to the mesh." if observation.dedicated else f"Lent{until}: nobody uses it."
+            return (
+                "Available: this is a dedicated node."
+                if observation.dedicated
+                else f"Available{until}: the machine is idle."
+            )
         case HarvestState.SUSPENDED:
             remaining = max(0.0, policy.evict_after - (now.seconds - status.since))
-            prefix = f"Not lent, and its tasks are frozen for {remaining:.0f} s more before they move elsewhere"
+            prefix = f"Tasks are suspended and will be evicted in {remaining:.0f} s"
         case HarvestState.EVICTING:
             remaining = max(0.0, status.grace - (now.seconds - status.since))
-            prefix = f"Being given back{f', what runs may end within {remaining:.0f} s' if remaining else ''}"
+            prefix = f"Evicting tasks in {remaining:.0f} s" if remaining else "Evicting tasks"
         case _:
-            prefix = "Not lent"
+            prefix = "Unavailable"
     if not status.causes:
-        return f"{prefix}: nothing holds it back any more."
+        return f"{prefix}: sharing is about to resume."
     reasons = [_describe_cause(cause, policy, observation, status, now, paused_until) for cause in status.causes]
     indefinite = next((reason for reason in reasons if reason.end_time is None and not reason.condition), None)
     if indefinite is not None:
-        # While this holds nothing else matters.
+        # A cause with no known end makes the others irrelevant.
         return f"{prefix}: {indefinite.text}."
     first, *rest = reasons
-    # What is over before the weightiest cause is needs no word.
-    relevant = [first, *(reason for reason in rest if first.end_time is None or reason.end_time is None or reason.end_time > first.end_time)]
-    outlook = _format_outlook(reasons, _estimate_available_time(policy, observation, status, now, reasons), status, now, paused_until)
+    # Omit causes that end before the most important one.
+    relevant = [
+        first,
+        *(
+            reason
+            for reason in rest
+            if first.end_time is None or reason.end_time is None or reason.end_time > first.end_time
+        ),
+    ]
+    outlook = _format_outlook(
+        reasons, _estimate_available_time(policy, observation, status, now, reasons), status, now, paused_until
+    )
     return f"{prefix}: {', and '.join(reason.text for reason in relevant)}{outlook}."
 
 
 def _format_outlook(
-    reasons: list[Reason], available_time: dt.datetime | None, status: AvailabilityStatus, now: Timestamp, paused_until: dt.datetime | None
+    reasons: list[Reason],
+    available_time: dt.datetime | None,
+    status: AvailabilityStatus,
+    now: Timestamp,
+    paused_until: dt.datetime | None,
 ) -> str:
-    """Return from when on, and under which conditions, it is lent again; empty where that is said already."""
+    """Describe when the node becomes available again, without repeating the end of a pause."""
     conditions = " and ".join(reason.condition for reason in reasons if reason.condition)
     if available_time is None or available_time == paused_until:
-        return f"; lent again {conditions}" if conditions else ""
+        return f"; available again {conditions}" if conditions else ""
     if conditions:
-        return f"; lent again {conditions}, at {_format_time(available_time, now)} at the earliest"
-    return f"; lent again at {_format_time(available_time, now)}{' if nobody comes' if Cause.INPUT in status.causes else ''}"
+        return f"; available again {conditions}, at {_format_time(available_time, now)} at the earliest"
+    suffix = " if it stays idle" if Cause.INPUT in status.causes else ""
+    return f"; available again at {_format_time(available_time, now)}{suffix}"
 
 
-def _estimate_available_time(policy: Policy, observation: Observation, status: AvailabilityStatus, now: Timestamp, reasons: list[Reason]) -> dt.datetime | None:
-    """Return when the last of the causes that end by themselves has ended and the calendar is open; None: unknown."""
+def _estimate_available_time(
+    policy: Policy, observation: Observation, status: AvailabilityStatus, now: Timestamp, reasons: list[Reason]
+) -> dt.datetime | None:
+    """Return when all timed causes have ended and the calendar is open, or None if unknown."""
     end_times = [reason.end_time for reason in reasons if reason.end_time is not None]
     if not end_times:
         return None
@@ -96,7 +121,7 @@ def _estimate_available_time(policy: Policy, observation: Observation, status: A
     if status.state is HarvestState.SUSPENDED and observation.input_age is not None:
         eviction_time = now.wall + dt.timedelta(seconds=policy.evict_after - (now.seconds - status.since))
         if last >= eviction_time:
-            # By then the tasks have moved, and the machine is lent anew only after its owner's longer patience.
+            # After an eviction, `idle_after` applies instead of `resume_after`.
             last = max(last, now.wall + dt.timedelta(seconds=policy.idle_after - observation.input_age))
     if observation.dedicated or policy.calendar.is_open(last):
         return last
@@ -104,7 +129,12 @@ def _estimate_available_time(policy: Policy, observation: Observation, status: A
 
 
 def _describe_cause(
-    cause: Cause, policy: Policy, observation: Observation, status: AvailabilityStatus, now: Timestamp, paused_until: dt.datetime | None
+    cause: Cause,
+    policy: Policy,
+    observation: Observation,
+    status: AvailabilityStatus,
+    now: Timestamp,
+    paused_until: dt.datetime | None,
 ) -> Reason:
     sample = observation.sample
     latch = status.latches.get(cause)
@@ -112,13 +142,14 @@ def _describe_cause(
         remaining = get_clear_delay(cause) - (now.seconds - latch.pending_since)
         return Reason(RECOVERING[cause], now.wall + dt.timedelta(seconds=max(0.0, remaining)))
     match cause:
+        # The dashboard (views/nodes/details.tsx) matches on "paused by its owner".
         case Cause.PAUSE if paused_until is not None:
             return Reason(f"paused by its owner until {_format_time(paused_until, now)}", paused_until)
         case Cause.PAUSE:
             return Reason("paused by its owner until `mesh resume`")
         case Cause.INPUT if observation.input_age is None:
             return Reason(
-                "nothing here can tell whether somebody uses it (`mesh join --dedicated` says that nobody does)"
+                "user activity cannot be detected (use `mesh join --dedicated` if nobody works at this machine)"
             )
         case Cause.INPUT:
             age = observation.input_age or 0.0
@@ -128,19 +159,20 @@ def _describe_cause(
             return Reason(observation.activity, condition="when that ends")
         case Cause.LOAD:
             return Reason(
-                f"its owner's programs use {sample.cpu_owner:.0f} % of the CPU (ceiling {policy.owner_cpu_threshold:g} %)",
+                f"the owner's programs use {sample.cpu_owner:.0f} % of the CPU "
+                f"(limit {policy.owner_cpu_threshold:g} %)",
                 condition=f"below {policy.owner_cpu_threshold * LOAD_CLEAR_FACTOR:.0f} %",
             )
         case Cause.BATTERY:
             charge = f" at {sample.battery:.0f} %" if sample.battery is not None else ""
             if policy.only_on_charger:
-                return Reason(f"on battery{charge}, and lent on the charger only", condition="when plugged in")
+                return Reason(f"on battery{charge} (the policy requires AC power)", condition="when plugged in")
             threshold = policy.min_battery + BATTERY_MARGIN
-            above = f" or from {threshold:.0f} %" if threshold <= 100 else ""
-            return Reason(f"on battery{charge}", condition=f"on the charger{above}")
+            alternative = f" or charged to {threshold:.0f} %" if threshold <= 100 else ""
+            return Reason(f"on battery{charge}", condition=f"when plugged in{alternative}")
         case Cause.TEMPERATURE:
             return Reason(
-                f"{sample.temperature or 0:.0f} °C hot (ceiling {policy.max_temperature:g} °C)",
+                f"the temperature is {sample.temperature or 0:.0f} °C (limit {policy.max_temperature:g} °C)",
                 condition=f"below {policy.max_temperature - TEMPERATURE_MARGIN:g} °C",
             )
         case Cause.MEMORY:
@@ -149,19 +181,20 @@ def _describe_cause(
             return _describe_shortage(f"{format_size(sample.disk_free or 0)} of disk", policy.reserved_disk)
         case Cause.VRAM:
             vram_free = min((gpu.vram_free for gpu in sample.gpus), default=0)
-            return _describe_shortage(f"{format_size(vram_free)} of a GPU's memory", policy.reserved_vram)
+            return _describe_shortage(f"{format_size(vram_free)} of GPU memory", policy.reserved_vram)
         case Cause.CALENDAR:
             change = policy.calendar.next_change(now.wall)
-            return Reason(f"its calendar lends it {policy.calendar.text}", change)
+            return Reason(f"outside the sharing calendar ({policy.calendar.text})", change)
         case Cause.NETWORK:
             metered = observation.metered and not policy.allow_metered
-            text = "on a metered network" if metered else "on a network that its policy does not name"
+            text = "on a metered network" if metered else "on a network that the policy does not allow"
             return Reason(text, condition="on another network")
 
 
 def _describe_shortage(free: str, reserved: float) -> Reason:
     return Reason(
-        f"{free} free, and {format_size(reserved)} are to stay free", condition=f"from {format_size(reserved * RESERVE_CLEAR_FACTOR)}"
+        f"only {free} free ({format_size(reserved)} reserved)",
+        condition=f"with {format_size(reserved * RESERVE_CLEAR_FACTOR)} free",
     )
 
 

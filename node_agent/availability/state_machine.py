@@ -1,14 +1,14 @@
-"""Whether the machine is lent now: one pure decision from the policy, what the machine does, and what went before.
+"""The availability state machine, a pure function of the policy, an observation and the previous status.
 
-The states (after HTCondor's START, SUSPEND, CONTINUE and PREEMPT):
+The states are modeled on HTCondor's START, SUSPEND, CONTINUE and PREEMPT::
 
-    owner       somebody uses the machine; nothing of the mesh runs
-    idle        nobody uses it, and the policy does not let it be lent
-    lending     tasks run
-    suspended   tasks are frozen: the owner is back, or the machine needs its strength; they may go on in place
-    evicting    tasks are given to other machines, until the agent says that all is given back
+    in-use              The owner is using the machine. No tasks run.
+    blocked-by-policy   The machine is idle, but the policy forbids sharing.
+    available           Tasks run.
+    suspended           The owner is back or a resource is low. Tasks are stopped and may resume in place.
+    evicting            Tasks are moved to other nodes. This lasts until the worker has exited.
 
-Loads, charge and temperature have two thresholds and a dwell time each, so that the state does not flap.
+Conditions on load, battery, temperature and free space have hysteresis, so that the state does not flap.
 """
 
 from __future__ import annotations
@@ -20,26 +20,29 @@ from enum import StrEnum
 from computemesh.models.node import HarvestState, Sample
 from computemesh.policy.model import Policy
 
-LOAD_TRIGGER_DELAY, LOAD_CLEAR_DELAY = 1.0, 15.0
-"""Seconds over the ceiling until others' load counts, and under the lower threshold until it does not."""
+# Seconds that a threshold must stay crossed before a condition triggers or clears.
+LOAD_TRIGGER_DELAY = 1.0
+LOAD_CLEAR_DELAY = 15.0
 DEFAULT_CLEAR_DELAY = 60.0
-"""The latter for what changes slowly: charge, temperature, free memory and disk."""
-LOAD_CLEAR_FACTOR, TEMPERATURE_MARGIN, BATTERY_MARGIN, RESERVE_CLEAR_FACTOR = 0.7, 5.0, 5.0, 1.2
-"""The second thresholds: part of the load ceiling, °C below, percent of charge above, times the room to keep."""
 
+# Thresholds at which a condition clears, relative to the policy's limit.
+LOAD_CLEAR_FACTOR = 0.7
+RESERVE_CLEAR_FACTOR = 1.2
+TEMPERATURE_MARGIN = 5.0  # °C
+BATTERY_MARGIN = 5.0  # percentage points
 
 ACTIVE_INPUT_AGE = 2.0
-"""Seconds since the last input up to which somebody who has come back is still there, for a suspend delay."""
+"""Seconds. When `suspend_after` expires, tasks are suspended only if the last input is this recent."""
 
 
 class Cause(StrEnum):
-    """Why a machine is not lent."""
+    """Why a node is unavailable."""
 
     INPUT = "input"
-    ACTIVITY = "busy"
+    ACTIVITY = "activity"
     LOAD = "load"
     BATTERY = "battery"
-    TEMPERATURE = "heat"
+    TEMPERATURE = "temperature"
     MEMORY = "memory"
     DISK = "disk"
     VRAM = "vram"
@@ -49,34 +52,31 @@ class Cause(StrEnum):
 
 
 GRACEFUL_CAUSES = frozenset({Cause.CALENDAR, Cause.NETWORK})
-"""Causes that hurt nobody at this moment: what runs may end within the grace period instead of being frozen."""
+"""Causes that are not urgent. Running tasks get a grace period instead of being suspended."""
 
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """What the machine shows at one moment."""
+    """The machine's current condition."""
 
     sample: Sample
     input_age: float | None = None
-    """Seconds since the last input; None: nothing here can tell."""
+    """Seconds since the last user input, or None if unknown."""
     desktop: bool = False
-    """Somebody may sit before it."""
+    """Whether a desktop session exists."""
     activity: str = ""
-    """Other signs of use in words, such as a presentation or a video call."""
+    """Description of user activity other than input, such as a video call. Empty if there is none."""
     metered: bool | None = None
-    networks: frozenset[str] = frozenset()
-    """Subnets' addresses and names of the networks that it is on, as the policy may name them."""
-    network_known: bool = False
     network_allowed: bool = True
     paused: bool = False
     dedicated: bool = False
     evicted: bool = False
-    """All that was lent has been given back."""
+    """Whether the worker and all its tasks have exited."""
 
 
 @dataclass(frozen=True, slots=True)
 class Timestamp:
-    """When: monotonic seconds for durations, wall clock for calendars."""
+    """Monotonic seconds for durations, and wall-clock time for calendars."""
 
     seconds: float
     wall: dt.datetime
@@ -84,14 +84,14 @@ class Timestamp:
 
 @dataclass(frozen=True, slots=True)
 class Latch:
-    """A condition with two thresholds: it turns when the opposite has held for its dwell time."""
+    """A debounced condition with separate thresholds for triggering and clearing."""
 
     on: bool = False
     pending_since: float | None = None
-    """Since when the opposite has held, in monotonic seconds."""
+    """Monotonic time since which the readings have contradicted `on`."""
 
     def update(self, over: bool, under: bool, now: float, trigger_delay: float, clear_delay: float) -> Latch:
-        """Return the latch after one look: `over` the upper threshold, or `under` the lower."""
+        """Apply a reading. `over` means that it meets the trigger threshold, and `under` the clear threshold."""
         if (under if self.on else over) is False:
             return replace(self, pending_since=None) if self.pending_since is not None else self
         since = now if self.pending_since is None else self.pending_since
@@ -102,22 +102,22 @@ class Latch:
 
 @dataclass(frozen=True, slots=True)
 class AvailabilityStatus:
-    """How the machine stands, and what the decision remembers."""
+    """The node's state and the history that the next decision needs."""
 
     state: HarvestState = HarvestState.IN_USE
     since: float = 0.0
-    """Monotonic seconds at which the state began."""
+    """Monotonic time at which the state was entered."""
     causes: tuple[Cause, ...] = ()
-    """Why it is not lent now, the weightiest first."""
+    """Why the node is unavailable, most important first."""
     grace: float = 0.0
-    """While evicting: seconds for which what runs may go on."""
+    """Seconds from the start of an eviction during which tasks may keep running."""
     present_since: float | None = None
-    """Since when somebody has been back, while lending."""
+    """Monotonic time at which the `suspend_after` delay started."""
     latches: dict[Cause, Latch] = field(default_factory=dict)
 
 
 def decide(policy: Policy, observation: Observation, status: AvailabilityStatus, now: Timestamp) -> AvailabilityStatus:
-    """Return how the machine stands at `now`."""
+    """Return the next status."""
     latches = _update_latches(policy, observation.sample, status.latches, now.seconds)
     causes = _find_causes(policy, observation, status.state, latches, now)
     updated = replace(status, latches=latches, causes=causes)
@@ -131,13 +131,15 @@ def decide(policy: Policy, observation: Observation, status: AvailabilityStatus,
                 return _transition(updated, HarvestState.EVICTING, now.seconds)
             return updated if causes else _transition(updated, HarvestState.AVAILABLE, now.seconds)
         case HarvestState.EVICTING if not observation.evicted:
-            # What was frozen is not thawed any more; what may end by itself is frozen when the machine needs it.
+            # An eviction is never reversed. An urgent cause ends its grace period.
             return updated if all(cause in GRACEFUL_CAUSES for cause in causes) else replace(updated, grace=0.0)
     state = HarvestState.IN_USE if in_use else HarvestState.BLOCKED_BY_POLICY if causes else HarvestState.AVAILABLE
     return updated if state is status.state else _transition(updated, state, now.seconds)
 
 
-def _decide_while_available(policy: Policy, status: AvailabilityStatus, now: float, input_age: float | None) -> AvailabilityStatus:
+def _decide_while_available(
+    policy: Policy, status: AvailabilityStatus, now: float, input_age: float | None
+) -> AvailabilityStatus:
     causes = status.causes
     if not causes:
         return replace(status, present_since=None)
@@ -159,14 +161,13 @@ def _transition(status: AvailabilityStatus, state: HarvestState, now: float) -> 
 
 
 def apply_policy_change(policy: Policy, sample: Sample, status: AvailabilityStatus) -> AvailabilityStatus:
-    """Return how the machine stands when its policy has changed: what that allows now needs no dwell time."""
+    """Clear the conditions that a new policy permits, without the usual delay."""
     checks = _check_thresholds(policy, sample)
     latches = {cause: latch if checks[cause][0] else Latch() for cause, latch in status.latches.items()}
     return replace(status, latches=latches)
 
 
 def _update_latches(policy: Policy, sample: Sample, previous: dict[Cause, Latch], now: float) -> dict[Cause, Latch]:
-    """Return the conditions with two thresholds as they are after one look."""
     return {
         cause: previous.get(cause, Latch()).update(over, under, now, trigger_delay, get_clear_delay(cause))
         for cause, (over, under, trigger_delay) in _check_thresholds(policy, sample).items()
@@ -174,10 +175,7 @@ def _update_latches(policy: Policy, sample: Sample, previous: dict[Cause, Latch]
 
 
 def _check_thresholds(policy: Policy, sample: Sample) -> dict[Cause, tuple[bool, bool, float]]:
-    """Return whether each condition is over its upper threshold, or under its lower, and how long it takes to count.
-
-    A fact that nobody knows turns nothing on.
-    """
+    """Return ``(over, under, trigger_delay)`` for each latch. Unknown metrics trigger nothing."""
     low = sample.battery is not None and not sample.charging and sample.battery < policy.min_battery
     unplugged = policy.only_on_charger and sample.charging is False
     charged = sample.battery is None or bool(sample.charging) or sample.battery >= policy.min_battery + BATTERY_MARGIN
@@ -202,7 +200,7 @@ def _check_thresholds(policy: Policy, sample: Sample) -> dict[Cause, tuple[bool,
 
 
 def get_clear_delay(cause: Cause) -> float:
-    """Return for how many seconds a condition with two thresholds must be over until it counts no more."""
+    """Return the seconds that a condition must be absent before it clears."""
     return LOAD_CLEAR_DELAY if cause is Cause.LOAD else DEFAULT_CLEAR_DELAY
 
 
@@ -231,14 +229,14 @@ def _find_causes(
 
 
 def _has_recent_input(policy: Policy, observation: Observation, state: HarvestState) -> bool:
-    """Return whether somebody is there; one who was away briefly finds everything as it was left."""
+    """Return whether the owner is present. A desktop whose input cannot be read counts as in use."""
     if observation.input_age is None:
         return observation.desktop
     return observation.input_age < get_idle_threshold(policy, state)
 
 
 def get_idle_threshold(policy: Policy, state: HarvestState) -> float:
-    """Return for how many seconds after the last input the owner counts as present."""
+    """Return the seconds without input after which the owner counts as absent."""
     if state is HarvestState.SUSPENDED:
         return policy.resume_after
     return min(policy.resume_after, policy.idle_after) if state is HarvestState.AVAILABLE else policy.idle_after

@@ -217,7 +217,7 @@ def _with_system(command: Callable[..., Any]) -> Callable[..., Any]:
 @with_agent_home
 def install_service(system: bool, home: Path | None) -> None:
     """Install and start the service of a machine that has joined; `mesh join --install-service` does both."""
-    from computemesh.node_agent.platforms.services import install, get_service
+    from computemesh.node_agent.platforms.services import get_service, install
     from computemesh.security.credentials import home_directory
 
     install(*get_service(home_directory(home), system=system))
@@ -241,8 +241,8 @@ def uninstall_service(system: bool, home: Path | None) -> None:
 @with_agent_home
 def service_status(system: bool, home: Path | None) -> None:
     """Say whether the service is installed and runs."""
-    from computemesh.node_agent.platforms.services import get_status as said
     from computemesh.node_agent.platforms.services import get_service
+    from computemesh.node_agent.platforms.services import get_status as said
     from computemesh.security.credentials import home_directory
 
     _, manager = get_service(home_directory(home), system=system)

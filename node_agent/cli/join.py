@@ -36,10 +36,10 @@ from computemesh.node_agent.deploy.upgrade import pop_upgrade_events, switch_ver
 from computemesh.node_agent.logs import configure_agent_logging
 from computemesh.node_agent.migration.helper.settings import find_user_directory
 from computemesh.node_agent.monitor.gpu import find_gpus
-from computemesh.node_agent.monitor.inventory import get_core_speed, get_cpu_model, collect_node_info
+from computemesh.node_agent.monitor.inventory import collect_node_info, get_core_speed, get_cpu_model
 from computemesh.node_agent.platforms.linux.cgroups import CgroupLimits, lowers_priority, probe_mechanism
 from computemesh.node_agent.platforms.processes import die_with_parent
-from computemesh.node_agent.platforms.services import list_services, install, uninstall, get_default_service
+from computemesh.node_agent.platforms.services import get_default_service, install, list_services, uninstall
 from computemesh.node_agent.resources.allocation import Allocation, CpuShare, parse_cpu_share, parse_memory_limit
 from computemesh.node_agent.resources.sandbox import select_sandbox
 from computemesh.node_agent.status import open_status_line

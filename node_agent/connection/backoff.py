@@ -1,4 +1,4 @@
-"""How long to wait before trying again: longer each time, within a bound, and never all machines at once."""
+"""Exponential backoff with jitter, which keeps nodes from retrying in lockstep."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from random import Random
 
 
 class ExponentialBackoff:
-    """Delays in seconds that double from `first` to `most`, each shortened by up to half at random."""
+    """Delays in seconds that double from `initial` to `maximum`. Each is randomly shortened by up to half."""
 
     def __init__(self, initial: float, maximum: float, random: Random) -> None:
         self._initial = initial
@@ -16,11 +16,11 @@ class ExponentialBackoff:
 
     def next(self) -> float:
         """Return the next delay."""
-        # The exponent is bounded too, lest a year of tries overflow.
+        # Cap the exponent to avoid an overflow.
         delay = min(self._maximum, self._initial * 2.0 ** min(self._attempts, 40))
         self._attempts += 1
         return delay * self._random.uniform(0.5, 1.0)
 
     def reset(self) -> None:
-        """Begin anew after a success."""
+        """Return to the initial delay."""
         self._attempts = 0

@@ -1,4 +1,4 @@
-"""The agent's side of its WebSocket to the driver: hello, beats out, orders in, and what the network is like."""
+"""The agent's WebSocket to the driver, its outgoing queue, and network measurements."""
 
 from __future__ import annotations
 
@@ -6,11 +6,9 @@ import asyncio
 import contextlib
 import http.client
 import json
-import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any
 
 import msgspec
 from tornado.httpclient import HTTPClientError, HTTPRequest
@@ -19,30 +17,35 @@ from tornado.websocket import WebSocketClientConnection, WebSocketClosedError, W
 from computemesh.exceptions import AuthenticationError, DriverError, DriverUnreachableError, RequestRejectedError
 from computemesh.models.node import NodeInfo, Sample
 from computemesh.net.address import parse_address
+from computemesh.net.api_client import translate_connection_error
 from computemesh.protocol.agent import DriverToAgent, Heartbeat, HeartbeatAck, Hello, Leave, Leaving, Welcome
-from computemesh.protocol.base import PROTOCOL_VERSION, Message, NodeEvent
+from computemesh.protocol.base import Message, NodeEvent
 from computemesh.protocol.codec import decode_known, encode
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
-
-logger = logging.getLogger("computemesh.node_agent")
-
+from computemesh.utils.errors import log_and_suppress
 
 REJECTED_CLOSE_CODE = 4403
-"""WebSocket close code of the driver: the reason is for the person at this machine."""
+"""WebSocket close code with which the driver rejects a node. The close reason is shown to the user."""
 CONNECT_TIMEOUT = 10.0
 PROBE_TIMEOUT = 2.0
-"""How long the driver may take to answer after the network has changed."""
+"""Seconds that the driver has to respond after a network change."""
 LEAVE_TIMEOUT = 2.0
 MAX_MISSED_ACKS = 5
-"""Beats without an answer after which the connection counts as gone."""
 SMOOTHING = 0.2
-"""Weight of the newest round trip in the running mean."""
+"""Weight of the newest value in the moving average of round-trip times."""
 PROBE_BYTES = 2_000_000
+MAX_SAMPLES = 600
+MAX_EVENTS = 200
+SAMPLES_PER_HEARTBEAT = 120
 
 
 class DriverWebSocket:
-    """One connection to the driver, from hello to its end."""
+    """Sends heartbeats to the driver and receives its commands. Each call of `run` opens a new connection.
+
+    `on_round_trip` receives each heartbeat's round-trip time in seconds. `on_persisted` receives the sequence number of
+    the last heartbeat whose samples the driver has written to disk.
+    """
 
     def __init__(
         self,
@@ -53,8 +56,6 @@ class DriverWebSocket:
         on_round_trip: Callable[[float], None],
         on_persisted: Callable[[int], None] = lambda sequence: None,
     ) -> None:
-        """`beat` makes the next beat, `ordered` takes what the driver says, `measured` a round trip in seconds, and
-        `kept` the number of the last beat whose samples the driver has on disk."""
         self._identity = identity
         self._hello = hello
         self._make_heartbeat = make_heartbeat
@@ -71,15 +72,19 @@ class DriverWebSocket:
         self._welcomed = asyncio.Event()
         self._running = False
         self.unschedulable_reasons: tuple[str, ...] = ()
-        """Why the driver gives this node no tasks, as it last said."""
+        """Why the driver assigns no tasks to this node, as of the last acknowledgment."""
 
     async def run(self) -> None:
-        """Connect and speak until the connection ends or is given up; it always ends by an error.
+        """Connect and exchange messages until the connection closes. Never returns normally.
 
-        Raises:
-            Refused: the driver wants nothing of this node, with its reason.
-            AuthenticationError: one of the two certificates does not count.
-            DriverUnreachableError: nobody answers, or the connection broke.
+        Raises
+        ------
+        RequestRejectedError
+            If the driver rejects or removes this node.
+        AuthenticationError
+            If either certificate is not trusted.
+        DriverUnreachableError
+            If the connection fails or `disconnect` is called.
         """
         self._disconnect_requested.clear()
         self._running = True
@@ -89,7 +94,7 @@ class DriverWebSocket:
             await asyncio.wait({communication, disconnect}, return_when=asyncio.FIRST_COMPLETED)
             if communication.done():
                 communication.result()
-            raise DriverUnreachableError(f"The connection to the driver at {self._identity.driver} is made anew")
+            raise DriverUnreachableError(f"Reconnecting to the driver at {self._identity.driver}.")
         finally:
             communication.cancel()
             disconnect.cancel()
@@ -117,7 +122,7 @@ class DriverWebSocket:
                 if isinstance(error, Exception):
                     raise error
         except TimeoutError:
-            raise DriverUnreachableError(f"The driver at {host}:{port} took the connection but says nothing") from None
+            raise DriverUnreachableError(f"The handshake with the driver at {host}:{port} timed out.") from None
         except WebSocketClosedError:
             raise self._make_close_error() from None
         finally:
@@ -126,26 +131,26 @@ class DriverWebSocket:
             self._socket = None
 
     def set_identity(self, identity: Identity) -> None:
-        """Speak with the driver at another address from the next connection on."""
+        """Use this identity and its driver address for subsequent connections."""
         self._identity = identity
 
     @property
     def info(self) -> NodeInfo:
-        """What the driver is told that this node is."""
+        """The inventory that is advertised to the driver."""
         return self._hello.info
 
     def update_info(self, info: NodeInfo) -> None:
-        """Tell the driver of other facts, by a new hello, if they are other."""
+        """Reconnect if the inventory has changed, because it is sent only in the handshake."""
         if info != self._hello.info:
             self._hello = msgspec.structs.replace(self._hello, info=info)
             self.disconnect()
 
     def disconnect(self) -> None:
-        """Let go of the connection: what is at its other end may have given it up long ago."""
+        """Close the connection, or cancel the current connection attempt."""
         self._disconnect_requested.set()
 
     def check_alive(self) -> None:
-        """The network is another: hang up unless the driver answers soon, and try no longer on the old one."""
+        """Disconnect unless the driver responds within `PROBE_TIMEOUT`. Cancel any pending connection attempt."""
         if self._socket is None:
             self.disconnect()
         else:
@@ -156,11 +161,11 @@ class DriverWebSocket:
             self.disconnect()
 
     def send_heartbeat(self) -> None:
-        """Beat outside the rhythm: something has changed that the driver should know at once."""
+        """Send the next heartbeat immediately."""
         self._heartbeat_due.set()
 
     async def sync(self, timeout: float) -> bool:
-        """Beat now and wait for the driver's answer; return whether it came within `patience` seconds."""
+        """Send a heartbeat, and return whether the driver acknowledged it within `timeout` seconds."""
         if self._socket is None:
             return False
         self._acknowledged.clear()
@@ -172,7 +177,7 @@ class DriverWebSocket:
         return False
 
     def send(self, message: Message) -> bool:
-        """Send `message` if the connection stands; returns whether it does."""
+        """Send a message. Return False if there is no connection."""
         if self._socket is None:
             return False
         with contextlib.suppress(WebSocketClosedError):
@@ -181,7 +186,7 @@ class DriverWebSocket:
         return False
 
     async def leave(self, reason: str, permanent: bool = False) -> None:
-        """Say goodbye, on the connection that is being made if need be, and wait a moment for it to be heard."""
+        """Announce that this node leaves, and wait up to `LEAVE_TIMEOUT` for the driver to close the connection."""
         if not self._running:
             return
         with contextlib.suppress(TimeoutError):
@@ -198,22 +203,23 @@ class DriverWebSocket:
             raise WebSocketClosedError
         self._socket.write_message(encode(message))
 
-    async def _read(self) -> Any:
+    async def _read(self) -> Message | None:
         if self._socket is None:
             raise WebSocketClosedError
         data = await self._socket.read_message()
         if data is None:
             raise self._make_close_error()
-        return decode_known(data, DriverToAgent)
+        message: Message | None = decode_known(data, DriverToAgent)
+        return message
 
     def _make_close_error(self) -> DriverError:
         code = self._socket.close_code if self._socket is not None else None
         reason = self._socket.close_reason if self._socket is not None else None
         if code == REJECTED_CLOSE_CODE:
             return RequestRejectedError(
-                f"The driver at {self._identity.driver} turned this node away: {reason or 'no reason'}", 403
+                f"The driver at {self._identity.driver} rejected this node: {reason or 'no reason given'}", 403
             )
-        return DriverUnreachableError(f"The connection to the driver at {self._identity.driver} broke")
+        return DriverUnreachableError(f"Lost the connection to the driver at {self._identity.driver}.")
 
     def _handle_message(self, message: Message | None) -> None:
         if message is None:
@@ -230,7 +236,7 @@ class DriverWebSocket:
         if isinstance(message, Welcome):
             self._heartbeat_interval = message.heartbeat_interval
         if isinstance(message, Leave):
-            raise RequestRejectedError(f"The driver sent this node away: {message.reason}", 403)
+            raise RequestRejectedError(f"The driver removed this node: {message.reason}", 403)
         self._on_message(message)
 
     async def _read_loop(self) -> None:
@@ -245,9 +251,11 @@ class DriverWebSocket:
             self._heartbeat_due.clear()
             self._send_times[sequence] = time.monotonic()
             self._write(self._make_heartbeat(sequence))
-            overdue = [sent for sent in self._send_times.values() if time.monotonic() - sent > self._heartbeat_interval / 2]
+            overdue = [
+                sent for sent in self._send_times.values() if time.monotonic() - sent > self._heartbeat_interval / 2
+            ]
             if len(overdue) > MAX_MISSED_ACKS:
-                raise DriverUnreachableError(f"The driver at {self._identity.driver} has stopped answering")
+                raise DriverUnreachableError(f"The driver at {self._identity.driver} has stopped responding.")
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._heartbeat_interval):
                     await self._heartbeat_due.wait()
@@ -265,39 +273,38 @@ async def _connect(identity: Identity, host: str, port: int) -> WebSocketClientC
     except HTTPClientError as error:
         raise _translate_http_error(error, host, port) from None
     except WebSocketError:
-        raise DriverUnreachableError(f"What answers at {host}:{port} is no driver") from None
-    except (OSError, TimeoutError) as error:
-        from computemesh.net.api_client import translate_connection_error
-
-        raise translate_connection_error(error if isinstance(error, OSError) else TimeoutError(), host, port) from None
+        raise DriverUnreachableError(f"The server at {host}:{port} is not a ComputeMesh driver.") from None
+    except OSError as error:
+        raise translate_connection_error(error, host, port) from None
 
 
 def _translate_http_error(error: HTTPClientError, host: str, port: int) -> DriverError:
     message = ""
     if error.response is not None and error.response.body:
-        with contextlib.suppress(ValueError, AttributeError):
+        with log_and_suppress(ValueError, AttributeError):
             message = json.loads(error.response.body).get("error", "")
     if error.code == 401:
         return AuthenticationError(
-            message or f"The driver at {host}:{port} does not accept this node's certificate: join again"
+            message
+            or f"The driver at {host}:{port} rejected this node's certificate. Run `mesh join` with a new token."
         )
     if error.code == 599:
-        return DriverUnreachableError(f"No answer from the driver at {host}:{port}: {error.message}")
+        return DriverUnreachableError(f"No response from the driver at {host}:{port}: {error.message}")
+    fallback = f"The driver at {host}:{port} returned HTTP status {error.code}."
     if error.code >= 500:
-        return DriverUnreachableError(f"The driver at {host}:{port} answered with status {error.code}")
-    return RequestRejectedError(message or f"The driver at {host}:{port} answered with status {error.code}", error.code)
+        return DriverUnreachableError(fallback)
+    return RequestRejectedError(message or fallback, error.code)
 
 
 def update_moving_average(mean: float, newest: float) -> float:
-    """Return the running mean of round trips, in seconds; the first counts whole."""
+    """Add a value to an exponential moving average. A `mean` of 0 stands for no previous values."""
     return newest if mean == 0 else mean + SMOOTHING * (newest - mean)
 
 
 def measure_throughput(identity: Identity, size: int = PROBE_BYTES) -> float:
-    """Return bits per second between this machine and the driver, the slower direction; blocks meanwhile.
+    """Return the lower of the upload and download rates to the driver, in bits per second.
 
-    Raises:
-        DriverUnreachableError: it could not be measured.
+    This call blocks. It raises `DriverUnreachableError` if a transfer fails.
     """
     host, port = parse_address(identity.driver)
     connection = http.client.HTTPSConnection(
@@ -310,38 +317,26 @@ def measure_throughput(identity: Identity, size: int = PROBE_BYTES) -> float:
             _time_request(connection, "GET", f"/v1/throughput?bytes={size}", None, 200),
         ]
     except (OSError, http.client.HTTPException) as error:
-        raise DriverUnreachableError(f"The throughput to {host}:{port} could not be measured: {error}") from None
+        raise DriverUnreachableError(f"Cannot measure the throughput to {host}:{port}: {error}") from None
     finally:
         connection.close()
     return 8 * size / max(*times, 1e-6)
 
 
-def _time_request(connection: http.client.HTTPSConnection, method: str, path: str, body: bytes | None, expected_status: int) -> float:
+def _time_request(
+    connection: http.client.HTTPSConnection, method: str, path: str, body: bytes | None, expected_status: int
+) -> float:
     start = time.monotonic()
     connection.request(method, path, body)
     response = connection.getresponse()
     response.read()
     if response.status != expected_status:
-        raise http.client.HTTPException(f"{method} {path} was answered with status {response.status}")
+        raise http.client.HTTPException(f"{method} {path} returned HTTP status {response.status}")
     return time.monotonic() - start
 
 
-def hello_of(info: NodeInfo, incarnation: int) -> Hello:
-    """Return the first word of a connection."""
-    return Hello(version=PROTOCOL_VERSION, incarnation=incarnation, info=info)
-
-
-# What an agent has to tell its driver, kept while that is away and until it is on disk there.
-
-
-MAX_SAMPLES = 600
-"""Samples that wait for a driver that is away."""
-SAMPLES_PER_HEARTBEAT = 120
-MAX_EVENTS = 200
-
-
 class Outbox:
-    """Samples, which go with the beats, and reports for the journal."""
+    """Bounded queues of samples and events for the driver. Samples are retained until the driver has persisted them."""
 
     def __init__(self, events: Iterable[NodeEvent] = ()) -> None:
         self._samples: deque[Sample] = deque(maxlen=MAX_SAMPLES)
@@ -349,31 +344,31 @@ class Outbox:
         self._events = deque(events, maxlen=MAX_EVENTS)
 
     def add_sample(self, sample: Sample) -> None:
-        """Take a new sample."""
+        """Queue a sample."""
         self._samples.append(sample)
 
     def add_event(self, event: NodeEvent) -> None:
-        """Take something for the journal, told now or when the driver is there again."""
+        """Queue an event for the driver's journal."""
         self._events.append(event)
 
     def flush_events(self, send: Callable[[NodeEvent], bool]) -> None:
-        """Hand the reports to `say` for as long as it returns that it could."""
+        """Pass the queued events to `send` until it returns False."""
         while self._events and send(self._events[0]):
             self._events.popleft()
 
     def pop_samples(self, sequence: int) -> tuple[Sample, ...]:
-        """Return what goes with the beat of this number."""
+        """Return the samples to send with heartbeat number `sequence`."""
         samples = [self._samples.popleft() for _ in range(min(len(self._samples), SAMPLES_PER_HEARTBEAT))]
         self._unacknowledged.append((sequence, samples))
         return tuple(samples)
 
     def acknowledge(self, sequence: int) -> None:
-        """The driver has what was said up to a beat on disk."""
+        """Discard the samples of all heartbeats up to and including `sequence`."""
         while self._unacknowledged and self._unacknowledged[0][0] <= sequence:
             self._unacknowledged.popleft()
 
     def requeue(self) -> None:
-        """Say again to the next connection what this one's driver may not have kept."""
+        """Queue the unacknowledged samples again after a disconnect."""
         while self._unacknowledged:
             _, samples = self._unacknowledged.pop()
             self._samples.extendleft(reversed(samples))

@@ -11,10 +11,10 @@ from random import Random
 
 from computemesh.exceptions import DriverError
 from computemesh.models.node import NetworkStats, NodeInfo
-from computemesh.node_agent.connection.client import DriverWebSocket, Outbox, hello_of, measure_throughput, update_moving_average
+from computemesh.node_agent.connection.client import DriverWebSocket, Outbox, measure_throughput, update_moving_average
 from computemesh.node_agent.connection.reconnect import Reconnector
-from computemesh.protocol.agent import WORKER_DIED, Heartbeat, Welcome
-from computemesh.protocol.base import Message, NodeEvent
+from computemesh.protocol.agent import WORKER_DIED, Heartbeat, Hello, Welcome
+from computemesh.protocol.base import PROTOCOL_VERSION, Message, NodeEvent
 from computemesh.security.credentials import Identity, write_private
 
 logger = logging.getLogger(__name__)
@@ -28,8 +28,11 @@ class DriverSession:
     def __init__(self, identity: Identity, info: NodeInfo, outbox: Outbox, random: Random) -> None:
         self.outbox = outbox
         self.network = NetworkStats()
-        hello = hello_of(info, _next_incarnation(identity.directory / "incarnation"))
-        self.connection = DriverWebSocket(identity, hello, self._next_heartbeat, self._dispatch, self._add_round_trip, outbox.acknowledge)
+        incarnation = _next_incarnation(identity.directory / "incarnation")
+        hello = Hello(version=PROTOCOL_VERSION, incarnation=incarnation, info=info)
+        self.connection = DriverWebSocket(
+            identity, hello, self._next_heartbeat, self._dispatch, self._add_round_trip, outbox.acknowledge
+        )
         self.reconnector = Reconnector(identity, self.connection, outbox.requeue, random)
 
     async def run(self, make_heartbeat: Callable[[int], Heartbeat], handler: Callable[[Message], None]) -> None:

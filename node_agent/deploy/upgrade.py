@@ -23,8 +23,7 @@ from typing import NoReturn
 from computemesh import __version__, config
 from computemesh.exceptions import ComputeMeshError, ConfigurationError, DriverUnreachableError
 from computemesh.net.address import parse_address
-from computemesh.node_agent.deploy.install import current_installation
-from computemesh.node_agent.deploy.install import get_executable
+from computemesh.node_agent.deploy.install import current_installation, get_executable
 from computemesh.node_agent.monitor.accounting import ProcessAccounting
 from computemesh.protocol.agent import PrepareUpgrade
 from computemesh.protocol.base import NodeEvent

@@ -1,4 +1,4 @@
-"""The CPU time and memory of our own processes: the worker and everything below it."""
+"""CPU time and memory usage of the process trees that the agent starts."""
 
 from __future__ import annotations
 
@@ -8,22 +8,23 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.node_agent.platforms.processes import LINUX, ProcessUsage, get_usage, walk_tree
+from computemesh.node_agent.platforms.base import ProcessUsage
+from computemesh.node_agent.platforms.processes import LINUX, get_usage, walk_tree
 
 
 @dataclass(frozen=True, slots=True)
 class TrackedProcess:
-    """One process of ours; memory in bytes."""
+    """A process in a tracked tree."""
 
     pid: int
     usage: ProcessUsage
 
 
 class ProcessAccounting:
-    """Adds up what our processes have used, whichever of them have ended meanwhile.
+    """Sums the CPU time of process trees, including processes that have exited.
 
-    A parent's own figures include the children that it has reaped, so the sum over the living loses nothing; between
-    a child's end and its being reaped the sum may dip for a moment, so it counts only as far as it grows.
+    A parent's CPU time includes its reaped children. A tree's sum can drop briefly between a child's exit and its
+    reaping, so the maximum so far is used.
     """
 
     def __init__(
@@ -37,19 +38,19 @@ class ProcessAccounting:
         self._untracked_cpu = 0.0
 
     def track(self, root: int) -> None:
-        """Count the tree under `root` from now on, until it is gone."""
+        """Start tracking `root` and its descendants."""
         self._roots[root] = 0.0
 
     def untrack(self, root: int) -> None:
-        """Keep what the tree under `root` has used, and look at it no more."""
+        """Stop tracking a tree. Its CPU time remains in the total."""
         self._untracked_cpu += self._roots.pop(root, 0.0)
 
     def is_tracked(self, root: int) -> bool:
-        """Return whether the tree under `root` is one of ours."""
+        """Return whether `root` is the root of a tracked tree."""
         return root in self._roots
 
     def sample(self) -> tuple[float, list[TrackedProcess]]:
-        """Return the CPU seconds used by us so far, this process included, and who is there now."""
+        """Return the total CPU seconds, including the agent's, and the current processes."""
         processes: list[TrackedProcess] = []
         for root, cpu_time in self._roots.items():
             members = self._sample_tree(root)
@@ -59,16 +60,15 @@ class ProcessAccounting:
 
 
 def sample_tree(root: int) -> list[TrackedProcess]:
-    """Return `root` and all below it that are alive."""
+    """Return the usage of `root` and its descendants, parents first."""
     usages = ((pid, get_usage(pid)) for pid in walk_tree(root))
     return [TrackedProcess(pid, usage) for pid, usage in usages if usage is not None]
 
 
 def read_pss(pid: int) -> int | None:
-    """Return the memory of a process in bytes with shared pages counted in part (PSS); None when it cannot be known.
+    """Return the proportional set size (PSS) of a process in bytes, or None if it is unavailable.
 
-    Capsules share most of their pages with the process they were forked from, so adding up resident memory counts
-    those once for each.
+    Task processes share most of their pages with the fork server, so a sum of RSS would count those repeatedly.
     """
     if LINUX:
         with contextlib.suppress(OSError):
@@ -79,7 +79,7 @@ def read_pss(pid: int) -> int | None:
 
 
 def measure_tree_memory(roots: Iterable[int]) -> int:
-    """Return the memory of the trees below `roots` in bytes; resident, where another user's is not told better."""
+    """Return the memory of the trees in bytes. Uses RSS where PSS is unreadable, as for other users' processes."""
     members = (member for root in roots for member in sample_tree(root))
     return sum(read_pss(member.pid) or member.usage.memory for member in members)
 
@@ -87,9 +87,9 @@ def measure_tree_memory(roots: Iterable[int]) -> int:
 def select_oom_victim(
     members: list[TrackedProcess], limit: int, get_pss: Callable[[int], int | None] = read_pss
 ) -> tuple[TrackedProcess, int] | None:
-    """Return the process to end, and what all use, when our processes together use more than `limit` bytes.
+    """Return the largest process and the total memory if the total exceeds `limit` bytes, otherwise None.
 
-    Resident memory is looked at first, since it costs nothing more; it is never less than the real sum.
+    RSS is checked first, because it is already known and is an upper bound of PSS.
     """
     if sum(member.usage.memory for member in members) <= limit:
         return None

@@ -1,8 +1,7 @@
-"""What this machine is, as it tells the driver once per connection."""
+"""The hardware and software inventory that the agent sends to the driver when it connects."""
 
 from __future__ import annotations
 
-import contextlib
 import getpass
 import ipaddress
 import json
@@ -27,10 +26,18 @@ from computemesh.node_agent.resources.allocation import CpuShare
 from computemesh.policy.model import Policy
 from computemesh.policy.schedule import Calendar, validate_timezone
 from computemesh.security.credentials import write_private
+from computemesh.utils.errors import log_and_suppress
+
+BENCHMARK_VERSION = 1
+"""Increment this when the benchmark changes, to invalidate cached results."""
+BENCHMARK_ROUNDS = 15
+BENCHMARK_ITERATIONS = 20_000
+"""Per round. Rounds are short so that some run without interruption."""
+MAX_INTERFACES = 4
 
 
 def get_cpu_model(cpuinfo: Path = Path("/proc/cpuinfo")) -> str:
-    """Return the CPU's marketing name, else the architecture."""
+    """Return the CPU's model name, or the architecture if the name is unknown."""
     if sys.platform == "linux":
         try:
             text = cpuinfo.read_text("utf-8", "replace")
@@ -49,7 +56,7 @@ def get_cpu_model(cpuinfo: Path = Path("/proc/cpuinfo")) -> str:
 
 
 def get_os_name() -> str:
-    """Return the operating system's name and version as its users know them, such as ``Debian GNU/Linux 12``."""
+    """Return the operating system's name and version, such as ``Debian GNU/Linux 12``."""
     if sys.platform == "linux":
         try:
             return platform.freedesktop_os_release()["PRETTY_NAME"]
@@ -61,32 +68,32 @@ def get_os_name() -> str:
 
 
 def detect_container(root: Path = Path("/")) -> str:
-    """Return in which kind of container this agent is, such as ``docker``; empty: none that tells of itself.
+    """Return the container runtime, such as ``docker``, or an empty string if none is detected.
 
-    Most tell by https://systemd.io/CONTAINER_INTERFACE, two by an empty file of theirs.
+    See https://systemd.io/CONTAINER_INTERFACE. Docker and Podman create marker files instead.
     """
     for path in ("run/host/container-manager", "run/systemd/container"):
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             return (root / path).read_text("utf-8").strip()
     markers = {"docker": ".dockerenv", "podman": "run/.containerenv"}
     return next((kind for kind, marker in markers.items() if (root / marker).exists()), "")
 
 
 def list_packages() -> dict[str, str]:
-    """Return the Python packages that tasks find here: normalised name to version."""
+    """Return the versions of the installed Python packages by normalized name."""
     from packaging.utils import canonicalize_name
 
     packages: dict[str, str] = {}
     for distribution in distributions():
         name = distribution.metadata["Name"]
         if name:
-            # The first on the path is the one that imports find.
+            # The first distribution on sys.path shadows the others.
             packages.setdefault(canonicalize_name(name), distribution.version)
     return dict(sorted(packages.items()))
 
 
 def get_owner() -> str:
-    """Return whose machine this is: who was configured, else the user under whom it was joined; empty: not known."""
+    """Return the configured owner, or else the current user's name, or else an empty string."""
     if configured := config.get("agent.owner"):
         return str(configured)
     try:
@@ -107,7 +114,7 @@ def collect_node_info(
     priority: str = "",
     sandbox: str = "",
 ) -> NodeInfo:
-    """Return the facts of this machine. `speed` is a whole core's; what is lent of it stands in the facts."""
+    """Return this node's inventory. `speed` is that of a full core and is scaled by the CPU share."""
     versions = local_versions()
     return NodeInfo(
         name=name,
@@ -136,18 +143,6 @@ def collect_node_info(
     )
 
 
-# How fast one core is: a short measurement at the first join, kept for this CPU and Python.  A pass is one turn of
-# `_turns`: integer, float and list work as Python tasks do it. Measured in CPU time, best of several rounds, so that
-# whatever else runs at the moment does not make a machine look slow.
-
-
-BENCHMARK_VERSION = 1
-"""Grows when the measurement changes, so that kept figures are not mixed."""
-BENCHMARK_ROUNDS = 15
-BENCHMARK_ITERATIONS = 20_000
-"""Short, so that some of the rounds pass undisturbed."""
-
-
 def _run_workload(count: int) -> float:
     number, total, cells = 12345, 0.0, [0.0] * 64
     for index in range(count):
@@ -158,7 +153,10 @@ def _run_workload(count: int) -> float:
 
 
 def benchmark_core(clock: Callable[[], float] = time.thread_time) -> float:
-    """Return passes per second on one core, in millions. Takes a fifth of a second on a slow one."""
+    """Return the speed of one core in millions of loop iterations per second. Takes up to about 0.2 s.
+
+    The result is the best of several rounds, measured in CPU time, so that other load does not lower it.
+    """
     best = float("inf")
     for _ in range(BENCHMARK_ROUNDS):
         start = clock()
@@ -168,69 +166,61 @@ def benchmark_core(clock: Callable[[], float] = time.thread_time) -> float:
 
 
 def get_core_speed(cache_file: Path, cpu_model: str, benchmark: Callable[[], float] = benchmark_core) -> float:
-    """Return the speed of this machine's cores, from the file `kept` when it is about the same CPU and Python."""
+    """Return the benchmark result, cached per CPU model and Python version."""
     cache_key = {"version": BENCHMARK_VERSION, "cpu": cpu_model, "python": platform.python_version()}
-    try:
+    with log_and_suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
         cached = json.loads(cache_file.read_text("utf-8"))
         speed = float(cached.pop("speed"))
         if cached == cache_key and speed > 0:
             return speed
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
-        pass  # not measured yet, or unreadable: measure
     speed = benchmark()
     write_private(cache_file, json.dumps({**cache_key, "speed": speed}).encode())
     return speed
 
 
-# This machine's network cards, by which it may be woken from sleep if its owner allows that.
-
-
-MAX_INTERFACES = 4
-
-
 def list_interfaces() -> tuple[NetworkInterface, ...]:
-    """Return the cards that have an IPv4 network now."""
+    """Return the external interfaces that have an IPv4 network, for Wake-on-LAN."""
     import psutil
 
-    found = {name: card for name, each in psutil.net_if_addrs().items() if (card := _parse_interface(each)) is not None}
-    return tuple(found[name] for name in filter_external_interfaces(found))[:MAX_INTERFACES]
+    interfaces = {}
+    for name, entries in psutil.net_if_addrs().items():
+        mac, network = "", ""
+        for entry in entries:
+            if entry.family == psutil.AF_LINK:
+                mac = entry.address.lower().replace("-", ":")
+            elif entry.family == socket.AF_INET and entry.netmask and not entry.address.startswith("127."):
+                network = str(ipaddress.IPv4Network((entry.address, entry.netmask), strict=False))
+        if mac and network and not network.endswith(("/31", "/32")):  # these have no broadcast address
+            interfaces[name] = NetworkInterface(mac, network)
+    return tuple(interfaces[name] for name in filter_external_interfaces(interfaces))[:MAX_INTERFACES]
 
 
 def filter_external_interfaces(names: Iterable[str], sysfs: Path = Path("/sys/class/net")) -> list[str]:
-    """Return those interfaces that lead out of the machine: virtual ones only where there is nothing else."""
+    """Return the physical interfaces, or all except loopback if there is no physical one."""
     candidates = [name for name in names if not name.startswith("lo")]
     return [name for name in candidates if (sysfs / name / "device").exists()] or candidates
 
 
-def _parse_interface(addresses: Iterable[object]) -> NetworkInterface | None:
-    import psutil
-
-    mac, network = "", ""
-    for each in addresses:
-        family, address, mask = (getattr(each, name) for name in ("family", "address", "netmask"))
-        if family == psutil.AF_LINK:
-            mac = str(address).lower().replace("-", ":")
-        elif family == socket.AF_INET and mask and not str(address).startswith("127."):
-            network = str(ipaddress.IPv4Network((address, mask), strict=False))
-    return NetworkInterface(mac, network) if mac and network and not network.endswith(("/31", "/32")) else None
-
-
-def make_wake_on_lan_info(policy: Policy, paused: bool, interfaces: tuple[NetworkInterface, ...]) -> WakeOnLanInfo | None:
-    """Return how the mesh may wake this machine; None when its owner does not let it, or has paused it."""
+def make_wake_on_lan_info(
+    policy: Policy, paused: bool, interfaces: tuple[NetworkInterface, ...]
+) -> WakeOnLanInfo | None:
+    """Return how and when this node may be woken, or None if it is paused or Wake-on-LAN is disabled."""
     if not policy.wake_on_lan or paused or not interfaces:
         return None
     return WakeOnLanInfo(interfaces, _with_timezone(policy.calendar, get_local_timezone()))
 
 
 def _with_timezone(calendar: Calendar, zone: str) -> Calendar:
-    """Return a calendar that means the same on a machine in another time zone."""
+    """Make the time zone explicit, because the driver may be in a different one."""
     return replace(
-        calendar, zone=calendar.zone or zone, constraints=tuple(_with_timezone(constraint, zone) for constraint in calendar.constraints)
+        calendar,
+        zone=calendar.zone or zone,
+        constraints=tuple(_with_timezone(constraint, zone) for constraint in calendar.constraints),
     )
 
 
 def get_local_timezone(link: Path = Path("/etc/localtime")) -> str:
-    """Return the name of this machine's time zone; empty where it is not told."""
+    """Return this machine's IANA time zone, or an empty string if it is unknown."""
     _, _, linked = str(link.resolve()).partition("zoneinfo/")
     for name in (os.environ.get("TZ", "").removeprefix(":"), linked):
         with suppress(ValueError):

@@ -1,58 +1,66 @@
-"""Which networks the machine is on, and whether they are metered, as far as the platform tells."""
+"""Detects which networks this machine is connected to and whether they are metered."""
 
 from __future__ import annotations
 
 import contextlib
 import ipaddress
 import socket
+import subprocess
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any
 
 from computemesh.models.node import enclosing_sites
+from computemesh.node_agent.platforms.linux.dbus import DBusClient
 from computemesh.policy.values import is_subnet
+from computemesh.utils.errors import log_and_suppress
 
 NM = "org.freedesktop.NetworkManager"
 METERED = {1: True, 3: True, 2: False, 4: False}
-"""NMMetered: 1 and 3 are yes and a guess of yes, 2 and 4 no and a guess of no; 0 is unknown."""
+"""Values of NetworkManager's NMMetered enum. 3 and 4 are guesses, and 0 is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkState:
-    """The networks of this machine at one moment."""
+    """This machine's current network connections."""
 
     addresses: frozenset[str] = frozenset()
     names: frozenset[str] = frozenset()
-    """Of connections, such as Wi-Fis; empty where nobody tells."""
+    """Connection names, such as Wi-Fi SSIDs. Empty without NetworkManager."""
     metered: bool | None = None
 
 
 def is_network_allowed(
     networks: NetworkState, allowlist: frozenset[str] | None, sites: Mapping[str, Sequence[str]] = MappingProxyType({})
 ) -> bool:
-    """Return whether the machine is on a network that `wanted` names: by subnet, by name or by site; None allows all.
+    """Return whether the machine is on an allowed network.
 
-    `sites` has the subnets of the mesh's sites; a site such as london has all of london/floor2.
+    `allowlist` holds subnets, connection names and site names. None allows any network. `sites` maps site names to
+    subnets. A site includes its nested sites: ``london`` covers ``london/floor2``.
     """
     if allowlist is None or allowlist & networks.names:
         return True
     subnets = [entry for entry in allowlist if is_subnet(entry)]
-    subnets += [subnet for site, site_subnets in sites.items() if allowlist.intersection(enclosing_sites(site)) for subnet in site_subnets]
+    subnets += [
+        subnet
+        for site, site_subnets in sites.items()
+        if allowlist.intersection(enclosing_sites(site))
+        for subnet in site_subnets
+    ]
     ranges = [ipaddress.ip_network(entry, strict=False) for entry in subnets]
     return any(ipaddress.ip_address(address) in subnet for address in networks.addresses for subnet in ranges)
 
 
 def read_network_state(bus: str = "SYSTEM") -> NetworkState:
-    """Look at this machine; on Linux NetworkManager is asked too, where there is one."""
+    """Read the IP addresses and, where available, the connection names and the metered flag."""
     addresses = frozenset(_list_addresses())
     if sys.platform == "linux":
-        with contextlib.suppress(OSError, ImportError, KeyError, ValueError):
+        with log_and_suppress(OSError, ImportError, KeyError, ValueError):
             metered, names = _query_network_manager(bus)
             return NetworkState(addresses, frozenset(names), metered)
     if sys.platform == "win32":
-        with contextlib.suppress(OSError, AttributeError):
+        with log_and_suppress(OSError, AttributeError, subprocess.SubprocessError):
             return NetworkState(addresses, frozenset(), _is_metered_on_windows())
     return NetworkState(addresses)
 
@@ -69,50 +77,22 @@ def _list_addresses() -> Iterable[str]:
 
 
 def _query_network_manager(bus: str) -> tuple[bool | None, list[str]]:
-    """Return its property ``Metered`` and the names of its active connections (NetworkManager's D-Bus API)."""
-    from jeepney import DBusAddress, new_method_call
-    from jeepney.io.blocking import open_dbus_connection
-    from jeepney.low_level import MessageType
-
-    connection = open_dbus_connection(bus)
-
-    def ask(path: str, interface: str, name: str) -> Any:
-        address = DBusAddress(path, bus_name=NM, interface="org.freedesktop.DBus.Properties")
-        reply = connection.send_and_get_reply(new_method_call(address, "Get", "ss", (interface, name)), timeout=1)
-        if reply.header.message_type is not MessageType.method_return:
-            raise OSError(f"NetworkManager: {reply.body[0] if reply.body else 'error'}")
-        return reply.body[0][1]
-
-    try:
-        metered = METERED.get(ask("/org/freedesktop/NetworkManager", NM, "Metered"))
-        active = ask("/org/freedesktop/NetworkManager", NM, "ActiveConnections")
-        return metered, [str(ask(path, f"{NM}.Connection.Active", "Id")) for path in active]
-    finally:
-        connection.close()
+    """Return the metered flag and the names of the active connections."""
+    with contextlib.closing(DBusClient(bus, NM)) as client:
+        metered = METERED.get(client.get_property("/org/freedesktop/NetworkManager", NM, "Metered"))
+        active = client.get_property("/org/freedesktop/NetworkManager", NM, "ActiveConnections")
+        return metered, [str(client.get_property(path, f"{NM}.Connection.Active", "Id")) for path in active]
 
 
 def _is_metered_on_windows() -> bool | None:
-    """Return what INetworkCostManager says (netlistmgr.h): bits 2 and 4 are fixed and variable cost, 0x40000 roaming.
-
-    Through PowerShell's WinRT projection, since COM from ctypes would be a page of its own.
-    """
-    import subprocess
-
+    # PowerShell can call WinRT directly, whereas ctypes would need COM bindings.
     script = (
         "[Windows.Networking.Connectivity.NetworkInformation,Windows,ContentType=WindowsRuntime] > $null;"
         "$p=[Windows.Networking.Connectivity.NetworkInformation]::GetInternetConnectionProfile();"
         'if($p){$c=$p.GetConnectionCost(); "$($c.NetworkCostType) $($c.Roaming)"}'
     )
     command = ["powershell", "-NoProfile", "-NonInteractive", "-Command", script]
-    try:
-        fields = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout.split()
-    except (OSError, subprocess.SubprocessError):
-        return None
-    return cost_is_metered(fields)
-
-
-def cost_is_metered(fields: list[str]) -> bool | None:
-    """Return whether a connection's cost type and roaming, as PowerShell prints them, mean that it is metered."""
+    fields = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout.split()
     if len(fields) != 2:
         return None
     return fields[0] in ("Fixed", "Variable") or fields[1] == "True"

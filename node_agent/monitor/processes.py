@@ -1,4 +1,4 @@
-"""The agent's side of the process explorer: tells of the mesh's processes here, and slows or pauses single tasks."""
+"""The agent's side of the dashboard's process explorer: lists processes, and throttles or pauses single tasks."""
 
 from __future__ import annotations
 
@@ -31,12 +31,11 @@ from computemesh.protocol.base import Message
 from computemesh.protocol.worker import ListTaskProcesses, TaskProcessList, TaskProcessRef
 
 MAX_PROCESSES = 100
-"""Processes that are told of."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessDetails:
-    """What the system says of one process. `cpu` is in seconds so far, `began` in seconds since the epoch."""
+    """Details of one process. `cpu` is its total CPU seconds, and `start_time` is a Unix timestamp."""
 
     parent: int
     command: str
@@ -45,7 +44,7 @@ class ProcessDetails:
 
 
 def inspect_process(pid: int) -> ProcessDetails | None:
-    """Return what the system says of a process; None when it has ended, or is not ours to see."""
+    """Return the details of a process, or None if it has exited or access is denied."""
     try:
         proc = psutil.Process(pid)
         with proc.oneshot():
@@ -65,22 +64,30 @@ def build_process_list(
     worker_pids: frozenset[int],
     duty_cycles: Mapping[int, float],
 ) -> list[ProcessInfo]:
-    """Return the processes to tell of, parents before their children.
+    """Build the rows of the process explorer. All mappings are keyed by PID.
 
-    Args:
-        members: those that there are.
-        looks: what the system says of them.
-        before: CPU seconds of each at the last look, which was `since` seconds ago.
-        now: seconds since the epoch.
-        places: the task of each process that runs one, and "" for those that wait for one.
-        worker: the process that serves Dask, and those around it that confine it, which are not told of.
-        parts: the part of the time that tasks are let run, by their first process.
+    Parameters
+    ----------
+    members
+        The current processes, parents first. The result has the same order.
+    details
+        Processes without an entry are omitted.
+    previous_cpu, elapsed
+        CPU seconds at the previous report, and the seconds since then.
+    now
+        Unix timestamp.
+    task_keys
+        The key of each task process, or an empty string for a warm process.
+    worker_pids
+        The Dask worker and its sandbox wrappers. The wrappers are omitted.
+    duty_cycles
+        The fraction of time that each throttled task may run.
     """
     memory_by_pid = {member.pid: member.usage.memory for member in members if member.pid in details}
     infos: dict[int, ProcessInfo] = {}
     wrappers = {details[pid].parent for pid in worker_pids & details.keys()} & worker_pids
     fork_servers = {details[pid].parent for pid in task_keys.keys() & details.keys()}
-    for pid, memory in memory_by_pid.items():  # as the tree was walked: parents first
+    for pid, memory in memory_by_pid.items():
         if pid in wrappers:
             continue
         detail = details[pid]
@@ -105,7 +112,7 @@ def build_process_list(
 
 
 def map_namespace_pids(pids: Iterable[int]) -> dict[int, int]:
-    """Return processes by the numbers that they have to those that live with them (the innermost ``NSpid``)."""
+    """Map each process's PID in its innermost PID namespace to its PID on the host."""
     if not LINUX:
         return {pid: pid for pid in pids}
     host_pids: dict[int, int] = {}
@@ -117,9 +124,9 @@ def map_namespace_pids(pids: Iterable[int]) -> dict[int, int]:
 
 
 class ProcessExplorer:
-    """What one agent does for those who look at its machine. Does nothing while nobody does.
+    """Handles the driver's process commands. Processes are reported only while a client watches this node.
 
-    `say` speaks to the driver; `owner` pauses the machine's lending, or ends that.
+    `send` sends a message to the driver. `set_paused` pauses or resumes sharing.
     """
 
     def __init__(
@@ -136,22 +143,22 @@ class ProcessExplorer:
         self._watch_deadline = float("-inf")
         self._task_processes: tuple[TaskProcessRef, ...] = ()
         self._pending: list[ThrottleTask] = []
-        """That wait until it is known where their tasks run."""
+        """Commands that wait for the worker's next list of task processes."""
         self._throttled: dict[str, int] = {}
-        """First processes of the tasks that are slowed or paused, by key."""
+        """Root PIDs of the throttled and paused tasks, by key."""
         self._previous_cpu: dict[int, float] = {}
         self._last_report_time = 0.0
         supervisor.subscribe(TaskProcessList, self._handle_task_processes)
 
     def handle_command(self, command: ProcessCommand) -> None:
-        """Do what the driver says."""
+        """Handle a command from the driver."""
         match command:
             case WatchProcesses(seconds=seconds):
                 self._watch_deadline = self._clock() + seconds
             case OwnerCommand(request_id=number, pause=pause):
                 self._run_and_acknowledge(number, lambda: self._set_paused(pause))
             case ThrottleTask() if self._resources.pid is None or self._resources.suspended:
-                error = "All of the mesh stands still on this machine: its owner is there"
+                error = "No tasks are running on this node, because its worker is suspended or stopped."
                 self._send(CommandAck(request_id=command.request_id, error=error))
             case ThrottleTask():
                 self._pending.append(command)
@@ -165,10 +172,8 @@ class ProcessExplorer:
             error = str(exc)
         self._send(CommandAck(request_id=number, error=error))
 
-    # ------------------------------------------------------------ telling
-
     def update(self, members: list[TrackedProcess]) -> None:
-        """Called once a second with the mesh's processes on this machine."""
+        """Report the processes if a client is watching. Called once per sample."""
         watched = self._clock() < self._watch_deadline
         if watched or self._throttled:
             self._supervisor.send(ListTaskProcesses())
@@ -198,7 +203,7 @@ class ProcessExplorer:
         return {**self._resources.throttle.task_fractions, **{entry.pid: 0.0 for entry in migratable if entry.paused}}
 
     def _resolve_task_pids(self) -> list[tuple[str, int]]:
-        """Return each task's key and its first process as this machine counts, without those that have ended."""
+        """Return the key and host PID of each task process that still exists."""
         root = self._resources.pid
         host_pids = map_namespace_pids(walk_tree(root)) if root is not None else {}
         task_pids = [
@@ -207,33 +212,31 @@ class ProcessExplorer:
         ]
         return [(key, pid) for key, pid in task_pids if pid is not None]
 
-    # ------------------------------------------------------------ holding back
-
     def _handle_task_processes(self, message: TaskProcessList) -> None:
-        """The worker has said where tasks run: do what waited for that, and let go of processes whose task is over."""
+        """Apply the pending commands, and remove the throttle from finished tasks."""
         self._task_processes = message.processes
         commands, self._pending = self._pending, []
         for command in commands:
             self._run_and_acknowledge(command.request_id, partial(self._throttle, command.key, command.duty_cycle))
         running = {ref.key for ref in message.processes}
         for key in self._throttled.keys() - running:
-            # The process may have another task by now.
+            # The process may be reused for another task.
             self._resources.throttle.throttle_task(self._throttled.pop(key), 1.0)
 
     def _throttle(self, key: str, duty_cycle: float) -> None:
         name = next((ref.name for ref in self._task_processes if ref.key == key), "")
         pid = dict(self._resolve_task_pids()).get(key)
         if pid is None:
-            raise ConfigurationError(f"{key} does not run here any more")
+            raise ConfigurationError(f"Task {key} is no longer running on this node.")
         if name:
             if 0 < duty_cycle < 1:
                 raise ConfigurationError(
-                    f"{key} may move to another machine, and so cannot be slowed: pause it, or move it away"
+                    f"Task {key} is migratable and cannot be throttled. Pause or migrate it instead."
                 )
             self._migration.stock.pause(name, duty_cycle == 0)
             return
         if sys.platform == "win32":
-            raise ConfigurationError("Tasks on Windows cannot be slowed or paused yet: stop it, or run it elsewhere")
+            raise ConfigurationError("Tasks on Windows cannot be throttled or paused. Stop the task instead.")
         self._resources.throttle.throttle_task(pid, duty_cycle)
         self._throttled.pop(key, None)
         if duty_cycle < 1:

@@ -1,4 +1,4 @@
-"""One look at the machine a second. What this platform cannot say is None."""
+"""Periodic samples of load, free resources, battery and temperature. Unavailable metrics are None."""
 
 from __future__ import annotations
 
@@ -10,32 +10,36 @@ from pathlib import Path
 
 import psutil
 
-from computemesh.models.node import GpuSample, Sample
+from computemesh.models.node import Sample
 from computemesh.node_agent.monitor.accounting import ProcessAccounting, TrackedProcess
-from computemesh.node_agent.monitor.activity import InputSource, min_input_age
+from computemesh.node_agent.monitor.activity import min_input_age
 from computemesh.node_agent.monitor.gpu import GpuMonitor
-
-# Charge and mains power of the machine's battery.
-
+from computemesh.node_agent.platforms.base import InputSource
 
 SYSFS = Path("/sys")
+HWMON_SENSORS = ("class/hwmon/hwmon*/temp*_input", "class/hwmon/hwmon*/device/temp*_input")
+THERMAL_ZONES = ("class/thermal/thermal_zone*/temp",)
+"""Fallback for boards without hwmon sensors."""
+SLOW_METRICS_INTERVAL = 10.0
+"""Seconds between readings of disk space, battery, temperature and logged-in users."""
 
 
 @dataclass(frozen=True, slots=True)
 class Battery:
-    """Charge in percent, and whether the machine is on mains power."""
+    """The charge in percent, and whether the machine is on AC power."""
 
     charge: float
     charging: bool
 
 
 def read_battery(root: Path = SYSFS) -> Battery | None:
-    """Return the state of the machine's own battery, not of a mouse's; None without one.
+    """Return the battery state, or None without a battery.
 
-    Several batteries count by their mean charge.
+    Multiple batteries are averaged. Batteries of peripherals are ignored.
     """
     if sys.platform != "linux":
-        return _elsewhere()
+        battery = psutil.sensors_battery() if hasattr(psutil, "sensors_battery") else None
+        return None if battery is None else Battery(float(battery.percent), bool(battery.power_plugged))
     try:
         supplies = sorted((root / "class/power_supply").iterdir())
     except OSError:
@@ -81,29 +85,12 @@ def _read_number(file: Path) -> float | None:
         return None
 
 
-def _elsewhere() -> Battery | None:
-    import psutil
-
-    found = psutil.sensors_battery() if hasattr(psutil, "sensors_battery") else None
-    if found is None:
-        return None
-    return Battery(float(found.percent), bool(found.power_plugged))
-
-
-# The machine's hottest sensor.
-
-
-HWMON_SENSORS = ("class/hwmon/hwmon*/temp*_input", "class/hwmon/hwmon*/device/temp*_input")
-THERMAL_ZONES = ("class/thermal/thermal_zone*/temp",)
-"""Where there are no sensors by themselves, as on many boards."""
-
-
 def read_max_temperature(root: Path = SYSFS) -> float | None:
-    """Return the hottest sensor in °C; None where there is none or the platform does not tell."""
+    """Return the highest sensor temperature in °C, or None without a sensor."""
     if sys.platform == "linux":
-        return _max_plausible(_read_temperatures(root, HWMON_SENSORS)) or _max_plausible(_read_temperatures(root, THERMAL_ZONES))
-    import psutil
-
+        return _max_plausible(_read_temperatures(root, HWMON_SENSORS)) or _max_plausible(
+            _read_temperatures(root, THERMAL_ZONES)
+        )
     read = getattr(psutil, "sensors_temperatures", None)
     if read is None:
         return None
@@ -114,8 +101,7 @@ def read_max_temperature(root: Path = SYSFS) -> float | None:
 
 
 def _max_plausible(temperatures: Iterable[float]) -> float | None:
-    """Return the highest that can be true."""
-    # Some boards report absent sensors as 0 or below, or as far above what silicon survives.
+    # Some boards report absent sensors with extreme values.
     return max((value for value in temperatures if 0 < value < 150), default=None)
 
 
@@ -125,11 +111,7 @@ def _read_temperatures(root: Path, patterns: Iterable[str]) -> Iterator[float]:
             try:
                 yield int(file.read_text("ascii")) / 1000
             except (OSError, ValueError):
-                continue  # a sensor of a device that sleeps
-
-
-SLOW_METRICS_INTERVAL = 10.0
-"""How often slowly changing things are read: disk space, battery, temperature, users."""
+                continue  # the device may be powered down
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +124,7 @@ class _SlowMetrics:
 
 @dataclass(frozen=True, slots=True)
 class _Counters:
-    """Ever-growing counts, of which a sample shows the rate."""
+    """Cumulative counters from which rates are computed."""
 
     time: float
     mesh_cpu: float
@@ -153,7 +135,7 @@ class _Counters:
 
 
 class Sampler:
-    """Takes samples. Each compares with the one before, so the first knows no rates."""
+    """Takes samples. The first sample has no rates. `disk` is a directory on the file system to monitor."""
 
     def __init__(
         self,
@@ -164,7 +146,6 @@ class Sampler:
         sysfs: Path = SYSFS,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`disk` is a folder on the disk whose free space counts."""
         self._accounting = accounting
         self._gpus = gpus
         self._sources = sources
@@ -177,11 +158,11 @@ class Sampler:
         self._previous: _Counters | None = None
         self._sequence = 0
         self.members: list[TrackedProcess] = []
-        """Our processes at the last sample."""
+        """The tracked processes as of the last sample."""
         psutil.cpu_percent()
 
     def sample(self) -> Sample:
-        """Look at the machine."""
+        """Take a sample."""
         now = self._clock()
         if self._slow is None or now >= self._slow_due:
             self._slow, self._slow_due = self._read_slow_metrics(), now + SLOW_METRICS_INTERVAL
@@ -192,14 +173,16 @@ class Sampler:
         return Sample(
             time=time.time(),
             cpu=cpu,
-            cpu_mesh=cpu_percent(before.mesh_cpu, after.mesh_cpu, after.time - before.time, self._cores) if before else 0.0,
+            cpu_mesh=cpu_percent(before.mesh_cpu, after.mesh_cpu, after.time - before.time, self._cores)
+            if before
+            else 0.0,
             ram_free=int(psutil.virtual_memory().available),
             disk_free=slow.disk_free,
             disk_read=_rate(before, after, "disk_read"),
             disk_write=_rate(before, after, "disk_write"),
             net_in=_rate(before, after, "net_in"),
             net_out=_rate(before, after, "net_out"),
-            gpus=self._gpu_samples(),
+            gpus=self._gpus.sample(),
             battery=slow.battery.charge if slow.battery else None,
             charging=slow.battery.charging if slow.battery else None,
             temperature=slow.temperature,
@@ -208,9 +191,6 @@ class Sampler:
             sequence=self._sequence,
             seconds=after.time - before.time if before else 0.0,
         )
-
-    def _gpu_samples(self) -> tuple[GpuSample, ...]:
-        return self._gpus.sample()
 
     def _read_counters(self, now: float) -> _Counters:
         mesh_cpu, self.members = self._accounting.sample()
@@ -234,14 +214,14 @@ class Sampler:
 
 
 def cpu_percent(before: float, after: float, seconds: float, cores: int) -> float:
-    """Return CPU seconds spent between two looks as percent of the machine, within 0 to 100."""
+    """Convert two readings of CPU time, taken `seconds` apart, to a percentage of all cores."""
     if seconds <= 0:
         return 0.0
     return min(100.0, max(0.0, 100 * (after - before) / seconds / cores))
 
 
 def _rate(before: _Counters | None, after: _Counters, name: str) -> float | None:
-    """Return a counter's rate; a counter that went back was reset, so nothing is known."""
+    """Return a counter's increase per second, or None if it is unavailable or was reset."""
     if before is None:
         return None
     old, new, seconds = getattr(before, name), getattr(after, name), after.time - before.time

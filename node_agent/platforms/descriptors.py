@@ -1,4 +1,4 @@
-"""Keep the control descriptors of a worker or capsule out of the processes that tasks start.
+"""Keep the control descriptors of a worker or task process out of the processes that tasks start.
 
 Python's descriptors are non-inheritable, which covers ``exec``. This module covers the two remaining cases: the
 standard streams, and ``fork`` without ``exec`` as in `multiprocessing`. It prevents accidents and is not a security
@@ -24,7 +24,7 @@ class _HasFileno(Protocol):
 
 class _PrivateFile(io.FileIO):
     def __del__(self) -> None:
-        # A capsule's channel is never closed explicitly, so a ResourceWarning would be noise.
+        # A task process never closes its channel explicitly, so a ResourceWarning would be noise.
         self.close()
 
 
@@ -35,37 +35,13 @@ _private: WeakValueDictionary[int, _HasFileno] = WeakValueDictionary()
 
 
 def close_on_fork(file: _File) -> _File:
-    """Disconnect a file or socket in every child that this process forks.
-
-    Parameters
-    ----------
-    file : file object or socket
-        Referenced weakly. It remains usable in this process.
-
-    Returns
-    -------
-    file object or socket
-        The same object.
-    """
+    """Disconnect a file or socket in every child that this process forks. Returns `file`, referenced weakly."""
     _private[id(file)] = file
     return file
 
 
 def open_private(path: os.PathLike[str], flags: int) -> io.FileIO:
-    """Open a file that child processes do not inherit.
-
-    Parameters
-    ----------
-    path : path-like
-        An existing file or FIFO.
-    flags : int
-        Flags for `os.open`.
-
-    Returns
-    -------
-    io.FileIO
-        The owner of the descriptor.
-    """
+    """Open an existing file or FIFO with `os.open` flags, so that child processes do not inherit it."""
     return close_on_fork(_PrivateFile(os.open(path, flags), "r+"))
 
 

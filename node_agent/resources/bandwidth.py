@@ -17,7 +17,7 @@ import psutil
 
 from computemesh import config
 from computemesh.node_agent.monitor.inventory import filter_external_interfaces
-from computemesh.node_agent.platforms.linux.cgroups import PROC_CGROUP, CGROUP_ROOT, Cgroup, remove_stale
+from computemesh.node_agent.platforms.linux.cgroups import CGROUP_ROOT, PROC_CGROUP, Cgroup, remove_stale
 from computemesh.node_agent.platforms.linux.ebpf_rate_limit import EbpfRateLimiter
 from computemesh.node_agent.platforms.processes import LINUX
 from computemesh.utils.errors import log_and_suppress

@@ -15,9 +15,14 @@ from typing import cast
 
 import msgspec
 
-from computemesh.node_agent.monitor.accounting import ProcessAccounting, TrackedProcess, select_oom_victim, measure_tree_memory
+from computemesh.node_agent.monitor.accounting import (
+    ProcessAccounting,
+    TrackedProcess,
+    measure_tree_memory,
+    select_oom_victim,
+)
 from computemesh.node_agent.platforms import processes
-from computemesh.node_agent.platforms.linux.cgroups import Cgroup, CgroupLimits, lowers_priority, create_cgroup
+from computemesh.node_agent.platforms.linux.cgroups import Cgroup, CgroupLimits, create_cgroup, lowers_priority
 from computemesh.node_agent.resources import launcher
 from computemesh.node_agent.resources.allocation import Allocation
 from computemesh.node_agent.resources.bandwidth import BandwidthLimiter
@@ -152,7 +157,9 @@ class ResourceManager:
         """Create the cgroup and empty sandbox directories, or raise OSError."""
         cpu = self.allocation.cpu
         quota = cpu.quota if cpu.throttled else None
-        limits = CgroupLimits(self.dedicated, quota, self.allocation.memory, self.sandbox.limits.processes, lowers_priority())
+        limits = CgroupLimits(
+            self.dedicated, quota, self.allocation.memory, self.sandbox.limits.processes, lowers_priority()
+        )
         cgroup, _ = create_cgroup(self._cgroup_name, limits)
         self._cgroup = self.bandwidth.attach(cgroup)
         if cpu.throttled:

@@ -12,7 +12,15 @@ import pytest
 
 from computemesh.exceptions import TaskDiedError, TaskInterruptedError
 from computemesh.models.node import HarvestState
-from computemesh.node_agent.platforms.linux.cgroups import PROC_CGROUP, CGROUP_ROOT, CgroupLimits, cgroup_name, create_cgroup, probe_mechanism, find_parent_cgroups
+from computemesh.node_agent.platforms.linux.cgroups import (
+    CGROUP_ROOT,
+    PROC_CGROUP,
+    CgroupLimits,
+    cgroup_name,
+    create_cgroup,
+    find_parent_cgroups,
+    probe_mechanism,
+)
 from computemesh.protocol.agent import Heartbeat, Hello, Leave, Leaving
 from computemesh.protocol.base import PROTOCOL_VERSION, NodeEvent
 from computemesh.security.allowlist import AllowlistUpdate
@@ -151,7 +159,7 @@ async def test_reconnects_to_unresponsive_driver(mesh: Mesh) -> None:
     await async_wait_for(lambda: mesh.driver.received(Heartbeat))
     mesh.driver.unresponsive = True
     await async_wait_for(lambda: mesh.driver.connections >= 2)
-    assert "has stopped answering" in agent.log()
+    assert "has stopped responding" in agent.log()
 
 
 async def test_worker_follows_new_scheduler(mesh: Mesh) -> None:
@@ -276,7 +284,9 @@ def _cpu_quota(agent: int, worker: int) -> float:
 
 @pytest.mark.parametrize("method", [pytest.param("quota", marks=pytest.mark.netns), "duty-cycle"])
 async def test_cpu_limit(mesh: Mesh, method: str) -> None:
-    if method == "quota" and not probe_mechanism(CgroupLimits(True, 0.4, 1 << 30, 100)).name.startswith("a control group"):
+    if method == "quota" and not probe_mechanism(CgroupLimits(True, 0.4, 1 << 30, 100)).name.startswith(
+        "a control group"
+    ):
         pytest.skip("this user cannot create a cgroup")
     setup = WITHOUT_CGROUP if method == "duty-cycle" else ""
     cores = psutil.cpu_count() or 1

@@ -14,7 +14,7 @@ import pytest
 
 from computemesh.exceptions import AgentNotRunningError, ConfigurationError
 from computemesh.node_agent import control_server
-from computemesh.node_agent.availability.controller import AvailabilityController, AvailabilityConfig, current_time
+from computemesh.node_agent.availability.controller import AvailabilityConfig, AvailabilityController, current_time
 from computemesh.node_agent.control_server import ControlHandler, ControlServer
 from computemesh.node_agent.monitor.network import NetworkState
 
@@ -67,7 +67,12 @@ async def test_loopback_port_requires_secret(tmp_path: Path, monkeypatch: pytest
 
 @pytest.mark.netns
 async def test_shared_socket_authorization(tmp_path: Path, shared_socket: Path) -> None:
-    availability = AvailabilityController(AvailabilityConfig(tmp_path / "node", False, lambda: False), current_time, lambda _kind, _text: None, NetworkState)
+    availability = AvailabilityController(
+        AvailabilityConfig(tmp_path / "node", False, lambda: False),
+        current_time,
+        lambda _kind, _text: None,
+        NetworkState,
+    )
     leave_calls: list[str] = []
     handler = ControlHandler(availability, lambda: None, lambda: leave_calls.append("left"), lambda: {"name": "desk"})
     server = ControlServer(tmp_path / "node", handler.handle, shared_socket)
@@ -77,7 +82,7 @@ async def test_shared_socket_authorization(tmp_path: Path, shared_socket: Path) 
             (TASK_UID, "pause", {}, "not allowed"),
             (ADA, "leave", {}, "Run the command with `sudo`"),
             (ADA, "pause", {"seconds": 3600}, None),
-            (GRACE, "resume", {}, "Somebody else has paused this machine"),
+            (GRACE, "resume", {}, "Another user has paused this node"),
             (GRACE, "pause", {"seconds": 10**7}, None),
             (GRACE, "resume", {}, None),
         ):
@@ -87,8 +92,15 @@ async def test_shared_socket_authorization(tmp_path: Path, shared_socket: Path) 
         assert not leave_calls
         assert availability.paused
         assert availability.paused_until is not None
-        assert 3000 < (availability.paused_until - current_time().wall).total_seconds() <= 3600, "only Ada's pause remains"
-        reloaded = AvailabilityController(AvailabilityConfig(tmp_path / "node", False, lambda: False), current_time, lambda _kind, _text: None, NetworkState)
+        assert 3000 < (availability.paused_until - current_time().wall).total_seconds() <= 3600, (
+            "only Ada's pause remains"
+        )
+        reloaded = AvailabilityController(
+            AvailabilityConfig(tmp_path / "node", False, lambda: False),
+            current_time,
+            lambda _kind, _text: None,
+            NetworkState,
+        )
         assert reloaded.paused
         assert (await asyncio.to_thread(send_as, ADA, shared_socket, "resume"))["was_paused"]
         assert not availability.paused

@@ -33,7 +33,7 @@ from computemesh.node_agent.executors.process.outcomes import (
 from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.monitor.accounting import ProcessAccounting, TrackedProcess, select_oom_victim
 from computemesh.node_agent.monitor.sampler import cpu_percent
-from computemesh.node_agent.platforms.processes import ProcessUsage
+from computemesh.node_agent.platforms.base import ProcessUsage
 from computemesh.node_agent.resources.allocation import parse_cpu_share, parse_memory_limit
 from computemesh.node_agent.status import StatusSnapshot, format_status
 

@@ -134,7 +134,7 @@ def test_inspect_and_control_tasks(lab: JupyterLab, mesh: MeshHarness, tmp_path:
         panel.get_by_role("region", name="floor2").get_by_role("button", name=re.compile("^desk:")).click(
             timeout=TIMEOUT
         )
-        panel.get_by_text("Lent: it is dedicated to the mesh.").wait_for(timeout=TIMEOUT)
+        panel.get_by_text("Available: this is a dedicated node.").wait_for(timeout=TIMEOUT)
         assert panel.get_by_role("button", name="Drain").count() == 0, "only administrators can drain"
         page.keyboard.press("Escape")
 
@@ -227,7 +227,7 @@ def test_panel_accessibility(lab: JupyterLab, mesh: MeshHarness):
         panel.get_by_role("button", name=re.compile("^desk:")).wait_for()
         assert accessibility_violations(page) == []
         panel.get_by_role("button", name=re.compile("^desk:")).click()
-        panel.get_by_text("Lent: it is dedicated to the mesh.").wait_for(timeout=TIMEOUT)
+        panel.get_by_text("Available: this is a dedicated node.").wait_for(timeout=TIMEOUT)
         assert accessibility_violations(page) == []
 
 
@@ -382,7 +382,7 @@ def test_mobile_token_sign_in_and_revocation(mesh: MeshHarness):
             page.keyboard.press("Enter")
             page.get_by_text(expected, exact=expected == "live").wait_for(timeout=TIMEOUT)
         row(page, "desk", "ready").get_by_role("button", name="desk").click(timeout=TIMEOUT)
-        page.get_by_text("Lent: it is dedicated to the mesh.").wait_for(timeout=TIMEOUT)
+        page.get_by_text("Available: this is a dedicated node.").wait_for(timeout=TIMEOUT)
         assert page.get_by_role("button", name="Drain").count() == 0, "only administrators can drain"
         assert page.evaluate("document.documentElement.scrollWidth") == 320
         page.get_by_role("button", name="Back").click()

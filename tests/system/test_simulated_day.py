@@ -24,7 +24,7 @@ from distributed.diagnostics.plugin import SchedulerPlugin
 from computemesh.driver.nodes.registry import HeartbeatConfig, NodeRegistry
 from computemesh.driver.state.model import EnrolledNode
 from computemesh.models.node import HarvestState, Node, NodeInfo, Sample
-from computemesh.node_agent.availability.state_machine import Timestamp, Observation, AvailabilityStatus, decide
+from computemesh.node_agent.availability.state_machine import AvailabilityStatus, Observation, Timestamp, decide
 from computemesh.policy.model import Policy, build_policy, resolve_settings
 from computemesh.policy.parser import parse_policy
 from computemesh.protocol.agent import Heartbeat

@@ -32,8 +32,7 @@ from computemesh.node_agent.executors.process.channel import (
 )
 from computemesh.node_agent.executors.process.forkserver import uses_deferred_modules
 from computemesh.node_agent.executors.process.output import LogForwarder
-from computemesh.node_agent.platforms.processes import get_peak_memory
-from computemesh.node_agent.platforms.processes import reset_peak_memory
+from computemesh.node_agent.platforms.processes import get_peak_memory, reset_peak_memory
 from computemesh.utils.time import install_steady_clock
 
 # The keeper of the task in a capsule: it hands checkpoints to the worker, and asks it for the newest.

@@ -52,10 +52,7 @@ from computemesh.node_agent.executors.process.outcomes import (
     TaskAction,
     choose_action,
 )
-from computemesh.node_agent.executors.process.pool import ForkedProcess
-from computemesh.node_agent.executors.process.pool import REUSE_TIMEOUT
-from computemesh.node_agent.executors.process.pool import ReusePool
-from computemesh.node_agent.executors.process.pool import WarmPool
+from computemesh.node_agent.executors.process.pool import REUSE_TIMEOUT, ForkedProcess, ReusePool, WarmPool
 from computemesh.node_agent.platforms.processes import get_peak_memory
 from computemesh.node_agent.worker.credentials import DelegatedCredentials
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin

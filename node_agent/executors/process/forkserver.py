@@ -32,9 +32,9 @@ import computemesh
 from computemesh.node_agent.platforms.descriptors import close_on_fork
 from computemesh.node_agent.platforms.processes import (
     become_subreaper,
-    list_children,
     die_with_parent,
     kill_children,
+    list_children,
     signal_group,
 )
 from computemesh.sandbox.confinement import Confinement, confine_task_process

@@ -303,7 +303,9 @@ def enter(house: House, folder: str) -> None:
     plain = kernel.MS_NOSUID | kernel.MS_NODEV
     kernel.mount("proc", f"{root}/proc", "proc", plain | kernel.MS_NOEXEC)
     # Read-only for this mount alone: much of the machine can be set through it, and root needs no capability for that.
-    kernel.mount("", f"{root}/proc", flags=plain | kernel.MS_NOEXEC | kernel.MS_RDONLY | kernel.MS_BIND | kernel.MS_REMOUNT)
+    kernel.mount(
+        "", f"{root}/proc", flags=plain | kernel.MS_NOEXEC | kernel.MS_RDONLY | kernel.MS_BIND | kernel.MS_REMOUNT
+    )
     kernel.mount("tmpfs", f"{root}/dev/shm", "tmpfs", plain, f"mode=1777,size={house.shared}")  # noqa: S108
     kernel.mount("", root, flags=plain | kernel.MS_RDONLY | kernel.MS_BIND | kernel.MS_REMOUNT)
     kernel.pivot_root(root)

@@ -39,6 +39,7 @@ from computemesh.node_agent.migration.helper.settings import (
     user_directory,
 )
 from computemesh.node_agent.platforms import services
+from computemesh.node_agent.platforms.linux import systemd
 from computemesh.security.credentials import write_private
 
 UNIT_NAME = "computemesh-migration.service"
@@ -73,7 +74,7 @@ def install_service(
     key: str,
     echo: Callable[[str], None],
     execute: services.CommandRunner = services.run_command,
-    unit_directory: Path = services.SYSTEM_UNITS,
+    unit_directory: Path = systemd.SYSTEM_UNITS,
 ) -> None:
     """Install or update the service, and start it if systemd is running.
 
@@ -130,7 +131,9 @@ def install_service(
             raise MigrationError(f"`systemctl {' '.join(arguments)}` failed: {output or f'exit status {status}'}")
 
 
-def uninstall_service(execute: services.CommandRunner = services.run_command, unit_directory: Path = services.SYSTEM_UNITS) -> None:
+def uninstall_service(
+    execute: services.CommandRunner = services.run_command, unit_directory: Path = systemd.SYSTEM_UNITS
+) -> None:
     """Stop the service and remove everything that `install_service` created."""
     if (unit_directory / UNIT_NAME).exists():
         execute(("systemctl", "disable", "--now", UNIT_NAME))
@@ -155,7 +158,7 @@ def render_unit(python: str) -> str:
     return f"""\
 [Unit]
 Description=ComputeMesh migration service
-Before={services.UNIT}
+Before={systemd.UNIT}
 
 [Service]
 ExecStart={python} -I {INSTALL_DIRECTORY}

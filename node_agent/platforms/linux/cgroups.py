@@ -1,8 +1,7 @@
-"""Keeps our processes from the owner's way with control groups, where this agent may make one.
+"""Control groups (cgroups) that limit tasks and give the owner's processes priority.
 
-Version 2 where the agent's own group is delegated to it (`mesh service install` says ``Delegate=yes``) or where it is
-root; version 1 where that is what the machine has. See the kernel's cgroup-v2 and cgroup-v1 documents for the files.
-Without one, each process steps back by itself (`processes.step_back`).
+cgroup v2 needs root or a delegated cgroup, which ``mesh service install`` requests with ``Delegate=yes``. cgroup v1 is
+the fallback. Without either, only `processes.lower_own_priority` applies.
 """
 
 from __future__ import annotations
@@ -17,29 +16,30 @@ from pathlib import Path
 
 from computemesh import config
 from computemesh.node_agent.platforms.processes import KILL, LINUX, walk_tree
+from computemesh.utils.errors import log_and_suppress
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 PROC_CGROUP = Path("/proc/self/cgroup")
 QUOTA_PERIOD = 0.05
-"""Of the quota: short enough that a held-back worker still answers its scheduler promptly."""
+"""Seconds. Short enough that a throttled worker still responds to the scheduler promptly."""
 DEDICATED_WEIGHT = 50
-"""Of 100 that the agent and the system have; one that is lent by an owner has the least there is, and is idle."""
+"""Weight on dedicated nodes, relative to the default of 100. Other nodes use the minimum."""
 CONTROLLERS = ("cpu", "memory", "io", "pids")
-"""What a group of ours is made for; ``cpu`` alone is needed."""
+"""Only ``cpu`` is required."""
 REMOVE_TIMEOUT = 2.0
-"""How long the end of a group's last processes may take."""
+"""Seconds to wait for killed processes to leave a cgroup."""
 
 
 @dataclass(frozen=True, slots=True)
 class CgroupLimits:
-    """What a group is to do."""
+    """The limits and priority of a cgroup."""
 
     dedicated: bool
-    """Nobody works at this machine: some precedence is enough."""
+    """Whether to use a reduced weight instead of idle priority."""
     quota: float | None
-    """Cores that all may use together; None: all."""
+    """CPU limit in cores, or None for no limit."""
     memory: int
-    """Bytes above which the kernel takes memory back from the group first."""
+    """Soft limit in bytes, above which the kernel reclaims memory."""
     processes: int
     lower_priority: bool = True
     """Whether to lower the CPU and I/O weights. The limits apply either way."""
@@ -52,7 +52,7 @@ def lowers_priority() -> bool:
 
 @dataclass(frozen=True, slots=True)
 class PriorityMechanism:
-    """How our processes are kept from the owner's way; `why_not` says why not by something better."""
+    """How task priority is lowered, and why a better mechanism is unavailable."""
 
     name: str
     fallback_reason: str = ""
@@ -63,7 +63,7 @@ class PriorityMechanism:
 
 @dataclass(frozen=True, slots=True)
 class ParentCgroup:
-    """A group in which ours can be made, for some controllers."""
+    """A cgroup that contains the agent, in which a child cgroup may be created."""
 
     directory: Path
     version: int
@@ -71,18 +71,17 @@ class ParentCgroup:
 
 
 class Cgroup:
-    """A control group of ours: one folder in version 2, one for each controller in version 1."""
+    """A cgroup for tasks. It has one directory in v2, and one per hierarchy in v1."""
 
     def __init__(self, directories: tuple[Path, ...], has_quota: bool) -> None:
         self.directories = directories
         self.has_quota = has_quota
-        """It holds its processes to a quota."""
         self._boosted: list[Path] = []
 
     def add(self, root: int) -> None:
-        """Put a process and all below it into the group; what they start later is in it by itself."""
+        """Move a process and its descendants into the cgroup."""
         moved: set[int] = set()
-        # What a process started before it was moved is seen in the next pass, what it starts after that is inside.
+        # Repeat to catch children that were forked before their parent was moved.
         while new := [pid for pid in walk_tree(root) if pid not in moved]:
             for pid in new:
                 moved.add(pid)
@@ -91,8 +90,8 @@ class Cgroup:
                         (directory / "cgroup.procs").write_text(str(pid), "ascii")
 
     def boost(self) -> None:
-        """Give what runs in an idle group its turn beside the owner's processes, until `rest`."""
-        with contextlib.suppress(OSError):
+        """Turn off idle priority until `unboost`, so that the processes get CPU time on a busy machine."""
+        with log_and_suppress(OSError):
             for directory in self.directories:
                 idle = directory / "cpu.idle"
                 if idle.exists() and idle.read_text("ascii").strip() == "1":
@@ -100,13 +99,13 @@ class Cgroup:
                     self._boosted.append(directory)
 
     def unboost(self) -> None:
-        """Give the group idle time alone again."""
+        """Restore idle priority."""
         while self._boosted:
-            with contextlib.suppress(OSError):
+            with log_and_suppress(OSError):
                 _write(self._boosted.pop(), "cpu.idle", "1")
 
     def kill(self) -> None:
-        """Kill all that is in the group, whoever its parents are by now, and remove it."""
+        """Kill all processes in the cgroup and remove it."""
         for directory in self.directories:
             with contextlib.suppress(OSError):
                 for pid in (directory / "cgroup.procs").read_text("ascii").split():
@@ -115,7 +114,7 @@ class Cgroup:
         self.remove()
 
     def remove(self) -> None:
-        """Remove the group; its processes have been killed, and may need a moment to be gone."""
+        """Remove the cgroup, waiting up to `REMOVE_TIMEOUT` for it to become empty."""
         deadline = time.monotonic() + REMOVE_TIMEOUT
         for directory in self.directories:
             while not _try_remove(directory) and time.monotonic() < deadline:
@@ -123,17 +122,19 @@ class Cgroup:
 
 
 def cgroup_name(pid: int) -> str:
-    """Return the name of the group of the agent with this process id."""
+    """Return the name of the task cgroup for the agent with this PID."""
     return f"computemesh-{pid}"
 
 
-def create_cgroup(name: str, limits: CgroupLimits, root: Path = CGROUP_ROOT, proc_file: Path = PROC_CGROUP) -> tuple[Cgroup | None, PriorityMechanism]:
-    """Make the best group that this process may make, removing those of agents that were killed."""
+def create_cgroup(
+    name: str, limits: CgroupLimits, root: Path = CGROUP_ROOT, proc_file: Path = PROC_CGROUP
+) -> tuple[Cgroup | None, PriorityMechanism]:
+    """Create a cgroup if possible, preferring v2. Also remove the cgroups of dead agents."""
     priority = "low priority" if limits.lower_priority else "normal priority"
     if not LINUX:
-        return None, PriorityMechanism(priority, "this system has no control groups")
+        return None, PriorityMechanism(priority, "cgroups require Linux")
     if not config.get("agent.cgroups"):
-        return None, PriorityMechanism(f"{priority} of each process", "computemesh.agent.cgroups is off")
+        return None, PriorityMechanism(f"{priority} per process", "computemesh.agent.cgroups is off")
     problems: list[str] = []
     for parent in find_parent_cgroups(root, proc_file, problems):
         remove_stale(parent.directory)
@@ -145,14 +146,14 @@ def create_cgroup(name: str, limits: CgroupLimits, root: Path = CGROUP_ROOT, pro
             problems.append(f"version {version}: {error.strerror or error}: {error.filename or name}")
             continue
         if group is not None:
-            mode = "a weight" if limits.dedicated else "idle CPU time alone"
+            mode = "reduced weight" if limits.dedicated else "idle priority"
             mode = mode if limits.lower_priority else priority
             return group, PriorityMechanism(f"a control group (version {version}, {mode})", "; ".join(problems))
-    return None, PriorityMechanism(f"{priority} of each process", "; ".join(problems) or "no control group that we may use")
+    return None, PriorityMechanism(f"{priority} per process", "; ".join(problems) or "no writable cgroup")
 
 
 def probe_mechanism(limits: CgroupLimits, root: Path = CGROUP_ROOT, proc_file: Path = PROC_CGROUP) -> PriorityMechanism:
-    """Return by what this machine keeps our processes from the owner's way: found by making a group."""
+    """Determine the available mechanism by creating and removing a cgroup."""
     group, result = create_cgroup(cgroup_name(os.getpid()), limits, root, proc_file)
     if group is not None:
         group.remove()
@@ -160,7 +161,7 @@ def probe_mechanism(limits: CgroupLimits, root: Path = CGROUP_ROOT, proc_file: P
 
 
 def find_parent_cgroups(root: Path, proc_file: Path, problems: list[str]) -> list[ParentCgroup]:
-    """Return the groups that this process is in; `why` is told what is missing in them."""
+    """Return this process's usable cgroups. Append to `problems` why others are unusable."""
     try:
         lines = proc_file.read_text("ascii", "replace").splitlines()
     except OSError as error:
@@ -178,14 +179,14 @@ def find_parent_cgroups(root: Path, proc_file: Path, problems: list[str]) -> lis
                     if "cpu" in available:
                         parents.append(ParentCgroup(directory, 2, available & set(CONTROLLERS)))
                     else:
-                        problems.append("version 2: its cpu controller is not here")
+                        problems.append("version 2: the cpu controller is unavailable")
                     break
             else:
                 problems.append("version 2: not mounted")
             continue
         names = {"io" if name == "blkio" else name for name in controllers.split(",")}
         for mount in (controllers, *controllers.split(",")):
-            # In a container the path is the host's, and what is mounted is our own part of it.
+            # In a container, the path is the host's, but only the container's subtree is mounted.
             for directory in (root / mount / relative, root / mount):
                 if names & set(CONTROLLERS) and (directory / "cgroup.procs").exists():
                     parents.append(ParentCgroup(directory, 1, frozenset(names & set(CONTROLLERS))))
@@ -196,14 +197,11 @@ def find_parent_cgroups(root: Path, proc_file: Path, problems: list[str]) -> lis
     return parents
 
 
-# ---------------------------------------------------------------- version 2
-
-
 def _create_v2(name: str, limits: CgroupLimits, candidates: Iterable[ParentCgroup]) -> Cgroup | None:
     for parent in candidates:
         enabled = _enable_controllers(parent)
         if "cpu" not in enabled:
-            raise OSError(errno.EACCES, "its cpu controller is not delegated to this agent", str(parent.directory))
+            raise OSError(errno.EACCES, "the cpu controller is not delegated to this agent", str(parent.directory))
         directory = parent.directory / name
         directory.mkdir(exist_ok=True)
         try:
@@ -212,7 +210,7 @@ def _create_v2(name: str, limits: CgroupLimits, candidates: Iterable[ParentCgrou
                 _write(directory, "cpu.weight", str(weight))
                 if not limits.dedicated:
                     _write(directory, "cpu.idle", "1")
-                with contextlib.suppress(OSError):  # the io controller is optional
+                with log_and_suppress(OSError):  # the io controller is optional
                     _write(directory, "io.weight", f"default {weight}")
             if limits.quota is not None:
                 period = int(QUOTA_PERIOD * 1e6)
@@ -224,42 +222,38 @@ def _create_v2(name: str, limits: CgroupLimits, candidates: Iterable[ParentCgrou
             ("memory.high", str(limits.memory)),
             ("pids.max", str(limits.processes)),
         ):
-            # Good to have: without the controller the file is not there.
-            with contextlib.suppress(OSError):
+            with log_and_suppress(OSError):  # these controllers are optional
                 _write(directory, file, text)
         return Cgroup((directory,), limits.quota is not None)
     return None
 
 
 def _enable_controllers(parent: ParentCgroup) -> set[str]:
-    """Have groups below `place` use its controllers; return those that they do.
+    """Enable the parent's controllers for its children, and return the enabled ones.
 
-    A group that hands controllers on may hold no processes of its own (but for the topmost), so we go into a leaf.
+    A non-root cgroup that enables controllers must not contain processes, so the agent moves to a leaf if needed.
     """
     control = parent.directory / "cgroup.subtree_control"
     enabled = set(control.read_text("ascii").split())
     if "cpu" in enabled:
         return enabled
-    limits = " ".join(f"+{item}" for item in sorted(parent.controllers))
+    request = " ".join(f"+{controller}" for controller in sorted(parent.controllers))
     try:
-        control.write_text(limits, "ascii")
+        control.write_text(request, "ascii")
     except OSError as error:
         if error.errno != errno.EBUSY:
             return enabled
         members = (parent.directory / "cgroup.procs").read_text("ascii").split()
         own_pids = {str(pid) for pid in walk_tree(os.getpid())}
         if not set(members) <= own_pids:
-            return enabled  # others live here too; it is not ours to rearrange
+            return enabled  # do not move unrelated processes
         leaf = parent.directory / "computemesh-agent"
         leaf.mkdir(exist_ok=True)
         for pid in members:
             with contextlib.suppress(ProcessLookupError):
                 (leaf / "cgroup.procs").write_text(pid, "ascii")
-        control.write_text(limits, "ascii")
+        control.write_text(request, "ascii")
     return set(control.read_text("ascii").split())
-
-
-# ---------------------------------------------------------------- version 1
 
 
 def _create_v1(name: str, limits: CgroupLimits, candidates: Iterable[ParentCgroup]) -> Cgroup | None:
@@ -270,11 +264,11 @@ def _create_v1(name: str, limits: CgroupLimits, candidates: Iterable[ParentCgrou
         try:
             directory.mkdir(exist_ok=True)
             if "cpu" in parent.controllers:
-                # Shares first: an idle group has no say in them.
+                # Set the shares first, because the kernel rejects the write for an idle cgroup.
                 if limits.lower_priority:
                     _write(directory, "cpu.shares", "512" if limits.dedicated else "2")
                 if limits.lower_priority and not limits.dedicated:
-                    with contextlib.suppress(OSError):  # Linux 5.15 and later
+                    with log_and_suppress(OSError):  # needs Linux 5.15
                         _write(directory, "cpu.idle", "1")
                 if limits.quota is not None:
                     period = int(QUOTA_PERIOD * 1e6)
@@ -286,7 +280,7 @@ def _create_v1(name: str, limits: CgroupLimits, candidates: Iterable[ParentCgrou
                 optional["blkio.bfq.weight"] = str(DEDICATED_WEIGHT * 10 if limits.dedicated else 1)
             for file, text in optional.items():
                 if (directory / file).exists():
-                    with contextlib.suppress(OSError):
+                    with log_and_suppress(OSError):
                         _write(directory, file, text)
         except OSError:
             _try_remove(directory)
@@ -300,11 +294,8 @@ def _create_v1(name: str, limits: CgroupLimits, candidates: Iterable[ParentCgrou
     return Cgroup(tuple(directories), has_quota) if directories else None
 
 
-# ---------------------------------------------------------------- both
-
-
 def remove_stale(parent: Path) -> None:
-    """End what is left in the groups of agents that were killed, and remove them."""
+    """Remove the cgroups of dead agents, killing any remaining processes."""
     # Without write access, the removal of each group would block until its timeout.
     if not os.access(parent, os.W_OK):
         return

@@ -1,11 +1,10 @@
-"""Holds the network traffic of a control group to a rate, by a small program in the kernel. Linux, as root.
+"""Limits a cgroup's network traffic with an eBPF program. Requires root and cgroup v2, but no controllers.
 
-The kernel runs it for each packet that a process of the group sends or receives, whatever its protocol. One clock is
-kept for both directions: each packet moves it on by the time that it takes at the allowed rate, and while it is too far
-ahead of the real one packets are dropped. Traffic within the machine does not count. Nothing of the owner's is touched.
+The program, of type ``BPF_PROG_TYPE_CGROUP_SKB``, runs for every packet that the cgroup sends or receives. Each packet
+advances a virtual clock by its transmission time at the allowed rate. Packets are dropped while that clock is too far
+ahead of real time. Both directions share the clock. Loopback traffic is exempt.
 
-The instructions are those of the kernel's "BPF Instruction Set Architecture"; the program is of the type
-``BPF_PROG_TYPE_CGROUP_SKB``, which needs a group of version 2, with or without controllers.
+For the opcodes, see "BPF Instruction Set Architecture" in the kernel documentation.
 """
 
 from __future__ import annotations
@@ -18,46 +17,45 @@ from collections.abc import Sequence
 from pathlib import Path
 
 SYS_BPF = {"x86_64": 321, "aarch64": 280}
-"""Number of bpf(2)."""
 MAP_CREATE, MAP_UPDATE, PROG_LOAD, PROG_ATTACH = 0, 2, 5, 8
 ARRAY, CGROUP_SKB = 2, 8
 INGRESS, EGRESS = 0, 1
-"""Where the program is attached: ``BPF_CGROUP_INET_INGRESS`` and ``…_EGRESS``."""
+"""Attach types ``BPF_CGROUP_INET_INGRESS`` and ``BPF_CGROUP_INET_EGRESS``."""
 ALLOW_MULTI = 2
-"""Others' programs on the same group, or above it, go on."""
+"""Keeps other programs on the cgroup and its ancestors active."""
 
 DROP, PASS = 0, 1
 CONGESTION = 2
-"""Added to the verdict on a packet that is sent: TCP then sends less at once, instead of after a timeout."""
+"""Egress verdict flag that makes TCP slow down immediately instead of after a timeout."""
 
 BURST_SECONDS, BURST_BYTES = 0.2, 300_000
-"""How far the traffic may be ahead; at slow rates a few of the largest pieces that TCP hands over at once."""
+"""The larger of the two is the allowed burst. At low rates, a few maximum-size TCP segments must still fit."""
 STATE = struct.Struct("<QQQQ")
-"""The group's clock in ns, ns for 1024 bytes (0: no limit), and how far ahead is much and too much."""
+"""In nanoseconds: the virtual clock, the cost of 1024 bytes (0 for no limit), and the soft and hard burst limits."""
 
-# Operations with registers and constants.
+# Opcodes
 ADD, ADD_CONSTANT, SUBTRACT, MULTIPLY, SHIFT_RIGHT = 0x0F, 0x07, 0x1F, 0x2F, 0x77
 MOVE, SET, CALL, EXIT = 0xBF, 0xB7, 0x85, 0x95
 LOAD_32, LOAD_64, STORE_64, STORE_32_CONSTANT, ADD_TO_MEMORY, LOAD_MAP = 0x61, 0x79, 0x7B, 0x62, 0xDB, 0x18
 JUMP, IF_EQUAL_CONSTANT, IF_NOT_LESS, IF_GREATER = 0x05, 0x15, 0x3D, 0x2D
 MAP_LOOKUP, KTIME_GET_NS = 1, 5
-"""Functions of the kernel: ``bpf_map_lookup_elem`` and ``bpf_ktime_get_ns``."""
+"""Kernel helpers ``bpf_map_lookup_elem`` and ``bpf_ktime_get_ns``."""
 LENGTH, INTERFACE = 0, 40
 """Offsets in ``struct __sk_buff``."""
 LOOPBACK = 1
 
 Instruction = tuple[int, int, int, int | str, int]
-"""Operation, target and source register, offset or the label to jump to, and constant."""
+"""Opcode, destination register, source register, offset or jump label, and immediate value."""
 
 
 def build_program(state: int, direction: int) -> bytes:
-    """Return the program's code for the map with descriptor `state`."""
+    """Return the bytecode. `state` is the file descriptor of the map that holds `STATE`."""
     soft_verdict, hard_verdict = (PASS | CONGESTION, DROP | CONGESTION) if direction == EGRESS else (PASS, DROP)
     lines: list[Instruction | str] = [
         (MOVE, 6, 1, 0, 0),
         (LOAD_32, 2, 6, INTERFACE, 0),
         (IF_EQUAL_CONSTANT, 2, 0, "pass", LOOPBACK),
-        # r8: the group's state
+        # r8: pointer to the state
         (STORE_32_CONSTANT, 10, 0, -4, 0),
         (LOAD_MAP, 1, 1, 0, state),
         (0, 0, 0, 0, 0),
@@ -66,13 +64,13 @@ def build_program(state: int, direction: int) -> bytes:
         (CALL, 0, 0, 0, MAP_LOOKUP),
         (IF_EQUAL_CONSTANT, 0, 0, "pass", 0),
         (MOVE, 8, 0, 0, 0),
-        # r7: how long this packet takes
+        # r7: transmission time of this packet
         (LOAD_32, 7, 6, LENGTH, 0),
         (LOAD_64, 3, 8, 8, 0),
         (IF_EQUAL_CONSTANT, 3, 0, "pass", 0),
         (MULTIPLY, 7, 3, 0, 0),
         (SHIFT_RIGHT, 7, 0, 0, 10),
-        # r9: now; r1: the group's clock
+        # r9: current time, r1: virtual clock
         (CALL, 0, 0, 0, KTIME_GET_NS),
         (MOVE, 9, 0, 0, 0),
         (LOAD_64, 1, 8, 0, 0),
@@ -83,17 +81,17 @@ def build_program(state: int, direction: int) -> bytes:
         "ahead",
         (SUBTRACT, 1, 9, 0, 0),
         (LOAD_64, 2, 8, 24, 0),
-        (IF_GREATER, 1, 2, "too much", 0),
+        (IF_GREATER, 1, 2, "hard_limit", 0),
         (ADD_TO_MEMORY, 8, 7, 0, 0),
         (LOAD_64, 2, 8, 16, 0),
-        (IF_GREATER, 1, 2, "much", 0),
+        (IF_GREATER, 1, 2, "soft_limit", 0),
         "pass",
         (SET, 0, 0, 0, PASS),
         (EXIT, 0, 0, 0, 0),
-        "much",
+        "soft_limit",
         (SET, 0, 0, 0, soft_verdict),
         (EXIT, 0, 0, 0, 0),
-        "too much",
+        "hard_limit",
         (SET, 0, 0, 0, hard_verdict),
         (EXIT, 0, 0, 0, 0),
     ]
@@ -101,7 +99,7 @@ def build_program(state: int, direction: int) -> bytes:
 
 
 def assemble(lines: Sequence[Instruction | str]) -> bytes:
-    """Return the code of `lines`; a text stands for the place of the instruction after it."""
+    """Encode instructions. A string labels the instruction that follows it."""
     labels: dict[str, int] = {}
     code: list[Instruction] = []
     for line in lines:
@@ -117,7 +115,7 @@ def assemble(lines: Sequence[Instruction | str]) -> bytes:
 
 
 def pack_state(rate: float) -> bytes:
-    """Return the state that allows `rate` bits per second; infinite: any."""
+    """Return the initial state for `rate` bits per second. Infinity disables the limit."""
     if rate == float("inf"):
         return STATE.pack(0, 0, 0, 0)
     per_byte = 8e9 / rate
@@ -126,11 +124,7 @@ def pack_state(rate: float) -> bytes:
 
 
 class EbpfRateLimiter:
-    """The program on one control group; it goes with the group.
-
-    Raises:
-        OSError: this process may not, or this kernel cannot.
-    """
+    """Attaches the program to a cgroup. Raises `OSError` without the privileges or kernel support."""
 
     def __init__(self, group: Path, rate: float) -> None:
         self._state = _bpf(MAP_CREATE, struct.pack("<IIII", ARRAY, 4, STATE.size, 1))
@@ -147,12 +141,12 @@ class EbpfRateLimiter:
             raise
 
     def set_rate(self, rate: float) -> None:
-        """Hold the group to another rate, in bits per second, from now on."""
+        """Change the limit, in bits per second."""
         key, value = ctypes.create_string_buffer(4), ctypes.create_string_buffer(pack_state(rate), STATE.size)
         _bpf(MAP_UPDATE, struct.pack("<IIQQQ", self._state, 0, ctypes.addressof(key), ctypes.addressof(value), 0))
 
     def close(self) -> None:
-        """Let go of the state; the program holds the group to the last rate as long as there is one."""
+        """Close the map. The last limit stays in effect until the cgroup is removed."""
         os.close(self._state)
 
 
@@ -175,8 +169,8 @@ def _attach(group: int, code: bytes, direction: int) -> None:
 def _bpf(command: int, attributes: bytes) -> int:
     number = SYS_BPF.get(platform.machine())
     if number is None:
-        raise OSError(f"no number of bpf(2) is known for {platform.machine()}")
-    # The kernel takes a longer structure whose rest is zero.
+        raise OSError(f"eBPF rate limits are not supported on {platform.machine()}")
+    # The kernel accepts a zero-padded bpf_attr.
     buffer = ctypes.create_string_buffer(attributes, 128)
     libc = ctypes.CDLL(None, use_errno=True)
     result: int = libc.syscall(number, command, buffer, len(buffer))

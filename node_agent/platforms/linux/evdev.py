@@ -1,7 +1,6 @@
-"""The age of the last input by the kernel's own devices (evdev), where the agent may read them.
+"""Detects user input on the kernel's event devices (https://docs.kernel.org/input/input.html).
 
-Of each event its kind alone is looked at; which key it was is thrown away unread. The kernel's interface:
-https://docs.kernel.org/input/input.html.
+Only the type of each event is inspected. Key codes are discarded.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import contextlib
 import os
 import struct
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 
 EVENT = struct.Struct("llHHi")
@@ -21,11 +20,11 @@ ENTER, LEFT_BUTTON, TOUCH = 28, 0x110, 0x14A
 POINTER, DIRECT = 0, 1
 """INPUT_PROP_POINTER, INPUT_PROP_DIRECT."""
 SCAN_INTERVAL = 10.0
-"""How often it is looked for devices that were plugged in."""
+"""Seconds between scans for new devices."""
 
 
 def parse_bitmap(text: str) -> int:
-    """Return a bitmap of sysfs as a number: hexadecimal words of the kernel's own width, the highest first."""
+    """Parse a sysfs bitmap: hexadecimal words of native width, most significant first."""
     width = struct.calcsize("l") * 8
     value = 0
     for word in text.split():
@@ -34,9 +33,9 @@ def parse_bitmap(text: str) -> int:
 
 
 def get_user_event_types(device: Path) -> frozenset[int]:
-    """Return which kinds of events of a device are a person's; `device` is its folder in sysfs.
+    """Return the event types that indicate a user, given a device's sysfs directory.
 
-    A power button, a lid or an accelerometer is not somebody at the machine; a stick that drifts is not either.
+    Power buttons, lid switches, accelerometers and joystick drift are excluded.
     """
 
     def read(name: str) -> int:
@@ -53,13 +52,16 @@ def get_user_event_types(device: Path) -> frozenset[int]:
 
 
 def has_user_event(data: bytes, event_types: frozenset[int]) -> bool:
-    """Return whether among these events one is of a kind that counts."""
+    """Return whether `data` contains an event of one of the given types."""
     length = len(data) - len(data) % EVENT.size
     return any(event_type in event_types for _, _, event_type, _, _ in EVENT.iter_unpack(data[:length]))
 
 
 class InputDevices:
-    """Watches the keyboards, mice and touch devices that can be read."""
+    """Input source for keyboards, mice and touch devices. Raises `OSError` if none is readable.
+
+    Before the first event, the input age is the age of this object if `counts_from_start` is set, otherwise None.
+    """
 
     def __init__(
         self,
@@ -68,11 +70,6 @@ class InputDevices:
         sysfs: Path = Path("/sys/class/input"),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`counts_from_start`: before the first event the age is that of this watch; else nothing is known till then.
-
-        Raises:
-            OSError: no such device can be read.
-        """
         self._devices, self._sysfs, self._clock = devices, sysfs, clock
         self._open: dict[Path, tuple[int, frozenset[int]]] = {}
         self._last_input: float | None = clock() if counts_from_start else None
@@ -82,7 +79,7 @@ class InputDevices:
             raise OSError(f"no input device in {devices} can be read")
 
     def __call__(self) -> float | None:
-        """Return the age of the last input."""
+        """Return the seconds since the last input."""
         now = self._clock()
         if now >= self._next_scan:
             self._next_scan = now + SCAN_INTERVAL
@@ -91,26 +88,23 @@ class InputDevices:
             try:
                 if has_user_event(_drain(descriptor), event_types):
                     self._last_input = now
-            except OSError:  # it was unplugged
+            except OSError:  # unplugged
                 os.close(descriptor)
                 del self._open[path]
         return None if self._last_input is None else now - self._last_input
 
     def close(self) -> None:
-        """Let go of the devices."""
+        """Close the devices."""
         for descriptor, _ in self._open.values():
             os.close(descriptor)
         self._open.clear()
 
     def _scan(self) -> None:
-        for path in self._new(self._devices.glob("event*")):
+        for path in sorted(set(self._devices.glob("event*")) - self._open.keys()):
             event_types = get_user_event_types(self._sysfs / path.name / "device")
             if event_types:
                 with contextlib.suppress(OSError):
                     self._open[path] = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), event_types
-
-    def _new(self, paths: Iterable[Path]) -> list[Path]:
-        return sorted(path for path in paths if path not in self._open)
 
 
 def _drain(descriptor: int) -> bytes:

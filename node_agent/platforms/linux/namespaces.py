@@ -1,4 +1,4 @@
-"""The kernel's calls that put a process into a house of its own, for which Python has no functions."""
+"""Wrappers for the namespace, mount and memory system calls that Python lacks. Failures raise `OSError`."""
 
 from __future__ import annotations
 
@@ -33,11 +33,7 @@ def _check(result: int, context: str) -> None:
 
 
 def unshare(namespaces: int) -> None:
-    """Leave the machine's `namespaces`; of processes, the next child is the first in the new one.
-
-    Raises:
-        OSError: the kernel refuses, as do all functions here.
-    """
+    """Create new namespaces from ``CLONE_*`` flags. In a new PID namespace, the next child becomes PID 1."""
     _check(_libc().unshare(namespaces), "unshare")
 
 
@@ -54,28 +50,28 @@ def mount(source: str, target: str, fstype: str = "", flags: int = 0, options: s
 
 
 def pivot_root(directory: str) -> None:
-    """Make `folder`, a mount, the root of this process's mounts, and let go of the one before."""
+    """Make the mount point `directory` the root, and unmount the old root."""
     os.chdir(directory)
     _check(_libc().syscall(_PIVOT_ROOT[os.uname().machine], b".", b"."), f"pivot_root {directory}")
-    # The old root lies on top of the new one now.
+    # The old root is now stacked on top of the new one.
     _check(_libc().umount2(b".", _MNT_DETACH), "umount")
     os.chdir("/")
 
 
 def drop_bounding_set() -> None:
-    """Give up every capability that a program started from here could get, whoever starts it."""
+    """Empty the capability bounding set, so that no program can gain capabilities through exec."""
     libc = _libc()
     for capability in range(64):
         libc.prctl(_PR_CAPBSET_DROP, capability, 0, 0, 0)
 
 
 def punch_hole(descriptor: int, start: int, length: int) -> None:
-    """Give the space of a part of a file back; its size stays."""
+    """Deallocate a byte range of a file without changing the file's size."""
     _check(_libc().fallocate(descriptor, _PUNCH_HOLE, ctypes.c_int64(start), ctypes.c_int64(length)), "fallocate")
 
 
 def open_beneath(directory: int, path: str, flags: int) -> int:
-    """Open what lies at `path` in `folder`; no link leads out of it."""
+    """Open `path` relative to a directory descriptor. Fail if it resolves outside that directory."""
     how = struct.pack("=QQQ", flags | os.O_CLOEXEC, 0, _RESOLVE_BENEATH | _RESOLVE_NO_MAGICLINKS)
     descriptor = int(_libc().syscall(_OPENAT2, directory, os.fsencode(path), how, len(how)))
     _check(descriptor, path)
@@ -83,14 +79,14 @@ def open_beneath(directory: int, path: str, flags: int) -> int:
 
 
 def collapse_huge_pages(pidfd: int, start: int, length: int) -> None:
-    """Have a part of the memory of a process, given by its descriptor, in large pages from now on."""
+    """Convert a memory range of another process to transparent huge pages."""
     iovec = struct.pack("@NN", start, length)
     _check(_libc().syscall(_PROCESS_MADVISE, pidfd, iovec, 1, _MADV_COLLAPSE, 0), "process_madvise")
 
 
 @contextmanager
 def filesystem_user(uid: int) -> Iterator[None]:
-    """Let this thread of root's reach only those files that `user` can; all else that it may do stays."""
+    """Check this thread's file access as `uid`. Root's other privileges remain."""
     libc = _libc()
     libc.setfsgid(uid)
     libc.setfsuid(uid)

@@ -1,4 +1,4 @@
-"""The X servers of this machine: found as they come, asked for the age of their last input, and let go as they end."""
+"""Discovers X servers, and queries their idle time and fullscreen state through Xlib."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import ctypes.util
 import errno
+import logging
 import os
 import socket
 import threading
@@ -13,19 +14,27 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import ClassVar
 
-# Whether the active window fills the screen: X11's ``_NET_WM_STATE_FULLSCREEN`` (Extended Window Manager Hints).
+logger = logging.getLogger(__name__)
 
+X11_SOCKET_DIRECTORY = Path("/tmp/.X11-unix")  # noqa: S108
+USER_RUNTIME_ROOT = Path("/run/user")
+SCAN_INTERVAL = 5.0
+"""Seconds between scans for new displays."""
+RETRY_INTERVAL = 60.0
+"""Seconds before a failed connection is retried."""
+_CONNECT_LOCK = threading.Lock()
+"""Xlib reads XAUTHORITY from the environment, which all threads share."""
 
-# A window may close between two questions; Xlib would end the process for that.
+# A window can close between two requests. Xlib's default error handler would then exit the process.
 _ignore_x_error = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p)(lambda _display, _event: 0)
 
 
 class _FullscreenDetector:
-    """What is shown on one connection to an X server. `x11` is Xlib, `display` its pointer."""
+    """Reads the Extended Window Manager Hints. `display` is an Xlib ``Display`` pointer."""
 
-    def __init__(self, x11: Any, display: Any) -> None:
+    def __init__(self, x11: ctypes.CDLL, display: int) -> None:
         x11.XInternAtom.restype = ctypes.c_ulong
         x11.XInternAtom.argtypes = [ctypes.c_void_p, ctypes.c_char_p, ctypes.c_int]
         x11.XFree.argtypes = [ctypes.c_void_p]
@@ -40,12 +49,12 @@ class _FullscreenDetector:
         self._active, self._state, self._fullscreen = (x11.XInternAtom(display, name, 0) for name in names)
 
     def is_fullscreen(self) -> bool:
-        """Return whether one window fills it."""
+        """Return whether the active window is fullscreen."""
         active = self._get_property(self._root, self._active)
         return bool(active and active[0]) and self._fullscreen in self._get_property(active[0], self._state)
 
     def _get_property(self, window: int, name: int) -> list[int]:
-        """Return a property's values of 32 bits, which Xlib hands over as longs."""
+        """Return the values of a 32-bit property, which Xlib stores as longs."""
         kind, size = ctypes.c_ulong(), ctypes.c_int()
         count, remaining = ctypes.c_ulong(), ctypes.c_ulong()
         data = ctypes.POINTER(ctypes.c_ulong)()
@@ -59,17 +68,6 @@ class _FullscreenDetector:
             return [data[index] for index in range(count.value)] if size.value == 32 else []
         finally:
             self._x11.XFree(data)
-
-
-X11_SOCKET_DIRECTORY = Path("/tmp/.X11-unix")  # noqa: S108 - where X servers have their sockets
-USER_RUNTIME_ROOT = Path("/run/user")
-"""Where each user's session has its sockets."""
-SCAN_INTERVAL = 5.0
-"""How often it is looked for new displays."""
-RETRY_INTERVAL = 60.0
-"""How long a display that could not be opened is left alone."""
-_CONNECT_LOCK = threading.Lock()
-"""Xlib reads the file of cookies' name from the environment, which is one for all threads."""
 
 
 class _ScreenSaverInfo(ctypes.Structure):
@@ -86,7 +84,7 @@ class _ScreenSaverInfo(ctypes.Structure):
 
 
 @cache
-def _load_libraries() -> tuple[Any, Any]:
+def _load_libraries() -> tuple[ctypes.CDLL, ctypes.CDLL]:
     x11 = ctypes.CDLL(ctypes.util.find_library("X11") or "libX11.so.6")
     saver = ctypes.CDLL(ctypes.util.find_library("Xss") or "libXss.so.1")
     x11.XOpenDisplay.restype = ctypes.c_void_p
@@ -101,17 +99,16 @@ def _load_libraries() -> tuple[Any, Any]:
 
 
 class X11Source:
-    """An X server's own count, by the extension MIT-SCREEN-SAVER."""
+    """Input source for one X server, using the MIT-SCREEN-SAVER extension.
+
+    `xauthority` overrides the default Xauthority file. Raises `OSError` if Xlib, the display or the extension is
+    unavailable.
+    """
 
     _instances: ClassVar[dict[int, X11Source]] = {}
-    """By Xlib's pointer: its one handler of errors is told no more than that."""
+    """Keyed by ``Display`` pointer, which is all that Xlib's global I/O error handler receives."""
 
     def __init__(self, display: str, xauthority: str = "") -> None:
-        """Connect to `display`; `cookies` is its file of them, by default the environment's or the user's own.
-
-        Raises:
-            OSError: there is no such library, display or extension.
-        """
         self._x11, self._saver = _load_libraries()
         with _CONNECT_LOCK, _override_environment("XAUTHORITY", xauthority):
             self._display = self._x11.XOpenDisplay(display.encode())
@@ -119,9 +116,8 @@ class X11Source:
             raise OSError(f"no X server at {display!r}")
         self.name = display
         self.disconnected = False
-        """Whether the server has ended."""
         X11Source._instances[self._display] = self
-        # Xlib ends the whole process when its server goes; this keeps the agent alive, and the source falls silent.
+        # By default, Xlib exits the process when the server disconnects.
         self._x11.XSetIOErrorHandler(_on_error)
         with contextlib.suppress(AttributeError):  # since libX11 1.7
             self._x11.XSetIOErrorExitHandler.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_void_p]
@@ -129,19 +125,19 @@ class X11Source:
         self._root = self._x11.XDefaultRootWindow(self._display)
         self._info = self._saver.XScreenSaverAllocInfo()
         if self() is None:
-            raise OSError(f"the X server at {display!r} does not count idle time")
+            raise OSError(f"the X server at {display!r} does not report idle time")
         self._screen = _FullscreenDetector(self._x11, self._display)
 
     def __call__(self) -> float | None:
-        """Return the age of the last input."""
+        """Return the seconds since the last input, or None after a disconnect."""
         if self.disconnected or not self._saver.XScreenSaverQueryInfo(self._display, self._root, self._info):
             return None
-        if self.disconnected:
+        if self.disconnected:  # set by the error handler during the query
             return None
         return float(self._info.contents.idle) / 1000
 
     def is_fullscreen(self) -> bool:
-        """Return whether one window fills its screen, as films and presentations do."""
+        """Return whether the active window is fullscreen."""
         return not self.disconnected and self._screen.is_fullscreen()
 
 
@@ -171,7 +167,10 @@ def _override_environment(name: str, value: str) -> Iterator[None]:
 
 
 class DisplayMonitor:
-    """Keeps one source for each X server that answers. `sources` are those that answer now."""
+    """Input source that tracks X servers as they start and exit.
+
+    `names` lists the displays to monitor. None selects all local displays and ``$DISPLAY``.
+    """
 
     def __init__(
         self,
@@ -181,7 +180,6 @@ class DisplayMonitor:
         processes: Path = Path("/proc"),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`wanted` names the only displays to look at; None: all of this machine, and the environment's."""
         self._names, self._connect, self._clock = names, connect, clock
         self._sockets, self._processes = sockets, processes
         self.sources: list[X11Source] = []
@@ -190,7 +188,7 @@ class DisplayMonitor:
         self._connect_thread: threading.Thread | None = None
 
     def __call__(self) -> float | None:
-        """Return the least age that any of them knows."""
+        """Return the seconds since the last input on any display."""
         if self._clock() >= self._next_scan:
             self._next_scan = self._clock() + SCAN_INTERVAL
             self._scan()
@@ -198,11 +196,11 @@ class DisplayMonitor:
         return min(ages, default=None)
 
     def detect_fullscreen(self) -> str:
-        """Return in words that something fills one of their screens; empty when nothing does."""
-        return "something fills its screen" if any(source.is_fullscreen() for source in self.sources) else ""
+        """Return a description if any display shows a fullscreen window, otherwise an empty string."""
+        return "a fullscreen window is open" if any(source.is_fullscreen() for source in self.sources) else ""
 
     def connect(self) -> None:
-        """Connect to what is there, and wait for it."""
+        """Connect to the current displays, waiting up to `SCAN_INTERVAL`."""
         self._scan()
         if self._connect_thread is not None:
             self._connect_thread.join(SCAN_INTERVAL)
@@ -210,7 +208,7 @@ class DisplayMonitor:
     def _scan(self) -> None:
         self.sources = [source for source in self.sources if not source.disconnected]
         if self._connect_thread is not None and self._connect_thread.is_alive():
-            # A server that hangs holds up nobody but this thread.
+            # Connections are opened in a thread, because an unresponsive server blocks XOpenDisplay.
             return
         known = {source.name for source in self.sources}
         new = [
@@ -235,31 +233,32 @@ class DisplayMonitor:
             try:
                 self.sources.append(self._connect(display, xauthority.get(display, "")))
             except (OSError, AttributeError):
+                logger.debug("Cannot connect to display %s", display, exc_info=True)
                 self._retry_times[display] = self._clock() + RETRY_INTERVAL
 
 
 def list_displays(sockets: Path = X11_SOCKET_DIRECTORY) -> list[str]:
-    """Return this machine's displays; not those whose server is gone and left its socket behind."""
+    """Return the names of the local displays, ignoring stale sockets."""
     paths = [path for path in sockets.glob("X*") if path.name[1:].isdigit()]
     return sorted(f":{path.name[1:]}" for path in paths if _is_listening(path))
 
 
 def is_wayland_running(runtime_root: Path = USER_RUNTIME_ROOT) -> bool:
-    """Return whether a Wayland desktop runs here that this user may know of."""
+    """Return whether a Wayland compositor is running and visible to this user."""
     return any(path.is_socket() and _is_listening(path) for path in runtime_root.glob("*/wayland-*"))
 
 
 def _is_listening(path: Path) -> bool:
     with socket.socket(socket.AF_UNIX) as probe:
-        # A server that hangs, or lets only its own user in, is one all the same.
+        # A server that hangs or denies access still counts.
         probe.setblocking(False)
         return probe.connect_ex(str(path)) not in (errno.ECONNREFUSED, errno.ENOENT)
 
 
 def find_xauthority_files(processes: Path) -> Mapping[str, str]:
-    """Return by display the file of cookies that this user's programs on it use; `processes` is /proc.
+    """Return each display's Xauthority file, read from the process environments under `processes` (/proc).
 
-    A desktop's own is seldom the one in the user's home, and a service is not told of it.
+    Desktops rarely use ``~/.Xauthority``, and a service does not inherit their XAUTHORITY variable.
     """
     files: dict[str, str] = {}
     for process in processes.glob("[0-9]*"):

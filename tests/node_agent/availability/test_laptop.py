@@ -1,4 +1,4 @@
-"""A laptop that needs its strength itself is given back: a real agent, on a machine whose sensors the test writes."""
+"""A real agent reacts to simulated battery and temperature sensors."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from computemesh.models.node import HarvestState
 from computemesh.testing import async_wait_for
-from tests.node_agent.availability.test_owner import all_suspended, node_state, cli_output
+from tests.node_agent.availability.test_owner import all_suspended, cli_output, node_state
 from tests.node_agent.programs import require_program
 from tests.node_agent.real_agent import Mesh
 
@@ -24,7 +24,7 @@ exec "$@"
 """
 
 
-def write(root: Path, **entries: object) -> None:
+def write_sensors(root: Path, **entries: object) -> None:
     for name, value in entries.items():
         file = root / name.replace("__", "/")
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -33,12 +33,12 @@ def write(root: Path, **entries: object) -> None:
 
 @pytest.mark.skipif(
     sys.platform != "linux" or os.geteuid() != 0 or not (CLASSES / "power_supply").exists(),
-    reason="only root can put other sensors in place of the machine's, and only of those that it has",
+    reason="needs root and /sys/class/power_supply to mount fake sensors",
 )
 @pytest.mark.netns
-async def test_a_laptop_that_is_unplugged_and_hot_freezes_what_it_lent_and_says_why(mesh: Mesh, tmp_path: Path) -> None:
+async def test_hot_unplugged_laptop_suspends(mesh: Mesh, tmp_path: Path) -> None:
     sensors = tmp_path / "sensors"
-    write(
+    write_sensors(
         sensors,
         power_supply__AC__type="Mains", power_supply__AC__online=1,
         power_supply__BAT0__type="Battery", power_supply__BAT0__capacity=40, power_supply__BAT0__status="Charging",
@@ -48,11 +48,14 @@ async def test_a_laptop_that_is_unplugged_and_hot_freezes_what_it_lent_and_says_
     under = [require_program("unshare"), "--mount", "sh", "-c", WITH_SENSORS, "sh", str(sensors)]
     agent = await mesh.join("n1", "--plain-logs", under=under)
     await mesh.wait_for_worker(agent)
-    write(
+    write_sensors(
         sensors,
         power_supply__AC__online=0, power_supply__BAT0__status="Discharging", thermal__thermal_zone0__temp=95_000,
     )  # fmt: skip
-    await async_wait_for(lambda: node_state(mesh) is HarvestState.SUSPENDED and all_suspended(agent), "all stands still")
+    await async_wait_for(
+        lambda: node_state(mesh) is HarvestState.SUSPENDED and all_suspended(agent), "all processes to stop"
+    )
     assert (await cli_output(agent.home, "policy", "explain")).endswith(
-        "on battery at 40 %, and 95 °C hot (ceiling 90 °C); lent again on the charger or from 65 % and below 85 °C."
+        "on battery at 40 %, and the temperature is 95 °C (limit 90 °C); "
+        "available again when plugged in or charged to 65 % and below 85 °C."
     )

@@ -1,4 +1,4 @@
-"""The owner of a machine is obeyed at once: real agents, workers and tasks, real input on a real X server."""
+"""Real agents react to the owner's commands and to input on a real X server."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import psutil
 from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.models.node import HarvestState
-from computemesh.node_agent.platforms.processes import select_task_cores, is_stopped
+from computemesh.node_agent.platforms.processes import is_stopped, select_task_cores
 from computemesh.protocol.agent import Heartbeat, Hello, Leaving, PolicyUpdate
 from computemesh.protocol.base import NodeEvent
 from computemesh.testing import async_wait_for
@@ -49,7 +48,7 @@ def all_suspended(agent: AgentProcess) -> bool:
 
 
 def count_until_released(directory: str) -> int:
-    """Count in a file until the gate exists; note each start."""
+    """Record the start, then increment a counter file until the file ``gate`` exists."""
     append_text(Path(directory, "starts"), "s")
     child = subprocess.Popen(["sleep", "1000"])
     number = 0
@@ -63,7 +62,7 @@ def count_until_released(directory: str) -> int:
 
 
 def hold_gil(directory: str) -> int:
-    """Compute in C calls that let no other thread of the process run, until the gate exists."""
+    """Run C calls that hold the GIL until the file ``gate`` exists."""
     number = 0
     while not Path(directory, "gate").exists():
         number += sum(range(3_000_000)) and 1
@@ -72,7 +71,7 @@ def hold_gil(directory: str) -> int:
 
 
 def append_text(file: Path, text: str) -> None:
-    """Write into a file of which the guests of several machines, who are several users, are to write."""
+    """Append to a world-writable file, because each node's sandbox runs as a different user."""
     before = os.umask(0)
     try:
         with file.open("a") as stream:
@@ -82,13 +81,13 @@ def append_text(file: Path, text: str) -> None:
 
 
 def record_run(directory: str, name: int) -> int:
-    """Note that it has run."""
+
     append_text(Path(directory, "ran"), f"{name}\n")
     return name
 
 
 def wait_for_release(directory: str) -> str:
-    """Wait for the gate."""
+    """Record the start, wait for the file ``gate``, and return the node's name."""
     append_text(Path(directory, "starts"), "s")
     while not Path(directory, "gate").exists():
         time.sleep(0.01)
@@ -99,22 +98,20 @@ def read_count(file: Path) -> int:
     return int(file.read_text()) if file.exists() else 0
 
 
-async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
-    mesh: Mesh, display: str, tmp_path: Path
-) -> None:
+async def test_input_suspends_and_idle_resumes(mesh: Mesh, display: str, tmp_path: Path) -> None:
     mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="10 min")
     agent = await mesh.join("n1", "--plain-logs", "--threads", "2", DISPLAY=display)
     await mesh.wait_for_worker(agent)
     task = mesh.submit(count_until_released, str(tmp_path))
-    await async_wait_for(lambda: read_count(tmp_path / "count") > 5, "the task counts")
-    held = mesh.submit(hold_gil, str(tmp_path), executor="default")
-    await async_wait_for((tmp_path / "holding").exists, "the thread computes")
+    await async_wait_for(lambda: read_count(tmp_path / "count") > 5, "the task to make progress")
+    thread_task = mesh.submit(hold_gil, str(tmp_path), executor="default")
+    await async_wait_for((tmp_path / "holding").exists, "the thread task to start")
     (worker,) = mesh.scheduler.workers.values()
 
     await use_keyboard(display, until=lambda: all_suspended(agent))
     assert len(descendants(agent)) >= 4
     count_at_suspend, heartbeats = read_count(tmp_path / "count"), len(mesh.driver.received(Heartbeat))
-    await async_wait_for(lambda: node_state(mesh) is HarvestState.SUSPENDED, "the driver knows")
+    await async_wait_for(lambda: node_state(mesh) is HarvestState.SUSPENDED, "the driver to receive the update")
     await async_wait_for(lambda: len(mesh.driver.received(Heartbeat)) > heartbeats, "another heartbeat")
     assert read_count(tmp_path / "count") == count_at_suspend
 
@@ -122,14 +119,14 @@ async def test_a_key_freezes_all_of_it_and_a_short_absence_goes_on_in_place(
     await async_wait_for(lambda: read_count(tmp_path / "count") > count_at_suspend, "the task to resume")
     (tmp_path / "gate").touch()
     assert await task > count_at_suspend
-    assert (tmp_path / "starts").read_text() == "s", "it went on where it was"
-    assert await held >= 1
-    await async_wait_for(lambda: node_state(mesh) is HarvestState.AVAILABLE, "the driver knows")
+    assert (tmp_path / "starts").read_text() == "s", "the task did not restart"
+    assert await thread_task >= 1
+    await async_wait_for(lambda: node_state(mesh) is HarvestState.AVAILABLE, "the driver to receive the update")
     assert mesh.scheduler.workers == {worker.address: worker}
     assert await mesh.submit(lambda: 7) == 7
 
 
-async def test_what_had_not_begun_runs_elsewhere_at_once_and_once(mesh: Mesh, display: str, tmp_path: Path) -> None:
+async def test_suspend_requeues_pending_tasks(mesh: Mesh, display: str, tmp_path: Path) -> None:
     mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="10 min")
     mesh.scheduler.WORKER_SATURATION = math.inf
     # On a busy machine, the worker may need more than the usual 0.1 s to return its queue.
@@ -137,10 +134,10 @@ async def test_what_had_not_begun_runs_elsewhere_at_once_and_once(mesh: Mesh, di
     agent = await mesh.join("n1", "--plain-logs", "--threads", "1", setup=setup, DISPLAY=display)
     await mesh.wait_for_worker(agent)
     first = mesh.submit(wait_for_release, str(tmp_path))
-    await async_wait_for((tmp_path / "starts").exists, "the first runs")
+    await async_wait_for((tmp_path / "starts").exists, "the first task to start")
     queued = [mesh.submit(record_run, str(tmp_path), number, executor="default") for number in range(5)]
-    (home,) = mesh.scheduler.workers.values()
-    await async_wait_for(lambda: len(home.processing) == 6, "all are sent there")
+    (worker,) = mesh.scheduler.workers.values()
+    await async_wait_for(lambda: len(worker.processing) == 6, "all tasks to be assigned")
     await mesh.scheduler.extensions["stealing"].stop()
     await mesh.join("n2", "--plain-logs", "--dedicated")
     await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "another node")
@@ -149,48 +146,48 @@ async def test_what_had_not_begun_runs_elsewhere_at_once_and_once(mesh: Mesh, di
     assert await mesh.client.gather(queued) == list(range(5))
     assert sorted((tmp_path / "ran").read_text().split()) == list("01234")
     assert all_suspended(agent)
-    assert set(home.processing) == {mesh.scheduler.tasks[first.key]}
+    assert set(worker.processing) == {mesh.scheduler.tasks[first.key]}
     assert not any(task.suspicious for task in mesh.scheduler.tasks.values())
 
 
-async def test_an_owner_who_stays_has_the_machine_back_and_the_work_is_done_elsewhere(
-    mesh: Mesh, display: str, tmp_path: Path
-) -> None:
+async def test_eviction_reschedules_task(mesh: Mesh, display: str, tmp_path: Path) -> None:
     mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="1 s")
     agent = await mesh.join("n1", "--plain-logs", "--threads", "1", DISPLAY=display)
     await mesh.wait_for_worker(agent)
     task = mesh.submit(wait_for_release, str(tmp_path))
-    await async_wait_for((tmp_path / "starts").exists, "it runs")
+    await async_wait_for((tmp_path / "starts").exists, "the task to start")
     tree = agent.scan_tree()
     await mesh.join("n2", "--plain-logs", "--dedicated")
     await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "another node")
 
     await use_keyboard(display, until=lambda: all_suspended(agent) or not tree[0].is_running())
-    await async_wait_for(lambda: not any(process.is_running() for process in tree), "all of it is gone")
+    await async_wait_for(lambda: not any(process.is_running() for process in tree), "all processes to exit")
     (tmp_path / "gate").touch()
     assert await task == "n2"
     assert (tmp_path / "starts").read_text() == "ss"
-    evicting = [heartbeat for heartbeat in mesh.driver.received(Heartbeat) if heartbeat.harvest is HarvestState.EVICTING]
+    evicting = [
+        heartbeat for heartbeat in mesh.driver.received(Heartbeat) if heartbeat.harvest is HarvestState.EVICTING
+    ]
     assert evicting
-    assert evicting[-1].worker == "", "the driver was told before the end"
-    # Nobody has touched it for longer than its owner's second: it is lent again, with a new worker.
-    await async_wait_for(lambda: node_state(mesh) is HarvestState.AVAILABLE, "lent again")
+    assert evicting[-1].worker == "", "the driver was notified before the worker exited"
+    # After one idle second, the node starts a new worker.
+    await async_wait_for(lambda: node_state(mesh) is HarvestState.AVAILABLE, "the node to be available")
     await async_wait_for(lambda: len(mesh.scheduler.workers) == 2, "a new worker")
 
 
-async def test_the_owner_is_obeyed_while_the_driver_is_away(mesh: Mesh, display: str, tmp_path: Path) -> None:
+async def test_suspend_without_driver(mesh: Mesh, display: str, tmp_path: Path) -> None:
     mesh.policy("n1", idle_after="1 s", resume_after="1 h")
     agent = await mesh.join("n1", "--plain-logs", DISPLAY=display)
     await mesh.wait_for_worker(agent)
     task = mesh.submit(count_until_released, str(tmp_path))
-    await async_wait_for(lambda: read_count(tmp_path / "count") > 5, "the task counts")
+    await async_wait_for(lambda: read_count(tmp_path / "count") > 5, "the task to make progress")
     await mesh.driver.close()
     await use_keyboard(display, until=lambda: all_suspended(agent))
 
     tree = agent.scan_tree()
     agent.process.kill()
     await agent.wait()
-    await async_wait_for(lambda: not any(process.is_running() for process in tree), "nothing frozen is left behind")
+    await async_wait_for(lambda: not any(process.is_running() for process in tree), "the suspended processes to exit")
     mesh.driver.open()
     task.release()
 
@@ -204,13 +201,13 @@ def get_affinities(processes: list[int]) -> set[frozenset[int]]:
 
 
 @given(st.frozensets(st.integers(0, 255), min_size=1))
-def test_a_core_is_free_for_an_owner_who_is_there_if_there_are_two(cores: frozenset[int]) -> None:
+def test_select_task_cores(cores: frozenset[int]) -> None:
     assert select_task_cores(cores, owner_present=False) == cores
     assert len(select_task_cores(cores, owner_present=True)) == max(1, len(cores) - 1)
     assert select_task_cores(cores, owner_present=True) <= cores
 
 
-async def test_a_core_stays_free_while_the_owner_is_present_for_each_worker_anew(mesh: Mesh, display: str) -> None:
+async def test_free_core_survives_worker_restart(mesh: Mesh, display: str) -> None:
     all_cores = frozenset(os.sched_getaffinity(0))
     assert len(all_cores) > 1, "this test needs two cores"
     mesh.policy("n1", idle_after="1 s")
@@ -220,33 +217,28 @@ async def test_a_core_stays_free_while_the_owner_is_present_for_each_worker_anew
     agent = await mesh.join("n1", "--plain-logs", "--threads", "2", setup=setup, DISPLAY=display)
     process = await mesh.wait_for_worker(agent)
     (worker,) = mesh.scheduler.workers
-    held = {all_cores - {max(all_cores)}}
-    await async_wait_for(lambda: get_affinities(descendants(agent)) == held, "a core is free")
+    expected = {all_cores - {max(all_cores)}}
+    await async_wait_for(lambda: get_affinities(descendants(agent)) == expected, "a free core")
     process.kill()
-    await async_wait_for(
-        lambda: mesh.scheduler.workers and worker not in mesh.scheduler.workers, "there is another worker"
-    )
-    await async_wait_for(lambda: get_affinities(descendants(agent)) == held, "a core is free of it too")
+    await async_wait_for(lambda: mesh.scheduler.workers and worker not in mesh.scheduler.workers, "a new worker")
+    await async_wait_for(lambda: get_affinities(descendants(agent)) == expected, "a free core after the restart")
 
 
-async def test_a_worker_that_dies_while_its_owner_is_there_is_not_started_again(mesh: Mesh, display: str) -> None:
+async def test_no_worker_restart_while_suspended(mesh: Mesh, display: str) -> None:
     mesh.policy("n1", idle_after="1 s", resume_after="1 h", evict_after="1 h")
     agent = await mesh.join("n1", "--plain-logs", DISPLAY=display)
     await mesh.wait_for_worker(agent)
     await use_keyboard(display, until=lambda: all_suspended(agent))
-    # The first of its processes: below one that is frozen nobody would notice an end.
+    # Kill the direct child, because a suspended parent would not report its own child's exit.
     psutil.Process(agent.process.pid).children()[0].kill()
-    await async_wait_for(lambda: not descendants(agent), "nothing of it is left")
+    await async_wait_for(lambda: not descendants(agent), "all processes to exit")
     before = len(mesh.driver.received(Heartbeat))
-    await async_wait_for(lambda: len(mesh.driver.received(Heartbeat)) > before + 2 or descendants(agent), "some beats")
+    await async_wait_for(
+        lambda: len(mesh.driver.received(Heartbeat)) > before + 2 or descendants(agent), "more heartbeats"
+    )
     assert node_state(mesh) is not HarvestState.SUSPENDED or not descendants(agent)
     mesh.policy("n1", idle_after="1 s", resume_after="1 s", evict_after="1 h")
-    await async_wait_for(
-        lambda: node_state(mesh) is HarvestState.AVAILABLE and descendants(agent), "lent again, with a new worker"
-    )
-
-
-# ---------------------------------------------------------------- the owner's word
+    await async_wait_for(lambda: node_state(mesh) is HarvestState.AVAILABLE and descendants(agent), "a new worker")
 
 
 def run_cli(home: Path, *arguments: str) -> tuple[int, str]:
@@ -263,20 +255,20 @@ async def cli_output(home: Path, *arguments: str) -> str:
     return text
 
 
-async def test_a_pause_is_obeyed_at_once_kept_over_a_restart_and_ended_by_the_owner_alone(mesh: Mesh) -> None:
+async def test_pause_persists_across_restart(mesh: Mesh) -> None:
     mesh.policy("n1", idle_after="0 s")
     agent = await mesh.join("n1", "--plain-logs")
     await mesh.wait_for_worker(agent)
     await mesh.driver.close()
     assert (await cli_output(agent.home, "pause")).endswith("paused by its owner until `mesh resume`.")
-    await async_wait_for(lambda: not descendants(agent), "all is given back")
-    assert "Not lent: paused by its owner" in await cli_output(agent.home, "status")
+    await async_wait_for(lambda: not descendants(agent), "the eviction")
+    assert "Unavailable: paused by its owner" in await cli_output(agent.home, "status")
     agent.process.terminate()
     await agent.wait()
 
     mesh.driver.open()
     restarted = await mesh.join("n1", "--plain-logs")
-    await async_wait_for(lambda: node_state(mesh) is HarvestState.BLOCKED_BY_POLICY, "the driver knows")
+    await async_wait_for(lambda: node_state(mesh) is HarvestState.BLOCKED_BY_POLICY, "the driver to receive the update")
     assert "paused" in mesh.driver.received(Heartbeat)[-1].reason
     assert descendants(restarted) == []
     await cli_output(agent.home, "resume")
@@ -292,15 +284,16 @@ async def test_a_pause_is_obeyed_at_once_kept_over_a_restart_and_ended_by_the_ow
     assert text.startswith("Error: No agent is running")
 
 
-async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mesh: Mesh) -> None:
+async def test_policy_reload(mesh: Mesh) -> None:
     mesh.policy("n1", idle_after="0 s")
     agent = await mesh.join("n1", "--plain-logs")
     await mesh.wait_for_worker(agent)
     assert await cli_output(agent.home, "policy", "set", "calendar", "never") == "calendar is never now."
     await async_wait_for(
-        lambda: node_state(mesh) in (HarvestState.EVICTING, HarvestState.BLOCKED_BY_POLICY), "it is not lent"
+        lambda: node_state(mesh) in (HarvestState.EVICTING, HarvestState.BLOCKED_BY_POLICY),
+        "the node to be unavailable",
     )
-    assert "its calendar lends it never" in await cli_output(agent.home, "policy", "explain")
+    assert "outside the sharing calendar (never)" in await cli_output(agent.home, "policy", "explain")
 
     file = agent.home / "policy.toml"
     append_text(file, '\nbatery = "50 %"\n')
@@ -316,16 +309,16 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     agent = await mesh.join("n1", "--plain-logs")
 
     async def uses_last_good_policy() -> bool:
-        return "lends it never" in (await asyncio.to_thread(run_cli, agent.home, "status"))[1]
+        return "sharing calendar (never)" in (await asyncio.to_thread(run_cli, agent.home, "status"))[1]
 
     await async_wait_for(uses_last_good_policy, "the last good policy")
-    assert descendants(agent) == [], "over a restart too"
+    assert descendants(agent) == [], "the last valid policy survives a restart"
 
     mesh.policy("n1", idle_after="0 s")
-    await async_wait_for(lambda: node_state(mesh) is HarvestState.AVAILABLE, "lent again")
+    await async_wait_for(lambda: node_state(mesh) is HarvestState.AVAILABLE, "the node to be available")
     mesh.driver.send(PolicyUpdate(rules={"default": {"evict-after": "9 s"}, "ceiling": {"calendar": "never"}}))
-    await async_wait_for(lambda: node_state(mesh) is not HarvestState.AVAILABLE, "the ceiling counts")
-    rows: dict[str, Any] = {
+    await async_wait_for(lambda: node_state(mesh) is not HarvestState.AVAILABLE, "the ceiling to apply")
+    rows = {
         line.split()[0]: line
         for line in (await cli_output(agent.home, "policy", "show")).splitlines()
         if line[:4].strip()  # skips the continuation lines of wrapped cells
@@ -336,15 +329,17 @@ async def test_a_changed_policy_counts_at_once_and_a_bad_one_changes_nothing(mes
     assert "owner" in rows["idle-after"]
 
 
-async def test_a_smaller_share_counts_from_the_next_loan(mesh: Mesh) -> None:
+async def test_new_limits_apply_to_next_worker(mesh: Mesh) -> None:
     mesh.policy("n1", idle_after="0 s")
     agent = await mesh.join("n1", "--plain-logs", "--threads", "2", "--memory", "2GB")
     await mesh.wait_for_worker(agent)
     total = psutil.virtual_memory().total
     await cli_output(agent.home, "policy", "set", "memory", f"{100e9 / total:.3f} %")
     await cli_output(agent.home, "pause")
-    await async_wait_for(lambda: not mesh.scheduler.workers, "the worker has gone")
+    await async_wait_for(lambda: not mesh.scheduler.workers, "the worker to exit")
     await cli_output(agent.home, "resume")
     (worker,) = await async_wait_for(lambda: list(mesh.scheduler.workers.values()), "a new worker")
     assert worker.memory_limit <= 1.001e9
-    await async_wait_for(lambda: mesh.driver.received(Hello)[-1].info.ram <= 1.001e9, "the driver knows")
+    await async_wait_for(
+        lambda: mesh.driver.received(Hello)[-1].info.ram <= 1.001e9, "the driver to receive the update"
+    )

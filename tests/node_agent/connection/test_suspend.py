@@ -1,4 +1,4 @@
-"""A machine that slept, or a process that was stopped, comes back by itself; a clock that is set disturbs nothing."""
+"""Recovery from system suspends and wall-clock jumps."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from computemesh.node_agent.connection.reconnect import MAX_POLL_DELAY, Clocks, SuspendDetector, compute_suspend_time
-from computemesh.node_agent.platforms.processes import suspend_trees, is_stopped, resume_tree
+from computemesh.node_agent.platforms.processes import is_stopped, resume_tree, suspend_trees
 from computemesh.protocol.agent import Heartbeat, Hello
 from computemesh.testing import async_wait_for
 from computemesh.testing.clock import OffsetClock
@@ -23,23 +23,23 @@ from tests.node_agent.real_agent import Mesh
         (Clocks(10, 10), Clocks(11, 11), 0),
         (Clocks(10, 10), Clocks(14, 14), 0),  # a busy machine
         (Clocks(10, 10), Clocks(11, 3611), 3600),  # suspended
-        (Clocks(10, 500), Clocks(11, 501), 0),  # slept before
+        (Clocks(10, 500), Clocks(11, 501), 0),  # an earlier suspend
         (Clocks(10, 10), Clocks(31, 31), 20),  # the process was stopped
-        (Clocks(10, None), Clocks(31, None), 20),  # a platform whose clock runs on
+        (Clocks(10, None), Clocks(31, None), 20),  # no CLOCK_BOOTTIME
         (Clocks(10, None), Clocks(11, None), 0),
     ],
 )
-def test_sleep_is_told_from_waiting(before, after, seconds):
+def test_compute_suspend_time(before, after, seconds):
     assert compute_suspend_time(before, after, 1.0) == seconds
 
 
-def test_each_sleep_is_noticed_once():
-    read = iter([Clocks(0, 0), Clocks(1, 1), Clocks(2, 102), Clocks(3, 103)])
-    wakefulness = SuspendDetector(1.0, lambda: next(read))
-    assert [wakefulness.poll() for _ in range(3)] == [0, 100, 0]
+def test_suspend_is_reported_once():
+    readings = iter([Clocks(0, 0), Clocks(1, 1), Clocks(2, 102), Clocks(3, 103)])
+    detector = SuspendDetector(1.0, lambda: next(readings))
+    assert [detector.poll() for _ in range(3)] == [0, 100, 0]
 
 
-async def test_a_stopped_machine_is_back_at_once_when_it_goes_on(mesh: Mesh) -> None:
+async def test_reconnect_after_suspend(mesh: Mesh) -> None:
     agent = await mesh.join("n1", "--plain-logs", "--dedicated")
     await mesh.wait_for_worker(agent)
     stopped = suspend_trees([agent.process.pid])
@@ -49,24 +49,22 @@ async def test_a_stopped_machine_is_back_at_once_when_it_goes_on(mesh: Mesh) -> 
     resume_tree(agent.process.pid)
     await async_wait_for(lambda: "slept for" in agent.log(), "the agent to detect the stop")
     await async_wait_for(lambda: len(mesh.driver.received(Hello)) > hellos, "a new connection")
-    beats = len(mesh.driver.received(Heartbeat))
-    await async_wait_for(lambda: len(mesh.driver.received(Heartbeat)) > beats, "a heartbeat")
+    heartbeats = len(mesh.driver.received(Heartbeat))
+    await async_wait_for(lambda: len(mesh.driver.received(Heartbeat)) > heartbeats, "a heartbeat")
     assert await mesh.submit(lambda: 7) == 7
 
 
 @pytest.mark.parametrize("executor", ["default", "process"])
-async def test_how_long_a_task_ran_is_right_though_the_clock_is_set_meanwhile(
-    mesh: Mesh, tmp_path: Path, executor: str
-) -> None:
+async def test_task_duration_ignores_clock_jump(mesh: Mesh, tmp_path: Path, executor: str) -> None:
     clock = OffsetClock(tmp_path / "clock")
     await mesh.join("n1", "--plain-logs", "--dedicated", **clock.environment)
     await async_wait_for(lambda: mesh.scheduler.workers, "a worker")
-    task = mesh.submit(takes, str(tmp_path), executor=executor)
-    await async_wait_for((tmp_path / "runs").exists, "it runs")
+    task = mesh.submit(measure, str(tmp_path), executor=executor)
+    await async_wait_for((tmp_path / "runs").exists, "the task to start")
     clock.set(3600)
     (tmp_path / "go").touch()
-    assert await task > 3000, "the clock was set where it ran"
-    assert 0 < mesh.scheduler.task_prefixes["takes"].all_durations["compute"] < 3000, "the duration excludes the jump"
+    assert await task > 3000, "the worker's clock jumped"
+    assert 0 < mesh.scheduler.task_prefixes["measure"].all_durations["compute"] < 3000, "the duration excludes the jump"
 
     (worker,) = mesh.scheduler.workers.values()
 
@@ -83,10 +81,10 @@ async def test_how_long_a_task_ran_is_right_though_the_clock_is_set_meanwhile(
     await heartbeats()
 
 
-def takes(folder: str) -> float:
-    """Run until told; return by how much the wall clock was set meanwhile."""
+def measure(directory: str) -> float:
+    """Wait for the file ``go``, and return how far the wall clock jumped."""
     wall, running = time.time(), time.monotonic()
-    Path(folder, "runs").touch()
-    while not Path(folder, "go").exists():
+    Path(directory, "runs").touch()
+    while not Path(directory, "go").exists():
         time.sleep(0.01)
     return time.time() - wall - (time.monotonic() - running)

@@ -9,12 +9,8 @@ from pathlib import Path
 import dask.config
 import pytest
 
-from computemesh.node_agent.deploy.install import COMPLETE_MARKER
-from computemesh.node_agent.deploy.install import Installation
-from computemesh.node_agent.deploy.install import find_missing
-from computemesh.node_agent.deploy.install import get_install_paths
-from computemesh.node_agent.deploy.upgrade import AgentUpgrader
-from computemesh.node_agent.deploy.upgrade import run_self_test
+from computemesh.node_agent.deploy.install import COMPLETE_MARKER, Installation, find_missing, get_install_paths
+from computemesh.node_agent.deploy.upgrade import AgentUpgrader, run_self_test
 from computemesh.node_agent.monitor.accounting import ProcessAccounting
 from computemesh.protocol.agent import PrepareUpgrade
 

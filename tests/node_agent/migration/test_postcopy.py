@@ -197,7 +197,9 @@ async def test_without_its_memory_a_task_ends_and_goes_on_where_that_is(nodes: P
     await async_wait_for(lambda: get_process_state(process) in "Tt", "a copy that only the scheduler lets go on")
     here.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=True))
     left = here.carrier.stock.capsules[capsule.name]
-    await async_wait_for(lambda: not left.transfer_id and get_process_state(process) not in "Tt", "the copy that goes on")
+    await async_wait_for(
+        lambda: not left.transfer_id and get_process_state(process) not in "Tt", "the copy that goes on"
+    )
     departs(here, there, capsule.name, follows=True)
     assert not (await there.says("arrived")).data["post_copy"], "it takes no chance twice"
     right(await there.result(await adopts(here, there, capsule.name)))

@@ -1,4 +1,4 @@
-"""A film, a call or a presentation is use, though nobody touches the machine."""
+"""Detection of videos, calls and presentations."""
 
 from __future__ import annotations
 
@@ -12,34 +12,37 @@ from itertools import count
 
 import pytest
 
-from computemesh.node_agent.monitor.activity import (
+from computemesh.node_agent.monitor.activity import ActivityMonitor
+from computemesh.node_agent.platforms.linux.desktop import (
     GNOME,
     PLASMA,
-    ReconnectingSource,
     InhibitorApi,
-    SessionInhibitors,
-    ActivityMonitor,
-    parse_assertions,
+    ReconnectingSource,
     describe_inhibitors,
+    open_session_inhibitors,
 )
 from computemesh.node_agent.platforms.linux.x11 import DisplayMonitor
+from computemesh.node_agent.platforms.macos import parse_assertions
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 @pytest.mark.parametrize(
-    ("inhibitors", "seen"),
+    ("inhibitors", "expected"),
     [
         ([], ""),
         ([("sleep", "NetworkManager", "needs to turn off networks", "delay", 0, 1)], ""),
         ([("handle-lid-switch", "gdm", "", "block", 0, 1)], ""),
-        ([("sleep:idle", "Firefox", "video-playing", "block", 1000, 2)], "Firefox keeps it awake (video-playing)"),
-        ([("idle", "vlc", "", "block", 1000, 2)], "vlc keeps it awake"),
+        (
+            [("sleep:idle", "Firefox", "video-playing", "block", 1000, 2)],
+            "Firefox is keeping the screen on (video-playing)",
+        ),
+        ([("idle", "vlc", "", "block", 1000, 2)], "vlc is keeping the screen on"),
         ([("idle", "vlc", "", "delay", 1000, 2)], ""),
     ],
 )
-def test_what_keeps_the_session_awake(inhibitors, seen):
+def test_describe_inhibitors(inhibitors, expected):
     """Rows as logind's ListInhibitors returns them."""
-    assert describe_inhibitors(inhibitors) == seen
+    assert describe_inhibitors(inhibitors) == expected
 
 
 ASSERTIONS = """\
@@ -53,27 +56,27 @@ Listed by owning process:
 """
 
 
-def test_macos_assertions_as_pmset_tells():
+def test_parse_pmset_assertions():
     assert parse_assertions(ASSERTIONS.format(0)) == ""
-    assert parse_assertions(ASSERTIONS.format(1)) == "a film, call or presentation keeps it awake"
+    assert parse_assertions(ASSERTIONS.format(1)) == "a video, call or presentation is keeping the screen on"
     assert parse_assertions("") == ""
 
 
-def test_sources_are_asked_now_and_then_and_one_that_breaks_is_silent():
-    now, asked = [0.0], []
+def test_monitor_caches_and_ignores_errors():
+    now, calls = [0.0], []
 
     def broken() -> str:
-        raise OSError("the bus has gone")
+        raise OSError("disconnected")
 
-    def film() -> str:
-        asked.append(now[0])
-        return "a film"
+    def video() -> str:
+        calls.append(now[0])
+        return "a video"
 
-    signs = ActivityMonitor([broken, film], lambda: now[0])
-    assert [signs(), signs()] == ["a film", "a film"]
+    monitor = ActivityMonitor([broken, video], lambda: now[0])
+    assert [monitor(), monitor()] == ["a video", "a video"]
     now[0] = 2.5
-    signs()
-    assert asked == [0.0, 2.5]
+    monitor()
+    assert calls == [0.0, 2.5]
 
 
 WINDOW = """
@@ -89,7 +92,7 @@ WINDOW = """
     def put(where, name, kind, value):
         data = (u * 1)(value)
         x.XChangeProperty(display, where, u(atom(name)), u(kind), 32, 0, data, 1)
-    # What a window manager would say.
+    # Set the properties that a window manager would set.
     put(root, b"_NET_ACTIVE_WINDOW", 33, window.value)
     if sys.argv[2] == "full":
         put(window, b"_NET_WM_STATE", 4, atom(b"_NET_WM_STATE_FULLSCREEN"))
@@ -99,12 +102,12 @@ WINDOW = """
 """
 
 
-@pytest.mark.parametrize(("kind", "seen"), [("full", "something fills its screen"), ("normal", "")])
-def test_a_window_that_fills_the_screen_is_seen(display, kind, seen):
-    screens = DisplayMonitor((display,))
-    screens.connect()
-    assert screens.sources
-    assert screens.detect_fullscreen() == ""
+@pytest.mark.parametrize(("kind", "expected"), [("full", "a fullscreen window is open"), ("normal", "")])
+def test_fullscreen_detection(display, kind, expected):
+    displays = DisplayMonitor((display,))
+    displays.connect()
+    assert displays.sources
+    assert displays.detect_fullscreen() == ""
     window = subprocess.Popen(
         [sys.executable, "-c", textwrap.dedent(WINDOW), display, kind],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
@@ -112,11 +115,11 @@ def test_a_window_that_fills_the_screen_is_seen(display, kind, seen):
     try:
         assert window.stdout is not None
         assert window.stdout.readline() == "ready\n"
-        assert screens.detect_fullscreen() == seen
+        assert displays.detect_fullscreen() == expected
     finally:
         window.communicate(timeout=DEFAULT_TIMEOUT)
-    # The window that is named as active is gone: Xlib's error ends nobody.
-    assert screens.detect_fullscreen() == ""
+    # The active window no longer exists. The resulting X error must not exit the process.
+    assert displays.detect_fullscreen() == ""
 
 
 SESSION = """
@@ -139,7 +142,7 @@ SESSION = """
 
 @contextmanager
 def session(bus: str, desktop: InhibitorApi) -> Iterator[None]:
-    """Answer as a desktop's session in which a film runs; other kinds of wishes are none."""
+    """Run a fake desktop session that reports only a screen inhibitor."""
     arguments = [bus, desktop.name, desktop.path, desktop.method, str(desktop.flag)]
     process = subprocess.Popen(
         [sys.executable, "-c", textwrap.dedent(SESSION), *arguments], stdout=subprocess.PIPE, text=True
@@ -155,25 +158,25 @@ def session(bus: str, desktop: InhibitorApi) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("desktop", [GNOME, PLASMA], ids=["gnome", "plasma"])
-def test_a_film_is_seen_in_a_session_that_began_after_the_agent_and_in_the_next(bus, desktop):
+def test_inhibitors_after_session_restart(bus, desktop):
     hours = partial(next, count(0.0, 3600.0))
-    signs = ActivityMonitor([ReconnectingSource(partial(SessionInhibitors, desktop, bus), hours)], hours)
-    assert signs() == ""
+    monitor = ActivityMonitor([ReconnectingSource(partial(open_session_inhibitors, desktop, bus), hours)], hours)
+    assert monitor() == ""
     for _ in range(2):
         with session(bus, desktop):
-            assert signs() == "a film, call or presentation keeps it awake"
-        assert signs() == ""
+            assert monitor() == "a video, call or presentation is keeping the screen on"
+        assert monitor() == ""
 
 
-def test_a_source_that_is_not_there_is_looked_for_now_and_then():
-    now, tried = [0.0], []
+def test_reconnect_interval():
+    now, attempts = [0.0], []
 
     def connect():
-        tried.append(now[0])
+        attempts.append(now[0])
         raise OSError("no bus")
 
-    signs = ActivityMonitor([ReconnectingSource(connect, lambda: now[0])], lambda: now[0])
+    monitor = ActivityMonitor([ReconnectingSource(connect, lambda: now[0])], lambda: now[0])
     for second in range(0, 61, 3):
         now[0] = float(second)
-        assert signs() == ""
-    assert tried == [0.0, 30.0, 60.0]
+        assert monitor() == ""
+    assert attempts == [0.0, 30.0, 60.0]

@@ -1,4 +1,4 @@
-"""The owner's input is seen wherever it comes from: displays that start later, cookies of a desktop, kernel devices."""
+"""Input detection through X11 and evdev."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from computemesh.node_agent.platforms.linux.evdev import (
     KEY,
     RELATIVE,
     InputDevices,
-    parse_bitmap,
-    has_user_event,
     get_user_event_types,
+    has_user_event,
+    parse_bitmap,
 )
 from computemesh.node_agent.platforms.linux.x11 import DisplayMonitor, X11Source, find_xauthority_files, list_displays
 from computemesh.testing import wait_for
@@ -38,7 +38,7 @@ COOKIE = bytes(range(16))
 
 
 @contextmanager
-def server(*options: str) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
+def x_server(*options: str) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
     program = require_program("Xvfb")
     read, write = os.pipe()
     process = subprocess.Popen(
@@ -56,14 +56,14 @@ def server(*options: str) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
         process.wait(DEFAULT_TIMEOUT)
 
 
-def age_of(displays: DisplayMonitor) -> float:
-    """Wait until they know an age."""
-    (age,) = wait_for(lambda: None if (found := displays()) is None else [found], "a display to answer")
+def wait_for_age(displays: DisplayMonitor) -> float:
+
+    (age,) = wait_for(lambda: None if (value := displays()) is None else [value], "a display to answer")
     return age
 
 
 class Clock:
-    """A clock that leaps, so that each look is due."""
+    """Advances by 1000 s per call, so that a scan is always due."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -73,17 +73,17 @@ class Clock:
         return self.now
 
 
-def test_a_display_that_starts_later_is_found_and_one_that_ends_is_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_display_added_and_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("DISPLAY", raising=False)
     require_program("xdotool")
-    with server() as (name, _):
+    with x_server() as (name, _):
         displays = DisplayMonitor(None, clock=Clock())
-        assert displays() is None or displays.sources, "the first look waits for nobody"
-        assert age_of(displays) >= 0
+        assert displays() is None or displays.sources, "the first scan does not block"
+        assert wait_for_age(displays) >= 0
         # The display of a concurrent test may answer first.
         wait_for(lambda: displays() is not None and name in {source.name for source in displays.sources})
         subprocess.run(["xdotool", "key", "a"], env={**os.environ, "DISPLAY": name}, check=True)
-        assert age_of(displays) < DEFAULT_TIMEOUT
+        assert wait_for_age(displays) < DEFAULT_TIMEOUT
 
     def dropped() -> bool:
         displays()
@@ -92,25 +92,25 @@ def test_a_display_that_starts_later_is_found_and_one_that_ends_is_let_go(monkey
     wait_for(dropped, "the display to be dropped")
 
 
-def test_a_socket_that_a_server_left_behind_is_no_display(tmp_path: Path) -> None:
-    with socket.socket(socket.AF_UNIX) as gone:
-        gone.bind(str(tmp_path / "X1"))
-    with socket.socket(socket.AF_UNIX) as there:
-        there.bind(str(tmp_path / "X2"))
-        there.listen()
+def test_stale_socket_is_ignored(tmp_path: Path) -> None:
+    with socket.socket(socket.AF_UNIX) as stale:
+        stale.bind(str(tmp_path / "X1"))
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(tmp_path / "X2"))
+        listener.listen()
         assert list_displays(tmp_path) == [":2"]
 
 
-def test_only_the_displays_that_are_named_count() -> None:
-    with server() as (one, _), server() as (other, _):
+def test_only_named_displays() -> None:
+    with x_server() as (one, _), x_server() as (other, _):
         displays = DisplayMonitor((one,), clock=Clock())
-        age_of(displays)
+        wait_for_age(displays)
         assert [source.name for source in displays.sources] == [one]
         assert other != one
 
 
-def test_two_servers_and_one_of_them_ends() -> None:
-    with server() as (first, process), server() as (second, _):
+def test_one_of_two_servers_exits() -> None:
+    with x_server() as (first, process), x_server() as (second, _):
         sources = [X11Source(first), X11Source(second)]
         process.kill()
         process.wait(DEFAULT_TIMEOUT)
@@ -119,16 +119,16 @@ def test_two_servers_and_one_of_them_ends() -> None:
         assert (sources[0].disconnected, sources[1].disconnected) == (True, False)
 
 
-def test_a_server_that_hangs_holds_nobody_up() -> None:
-    with server() as (name, process):
+def test_hung_server_does_not_block() -> None:
+    with x_server() as (name, process):
         os.kill(process.pid, signal.SIGSTOP)
         displays = DisplayMonitor((name,))
         assert displays() is None
         os.kill(process.pid, signal.SIGCONT)
-        assert age_of(displays) >= 0
+        assert wait_for_age(displays) >= 0
 
 
-def test_the_cookies_of_a_desktop_are_found_at_its_programs(tmp_path: Path) -> None:
+def test_xauthority_discovery(tmp_path: Path) -> None:
     cookies = tmp_path / "Xauthority"
 
     def entry(number: bytes) -> bytes:
@@ -136,20 +136,20 @@ def test_the_cookies_of_a_desktop_are_found_at_its_programs(tmp_path: Path) -> N
         return struct.pack(">H", 256) + b"".join(struct.pack(">H", len(part)) + part for part in parts)
 
     cookies.write_bytes(b"".join(entry(str(number).encode()) for number in range(1000)))
-    with server("-auth", str(cookies)) as (name, _):
-        refused = DisplayMonitor((name,), processes=tmp_path)
-        refused.connect()
-        assert refused() is None
+    with x_server("-auth", str(cookies)) as (name, _):
+        unauthorized = DisplayMonitor((name,), processes=tmp_path)
+        unauthorized.connect()
+        assert unauthorized() is None
         environment = {**os.environ, "DISPLAY": f"{name}.0", "XAUTHORITY": str(cookies)}
         with subprocess.Popen([sys.executable, "-c", "input()"], env=environment, stdin=subprocess.PIPE) as program:
             assert find_xauthority_files(Path("/proc"))[name] == str(cookies)
-            assert age_of(DisplayMonitor((name,))) >= 0
+            assert wait_for_age(DisplayMonitor((name,))) >= 0
             program.communicate(b"\n")
     assert os.environ.get("XAUTHORITY") != str(cookies)
 
 
 @pytest.mark.parametrize("value", ["0", ":0", [0], ["zero"], {"a": 1}, True])
-def test_nonsense_displays_are_refused(value: object) -> None:
+def test_invalid_displays_setting(value: object) -> None:
     with (
         dask.config.set({"computemesh.agent.displays": value}),
         pytest.raises(ConfigurationError, match="must be (a list|an X display)"),
@@ -157,36 +157,33 @@ def test_nonsense_displays_are_refused(value: object) -> None:
         config.get("agent.displays")
 
 
-def test_displays_that_are_named() -> None:
+def test_displays_setting() -> None:
     assert config.get("agent.displays") is None
     with dask.config.set({"computemesh.agent.displays": [":0", "far:1"]}):
         assert config.get_list("agent.displays") == (":0", "far:1")
-
-
-# ---------------------------------------------------------------- the kernel's devices
 
 
 def event(kind: int, code: int = 0, value: int = 1) -> bytes:
     return EVENT.pack(0, 0, kind, code, value)
 
 
-class Plugged:
-    """Fake devices: named pipes, with what sysfs says of them."""
+class FakeDevices:
+    """Named pipes with matching sysfs entries."""
 
-    def __init__(self, folder: Path) -> None:
-        self.devices, self.about = folder / "dev", folder / "sys"
+    def __init__(self, directory: Path) -> None:
+        self.devices, self.sysfs = directory / "dev", directory / "sys"
         self.devices.mkdir()
         self._pipes: dict[str, int] = {}
 
     def plug(self, name: str, key: str, properties: str = "0") -> None:
-        folder = self.about / name / "device"
-        (folder / "capabilities").mkdir(parents=True)
-        (folder / "capabilities" / "key").write_text(f"{key}\n")
-        (folder / "properties").write_text(f"{properties}\n")
+        directory = self.sysfs / name / "device"
+        (directory / "capabilities").mkdir(parents=True)
+        (directory / "capabilities" / "key").write_text(f"{key}\n")
+        (directory / "properties").write_text(f"{properties}\n")
         os.mkfifo(self.devices / name)
         self._pipes[name] = os.open(self.devices / name, os.O_RDWR | os.O_NONBLOCK)
 
-    def happens(self, name: str, data: bytes) -> None:
+    def emit(self, name: str, data: bytes) -> None:
         os.write(self._pipes[name], data)
 
     def close(self) -> None:
@@ -202,10 +199,10 @@ TOUCHSCREEN = "400 0 0 0 0 0"
 
 
 @pytest.fixture
-def plugged(tmp_path: Path) -> Iterator[Plugged]:
-    made = Plugged(tmp_path)
-    yield made
-    made.close()
+def hardware(tmp_path: Path) -> Iterator[FakeDevices]:
+    hardware = FakeDevices(tmp_path)
+    yield hardware
+    hardware.close()
 
 
 @pytest.mark.parametrize(
@@ -219,50 +216,50 @@ def plugged(tmp_path: Path) -> Iterator[Plugged]:
         ("nonsense", "0", set()),
     ],
 )
-def test_which_devices_are_a_persons(plugged: Plugged, key: str, properties: str, kinds: set[int]) -> None:
-    plugged.plug("event0", key, properties)
-    assert get_user_event_types(plugged.about / "event0" / "device") == kinds
+def test_user_event_types(hardware: FakeDevices, key: str, properties: str, kinds: set[int]) -> None:
+    hardware.plug("event0", key, properties)
+    assert get_user_event_types(hardware.sysfs / "event0" / "device") == kinds
 
 
-def test_a_key_is_seen_a_device_plugged_in_later_too_and_one_pulled_out_is_let_go(plugged: Plugged) -> None:
+def test_device_events_and_hotplug(hardware: FakeDevices) -> None:
     clock = Clock()
-    plugged.plug("event0", KEYBOARD)
-    plugged.plug("event1", POWER)
-    devices = InputDevices(False, plugged.devices, plugged.about, clock)
+    hardware.plug("event0", KEYBOARD)
+    hardware.plug("event1", POWER)
+    devices = InputDevices(False, hardware.devices, hardware.sysfs, clock)
     assert devices() is None, "nothing is known yet"
-    plugged.happens("event1", event(KEY))
-    assert devices() is None, "a power button is nobody at the desk"
-    plugged.happens("event0", event(0) + event(ABSOLUTE))
+    hardware.emit("event1", event(KEY))
+    assert devices() is None, "the power button is ignored"
+    hardware.emit("event0", event(0) + event(ABSOLUTE))
     assert devices() is None
-    plugged.happens("event0", event(4) + event(KEY, 30) + event(0))
+    hardware.emit("event0", event(4) + event(KEY, 30) + event(0))
     assert devices() == 0.0
     assert devices() == 1000.0
-    plugged.plug("event7", MOUSE)
+    hardware.plug("event7", MOUSE)
     devices()
-    plugged.happens("event7", event(RELATIVE))
+    hardware.emit("event7", event(RELATIVE))
     assert devices() == 0.0
     devices.close()
 
 
-def test_before_the_first_key_a_desktop_counts_from_the_start(plugged: Plugged) -> None:
-    plugged.plug("event0", KEYBOARD)
-    devices = InputDevices(True, plugged.devices, plugged.about, Clock())
+def test_age_before_first_event(hardware: FakeDevices) -> None:
+    hardware.plug("event0", KEYBOARD)
+    devices = InputDevices(True, hardware.devices, hardware.sysfs, Clock())
     assert devices() == 2000.0
     devices.close()
 
 
-def test_nothing_to_read_is_no_source(plugged: Plugged) -> None:
-    plugged.plug("event0", POWER)
+def test_no_readable_device(hardware: FakeDevices) -> None:
+    hardware.plug("event0", POWER)
     with pytest.raises(OSError, match="no input device"):
-        InputDevices(True, plugged.devices, plugged.about)
+        InputDevices(True, hardware.devices, hardware.sysfs)
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 700), st.integers(-9, 9))), st.binary(max_size=20))
-def test_any_events_are_read_to_the_last_whole_one(events: list[tuple[int, int, int]], rest: bytes) -> None:
-    data = b"".join(event(*each) for each in events)
+def test_partial_event_is_ignored(events: list[tuple[int, int, int]], rest: bytes) -> None:
+    data = b"".join(event(*fields) for fields in events)
     assert has_user_event(data + rest[: EVENT.size - 1], frozenset({KEY})) == any(kind == KEY for kind, _, _ in events)
 
 
-def test_bitmaps_of_the_kernel() -> None:
+def test_parse_bitmap() -> None:
     assert parse_bitmap("1 0") == 1 << (struct.calcsize("l") * 8)
     assert parse_bitmap("") == 0

@@ -1,4 +1,4 @@
-"""What the agent sees of the machine: samples, battery, GPU, input. Real where this machine has it, else recorded."""
+"""Samples, sensors and inventory. Hardware that may be absent is simulated."""
 
 from __future__ import annotations
 
@@ -20,29 +20,29 @@ import pytest
 
 from computemesh.models.node import GpuInfo, GpuSample
 from computemesh.node_agent.monitor.accounting import ProcessAccounting
-from computemesh.node_agent.monitor.activity import LogindSource, has_desktop, min_input_age, make_terminal_source
+from computemesh.node_agent.monitor.activity import get_desktop, min_input_age
 from computemesh.node_agent.monitor.gpu import GpuMonitor, find_gpus
 from computemesh.node_agent.monitor.inventory import (
+    benchmark_core,
+    collect_node_info,
     detect_container,
     get_core_speed,
     get_cpu_model,
     list_packages,
-    benchmark_core,
-    collect_node_info,
 )
-from computemesh.node_agent.monitor.sampler import Battery, Sampler, read_max_temperature, read_battery
+from computemesh.node_agent.monitor.sampler import Battery, Sampler, read_battery, read_max_temperature
+from computemesh.node_agent.platforms.base import make_terminal_source
+from computemesh.node_agent.platforms.linux.desktop import LogindSource
 from computemesh.node_agent.platforms.linux.x11 import X11Source
-from computemesh.node_agent.platforms.processes import list_children, kill_tree, get_peak_memory, get_usage
+from computemesh.node_agent.platforms.processes import get_peak_memory, get_usage, kill_tree, list_children
 from computemesh.node_agent.resources.allocation import parse_cpu_share
 from computemesh.node_agent.resources.cpu import duty_cycle
 from computemesh.testing import async_wait_for, wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.node_agent.programs import require_program
 
-# ---------------------------------------------------------------- samples
 
-
-def test_samples_hold_what_the_machine_did(tmp_path: Path) -> None:
+def test_sampler(tmp_path: Path) -> None:
     accounting = ProcessAccounting()
     child = subprocess.Popen([sys.executable, "-c", "while True: pass"])
     try:
@@ -68,14 +68,14 @@ def test_samples_hold_what_the_machine_did(tmp_path: Path) -> None:
     assert sample.gpus == ()
 
 
-def test_process_figures_are_the_systems_own() -> None:
+def test_process_usage() -> None:
     code = "x = bytearray(50_000_000); print(flush=True); input()"
     child = subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
         child.stdout.readline()
-        seen = get_usage(child.pid)
-        assert seen.memory == pytest.approx(psutil.Process(child.pid).memory_info().rss, rel=0.1)
-        assert seen.group == os.getpgid(child.pid)
+        usage = get_usage(child.pid)
+        assert usage.memory == pytest.approx(psutil.Process(child.pid).memory_info().rss, rel=0.1)
+        assert usage.group == os.getpgid(child.pid)
         assert get_peak_memory(child.pid) >= 50_000_000
         assert child.pid in list_children(os.getpid())
     finally:
@@ -85,7 +85,7 @@ def test_process_figures_are_the_systems_own() -> None:
     assert get_peak_memory(child.pid) == 0
 
 
-def test_kill_tree_reaches_stopped_and_detached_descendants() -> None:
+def test_kill_tree() -> None:
     code = """
         import subprocess, time
         for detached in (False, True):
@@ -106,17 +106,14 @@ def test_kill_tree_reaches_stopped_and_detached_descendants() -> None:
     root.stdout.close()
 
 
-# ---------------------------------------------------------------- battery
-
-
-def supply(root: Path, name: str, **entries: object) -> None:
-    folder = root / "class" / "power_supply" / name
-    folder.mkdir(parents=True)
+def add_power_supply(root: Path, name: str, **entries: object) -> None:
+    directory = root / "class" / "power_supply" / name
+    directory.mkdir(parents=True)
     for entry, value in entries.items():
-        (folder / entry).write_text(f"{value}\n")
+        (directory / entry).write_text(f"{value}\n")
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="sysfs is Linux's")
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 @pytest.mark.parametrize(
     ("supplies", "expected"),
     [
@@ -149,14 +146,11 @@ def supply(root: Path, name: str, **entries: object) -> None:
 )
 def test_battery_from_sysfs(tmp_path: Path, supplies: dict[str, dict[str, object]], expected: Battery | None) -> None:
     for name, entries in supplies.items():
-        supply(tmp_path, name, **entries)
+        add_power_supply(tmp_path, name, **entries)
     assert read_battery(tmp_path) == expected
 
 
-# ---------------------------------------------------------------- temperature
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="sysfs is Linux's")
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 @pytest.mark.parametrize(
     ("sensors", "expected"),
     [
@@ -169,7 +163,7 @@ def test_battery_from_sysfs(tmp_path: Path, supplies: dict[str, dict[str, object
         ({"hwmon/hwmon0/temp1_input": -128000, "hwmon/hwmon0/temp2_input": "asleep"}, None),
     ],
 )
-def test_the_hottest_sensor_of_sysfs(tmp_path: Path, sensors: dict[str, object], expected: float | None) -> None:
+def test_max_temperature(tmp_path: Path, sensors: dict[str, object], expected: float | None) -> None:
     for name, value in sensors.items():
         file = tmp_path / "class" / name
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -177,11 +171,8 @@ def test_the_hottest_sensor_of_sysfs(tmp_path: Path, sensors: dict[str, object],
     assert read_max_temperature(tmp_path) == expected
 
 
-# ---------------------------------------------------------------- GPU
-
-
 class RecordedNvml:
-    """Answers as NVML 12 gave them for two boards, of which the second does not tell its load."""
+    """NVML 12 responses for two GPUs. The second does not report utilization."""
 
     class NVMLError(Exception):
         pass
@@ -212,24 +203,21 @@ class RecordedNvml:
         return 12040
 
 
-def test_gpus_as_nvml_tells() -> None:
+def test_gpu_monitor() -> None:
     gpus = GpuMonitor(RecordedNvml())
     assert gpus.get_info() == (GpuInfo("NVIDIA H100 80GB HBM3", 85_520_809_984), GpuInfo("Tesla K80", 11_997_020_160))
     assert gpus.get_cuda_version() == (12, 4)
     assert gpus.sample() == (GpuSample(85_520_808_984, 37.0, 44.0), GpuSample(11_997_019_160, 0.0, 45.0))
 
 
-def test_no_gpu_is_a_normal_state() -> None:
+def test_no_gpu() -> None:
     gpus = GpuMonitor(None)
     assert (gpus.get_info(), gpus.get_cuda_version(), gpus.sample()) == ((), (0, 0), ())
     if not Path("/proc/driver/nvidia").exists():
         assert find_gpus().get_info() == ()
 
 
-# ---------------------------------------------------------------- input
-
-
-def test_x11_input_is_seen(display: str) -> None:
+def test_x11_input(display: str) -> None:
     source = X11Source(display)
 
     def press() -> None:
@@ -248,7 +236,7 @@ def test_x11_input_is_seen(display: str) -> None:
     assert fresh < time.monotonic() - pressed + age / 2
 
 
-def test_x_server_that_goes_does_not_take_the_agent_with_it() -> None:
+def test_survives_x_server_exit() -> None:
     require_program("Xvfb")
     code = """
         import os, subprocess, sys
@@ -266,17 +254,17 @@ def test_x_server_that_goes_does_not_take_the_agent_with_it() -> None:
         assert source() is None
         print("alive")
     """
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(code)],
         capture_output=True,
         text=True,
         check=False,
         timeout=DEFAULT_TIMEOUT,
     )
-    assert ran.stdout == "alive\n", ran.stderr
+    assert result.stdout == "alive\n", result.stderr
 
 
-def test_missing_x_server_is_an_error_at_once() -> None:
+def test_missing_x_server() -> None:
     require_program("Xvfb")  # its package brings the libraries
     with pytest.raises(OSError, match="no X server"):
         X11Source(":987")
@@ -322,72 +310,71 @@ def test_logind_hint(bus: str, state: str, since: int, age: float | None) -> Non
         service.wait()
 
 
-def test_bus_without_a_login_manager_is_an_error_at_once(bus: str) -> None:
+def test_missing_logind(bus: str) -> None:
     with pytest.raises(OSError, match="logind"):
         LogindSource(bus)
 
 
-def test_terminals_count_by_their_last_input(tmp_path: Path) -> None:
+def test_terminal_source(tmp_path: Path) -> None:
     terminals = [tmp_path / "pts1", tmp_path / "pts2", tmp_path / "gone"]
-    for terminal, moment in zip(terminals, (1000.0, 1300.0), strict=False):
+    for terminal, atime in zip(terminals, (1000.0, 1300.0), strict=False):
         terminal.touch()
-        os.utime(terminal, (moment, 0))
+        os.utime(terminal, (atime, 0))
     assert make_terminal_source(lambda: terminals, clock=lambda: 1400.0)() == 100.0
     assert make_terminal_source(list, clock=lambda: 1400.0)() is None
 
 
-def test_least_age_of_those_that_answer() -> None:
+def test_min_input_age() -> None:
     assert min_input_age([]) is None
     assert min_input_age([lambda: None]) is None
     assert min_input_age([lambda: 9.0, lambda: None, lambda: 4.0]) == 4.0
 
 
-def test_display_means_a_desktop(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_display_implies_desktop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DISPLAY", ":0")
-    assert has_desktop()
-    assert not has_desktop(()), "it is none of an owner's"
+    assert get_desktop().is_present()
+    assert not get_desktop(()).is_present(), "the display is not monitored"
 
 
-# ---------------------------------------------------------------- facts
-
-
-def test_benchmark_is_kept_for_the_same_cpu_and_python_only(tmp_path: Path) -> None:
-    kept = tmp_path / "node" / "benchmark.json"
+def test_benchmark_cache(tmp_path: Path) -> None:
+    cache_file = tmp_path / "node" / "benchmark.json"
     measured: list[float] = []
 
     def fake() -> float:
         measured.append(1.0 + len(measured))
         return measured[-1]
 
-    assert get_core_speed(kept, "CPU A", fake) == 1.0
-    assert get_core_speed(kept, "CPU A", fake) == 1.0
-    assert get_core_speed(kept, "CPU B", fake) == 2.0
+    assert get_core_speed(cache_file, "CPU A", fake) == 1.0
+    assert get_core_speed(cache_file, "CPU A", fake) == 1.0
+    assert get_core_speed(cache_file, "CPU B", fake) == 2.0
     for broken in ("", "{}", "[]", '{"speed": -1}'):
-        kept.write_text(broken)
-        assert get_core_speed(kept, "CPU B", fake) == measured[-1]
+        cache_file.write_text(broken)
+        assert get_core_speed(cache_file, "CPU B", fake) == measured[-1]
     assert len(measured) == 6
 
 
-def test_benchmark_measures() -> None:
+def test_benchmark_core() -> None:
     assert 0.1 < benchmark_core() < 1000
-    # Twice as much CPU time for the same passes is half the speed.
+    # Twice as much CPU time for the same work is half the speed.
     ticks = iter(range(1000))
     slow = benchmark_core(lambda: float(next(ticks)))
     ticks = iter(range(0, 2000, 2))
     assert benchmark_core(lambda: float(next(ticks))) == pytest.approx(slow / 2)
 
 
-def test_facts_of_a_share() -> None:
-    facts = collect_node_info("n1", parse_cpu_share(8, "25%", 4), 1000, 20.0, GpuMonitor(RecordedNvml()), "lab", ("gpu",), False)
-    assert (facts.cores, facts.core_speed, facts.ram) == (4.0, 10.0, 1000)
-    assert (facts.cuda, len(facts.gpus), facts.site, facts.pools) == ((12, 4), 2, "lab", ("gpu",))
-    assert facts.python == f"{sys.version_info.major}.{sys.version_info.minor}"
-    assert facts.owner
-    assert re.search(r"\d", facts.system), "its version too"
-    assert facts.packages == list_packages()
+def test_node_info() -> None:
+    info = collect_node_info(
+        "n1", parse_cpu_share(8, "25%", 4), 1000, 20.0, GpuMonitor(RecordedNvml()), "lab", ("gpu",), False
+    )
+    assert (info.cores, info.core_speed, info.ram) == (4.0, 10.0, 1000)
+    assert (info.cuda, len(info.gpus), info.site, info.pools) == ((12, 4), 2, "lab", ("gpu",))
+    assert info.python == f"{sys.version_info.major}.{sys.version_info.minor}"
+    assert info.owner
+    assert re.search(r"\d", info.system), "includes the version"
+    assert info.packages == list_packages()
 
 
-def test_packages_are_what_imports_find() -> None:
+def test_list_packages() -> None:
     packages = list_packages()
     assert packages["dask"] == importlib.metadata.version("dask")
     assert packages["nvidia-ml-py"]
@@ -409,29 +396,26 @@ def test_cpu_model_from_cpuinfo(tmp_path: Path) -> None:
         ("etc/hostname", "desk", ""),
     ],
 )  # fmt: skip
-def test_containers_tell_what_they_are(tmp_path: Path, file: str, text: str, kind: str) -> None:
+def test_detect_container(tmp_path: Path, file: str, text: str, kind: str) -> None:
     (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / file).write_text(text)
     assert detect_container(tmp_path) == kind
 
 
-# ---------------------------------------------------------------- pacing
-
-
-async def test_turns_leave_everybody_running() -> None:
+async def test_cancel_duty_cycle() -> None:
     child = await asyncio.create_subprocess_exec(sys.executable, "-c", "while True: pass")
     try:
-        turns = asyncio.create_task(duty_cycle(child.pid, parse_cpu_share(4, "5%", 1).thread_speed))
+        throttle = asyncio.create_task(duty_cycle(child.pid, parse_cpu_share(4, "5%", 1).thread_speed))
         process = psutil.Process(child.pid)
         await async_wait_for(lambda: process.status() == psutil.STATUS_STOPPED)
-        turns.cancel()
-        await asyncio.gather(turns, return_exceptions=True)
+        throttle.cancel()
+        await asyncio.gather(throttle, return_exceptions=True)
         await async_wait_for(lambda: process.status() == psutil.STATUS_RUNNING)
-        turns = asyncio.create_task(duty_cycle(child.pid, 0.1, suspended=lambda: True))
+        throttle = asyncio.create_task(duty_cycle(child.pid, 0.1, suspended=lambda: True))
         await async_wait_for(lambda: process.status() == psutil.STATUS_STOPPED)
-        turns.cancel()
-        await asyncio.gather(turns, return_exceptions=True)
-        assert process.status() == psutil.STATUS_STOPPED, "its owner's freeze counts over its turn"
+        throttle.cancel()
+        await asyncio.gather(throttle, return_exceptions=True)
+        assert process.status() == psutil.STATUS_STOPPED, "a suspend overrides the duty cycle"
     finally:
         child.kill()
         await child.wait()

@@ -1,4 +1,4 @@
-"""The agent as a service: what each system is told, that a refusal leaves nothing, and that uninstalling does."""
+"""Installing and removing the agent service on each platform."""
 
 from __future__ import annotations
 
@@ -12,46 +12,42 @@ import pytest
 
 from computemesh.exceptions import ConfigurationError, NotConnectedError
 from computemesh.node_agent.control_server import SHARED_SOCKET
-from computemesh.node_agent.platforms.services import (
-    ServiceDefinition,
-    AgentService,
-    install,
-    define_service,
-    get_status,
-    render_unit,
-    uninstall,
-)
+from computemesh.node_agent.platforms.base import AgentService, ServiceDefinition
+from computemesh.node_agent.platforms.linux.systemd import render_unit
+from computemesh.node_agent.platforms.services import define_service, get_status, install, uninstall
 
 
-class System:
-    """Notes what it is told; refuses commands that hold a word."""
+class FakeRunner:
+    """Records commands, and fails those that contain the argument `fail_on`."""
 
-    def __init__(self, refuses: str = "") -> None:
-        self.told: list[str] = []
-        self._refuses = refuses
+    def __init__(self, fail_on: str = "") -> None:
+        self.commands: list[str] = []
+        self._fail_on = fail_on
 
     def __call__(self, command: Sequence[str]) -> tuple[int, str]:
-        self.told.append(" ".join(command))
-        refused = bool(self._refuses) and self._refuses in command
-        return int(refused), "Failed to connect to bus" if refused else ""
+        self.commands.append(" ".join(command))
+        failed = bool(self._fail_on) and self._fail_on in command
+        return int(failed), "Failed to connect to bus" if failed else ""
 
 
-def joined(tmp_path: Path) -> Path:
+def make_home(tmp_path: Path) -> Path:
     home = tmp_path / "my home"
     (home / "node").mkdir(parents=True)
     (home / "node" / "identity.json").write_text("{}")
     return home
 
 
-def parsed(unit: str) -> configparser.ConfigParser:
-    found = configparser.ConfigParser(interpolation=None)
-    found.optionxform = str  # type: ignore[assignment,method-assign]
-    found.read_string(unit)
-    return found
+def parse_unit(unit: str) -> configparser.ConfigParser:
+    parsed = configparser.ConfigParser(interpolation=None)
+    parsed.optionxform = str  # type: ignore[assignment,method-assign]
+    parsed.read_string(unit)
+    return parsed
 
 
-def test_a_systemd_unit_starts_this_home_and_is_delegated_its_group():
-    unit = parsed(render_unit(AgentService("/opt/venv/bin/python", Path("/home/ada/50% $mine"), system=True, user="ada")))
+def test_systemd_unit():
+    unit = parse_unit(
+        render_unit(AgentService("/opt/venv/bin/python", Path("/home/ada/50% $mine"), system=True, user="ada"))
+    )
     assert shlex.split(unit["Service"]["ExecStart"]) == [
         "/opt/venv/bin/python", "-m", "computemesh", "join", "--plain-logs", "--home", "/home/ada/50%% $$mine"
     ]  # fmt: skip
@@ -59,54 +55,56 @@ def test_a_systemd_unit_starts_this_home_and_is_delegated_its_group():
     assert unit["Service"]["User"] == "ada"
     assert f"/run/{unit['Service']['RuntimeDirectory']}" == str(SHARED_SOCKET.parent)
     assert unit["Install"]["WantedBy"] == "multi-user.target"
-    own = parsed(render_unit(AgentService("python", Path("/h"))))
-    assert "User" not in own["Service"]
-    assert own["Install"]["WantedBy"] == "default.target"
+    user_unit = parse_unit(render_unit(AgentService("python", Path("/h"))))
+    assert "User" not in user_unit["Service"]
+    assert user_unit["Install"]["WantedBy"] == "default.target"
 
 
-SYSTEMS = {
+INSTALL_COMMANDS = {
     "linux": ("systemctl --user daemon-reload", "systemctl --user enable --now computemesh-agent.service"),
     "darwin": ("launchctl bootstrap gui/",),
     "win32": ("schtasks /Create /TN ComputeMesh agent /TR ", "schtasks /Run"),
 }
 
 
-def made(platform: str, tmp_path: Path) -> tuple[AgentService, ServiceDefinition]:
-    service = AgentService("/venv/bin/python", joined(tmp_path))
+def make_service(platform: str, tmp_path: Path) -> tuple[AgentService, ServiceDefinition]:
+    service = AgentService("/venv/bin/python", make_home(tmp_path))
     return service, define_service(service, platform, tmp_path)
 
 
-@pytest.mark.parametrize("platform", list(SYSTEMS))
-def test_installing_tells_the_system_and_uninstalling_leaves_nothing(platform, tmp_path):
-    service, manager = made(platform, tmp_path)
+@pytest.mark.parametrize("platform", list(INSTALL_COMMANDS))
+def test_install_and_uninstall(platform, tmp_path):
+    service, definition = make_service(platform, tmp_path)
     before = sorted(path for path in tmp_path.rglob("*") if path.is_file())
-    system = System()
-    install(service, manager, system)
-    assert [told.startswith(asked) for told, asked in zip(system.told, SYSTEMS[platform], strict=True)]
-    assert get_status(manager, system) == "running"
-    assert uninstall(manager, system)
+    system = FakeRunner()
+    install(service, definition, system)
+    assert all(
+        command.startswith(prefix) for command, prefix in zip(system.commands, INSTALL_COMMANDS[platform], strict=True)
+    )
+    assert get_status(definition, system) == "running"
+    assert uninstall(definition, system)
     assert sorted(path for path in tmp_path.rglob("*") if path.is_file()) == before
-    gone = System(refuses=manager.status[-1])
-    assert get_status(manager, gone) == "not installed"
+    failing = FakeRunner(fail_on=definition.status[-1])
+    assert get_status(definition, failing) == "not installed"
 
 
 @pytest.mark.parametrize(("platform", "word"), [("linux", "enable"), ("darwin", "bootstrap"), ("win32", "/Run")])
-def test_a_system_that_refuses_is_left_as_it_was(platform, word, tmp_path):
-    service, manager = made(platform, tmp_path)
+def test_failed_install_rolls_back(platform, word, tmp_path):
+    service, definition = make_service(platform, tmp_path)
     before = sorted(path for path in tmp_path.rglob("*") if path.is_file())
-    with pytest.raises(ConfigurationError, match="nothing is installed: Failed to connect to bus"):
-        install(service, manager, System(refuses=word))
+    with pytest.raises(ConfigurationError, match="the service was not installed: Failed to connect to bus"):
+        install(service, definition, FakeRunner(fail_on=word))
     assert sorted(path for path in tmp_path.rglob("*") if path.is_file()) == before
 
 
-def test_a_machine_that_has_not_joined_is_told_how(tmp_path):
+def test_install_requires_join(tmp_path):
     service = AgentService("python", tmp_path)
     with pytest.raises(NotConnectedError, match="--install-service` joins and installs the service"):
-        install(service, define_service(service, "linux", tmp_path), System())
+        install(service, define_service(service, "linux", tmp_path), FakeRunner())
 
 
-def test_launchds_list_reads_back(tmp_path):
-    service, manager = made("darwin", tmp_path)
-    found = plistlib.loads(manager.content)
-    assert found["ProgramArguments"] == service.command
-    assert found["RunAtLoad"] is True
+def test_launchd_plist(tmp_path):
+    service, definition = make_service("darwin", tmp_path)
+    parsed = plistlib.loads(definition.content)
+    assert parsed["ProgramArguments"] == service.command
+    assert parsed["RunAtLoad"] is True

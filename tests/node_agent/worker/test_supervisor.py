@@ -7,7 +7,7 @@ from random import Random
 import dask.config
 
 from computemesh.node_agent.logs import OutputLog
-from computemesh.node_agent.monitor.accounting import Accounting
+from computemesh.node_agent.monitor.accounting import ProcessAccounting
 from computemesh.node_agent.resources.allocation import Allocation, CpuShare
 from computemesh.node_agent.resources.manager import ResourceManager
 from computemesh.node_agent.resources.sandbox import select_sandbox
@@ -21,7 +21,7 @@ async def test_suspend_during_start_kills_worker(tmp_path):
         sandbox = select_sandbox(tmp_path, 1 << 30)
     events, cgroup = [], f"computemesh-test-{os.getpid()}"
     allocation = Allocation(CpuShare(1, 1.0, threads=1), 1 << 30)
-    resources = ResourceManager("n1", cgroup, sandbox, allocation, True, Accounting(), events.append)
+    resources = ResourceManager("n1", cgroup, sandbox, allocation, True, ProcessAccounting(), events.append)
     identity = Identity(tmp_path, Role.NODE, "n1", "localhost")
     supervisor = WorkerSupervisor(identity, resources, OutputLog(tmp_path / "worker.log"), events.append, Random())
 

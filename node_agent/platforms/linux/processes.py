@@ -1,0 +1,67 @@
+"""Linux process operations, using /proc and prctl(2)."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+from pathlib import Path
+
+from computemesh.node_agent.platforms.base import DEDICATED_NICE, SHARED_NICE, ProcessBackend, ProcessUsage
+
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
+_IOPRIO_IDLE = 3 << 13
+_IOPRIO_SYSCALL = {"x86_64": 251, "aarch64": 30, "riscv64": 30, "ppc64le": 273, "s390x": 282}
+
+
+class LinuxProcessBackend(ProcessBackend):
+    """Reads /proc directly, which is faster than psutil."""
+
+    def set_parent_death_signal(self, signum: int) -> None:
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signum, 0, 0, 0)
+
+    def become_subreaper(self) -> None:
+        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+    def lower_own_priority(self, dedicated: bool) -> None:
+        super().lower_own_priority(dedicated)
+        # With autogrouping, nice and SCHED_IDLE apply only within a session, so lower the session's priority too.
+        with contextlib.suppress(OSError):
+            Path("/proc/self/autogroup").write_text(str(DEDICATED_NICE if dedicated else SHARED_NICE), "ascii")
+        if dedicated:
+            return
+        with contextlib.suppress(OSError):
+            os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+        if ioprio_set := _IOPRIO_SYSCALL.get(os.uname().machine):
+            ctypes.CDLL(None).syscall(ioprio_set, 1, 0, _IOPRIO_IDLE)
+
+    def list_children(self, pid: int) -> list[int]:
+        children: list[int] = []
+        with contextlib.suppress(OSError):
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                with contextlib.suppress(OSError):
+                    children.extend(map(int, (thread / "children").read_bytes().split()))
+        return children
+
+    def get_usage(self, pid: int) -> ProcessUsage | None:
+        try:
+            line = Path(f"/proc/{pid}/stat").read_bytes()
+        except OSError:
+            return None
+        # Skip the command name, which may contain spaces and parentheses.
+        fields = line[line.rindex(b")") + 2 :].split()
+        cpu = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+        return ProcessUsage(cpu, int(fields[21]) * os.sysconf("SC_PAGE_SIZE"), int(fields[2]))
+
+    def get_peak_memory(self, pid: int | str = "self") -> int:
+        # getrusage() would include the parent's peak from before the fork.
+        with contextlib.suppress(OSError):
+            for line in Path(f"/proc/{pid}/status").read_bytes().splitlines():
+                if line.startswith(b"VmHWM:"):
+                    return int(line.split()[1]) * 1024
+        return 0
+
+    def reset_peak_memory(self) -> None:
+        with contextlib.suppress(OSError):
+            Path("/proc/self/clear_refs").write_text("5", "ascii")
