@@ -27,7 +27,7 @@ from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 @dataclass(frozen=True)
-class Ran:
+class CellResult:
     """What one cell came to."""
 
     result: Any
@@ -47,12 +47,12 @@ class Notebook:
     def names(self) -> dict[str, Any]:
         return self.shell.user_ns
 
-    def cell(self, text: str) -> Ran:
+    def cell(self, text: str) -> CellResult:
         with capture_output() as captured:
             found = self.shell.run_cell(text, store_history=True)
         error = found.error_before_exec or found.error_in_exec
         shown = [output.data for output in captured.outputs]
-        return Ran(found.result, error, captured.stdout, captured.stderr, shown)
+        return CellResult(found.result, error, captured.stdout, captured.stderr, shown)
 
     def value(self, text: str) -> Any:
         ran = self.cell(text)
@@ -144,9 +144,9 @@ def mesh(cluster) -> Iterator[connection.Mesh]:
 
 
 @pytest.fixture
-def mesh_with_plugin(capsule_cluster) -> Iterator[connection.Mesh]:
+def mesh_with_plugin(plugin_cluster) -> Iterator[connection.Mesh]:
     """A connection to the cluster whose scheduler has the mesh's plugin."""
-    with connection.connect(capsule_cluster.scheduler_address) as made:
+    with connection.connect(plugin_cluster.scheduler_address) as made:
         # An earlier test may have killed a worker.
         wait_for(
             lambda: sum("process" in node["executors"] for node in made.call_plugin("mesh_nodes")) == 2,
@@ -162,7 +162,7 @@ def notebook(shell, mesh) -> Notebook:
 
 
 @pytest.fixture(scope="session")
-def capsule_cluster() -> Iterator[LocalCluster]:
+def plugin_cluster() -> Iterator[LocalCluster]:
     """Two workers that run cells in capsules, and the mesh's plugin in the scheduler, as on a real mesh."""
     from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
     from computemesh.scheduler_plugin import MeshPlugin
@@ -172,7 +172,7 @@ def capsule_cluster() -> Iterator[LocalCluster]:
 
 
 @pytest.fixture
-def capsules(shell, mesh_with_plugin) -> Notebook:
+def process_notebook(shell, mesh_with_plugin) -> Notebook:
     """A notebook whose cells run in capsules."""
     return Notebook(shell)
 

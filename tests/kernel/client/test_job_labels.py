@@ -8,13 +8,13 @@ def titles(cluster) -> dict[str, str]:
     return plugin.jobs.titles("")
 
 
-def test_a_job_is_called_as_its_cells_first_line_however_the_cell_sends_it(capsules, capsule_cluster):
-    assert capsules.cell("import computemesh as mesh").error is None
-    before = titles(capsule_cluster).keys()
+def test_a_job_is_called_as_its_cells_first_line_however_the_cell_sends_it(process_notebook, plugin_cluster):
+    assert process_notebook.cell("import computemesh as mesh").error is None
+    before = titles(plugin_cluster).keys()
     for cell in (
         "%%mesh for number in range(3)\nnumber",
         "\n# in two ways\nimport dask\nmesh.submit(abs, -1).result()\ndask.delayed(abs)(-2).compute()",
     ):
-        assert capsules.cell(cell).error is None
-    found = [title for number, title in titles(capsule_cluster).items() if number not in before]
+        assert process_notebook.cell(cell).error is None
+    found = [title for number, title in titles(plugin_cluster).items() if number not in before]
     assert found == ["%%mesh for number in range(3)", "# in two ways"]

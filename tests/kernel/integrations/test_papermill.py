@@ -21,7 +21,7 @@ from computemesh.models.jobs import find_source_cell
 from computemesh.testing import wait_for
 
 
-def written(path, *cells: str):
+def write_notebook(path, *cells: str):
     notebook = new_notebook(
         cells=[new_code_cell("n = 1", metadata={"tags": ["parameters"]}), *map(new_code_cell, cells)],
         metadata={"kernelspec": {"name": "python3", "display_name": "Python 3", "language": "python"}},
@@ -31,7 +31,7 @@ def written(path, *cells: str):
 
 
 def test_parameters_outputs_and_the_node(mesh, cluster, tmp_path):
-    source = written(tmp_path / "in.ipynb", "import os\nos.getppid()", "print('n is', n)")
+    source = write_notebook(tmp_path / "in.ipynb", "import os\nos.getppid()", "print('n is', n)")
     done = papermill.execute_notebook(source, tmp_path / "out.ipynb", {"n": 5}, engine_name="mesh", progress_bar=False)
     assert done.cells[-1].outputs[0]["text"] == "n is 5\n"
     workers = {worker["pid"] for worker in mesh.client.run(lambda: {"pid": os.getpid()}).values()}
@@ -45,7 +45,7 @@ def test_parameters_outputs_and_the_node(mesh, cluster, tmp_path):
 
 
 def test_a_failing_cell_ends_the_run_as_in_papermill(mesh, tmp_path):
-    source = written(tmp_path / "in.ipynb", "1 / 0", "print('never')")
+    source = write_notebook(tmp_path / "in.ipynb", "1 / 0", "print('never')")
     with pytest.raises(papermill.PapermillExecutionError, match="division by zero"):
         papermill.execute_notebook(source, tmp_path / "out.ipynb", engine_name="mesh", progress_bar=False)
     saved = nbformat.read(tmp_path / "out.ipynb", as_version=4)
@@ -54,7 +54,7 @@ def test_a_failing_cell_ends_the_run_as_in_papermill(mesh, tmp_path):
 
 
 def test_cells_are_saved_as_they_finish_and_an_interrupt_leaves_no_kernel(cluster, tmp_path):
-    source = written(tmp_path / "in.ipynb", "print('first')", "import time\ntime.sleep(120)")
+    source = write_notebook(tmp_path / "in.ipynb", "print('first')", "import time\ntime.sleep(120)")
     target = tmp_path / "out.ipynb"
     code = (
         "import computemesh as mesh, papermill, sys\n"

@@ -9,7 +9,7 @@ import nbformat
 import papermill
 
 
-def written(path: Path, *sources: str) -> str:
+def write_notebook(path: Path, *sources: str) -> str:
     cells = [nbformat.v4.new_code_cell(source) for source in sources]
     spec = {"name": "python3", "display_name": "Python 3", "language": "python"}
     nbformat.write(nbformat.v4.new_notebook(cells=cells, metadata={"kernelspec": spec}), path)
@@ -27,7 +27,9 @@ def streams(notebook, name: str) -> str:
 
 def test_a_bar_of_tqdm_with_log_output_is_logged_and_saved(mesh, tmp_path, caplog):
     """nteract/papermill#765: tqdm with --log-output."""
-    source = written(tmp_path / "in.ipynb", "from tqdm import tqdm\nfor n in tqdm(range(5), desc='bar'): print('n', n)")
+    source = write_notebook(
+        tmp_path / "in.ipynb", "from tqdm import tqdm\nfor n in tqdm(range(5), desc='bar'): print('n', n)"
+    )
     with caplog.at_level("INFO", logger="papermill"):
         made = run(source, tmp_path / "out.ipynb", log_output=True)
     assert "5/5" in streams(made, "stderr")
@@ -39,7 +41,7 @@ def test_a_bar_of_tqdm_with_log_output_is_logged_and_saved(mesh, tmp_path, caplo
 
 def test_notebooks_that_run_at_once_in_one_process_all_end_with_their_own_outputs(mesh, tmp_path):
     """nteract/papermill#239, #329, #776, #583: many at once in one process, kernels that do not respond in time."""
-    files = [written(tmp_path / f"in-{n}.ipynb", f"print('book', {n})") for n in range(4)]
+    files = [write_notebook(tmp_path / f"in-{n}.ipynb", f"print('book', {n})") for n in range(4)]
     with ThreadPoolExecutor(4) as pool:
         made = list(pool.map(lambda file: run(file, tmp_path / Path(file).name.replace("in", "out")), files))
     assert [streams(notebook, "stdout") for notebook in made] == [f"book {n}\n" for n in range(4)]

@@ -22,7 +22,7 @@ from computemesh.kernel.notebook import monitor as notebook_follow
 from computemesh.kernel.notebook.monitor import NotebookCheckpoint, read_checkpoint, write_checkpoint
 from computemesh.testing import wait_for
 from tests.kernel.conftest import blocked_on
-from tests.kernel.integrations.test_papermill import kernels_of, written
+from tests.kernel.integrations.test_papermill import kernels_of, write_notebook
 
 COUNTED = """
 import computemesh, random
@@ -67,7 +67,7 @@ def test_after_a_node_dies_it_goes_on_after_its_last_finished_cell(mesh, tmp_pat
     """nteract/papermill#824, #524, #476: a long run is lost at cell 28 of 36, and there is no way to go on."""
     log, flag = tmp_path / "log", tmp_path / "flag"
     # The kernel's parent is the node's worker, which the second cell kills as a crash would.
-    source = written(
+    source = write_notebook(
         tmp_path / "in.ipynb", COUNTED, runs_once(log, "first"), once(flag, "os.kill(os.getppid(), 9)"), READ_BACK
     )
     with caplog.at_level(logging.WARNING, "papermill"):
@@ -81,7 +81,7 @@ def test_after_a_node_dies_it_goes_on_after_its_last_finished_cell(mesh, tmp_pat
 
 def test_an_output_that_is_too_large_for_a_message_is_not_lost_on_the_way(mesh, tmp_path):
     flag = tmp_path / "flag"
-    source = written(
+    source = write_notebook(
         tmp_path / "in.ipynb", "print('x' * 400_000)", once(flag, "os.kill(os.getppid(), 9)"), "print('end')"
     )
     done = run(source, tmp_path / "out.ipynb")
@@ -92,20 +92,22 @@ def test_an_output_that_is_too_large_for_a_message_is_not_lost_on_the_way(mesh, 
 def test_after_its_kernel_died_it_goes_on_and_a_cell_that_always_kills_it_ends_it(mesh, tmp_path):
     """nteract/papermill#125, #478: it hangs when its kernel is killed, or runs out of memory."""
     log, flag = tmp_path / "log", tmp_path / "flag"
-    source = written(
+    source = write_notebook(
         tmp_path / "in.ipynb", runs_once(log, "first"), once(flag, "os.kill(os.getpid(), 9)"), "print('whole')"
     )
     done = run(source, tmp_path / "out.ipynb")
     assert done.cells[-1].outputs[0]["text"] == "whole\n"
     assert log.read_text() == "first\n"
-    always = written(tmp_path / "always.ipynb", "import os, signal\nos.kill(os.getpid(), 9)")
+    always = write_notebook(tmp_path / "always.ipynb", "import os, signal\nos.kill(os.getpid(), 9)")
     with pytest.raises(DeadKernelError):
         run(always, tmp_path / "out.ipynb")
 
 
 def test_after_this_process_was_killed_the_same_command_goes_on(cluster, mesh, tmp_path):
     log, target = tmp_path / "log", tmp_path / "out.ipynb"
-    source = written(tmp_path / "in.ipynb", runs_once(log, "first"), blocked_on(tmp_path / "go"), "print('whole')")
+    source = write_notebook(
+        tmp_path / "in.ipynb", runs_once(log, "first"), blocked_on(tmp_path / "go"), "print('whole')"
+    )
     process = _command(cluster, source, target)
     wait_for(lambda: process.poll() is not None or (next_cell(tmp_path / "out.ipynb.mesh-state") == 2))
     assert process.poll() is None
@@ -121,7 +123,7 @@ def test_sigterm_stops_the_notebook_and_saves_what_its_cell_had_shown(cluster, m
     """nteract/papermill#508: SIGTERM is not passed on to the kernel."""
     monkeypatch.setenv("DASK_COMPUTEMESH__NOTEBOOK__INTERRUPT_GRACE", "40 s")
     target, said = tmp_path / "out.ipynb", tmp_path / "said"
-    source = written(tmp_path / "in.ipynb", "print('shown', flush=True)\n" + blocked_on(tmp_path / "never"))
+    source = write_notebook(tmp_path / "in.ipynb", "print('shown', flush=True)\n" + blocked_on(tmp_path / "never"))
     process = _command(cluster, source, target, f"log_output=True, stdout_file=open({str(said)!r}, 'w', buffering=1)")
     workers = [psutil.Process(pid) for pid in mesh.client.run(os.getpid).values()]
     wait_for(lambda: process.poll() is not None or (said.exists() and "shown" in said.read_text()))
@@ -134,7 +136,7 @@ def test_sigterm_stops_the_notebook_and_saves_what_its_cell_had_shown(cluster, m
 
 def test_a_name_that_cannot_be_saved_is_told_and_its_cells_run_again(mesh, tmp_path, caplog):
     log, flag = tmp_path / "log", tmp_path / "flag"
-    source = written(
+    source = write_notebook(
         tmp_path / "in.ipynb",
         runs_once(log, "first"),
         "import threading\nlock = threading.Lock()\n" + runs_once(log, "second"),
@@ -150,7 +152,7 @@ def test_a_name_that_cannot_be_saved_is_told_and_its_cells_run_again(mesh, tmp_p
 
 def test_one_that_is_stopped_by_its_owner_ends_at_once(mesh, tmp_path):
     stop = threading.Event()
-    source = written(tmp_path / "in.ipynb", blocked_on(tmp_path / "never"))
+    source = write_notebook(tmp_path / "in.ipynb", blocked_on(tmp_path / "never"))
 
     def watch(message):
         if message["kind"] == "cell-start" and message["cell"] == 1:
@@ -161,8 +163,8 @@ def test_one_that_is_stopped_by_its_owner_ends_at_once(mesh, tmp_path):
 
 
 def test_a_state_of_another_notebook_or_a_damaged_one_is_refused(tmp_path):
-    one = nbformat.read(written(tmp_path / "one.ipynb", "x = 1"), as_version=4)
-    other = nbformat.read(written(tmp_path / "other.ipynb", "x = 2"), as_version=4)
+    one = nbformat.read(write_notebook(tmp_path / "one.ipynb", "x = 1"), as_version=4)
+    other = nbformat.read(write_notebook(tmp_path / "other.ipynb", "x = 2"), as_version=4)
     file = tmp_path / "state"
     assert read_checkpoint(file, one) is None
     write_checkpoint(NotebookCheckpoint.from_notebook(one, 1, b"state"), file)

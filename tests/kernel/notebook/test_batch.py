@@ -28,7 +28,7 @@ from computemesh.kernel.notebook.batch import (
 )
 from computemesh.testing import wait_for
 from tests.kernel.conftest import blocked_on
-from tests.kernel.integrations.test_papermill import written
+from tests.kernel.integrations.test_papermill import write_notebook
 from tests.kernel.integrations.test_papermill_resume import next_cell
 
 
@@ -40,9 +40,9 @@ def states(out):
 def test_each_is_executed_and_one_that_fails_fails_the_batch_but_no_other(mesh, tmp_path, capsys):
     out = tmp_path / "out"
     notebooks = [
-        written(tmp_path / "good.ipynb", "print('n is', n)"),
-        written(tmp_path / "bad.ipynb", "{}['missing']", "print('never')"),
-        written(tmp_path / "late.ipynb", "n + 1"),
+        write_notebook(tmp_path / "good.ipynb", "print('n is', n)"),
+        write_notebook(tmp_path / "bad.ipynb", "{}['missing']", "print('never')"),
+        write_notebook(tmp_path / "late.ipynb", "n + 1"),
     ]
     assert run_batch(notebooks, out, BatchOptions(parameters={"n": 5}, concurrency=2), resume=False) == 1
     assert states(out) == {"good.ipynb": "done", "bad.ipynb": "failed", "late.ipynb": "done"}
@@ -56,8 +56,8 @@ def test_each_is_executed_and_one_that_fails_fails_the_batch_but_no_other(mesh, 
 
 def test_a_resumed_batch_runs_what_is_not_done_or_has_changed(mesh, tmp_path, capsys):
     out, log, flag = tmp_path / "out", tmp_path / "log", tmp_path / "flag"
-    once = written(tmp_path / "once.ipynb", f"open({str(log)!r}, 'a').write('once ')")
-    flaky = written(tmp_path / "flaky.ipynb", f"import os\nassert os.path.exists({str(flag)!r})")
+    once = write_notebook(tmp_path / "once.ipynb", f"open({str(log)!r}, 'a').write('once ')")
+    flaky = write_notebook(tmp_path / "flaky.ipynb", f"import os\nassert os.path.exists({str(flag)!r})")
     assert run_batch([once, flaky], out, BatchOptions(), resume=False) == 1
     flag.touch()
     assert run_batch([once, flaky], out, BatchOptions(), resume=True) == 0
@@ -69,7 +69,7 @@ def test_a_resumed_batch_runs_what_is_not_done_or_has_changed(mesh, tmp_path, ca
 
 def test_one_that_failed_is_run_again_as_often_as_was_asked(mesh, tmp_path):
     count = tmp_path / "count"
-    flaky = written(
+    flaky = write_notebook(
         tmp_path / "flaky.ipynb",
         f"open({str(count)!r}, 'a').write('x')\nassert len(open({str(count)!r}).read()) > 1",
     )
@@ -82,7 +82,7 @@ def test_a_signal_stops_all_saves_them_and_a_resumed_batch_ends_them(cluster, me
     out, go, log = tmp_path / "out", tmp_path / "go", tmp_path / "log"
     wait = blocked_on(go)
     notebooks = [
-        written(tmp_path / f"{name}.ipynb", f"open({str(log)!r}, 'a').write('{name} ')", wait) for name in "ab"
+        write_notebook(tmp_path / f"{name}.ipynb", f"open({str(log)!r}, 'a').write('{name} ')", wait) for name in "ab"
     ]
     script = (
         "import computemesh as mesh\nfrom pathlib import Path\n"
@@ -106,7 +106,7 @@ def test_a_signal_stops_all_saves_them_and_a_resumed_batch_ends_them(cluster, me
 
 def test_bad_input_is_refused_before_anything_runs(tmp_path):
     (tmp_path / "a").mkdir()
-    first, second = written(tmp_path / "x.ipynb", "1"), written(tmp_path / "a" / "x.ipynb", "2")
+    first, second = write_notebook(tmp_path / "x.ipynb", "1"), write_notebook(tmp_path / "a" / "x.ipynb", "2")
     with pytest.raises(ConfigurationError, match="would both be written to"):
         plan_batch([first, second], tmp_path / "out", {})
     with pytest.raises(ConfigurationError, match="overwritten by its own output"):
@@ -145,7 +145,7 @@ def test_the_page_shows_what_was_raised_as_text(tmp_path):
 
 
 def test_what_an_earlier_batch_did_counts_only_with_its_output(tmp_path):
-    plan = plan_batch([written(tmp_path / "x.ipynb", "1")], tmp_path / "out", {})[0]
+    plan = plan_batch([write_notebook(tmp_path / "x.ipynb", "1")], tmp_path / "out", {})[0]
     batch = NotebookBatch([plan], BatchOptions(), tmp_path / "out", {}, lambda: None)
     batch.rows[0].state = "done"
     (tmp_path / "out").mkdir()

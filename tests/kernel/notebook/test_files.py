@@ -15,7 +15,7 @@ from computemesh.kernel.notebook import kernel_state as notebook_state
 from computemesh.kernel.notebook.batch import BatchOptions, run_batch
 from computemesh.kernel.notebook.files import configured_files, find_imports, missing_file_hint, pack_files
 from computemesh.kernel.notebook.job import write_inputs
-from tests.kernel.integrations.test_papermill import written
+from tests.kernel.integrations.test_papermill import write_notebook
 
 
 @pytest.fixture
@@ -38,19 +38,19 @@ def run(source, target, **options):
 
 
 def test_modules_beside_the_notebook_go_along_by_themselves(mesh, project):
-    source = written(project / "in.ipynb", "%matplotlib inline\nfrom rates import rate\nprint(rate(3))")
+    source = write_notebook(project / "in.ipynb", "%matplotlib inline\nfrom rates import rate\nprint(rate(3))")
     assert run(source, project / "out.ipynb") == "3 per cent\n"
 
 
 def test_they_are_found_beside_it_also_when_it_is_run_from_elsewhere(mesh, project, tmp_path, monkeypatch):
-    written(project / "in.ipynb", "import rates\nprint(rates.rate(4))")
+    write_notebook(project / "in.ipynb", "import rates\nprint(rates.rate(4))")
     monkeypatch.chdir(tmp_path)
     assert run("project/in.ipynb", "out.ipynb") == "4 per cent\n"
 
 
 @pytest.mark.parametrize("road", ["named", "configured", "uploaded"])
 def test_a_file_that_goes_along_lies_there_as_here(mesh, project, road):
-    source = written(project / "in.ipynb", "print(open('data/sales.csv').read())")
+    source = write_notebook(project / "in.ipynb", "print(open('data/sales.csv').read())")
     configured = "data" if road == "configured" else []
     with dask.config.set({"computemesh.notebook.files": configured}):
         if road == "uploaded":
@@ -62,7 +62,7 @@ def test_a_file_that_goes_along_lies_there_as_here(mesh, project, road):
 
 
 def test_a_file_that_is_missing_there_and_is_here_says_what_to_do(mesh, project, capsys):
-    source = written(project / "in.ipynb", "open('data/sales.csv')")
+    source = write_notebook(project / "in.ipynb", "open('data/sales.csv')")
     with pytest.raises(papermill.PapermillExecutionError, match="mesh batch --file data/sales.csv"):
         run(source, project / "out.ipynb")
     saved = nbformat.read(project / "out.ipynb", as_version=4)
@@ -97,7 +97,7 @@ def test_imports_are_found_in_cells_that_are_no_python():
 
 
 def test_what_cannot_go_along_is_refused_before_anything_runs(mesh, project):
-    source = written(project / "in.ipynb", "1")
+    source = write_notebook(project / "in.ipynb", "1")
     with pytest.raises(SerializationError, match="'none.csv': there is no such file"):
         run(source, project / "out.ipynb", files=["none.csv"])
     with (
@@ -108,7 +108,7 @@ def test_what_cannot_go_along_is_refused_before_anything_runs(mesh, project):
 
 
 def test_a_saved_state_leaves_out_what_comes_along_again(mesh, shell, project, tmp_path):
-    notebook = nbformat.read(written(project / "in.ipynb", "import rates"), as_version=4)
+    notebook = nbformat.read(write_notebook(project / "in.ipynb", "import rates"), as_version=4)
     there, states = tmp_path / "there", tmp_path / "states"
     there.mkdir()
     states.mkdir()

@@ -13,13 +13,13 @@ from computemesh.kernel.client import connection
 from computemesh.testing import wait_for
 
 
-def test_it_runs_in_a_process_of_its_own(capsules):
-    pids = [capsules.value("%%mesh\nimport os\nos.getpid()") for _ in range(2)]
+def test_it_runs_in_a_process_of_its_own(process_notebook):
+    pids = [process_notebook.value("%%mesh\nimport os\nos.getpid()") for _ in range(2)]
     assert len({*pids, os.getpid()}) == 3
 
 
-def test_subprocesses_print_into_the_notebook_in_order(capsules):
-    ran = capsules.cell(
+def test_subprocesses_print_into_the_notebook_in_order(process_notebook):
+    ran = process_notebook.cell(
         "%%mesh\nimport subprocess, sys, os\nprint('one')\nsubprocess.run(['echo', 'two'])\nprint('three')\n"
         "subprocess.run('echo four >&2', shell=True)\nos.write(1, b'five\\n')\nsys.stdout.buffer.write(b'six\\n')\n"
         "sys.stdout.buffer.flush()\nprint('seven');"
@@ -29,19 +29,21 @@ def test_subprocesses_print_into_the_notebook_in_order(capsules):
     assert ran.err == "four\n"
 
 
-def test_c_code_prints_into_the_notebook(capsules):
-    ran = capsules.cell("%%mesh\nimport ctypes\nlibc = ctypes.CDLL(None)\nlibc.printf(b'from %d C\\n', 1)\ndel libc;")
+def test_c_code_prints_into_the_notebook(process_notebook):
+    ran = process_notebook.cell(
+        "%%mesh\nimport ctypes\nlibc = ctypes.CDLL(None)\nlibc.printf(b'from %d C\\n', 1)\ndel libc;"
+    )
     assert ran.error is None
     assert ran.out == "from 1 C\n"
 
 
-def test_much_output_past_python_arrives_whole(capsules):
-    ran = capsules.cell("%%mesh\nimport subprocess\nsubprocess.run(['seq', '50000']);")
+def test_much_output_past_python_arrives_whole(process_notebook):
+    ran = process_notebook.cell("%%mesh\nimport subprocess\nsubprocess.run(['seq', '50000']);")
     assert ran.out == "".join(f"{n}\n" for n in range(1, 50_001))
 
 
-def test_a_process_left_behind_does_not_hold_the_cell(capsules):
-    assert capsules.value("%%mesh\nimport subprocess\np = subprocess.Popen(['sleep', '3600'])\np.pid > 0")
+def test_a_process_left_behind_does_not_hold_the_cell(process_notebook):
+    assert process_notebook.value("%%mesh\nimport subprocess\np = subprocess.Popen(['sleep', '3600'])\np.pid > 0")
 
 
 @pytest.mark.parametrize(
@@ -55,16 +57,16 @@ def test_a_process_left_behind_does_not_hold_the_cell(capsules):
     ],
     ids=["sleep", "python loop", "C call", "matmul", "subprocess"],
 )
-def test_interrupt_stops_whatever_runs(capsules, interrupt_when, code, tmp_path):
-    started = capsules.names["started"] = tmp_path / "started"
-    interrupt_when(lambda: started.exists() and capsules.running())
-    ran = capsules.cell(f"%%mesh\n{code}")
+def test_interrupt_stops_whatever_runs(process_notebook, interrupt_when, code, tmp_path):
+    started = process_notebook.names["started"] = tmp_path / "started"
+    interrupt_when(lambda: started.exists() and process_notebook.running())
+    ran = process_notebook.cell(f"%%mesh\n{code}")
     assert isinstance(ran.error, KeyboardInterrupt)
     assert "Interrupted" in ran.err
-    assert capsules.value("%%mesh\n6 * 7") == 42
+    assert process_notebook.value("%%mesh\n6 * 7") == 42
 
 
-def test_an_interrupt_does_not_disturb_another_notebook(capsules, capsule_cluster, interrupt_when, gate):
+def test_an_interrupt_does_not_disturb_another_notebook(process_notebook, plugin_cluster, interrupt_when, gate):
     started = gate.with_name("started")
 
     def other_task() -> str:
@@ -72,87 +74,89 @@ def test_an_interrupt_does_not_disturb_another_notebook(capsules, capsule_cluste
         wait_for(gate.exists)
         return "whole"
 
-    with Client(capsule_cluster, set_as_default=False) as other:
+    with Client(plugin_cluster, set_as_default=False) as other:
         theirs = other.submit(other_task, pure=False)
-        interrupt_when(lambda: started.exists() and capsules.running())
-        ran = capsules.cell("%%mesh\nimport time\ntime.sleep(3600)")
+        interrupt_when(lambda: started.exists() and process_notebook.running())
+        ran = process_notebook.cell("%%mesh\nimport time\ntime.sleep(3600)")
         assert isinstance(ran.error, KeyboardInterrupt)
         gate.touch()
         assert theirs.result(timeout=60) == "whole"
 
 
-def test_a_timeout_ends_a_blocking_call(capsules):
+def test_a_timeout_ends_a_blocking_call(process_notebook):
     from computemesh.exceptions import ComputeMeshError
 
-    ran = capsules.cell("%%mesh --timeout 0.5\nimport time\ntime.sleep(3600)")
+    ran = process_notebook.cell("%%mesh --timeout 0.5\nimport time\ntime.sleep(3600)")
     assert isinstance(ran.error, ComputeMeshError)
 
 
-def test_warnings_and_logging_in_a_capsule(capsules):
-    ran = capsules.cell(
+def test_warnings_and_logging_in_a_capsule(process_notebook):
+    ran = process_notebook.cell(
         "%%mesh for i in range(4)\nimport warnings, logging\nlogging.basicConfig(level=logging.INFO, force=True)\n"
         "warnings.warn('careful')\nlogging.getLogger('mine').info('step %d', i)"
     )
     assert ran.error is None
     assert ran.err.count("careful") == 2, "once as a warning, once as its source line"
-    assert f"Cell In[{capsules.shell.execution_count - 1}], line 4: UserWarning: careful" in ran.err
+    assert f"Cell In[{process_notebook.shell.execution_count - 1}], line 4: UserWarning: careful" in ran.err
     assert sorted(line[-1] for line in ran.err.splitlines() if "INFO:mine:step" in line) == list("0123")
 
 
-def test_kept_values_are_made_in_capsules_and_stay_on_the_mesh(capsules):
-    capsules.value("import computemesh as mesh\nk = 3")
-    capsules.value("%%mesh --keep\nimport os\nbig = list(range(1000))\ndef f(x): return x * k + len(big)\nf(1)")
-    assert "MeshFuture" in type(capsules.names["big"]).__name__
-    assert capsules.value("mesh.gather([big])[0][-1]") == 999
-    assert capsules.value("%%mesh\nsum(big)") == 499_500
-    assert capsules.value("mesh.submit(len, big).result()") == 1000
+def test_kept_values_are_made_in_capsules_and_stay_on_the_mesh(process_notebook):
+    process_notebook.value("import computemesh as mesh\nk = 3")
+    process_notebook.value("%%mesh --keep\nimport os\nbig = list(range(1000))\ndef f(x): return x * k + len(big)\nf(1)")
+    assert "MeshFuture" in type(process_notebook.names["big"]).__name__
+    assert process_notebook.value("mesh.gather([big])[0][-1]") == 999
+    assert process_notebook.value("%%mesh\nsum(big)") == 499_500
+    assert process_notebook.value("mesh.submit(len, big).result()") == 1000
 
 
-def test_what_is_persisted_is_on_several_machines(capsules):
-    capsules.value("import computemesh as mesh, dask.bag\nbag = mesh.persist(dask.bag.range(10, npartitions=3))")
-    client, bag = connection.get_mesh().client, capsules.names["bag"]
+def test_what_is_persisted_is_on_several_machines(process_notebook):
+    process_notebook.value(
+        "import computemesh as mesh, dask.bag\nbag = mesh.persist(dask.bag.range(10, npartitions=3))"
+    )
+    client, bag = connection.get_mesh().client, process_notebook.names["bag"]
     wait_for(lambda: {len(where) for where in client.who_has(bag).values()} == {2}, "two copies of each partition")
-    assert capsules.value("bag.sum().compute()") == 45
-    assert isinstance(capsules.cell("mesh.persist(bag, copies=0)").error, InvalidRequirementError)
+    assert process_notebook.value("bag.sum().compute()") == 45
+    assert isinstance(process_notebook.cell("mesh.persist(bag, copies=0)").error, InvalidRequirementError)
 
 
-def test_processes_that_the_cell_forks_print_into_the_notebook(capsules):
-    ran = capsules.cell(
+def test_processes_that_the_cell_forks_print_into_the_notebook(process_notebook):
+    ran = process_notebook.cell(
         "%%mesh\nimport multiprocessing, os\ndef work(n):\n    print('child', n)\n    display(n)\n    return n * 2\n"
         "with multiprocessing.get_context('fork').Pool(2) as pool:\n    doubled = pool.map(work, range(6))\n"
         "print('parent')"
     )
     assert ran.error is None
-    assert capsules.names["doubled"] == [0, 2, 4, 6, 8, 10]
+    assert process_notebook.names["doubled"] == [0, 2, 4, 6, 8, 10]
     lines = ran.out.splitlines()
     assert sorted(line for line in lines if line.startswith("child")) == [f"child {n}" for n in range(6)]
     assert lines[-1] == "parent"
 
 
-def test_objects_whose_class_uses_a_module_while_it_is_made_come_back(capsules):
-    capsules.value(
+def test_objects_whose_class_uses_a_module_while_it_is_made_come_back(process_notebook):
+    process_notebook.value(
         "%%mesh\nimport threading as t\nclass Safe:\n    def __init__(self): self.lock = t.Lock()\n"
         "    def __getstate__(self): return {}\n    def __setstate__(self, state): self.lock = t.Lock()\na = Safe()"
     )
-    assert capsules.value("a.lock.locked()") is False
+    assert process_notebook.value("a.lock.locked()") is False
 
 
-def test_objects_whose_class_uses_a_module_while_it_is_made_go_in(capsules):
-    capsules.value(
+def test_objects_whose_class_uses_a_module_while_it_is_made_go_in(process_notebook):
+    process_notebook.value(
         "import threading\nclass Safe:\n    def __init__(self): self.lock = threading.Lock()\n"
         "    def __getstate__(self): return {}\n    def __setstate__(self, state): self.lock = threading.Lock()\n"
         "a_safe = Safe()\ndef use(): return a_safe.lock.locked()"
     )
-    assert capsules.value("%%mesh\na_safe.lock.locked()") is False
-    assert capsules.value("%%mesh\nuse()") is False
+    assert process_notebook.value("%%mesh\na_safe.lock.locked()") is False
+    assert process_notebook.value("%%mesh\nuse()") is False
 
 
-def test_where_holds_with_the_meshs_plugin_too(capsules):
-    names = capsules.value("import computemesh as mesh\n[row.name for row in mesh.nodes()]")
+def test_where_holds_with_the_meshs_plugin_too(process_notebook):
+    names = process_notebook.value("import computemesh as mesh\n[row.name for row in mesh.nodes()]")
     workers = []
     for name in names:
         # A capsule's parent is the worker's zygote, and that one's the worker.
-        found = capsules.value(
+        found = process_notebook.value(
             f"%%mesh for i in range(4) --where \"name == '{name}'\"\nimport os, psutil\n"
             "psutil.Process(os.getppid()).ppid()"
         )
@@ -178,14 +182,14 @@ for i in mesh.resume(range(10), every="0.1 s"):
 
 
 @pytest.fixture
-def when_copied(capsules, capsule_cluster, tmp_path):
+def when_copied(process_notebook, plugin_cluster, tmp_path):
     """Let the cell above know when its newest checkpoint is on both nodes."""
     waits, copied = tmp_path / "waits", tmp_path / "copied"
-    capsules.names.update(waits=waits, copied=copied)
+    process_notebook.names.update(waits=waits, copied=copied)
     ended = threading.Event()
 
     def watch() -> None:
-        with Client(capsule_cluster, set_as_default=False) as client:
+        with Client(plugin_cluster, set_as_default=False) as client:
             wait_for(lambda: ended.is_set() or (waits.exists() and client.run_on_scheduler(_on_both)))
             copied.touch()
 
@@ -201,15 +205,15 @@ def _on_both(dask_scheduler=None) -> bool:
     return bool(books) and all(book.saved and len(book.saved[0].holders) == 2 for book in books)
 
 
-def test_a_cell_whose_worker_dies_goes_on_where_it_was(capsules, when_copied):
-    assert capsules.value(CONTINUED.format(line=" --checkpoint")) == [45, 10, 2]
-    assert (capsules.names["total"], len(capsules.names["processes"])) == (45, 10)
+def test_a_cell_whose_worker_dies_goes_on_where_it_was(process_notebook, when_copied):
+    assert process_notebook.value(CONTINUED.format(line=" --checkpoint")) == [45, 10, 2]
+    assert (process_notebook.names["total"], len(process_notebook.names["processes"])) == (45, 10)
 
 
-def test_each_run_of_a_cell_goes_on_by_itself(capsules, when_copied):
+def test_each_run_of_a_cell_goes_on_by_itself(process_notebook, when_copied):
     """Short runs share a task, and so what it keeps."""
     body = CONTINUED.partition("\n")[2].replace("range(10)", "range(10 if n == 3 else 1)")
-    found = capsules.value(f"%%mesh for n in range(33)\n{body}")
+    found = process_notebook.value(f"%%mesh for n in range(33)\n{body}")
     assert found[3] == [45, 10, 2]
     assert found[:3] + found[4:] == [[0, 1, 1]] * 32
 
