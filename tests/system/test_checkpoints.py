@@ -78,9 +78,9 @@ def newest_of(key: str, since: float = 0.0, dask_scheduler: Any = None) -> tuple
     """Return which node runs a task, which nodes have its newest checkpoint, and how many checkpoints are kept."""
     names = {address: str(ws.name) for address, ws in dask_scheduler.workers.items()}
     book = dask_scheduler.plugins["computemesh"].recovery.checkpoints.by_key.get(key)
-    if book is None or not book.saved or book.saved[0].when < since:
+    if book is None or not book.records or book.records[0].saved_at < since:
         return "", [], 0
-    return names.get(book.runner, ""), sorted(names[holder] for holder in book.saved[0].holders), len(book.saved)
+    return names.get(book.runner, ""), sorted(names[holder] for holder in book.records[0].holders), len(book.records)
 
 
 def bytes_kept(dask_scheduler: Any = None) -> int:

@@ -202,7 +202,7 @@ def when_copied(process_notebook, plugin_cluster, tmp_path):
 
 def _on_both(dask_scheduler=None) -> bool:
     books = dask_scheduler.plugins["computemesh"].recovery.checkpoints.by_key.values()
-    return bool(books) and all(book.saved and len(book.saved[0].holders) == 2 for book in books)
+    return bool(books) and all(book.records and len(book.records[0].holders) == 2 for book in books)
 
 
 def test_a_cell_whose_worker_dies_goes_on_where_it_was(process_notebook, when_copied):

@@ -158,9 +158,9 @@ async def held_at(found: Mesh, future: Any, item: int, name: str = "task") -> tu
     await async_wait_for(lambda: (name, item) in BEGAN)
     book = books(found)[future.key]
     names = {worker.address: node for node, worker in found.workers.items()}
-    await async_wait_for(lambda: book.saved and len(book.saved[0].holders) == 2 and not book.copying[1])
+    await async_wait_for(lambda: book.records and len(book.records[0].holders) == 2 and not book.transfer[1])
     runner = runner_of(found, future)
-    (buddy,) = {names[holder] for holder in book.saved[0].holders} - {runner}
+    (buddy,) = {names[holder] for holder in book.records[0].holders} - {runner}
     return runner, buddy
 
 
@@ -185,7 +185,7 @@ async def test_a_spoilt_checkpoint_is_refused_and_the_one_before_it_used(three: 
     await held_at(three, future, 3)
     LATCHES["early"].set()
     runner, buddy = await held_at(three, future, 6)
-    newest = books(three)[future.key].saved[0]
+    newest = books(three)[future.key].records[0]
     spoil(tmp_path / buddy, newest.name)
     await leaves(three, runner)
     LATCHES["latch"].set()
@@ -235,10 +235,10 @@ async def test_when_the_tasks_own_node_leaves_the_copy_is_copied_again(three: Me
     """The task may wait for a machine for long, and the one with the only copy may leave too."""
     future = three.client.submit(counts, "task", 6, pure=False)
     runner, _ = await held_at(three, future, 6)
-    newest = books(three)[future.key].saved[0]
+    newest = books(three)[future.key].records[0]
     await leaves(three, runner)
     await async_wait_for(lambda: len(newest.holders) == 2)
-    assert books(three)[future.key].saved[0] is newest
+    assert books(three)[future.key].records[0] is newest
     LATCHES["latch"].set()
     assert await future == sum(range(10))
 
@@ -266,7 +266,7 @@ async def test_a_node_that_comes_later_takes_the_copy_that_nobody_could(tmp_path
     async with mesh() as found:
         await found.join("a", plugins=[Keeps(tmp_path)])
         future = found.client.submit(counts, "task", 6, pure=False)
-        await async_wait_for(lambda: ("task", 6) in BEGAN and books(found)[future.key].saved)
+        await async_wait_for(lambda: ("task", 6) in BEGAN and books(found)[future.key].records)
         await found.join("b", plugins=[Keeps(tmp_path)])
         assert await held_at(found, future, 6) == ("a", "b")
         LATCHES["latch"].set()
@@ -329,7 +329,7 @@ async def test_what_cannot_move_goes_on_elsewhere_once_it_has_saved_where_it_is(
         first = BEGAN[0][0]
         drain = asyncio.create_task(found.plugin.lifecycle.drainer.drain(first))
         # What it saved just before may arrive after the drain's beginning, and that may be its end as well.
-        await async_wait_for(lambda: found.plugin.registry.forced or drain.done())
+        await async_wait_for(lambda: found.plugin.registry.forced_reasons or drain.done())
         gates[0].set()
         assert await future != first
         assert (await drain)["running"] == 0
@@ -357,7 +357,7 @@ async def test_in_a_shared_store_they_need_no_copy(tmp_path: Path):
         for name in ("a", "b"):
             await found.join(name, plugins=[Keeps(tmp_path)])
         future = found.client.submit(counts, "task", 6, pure=False)
-        await async_wait_for(lambda: ("task", 6) in BEGAN and len(books(found)[future.key].saved) == 2)
+        await async_wait_for(lambda: ("task", 6) in BEGAN and len(books(found)[future.key].records) == 2)
         runner = runner_of(found, future)
         await leaves(found, runner)
         LATCHES["latch"].set()
