@@ -344,7 +344,7 @@ def measure_slowdown(cluster: Cluster, client: Client) -> list[float]:
 
 
 def run(quick: bool) -> list[Result]:
-    with session.wide(), private_migration_service(), start_cluster(LargeMemoryCluster, NODES, 1) as cluster:
+    with session.large_pipes(), private_migration_service(), start_cluster(LargeMemoryCluster, NODES, 1) as cluster:
         cluster.with_client(lambda _client: None)
         wait_for(lambda: all(node["accepts_migrations"] for node in cluster.api.nodes()))
         cost = measure_copy_cost(cluster)

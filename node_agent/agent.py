@@ -194,7 +194,7 @@ class Agent:
     def _kill_orphans(self) -> None:
         """Kill the processes that tasks left behind. The agent is a subreaper, so they have become its children."""
         # A starting worker and the migration self-test are untracked children too.
-        if sys.platform == "win32" or self.resources.starting or not self.migration.manager.opened:
+        if sys.platform == "win32" or self.resources.starting or not self.migration.manager.started:
             return
         for pid in list_children(os.getpid()):
             if not self.accounting.is_tracked(pid):
@@ -211,7 +211,7 @@ class Agent:
             self.supervisor.set_scheduler(message.scheduler)
             self._handle_message(message.allowlist)
             self.controller.set_admin_rules(message.rules)
-            self.migration.manager.say_again()
+            self.migration.manager.resend_statuses()
             if self.config.self_test:
                 self._stop.set()
         elif isinstance(message, messages.PolicyUpdate):
@@ -220,7 +220,7 @@ class Agent:
             self.migration.manager.update_allowlist(message)
             self.supervisor.update_allowlist(message)
         elif isinstance(message, messages.MigrationCommand):
-            self.migration.manager.hear(message)
+            self.migration.manager.handle_message(message)
         elif isinstance(message, messages.ProcessCommand):
             self.explorer.handle_command(message)
         elif isinstance(message, messages.PrepareUpgrade):

@@ -85,7 +85,7 @@ class MigrationStatus(Message, frozen=True, kw_only=True, tag="migration-status"
     phase: str
     text: str = ""
     data: dict[str, Any] = {}
-    """Details and statistics, such as ``bytes`` and ``frozen`` (seconds suspended)."""
+    """Details and statistics, such as ``bytes`` and ``downtime`` (seconds suspended)."""
 
 
 @dataclass(frozen=True, slots=True)

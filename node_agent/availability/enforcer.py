@@ -11,7 +11,7 @@ from dataclasses import replace
 from computemesh.models.node import HarvestState, NodeInfo, Sample
 from computemesh.node_agent.availability.controller import REMOTE_UID, AvailabilityController
 from computemesh.node_agent.connection.session import DriverSession
-from computemesh.node_agent.migration.manager import Carrier
+from computemesh.node_agent.migration.manager import MigrationManager
 from computemesh.node_agent.monitor.activity import ActivityMonitor
 from computemesh.node_agent.monitor.inventory import list_interfaces, make_wake_on_lan_info
 from computemesh.node_agent.resources.allocation import Allocation
@@ -44,7 +44,7 @@ class PolicyEnforcer:
         allocate: Callable[[Policy], tuple[Allocation, NodeInfo]],
         resources: ResourceManager,
         supervisor: WorkerSupervisor,
-        migration: Carrier,
+        migration: MigrationManager,
         session: DriverSession,
     ) -> None:
         self._controller, self._activity, self._allocate = controller, activity, allocate
@@ -129,7 +129,7 @@ class PolicyEnforcer:
             await asyncio.sleep(0.1)
         self._supervisor.suspend()
         # The scheduler migrates tasks only while heartbeats still list their worker.
-        await self._migration.departed(MIGRATION_START_TIMEOUT, MIGRATION_TIMEOUT)
+        await self._migration.wait_until_drained(MIGRATION_START_TIMEOUT, MIGRATION_TIMEOUT)
         self._supervisor.address = ""
         await self._session.sync()
         await self._supervisor.evict()

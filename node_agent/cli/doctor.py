@@ -64,24 +64,24 @@ def _prove(wanted: bool) -> None:
     # The modules below import fcntl and other modules that Windows lacks.
     if sys.platform != "linux":
         raise MigrationError("only Linux can save running processes")
-    from computemesh.node_agent.migration import self_test as proving
-    from computemesh.node_agent.migration.criu import install as installing
-    from computemesh.node_agent.migration.postcopy import session as pipes
+    from computemesh.node_agent.migration import self_test
+    from computemesh.node_agent.migration.criu import install as criu_install
+    from computemesh.node_agent.migration.postcopy import session as postcopy
     from computemesh.node_agent.resources.sandbox import select_sandbox
 
     with tempfile.TemporaryDirectory(prefix="computemesh-doctor-") as home:
         sandbox = select_sandbox(Path(home), psutil.virtual_memory().total // 2)
         try:
-            found = proving.find(sandbox, anew=True)
+            found = self_test.run(sandbox, refresh=True)
         except MigrationError:
-            if not wanted or not proving.might():
+            if not wanted or not self_test.can_install_criu():
                 raise
-            installing.install(say=click.echo)
-            found = proving.find(sandbox, anew=True)
+            criu_install.install(echo=click.echo)
+            found = self_test.run(sandbox, refresh=True)
     click.echo(
-        f"Running tasks can move to and from this machine, by CRIU {found.version}: a small process was saved in "
-        f"{found.dump:.2f} s and made anew in {found.restore:.2f} s, as user {found.user}."
-        + (f" {found.graphics}" if found.graphics else "")
+        f"Running tasks can move to and from this machine, by CRIU {found.criu_version}: a small process was saved in "
+        f"{found.dump_seconds:.2f} s and made anew in {found.restore_seconds:.2f} s, as user {found.task_uid}."
+        + (f" {found.gpu_support}" if found.gpu_support else "")
     )
     if os.geteuid() == 0:
-        click.echo(pipes.about(wanted))
+        click.echo(postcopy.check_pipe_limit(wanted))

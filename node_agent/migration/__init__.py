@@ -7,9 +7,9 @@ class MigrationError(ComputeMeshError):
     """Something cannot move, or not from or to this machine: why, in words for whoever waits for it."""
 
 
-class Held(MigrationError):
+class NotMigratableError(MigrationError):
     """What a task does keeps it where it is: no other machine could take it either."""
 
 
-class Refused(MigrationError):
+class TransferRejectedError(MigrationError):
     """The other machine says why it does not take, or do, something."""

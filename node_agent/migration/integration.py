@@ -12,9 +12,15 @@ from functools import partial
 from random import Random
 
 from computemesh.node_agent.migration import self_test
-from computemesh.node_agent.migration.container.mounts import CAPSULE, House, end_leftovers, house_of, seen_by_worker
-from computemesh.node_agent.migration.manager import Carrier
-from computemesh.node_agent.migration.registry import Surroundings
+from computemesh.node_agent.migration.container.mounts import (
+    INIT_COMMAND,
+    ContainerConfig,
+    configure_container,
+    get_worker_tasks_path,
+    kill_orphans,
+)
+from computemesh.node_agent.migration.manager import MigrationManager
+from computemesh.node_agent.migration.registry import AgentHooks
 from computemesh.node_agent.monitor.accounting import ProcessAccounting
 from computemesh.node_agent.platforms.linux.cgroups import lowers_priority
 from computemesh.node_agent.resources.manager import ExternalProcesses, ResourceManager
@@ -43,25 +49,25 @@ class MigrationIntegration(ExternalProcesses):
         random: Random,
     ) -> None:
         self._identity, self._resources = identity, resources
-        self._container: House | None = None
-        context = Surroundings(
-            house=lambda: self._container,
-            host=lambda: supervisor.host,
-            to_driver=send_to_driver,
-            to_worker=supervisor.send,
-            follow=accounting.track,
-            forget=accounting.untrack,
-            joins=lambda pid: resources.adopt(pid, join_cgroup=not self.manager.apart),
-            room=resources.get_free_memory,
-            rate=lambda: resources.bandwidth.rate,
+        self._container: ContainerConfig | None = None
+        context = AgentHooks(
+            get_container=lambda: self._container,
+            get_host=lambda: supervisor.host,
+            send_to_driver=send_to_driver,
+            send_to_worker=supervisor.send,
+            track=accounting.track,
+            untrack=accounting.untrack,
+            apply_limits=lambda pid: resources.adopt(pid, join_cgroup=not self.manager.unprivileged),
+            get_free_memory=resources.get_free_memory,
+            get_rate_limit=lambda: resources.bandwidth.rate,
         )
-        self.manager: Carrier = Carrier(identity, context, random)
-        supervisor.subscribe(ProcessRequest, self.manager.hear)
+        self.manager: MigrationManager = MigrationManager(identity, context, random)
+        supervisor.subscribe(ProcessRequest, self.manager.handle_message)
 
     @asynccontextmanager
     async def serve(self) -> AsyncIterator[None]:
         """Run the self-test in the background, and accept migrations if it passes."""
-        startup = asyncio.create_task(self.manager.open(partial(self_test.find, self._resources.sandbox)))
+        startup = asyncio.create_task(self.manager.start(partial(self_test.run, self._resources.sandbox)))
         try:
             yield
         finally:
@@ -72,19 +78,19 @@ class MigrationIntegration(ExternalProcesses):
         """Configure the container for the next worker. Return its task directory, or ``""`` without migration."""
         resources = self._resources
         if await self._is_available():
-            directory, user = self._identity.directory / "carrier", self.manager.user
-            container = house_of(
-                resources.sandbox, directory, user, os.environ, resources.dedicated, CAPSULE, lowers_priority()
+            directory, user = self._identity.directory / "carrier", self.manager.task_uid
+            container = configure_container(
+                resources.sandbox, directory, user, os.environ, resources.dedicated, INIT_COMMAND, lowers_priority()
             )
             self._container = replace(container, environment={**container.environment, **resources.environment})
-        return seen_by_worker(self._container, resources.sandbox)
+        return get_worker_tasks_path(self._container, resources.sandbox)
 
     async def _is_available(self) -> bool:
         supported, resources = False, self._resources
         with log_and_suppress(TimeoutError):
             async with asyncio.timeout(SELF_TEST_TIMEOUT):
-                supported = await self.manager.can()
-        escapes_quota = self.manager.apart and resources.allocation.cpu.throttled
+                supported = await self.manager.is_supported()
+        escapes_quota = self.manager.unprivileged and resources.allocation.cpu.throttled
         if supported and (escapes_quota or resources.cpu_duty_cycling or resources.bandwidth.duty_cycling):
             # A duty cycle's SIGCONT could resume a process that already runs on another node.
             logger.info("Migration is disabled because the CPU or bandwidth limit needs duty cycling")
@@ -93,15 +99,15 @@ class MigrationIntegration(ExternalProcesses):
 
     def get_roots(self) -> dict[str, int]:
         """Return the PID of each migratable process, by name."""
-        return {process.name: process.pid for process in self.manager.stock.everyone()}
+        return {process.name: process.pid for process in self.manager.registry.list_processes()}
 
     def suspend(self) -> None:
         """Suspend the migratable processes and abort running snapshots."""
-        self.manager.freeze()
+        self.manager.suspend()
 
     def resume(self) -> None:
         """Resume the migratable processes."""
-        self.manager.thaw()
+        self.manager.resume()
 
     def kill(self, pid: int) -> None:
         """Kill a process tree, through the privileged helper if it belongs to another user."""
@@ -109,9 +115,9 @@ class MigrationIntegration(ExternalProcesses):
 
     def kill_stale(self) -> None:
         """Kill the migratable processes of a crashed agent."""
-        end_leftovers(self._resources.sandbox.work / "tasks")
+        kill_orphans(self._resources.sandbox.work / "tasks")
 
     async def kill_all(self) -> None:
         """Kill the migratable processes and abort their migrations."""
         self._container = None
-        await self.manager.end()
+        await self.manager.kill_all()

@@ -22,16 +22,14 @@ from typing import Any
 from weakref import WeakSet
 
 from computemesh import config
-from computemesh.node_agent.migration import Held, MigrationError, Refused
-from computemesh.node_agent.migration import self_test as proving
+from computemesh.node_agent.migration import MigrationError, NotMigratableError, TransferRejectedError, self_test
 from computemesh.node_agent.migration.helper.protocol import Inspection
-from computemesh.node_agent.migration.postcopy.transport import follow
-from computemesh.node_agent.migration.registry import Capsule, Stock, Surroundings, must_live
-from computemesh.node_agent.migration.snapshots.manager import Saving
-from computemesh.node_agent.migration.transfer import protocol as crossing
-from computemesh.node_agent.migration.transfer import relay as courier
-from computemesh.node_agent.migration.transfer.protocol import Offer
-from computemesh.node_agent.migration.transfer.stream import Wire, address, listen, port_of
+from computemesh.node_agent.migration.postcopy.transport import relay_pages
+from computemesh.node_agent.migration.registry import AgentHooks, ManagedProcess, ProcessRegistry, check_alive
+from computemesh.node_agent.migration.snapshots.manager import SnapshotManager
+from computemesh.node_agent.migration.transfer import protocol, relay
+from computemesh.node_agent.migration.transfer.protocol import TransferOffer
+from computemesh.node_agent.migration.transfer.stream import RecordStream, get_port, join_host_port, listen
 from computemesh.node_agent.platforms.processes import kill_tree, walk_tree
 from computemesh.protocol.agent import (
     MigrationResolved,
@@ -49,167 +47,171 @@ from computemesh.security.credentials import Identity
 
 logger = logging.getLogger("computemesh.node_agent")
 
-EXPECTED_SECONDS = 5.0
+ANNOUNCEMENT_TIMEOUT = 5.0
 """How long a capsule that comes waits for the driver to announce it."""
-FORGOTTEN_SECONDS = 300.0
+ANNOUNCEMENT_TTL = 300.0
 """After which an announced capsule no longer counts as such."""
-UNSAID = 100
-SOON = 128 << 20
+MAX_UNSENT_STATUSES = 100
+SMALL_PROCESS_SIZE = 128 << 20
 """Bytes of memory that have followed as soon as they could have been sent before: from a machine that may go, too."""
-MOST_CONVERSATIONS = 32
+MAX_INCOMING_CONNECTIONS = 32
 """With other agents at once; further ones are turned away."""
 
 
-class Carrier:
+class MigrationManager:
     """One agent's; all methods are called on its loop."""
 
-    def __init__(self, identity: Identity, around: Surroundings, random: Random) -> None:
-        self._identity, self._around = identity, around
-        self.stock = Stock(around, random)
-        self._saving = Saving(identity.directory / "images", self.stock, around, self._connected, self._tell)
+    def __init__(self, identity: Identity, agent: AgentHooks, random: Random) -> None:
+        self._identity, self._agent = identity, agent
+        self.registry = ProcessRegistry(agent, random)
+        self._snapshots = SnapshotManager(
+            identity.directory / "images", self.registry, agent, self._connect, self._send_status
+        )
         self._server: socket.socket | None = None
-        self._opened = asyncio.Event()
-        self._announced: dict[str, Future[PrepareMigration]] = {}
+        self._started = asyncio.Event()
+        self._announcements: dict[str, Future[PrepareMigration]] = {}
         """By the move's transfer_id."""
-        self._under_way: dict[str, Wire] = {}
+        self._transfers: dict[str, RecordStream] = {}
         """Conversations, by the move's transfer_id."""
-        self._arriving: set[str] = set()
+        self._incoming: set[str] = set()
         """Names of capsules that come, until they are here or nothing is left of them."""
-        self._unsaid: list[MigrationStatus] = []
+        self._unsent: list[MigrationStatus] = []
         """Words about moves that came to nothing, and about images, while there was no connection to the driver."""
-        self._talking = 0
-        self.user = 0
+        self._connection_count = 0
+        self.task_uid = 0
         """Who capsules are."""
         self._allowlist = Allowlist()
-        self._verified: WeakSet[Wire] = WeakSet()
-        self._verifying = threading.Lock()
+        self._verified: WeakSet[RecordStream] = WeakSet()
+        self._allowlist_lock = threading.Lock()
         """Outgoing connections are verified in threads."""
 
     def update_allowlist(self, update: AllowlistUpdate) -> None:
         """Apply `update` and close the connections of revoked nodes."""
-        with self._verifying:
+        with self._allowlist_lock:
             self._allowlist.apply(update)
-            for wire in self._verified:
-                if not self._allowlist.may_stay(wire.peer):
-                    wire.hang_up()
+            for stream in self._verified:
+                if not self._allowlist.may_stay(stream.peer):
+                    stream.shutdown()
 
-    def _verify(self, wire: Wire) -> None:
-        with self._verifying:
-            if not self._allowlist.may_connect(wire.peer):
-                raise MigrationError(f"the certificate of {wire.peer.name} was revoked or is not on the driver's list")
-            self._verified.add(wire)
+    def _verify(self, stream: RecordStream) -> None:
+        with self._allowlist_lock:
+            if not self._allowlist.may_connect(stream.peer):
+                raise MigrationError(
+                    f"the certificate of {stream.peer.name} was revoked or is not on the driver's list"
+                )
+            self._verified.add(stream)
 
-    async def open(self, find: Callable[[], proving.Ability]) -> None:
+    async def start(self, run_self_test: Callable[[], self_test.MigrationSupport]) -> None:
         """Find out whether this machine can move tasks, and take those of others from now on if it can."""
         try:
-            ability = await self.stock.in_thread(find)
+            support = await self.registry.run_in_thread(run_self_test)
         except MigrationError as error:
             logger.info("running tasks cannot move to or from this machine: %s", error)
         except Exception:  # whatever is wrong with it, the agent does without
             logger.exception("running tasks cannot move to or from this machine")
         else:
-            logger.info("running tasks can move to and from this machine, by CRIU %s", ability.version)
-            self.stock.available, self.stock.privileged, self.user = True, os.geteuid() == 0, ability.user
+            logger.info("running tasks can move to and from this machine, by CRIU %s", support.criu_version)
+            self.registry.available, self.registry.privileged, self.task_uid = True, os.geteuid() == 0, support.task_uid
             self._server = listen()
             self._server.setblocking(False)
             context = self._identity.server_context((Role.NODE,))
             asyncio.get_running_loop().add_reader(self._server, self._accept, self._server, context)
         finally:
-            self._opened.set()
+            self._started.set()
 
     @property
-    def opened(self) -> bool:
+    def started(self) -> bool:
         """Whether that is known, and no process of the trial is left."""
-        return self._opened.is_set()
+        return self._started.is_set()
 
     @property
-    def apart(self) -> bool:
+    def unprivileged(self) -> bool:
         """Whether the agent lacks the privileges to signal migratable tasks or to add them to its cgroup."""
-        return not self.stock.privileged
+        return not self.registry.privileged
 
-    async def can(self) -> bool:
+    async def is_supported(self) -> bool:
         """Return whether this machine can move tasks, once that is known."""
-        await self._opened.wait()
-        return self.stock.available
+        await self._started.wait()
+        return self.registry.available
 
     @property
     def address(self) -> str:
         """Where other agents reach this one; empty while it takes no capsules."""
-        if self._server is None or self.stock.held or self._around.house() is None:
+        if self._server is None or self.registry.suspended or self._agent.get_container() is None:
             return ""
-        return address(self._around.host(), port_of(self._server))
+        return join_host_port(self._agent.get_host(), get_port(self._server))
 
-    def hear(self, message: Message) -> None:
+    def handle_message(self, message: Message) -> None:
         """Do what the driver or the worker says."""
         match message:
             case PrepareMigration(transfer_id=transfer_id):
-                announced = self._announcement(transfer_id)
-                if not announced.done():
-                    announced.set_result(message)
+                announcement = self._get_announcement(transfer_id)
+                if not announcement.done():
+                    announcement.set_result(message)
             case TakeSnapshot() | PruneSnapshots():
-                self._saving.hear(message)
-            case StartMigration(snapshots=images) if images:
-                self._saving.hear(message)
+                self._snapshots.handle_message(message)
+            case StartMigration(snapshots=snapshots) if snapshots:
+                self._snapshots.handle_message(message)
             case StartMigration():
-                self.stock.begin(self._depart(message))
-            case MigrationResolved(transfer_id=transfer_id, resume=stays):
-                self.stock.begin(self._settle(transfer_id, stays))
+                self.registry.create_task(self._migrate(message))
+            case MigrationResolved(transfer_id=transfer_id, resume=resume):
+                self.registry.create_task(self._resolve(transfer_id, resume))
             case StartProcess(name=name):
-                self.stock.begin(self.stock.start(name))
+                self.registry.create_task(self.registry.start(name))
             case AdoptProcess(name=name):
                 self._adopt(name)
-            case SignalProcess(name=name, signal=number):
-                self.stock.signal(name, number)
+            case SignalProcess(name=name, signal=signum):
+                self.registry.signal(name, signum)
 
-    def say_again(self) -> None:
+    def resend_statuses(self) -> None:
         """The driver is there again, and may not have heard what was said last."""
-        unsaid, self._unsaid = self._unsaid, []
-        for said in unsaid:
-            self._around.to_driver(said)
-        for capsule in self.stock.capsules.values():
-            if capsule.said:
-                self._around.to_driver(capsule.said)
-        self._saving.ask()
+        unsent, self._unsent = self._unsent, []
+        for status in unsent:
+            self._agent.send_to_driver(status)
+        for process in self.registry.processes.values():
+            if process.last_status:
+                self._agent.send_to_driver(process.last_status)
+        self._snapshots.report_inventory()
 
-    async def departed(self, order: float, patience: float) -> None:
+    async def wait_until_drained(self, idle_timeout: float, timeout: float) -> None:
         """Wait until all capsules have left: `order` seconds until they are told where to, `patience` in all."""
-        began = quiet = time.monotonic()
-        while capsules := self.stock.capsules.values():
+        start_time = last_activity = time.monotonic()
+        while processes := self.registry.processes.values():
             now = time.monotonic()
-            if any(each.transfer_id and not each.arrived for each in capsules):
+            if any(candidate.transfer_id and not candidate.arrived for candidate in processes):
                 # The scheduler sends the next ones when these have gone.
-                quiet = now
-            if now - began > patience or now - quiet > order:
+                last_activity = now
+            if now - start_time > timeout or now - last_activity > idle_timeout:
                 return
             await asyncio.sleep(0.05)
 
-    def freeze(self) -> None:
+    def suspend(self) -> None:
         """Stop all capsules at once: the machine's owner is there."""
-        self.stock.freeze()
-        self._saving.stop()
+        self.registry.suspend()
+        self._snapshots.cancel()
 
-    def thaw(self) -> None:
+    def resume(self) -> None:
         """Let them go on."""
-        self.stock.thaw()
+        self.registry.resume()
 
-    def process_of(self, name: str) -> int | None:
+    def get_pid(self, name: str) -> int | None:
         """Return the first process of the capsule with this folder."""
-        return next((capsule.pid for capsule in self.stock.everyone() if capsule.name == name), None)
+        return next((process.pid for process in self.registry.list_processes() if process.name == name), None)
 
-    def kill(self, process: int) -> None:
+    def kill(self, pid: int) -> None:
         """End a process of ours and all below it, in a capsule or not."""
-        for capsule in self.stock.everyone() if self.apart else ():
-            if process in walk_tree(capsule.pid):
-                self.stock.kill(capsule)
+        for process in self.registry.list_processes() if self.unprivileged else ():
+            if pid in walk_tree(process.pid):
+                self.registry.kill(process)
                 return
-        kill_tree(process)
+        kill_tree(pid)
 
-    async def end(self) -> None:
+    async def kill_all(self) -> None:
         """End all capsules and moves: their worker has ended."""
-        for wire in self._under_way.values():
-            wire.hang_up()
-        self._saving.stop()
-        await self.stock.end()
+        for stream in self._transfers.values():
+            stream.shutdown()
+        self._snapshots.cancel()
+        await self.registry.kill_all()
 
     async def close(self) -> None:
         """End for good."""
@@ -217,263 +219,281 @@ class Carrier:
             asyncio.get_running_loop().remove_reader(self._server)
             self._server.close()
             self._server = None
-        await self.end()
-        self._saving.close()
-        await self.stock.close()
+        await self.kill_all()
+        self._snapshots.close()
+        await self.registry.close()
 
-    async def _settle(self, transfer_id: str, stays: bool) -> None:
-        capsule = next((each for each in self.stock.capsules.values() if each.transfer_id == transfer_id), None)
-        if transfer_id in self._under_way and (capsule is None or capsule.said is None):
+    async def _resolve(self, transfer_id: str, resume: bool) -> None:
+        process = next(
+            (candidate for candidate in self.registry.processes.values() if candidate.transfer_id == transfer_id), None
+        )
+        if transfer_id in self._transfers and (process is None or process.last_status is None):
             # It was called off: with the connection's end its source lets it go on, and its target ends it.
-            self._under_way[transfer_id].hang_up()
-        elif capsule is None:
+            self._transfers[transfer_id].shutdown()
+        elif process is None:
             logger.info("nothing is left here of the move %s", transfer_id)
-        elif stays:
-            if transfer_id in self._under_way:
-                self._under_way[transfer_id].hang_up()
-            async with capsule.images:  # CRIU may still hold its memory for the other copy
-                self.stock.go_on(capsule)
+        elif resume:
+            if transfer_id in self._transfers:
+                self._transfers[transfer_id].shutdown()
+            async with process.image_lock:  # CRIU may still hold its memory for the other copy
+                self.registry.finish_migration(process)
         else:
-            capsule.moved = not capsule.arrived
-            await self.stock.remove(capsule.name)
+            process.migrated = not process.arrived
+            await self.registry.remove(process.name)
 
     # ------------------------------------------------------------ away from here
 
-    def _connected(self, to: str) -> Wire:
+    def _connect(self, destination: str) -> RecordStream:
         """Speak to the agent at an address; blocks."""
-        wire = Wire.to(to, self._identity.client_context((Role.NODE,)))
+        stream = RecordStream.connect(destination, self._identity.client_context((Role.NODE,)))
         try:
-            self._verify(wire)
+            self._verify(stream)
         except MigrationError:
-            wire.close()
+            stream.close()
             raise
-        wire.rate = self._around.rate
-        return wire
+        stream.get_rate_limit = self._agent.get_rate_limit
+        return stream
 
-    async def _depart(self, order: StartMigration) -> None:
-        capsule = self.stock.capsules.get(order.name)
-        if capsule is None or capsule.transfer_id:
-            self._failed(order.transfer_id, f"{order.name} has ended here, or is on its way already")
+    async def _migrate(self, request: StartMigration) -> None:
+        process = self.registry.processes.get(request.name)
+        if process is None or process.transfer_id:
+            self._report_failure(request.transfer_id, f"{request.name} has ended here, or is on its way already")
             return
-        capsule.transfer_id, capsule.said = order.transfer_id, None
-        self._tell(MigrationStatus(transfer_id=order.transfer_id, phase="started"))
-        self._saving.give_way(order.name)
+        process.transfer_id, process.last_status = request.transfer_id, None
+        self._send_status(MigrationStatus(transfer_id=request.transfer_id, phase="started"))
+        self._snapshots.cancel_write(request.name)
         try:
-            async with capsule.images:
-                await self._send(capsule, order)
+            async with process.image_lock:
+                await self._send(process, request)
         except Exception as error:  # whatever it is, the task must not stand still for it
             logger.log(
                 logging.INFO if isinstance(error, MigrationError) else logging.ERROR,
                 "%s stays here: %s",
-                order.name,
+                request.name,
                 error,
             )
-            fault = "task" if isinstance(error, Held) else "target" if isinstance(error, Refused) else ""
-            fault = "" if capsule.still else fault
-            self.stock.go_on(capsule)
-            self._failed(order.transfer_id, str(error), fault)
+            fault = (
+                "task"
+                if isinstance(error, NotMigratableError)
+                else "target"
+                if isinstance(error, TransferRejectedError)
+                else ""
+            )
+            fault = "" if process.held else fault
+            self.registry.finish_migration(process)
+            self._report_failure(request.transfer_id, str(error), fault)
         finally:
-            self._under_way.pop(order.transfer_id, None)
+            self._transfers.pop(request.transfer_id, None)
 
-    def _failed(self, transfer_id: str, why: str, fault: str = "") -> None:
-        self._tell(
-            MigrationStatus(transfer_id=transfer_id, phase="failed", text=why, data={"fault": fault} if fault else {})
+    def _report_failure(self, transfer_id: str, reason: str, fault: str = "") -> None:
+        self._send_status(
+            MigrationStatus(
+                transfer_id=transfer_id, phase="failed", text=reason, data={"fault": fault} if fault else {}
+            )
         )
 
-    def _tell(self, said: MigrationStatus) -> None:
+    def _send_status(self, status: MigrationStatus) -> None:
         """Tell the driver, now or when it is there again."""
-        if not self._around.to_driver(said):
-            self._unsaid = [*self._unsaid[-UNSAID:], said]
+        if not self._agent.send_to_driver(status):
+            self._unsent = [*self._unsent[-MAX_UNSENT_STATUSES:], status]
 
-    async def _send(self, capsule: Capsule, order: StartMigration) -> None:
+    async def _send(self, process: ManagedProcess, request: StartMigration) -> None:
         """Send a capsule; when this returns it stands still here, and only the scheduler's word lets it go on."""
-        stock, house, helper = self.stock, self._around.house(), self.stock.helper()
-        if house is None:
+        registry, container, helper = self.registry, self._agent.get_container(), self.registry.get_helper()
+        if container is None:
             raise MigrationError("its worker has ended")
         try:
-            found, manifest_fd = await stock.in_thread(helper.inspect, capsule.name)
+            inspection, manifest_fd = await registry.run_in_thread(helper.inspect, process.name)
         except MigrationError as error:
-            raise Held(str(error)) from None
-        capsule.graphics = found.uses_gpu
-        follows = not capsule.heavy and self._may_follow(found, order)
-        with crossing.closing_fd(manifest_fd):
+            raise NotMigratableError(str(error)) from None
+        process.needs_gpu_restore = inspection.uses_gpu
+        post_copy = not process.post_copy_attempted and self._can_post_copy(inspection, request)
+        with protocol.closing_fd(manifest_fd):
             try:
-                wire = await stock.in_thread(self._connected, order.destination)
-                self._under_way[capsule.transfer_id] = wire
-                pages: Wire | None = None
+                stream = await registry.run_in_thread(self._connect, request.destination)
+                self._transfers[process.transfer_id] = stream
+                pages: RecordStream | None = None
                 try:
-                    offered = Offer(capsule.name, capsule.transfer_id, follows)
-                    manifest = await stock.in_thread(courier.needs_in, manifest_fd)
-                    welcome = await stock.in_thread(crossing.offer, wire, offered, manifest)
-                    follows = welcome.get("post_copy") is True
-                    capsule.heavy, capsule.still = capsule.heavy or follows, True
-                    save = partial(helper.send, capsule.name, str(welcome["seal"]), follows)
-                    figures, pages = await stock.in_thread(courier.send, wire, save, follows)
-                    self._say(capsule, "sent", figures)
-                    if follows:
-                        await stock.in_thread(crossing.let_follow, wire, figures, pages)
+                    offer = TransferOffer(process.name, process.transfer_id, post_copy)
+                    manifest = await registry.run_in_thread(relay.read_manifest, manifest_fd)
+                    acceptance = await registry.run_in_thread(protocol.send_offer, stream, offer, manifest)
+                    post_copy = acceptance.get("post_copy") is True
+                    process.post_copy_attempted, process.held = process.post_copy_attempted or post_copy, True
+                    dump = partial(helper.send, process.name, str(acceptance["nonce"]), post_copy)
+                    statistics, pages = await registry.run_in_thread(relay.send, stream, dump, post_copy)
+                    self._report_phase(process, "sent", statistics)
+                    if post_copy:
+                        await registry.run_in_thread(protocol.hand_off_post_copy, stream, statistics, pages)
                     else:
-                        await stock.in_thread(crossing.let_speak, wire, figures)
+                        await registry.run_in_thread(protocol.hand_off, stream, statistics)
                 finally:
-                    wire.close()
+                    stream.close()
                     if pages is not None:
                         pages.close()
             finally:
                 with contextlib.suppress(MigrationError):
-                    await stock.in_thread(helper.release, capsule.name)
+                    await registry.run_in_thread(helper.release, process.name)
 
-    def _may_follow(self, found: Inspection, order: StartMigration) -> bool:
+    def _can_post_copy(self, inspection: Inspection, request: StartMigration) -> bool:
         """Return whether the memory of a capsule that was examined may stay a while, and follow it."""
-        if found.uses_gpu or not found.supports_post_copy or not config.get("agent.post-copy"):
+        if inspection.uses_gpu or not inspection.supports_post_copy or not config.get("agent.post-copy"):
             return False
-        return order.post_copy or found.memory < SOON
+        return request.post_copy or inspection.memory < SMALL_PROCESS_SIZE
 
     # ------------------------------------------------------------ from elsewhere to here
 
-    def _announcement(self, transfer_id: str) -> Future[PrepareMigration]:
-        if transfer_id not in self._announced:
+    def _get_announcement(self, transfer_id: str) -> Future[PrepareMigration]:
+        if transfer_id not in self._announcements:
             loop = asyncio.get_running_loop()
-            self._announced[transfer_id] = loop.create_future()
-            loop.call_later(FORGOTTEN_SECONDS, self._announced.pop, transfer_id, None)
-        return self._announced[transfer_id]
+            self._announcements[transfer_id] = loop.create_future()
+            loop.call_later(ANNOUNCEMENT_TTL, self._announcements.pop, transfer_id, None)
+        return self._announcements[transfer_id]
 
     def _accept(self, server: socket.socket, context: MeshSSLContext) -> None:
         with contextlib.suppress(OSError):
-            plain, _ = server.accept()
-            if self._talking >= MOST_CONVERSATIONS:
-                plain.close()
+            sock, _ = server.accept()
+            if self._connection_count >= MAX_INCOMING_CONNECTIONS:
+                sock.close()
             else:
-                plain.setblocking(True)
-                self.stock.begin(self._converse(plain, context))
+                sock.setblocking(True)
+                self.registry.create_task(self._handle_connection(sock, context))
 
-    async def _converse(self, plain: socket.socket, context: MeshSSLContext) -> None:
-        self._talking += 1
+    async def _handle_connection(self, sock: socket.socket, context: MeshSSLContext) -> None:
+        self._connection_count += 1
         try:
-            wire = await self.stock.in_thread(Wire.over, plain, context, True)
+            stream = await self.registry.run_in_thread(RecordStream.handshake, sock, context, True)
             try:
-                await self._take(wire)
+                await self._handle_offer(stream)
             except Exception as error:  # likewise
-                why = str(error) or type(error).__name__
-                logger.info("a capsule from %s is not taken: %s", wire.peer.name, why)
+                reason = str(error) or type(error).__name__
+                logger.info("a capsule from %s is not taken: %s", stream.peer.name, reason)
                 with contextlib.suppress(MigrationError):
-                    await self.stock.in_thread(wire.refuse, why)
+                    await self.registry.run_in_thread(stream.reject, reason)
             finally:
-                wire.close()
+                stream.close()
         except MigrationError as error:
             logger.info("%s", error)
         finally:
-            self._talking -= 1
+            self._connection_count -= 1
 
-    async def _take(self, wire: Wire) -> None:
+    async def _handle_offer(self, stream: RecordStream) -> None:
         """Take a capsule from another agent, and tell the driver once that one says so."""
-        self._verify(wire)
-        stock = self.stock
-        offered = await stock.in_thread(crossing.hear_offer, wire)
-        if (await self._expected(offered, wire.peer.name)).snapshot_only:
-            await self._saving.keep_copy(wire, offered)
+        self._verify(stream)
+        registry = self.registry
+        offer = await registry.run_in_thread(protocol.receive_offer, stream)
+        if (await self._authorize(offer, stream.peer.name)).snapshot_only:
+            await self._snapshots.receive_replica(stream, offer)
             return
-        self._arriving.add(offered.name)
+        self._incoming.add(offer.name)
         try:
-            await self._take_in(wire, offered)
+            await self._receive(stream, offer)
         finally:
-            self._arriving.discard(offered.name)
+            self._incoming.discard(offer.name)
 
-    async def _take_in(self, wire: Wire, offered: Offer) -> None:
-        stock = self.stock
-        manifest = await stock.in_thread(crossing.hear_needs, wire)
-        house, helper = self._around.house(), stock.helper()
-        if house is None or stock.held:
+    async def _receive(self, stream: RecordStream, offer: TransferOffer) -> None:
+        registry = self.registry
+        manifest = await registry.run_in_thread(protocol.receive_manifest, stream)
+        container, helper = self._agent.get_container(), registry.get_helper()
+        if container is None or registry.suspended:
             raise MigrationError("its owner is there, or it lends nothing")
-        if manifest.memory > (room := await stock.in_thread(self._around.room)):
-            raise MigrationError(f"{room >> 20} MB are left of the memory that it lends, of {manifest.memory >> 20}")
-        self._under_way[offered.transfer_id] = wire
-        figures: dict[str, Any] = {}
-        follows = offered.follows
-        pages: Wire | None = None
-        following: Future[None] | None = None
-        try:
-            with crossing.closing_fd(await stock.in_thread(helper.prepare, offered.name)) as manifest_fd:
-                await stock.in_thread(courier.keep_manifest, manifest_fd, manifest)
-            nonce = await stock.in_thread(helper.check, offered.name)
-            receive = partial(helper.receive, offered.name, follows)
-            pages = await stock.in_thread(courier.take, wire, nonce, receive, follows)
-            if follows:
-                figures, told = await stock.in_thread(wire.hear), time.monotonic()
-                following = asyncio.ensure_future(stock.in_thread(follow, wire, pages))
-            restored = await stock.in_thread(helper.restore, offered.name)
-            capsule = stock.capsules[offered.name] = Capsule(
-                offered.name, restored.pid, offered.transfer_id, still=True, arrived=True, follows=follows
+        if manifest.memory > (free_memory := await registry.run_in_thread(self._agent.get_free_memory)):
+            raise MigrationError(
+                f"{free_memory >> 20} MB are left of the memory that it lends, of {manifest.memory >> 20}"
             )
-            await capsule.images.acquire()
-            for process in (capsule.pid, restored.fault_handler_pid):
-                self._around.joins(process)
-            must_live(capsule)
-            if following is None:
-                figures = await stock.in_thread(crossing.wait_for_word, wire)
+        self._transfers[offer.transfer_id] = stream
+        statistics: dict[str, Any] = {}
+        post_copy = offer.post_copy
+        pages: RecordStream | None = None
+        page_relay: Future[None] | None = None
+        try:
+            with protocol.closing_fd(await registry.run_in_thread(helper.prepare, offer.name)) as manifest_fd:
+                await registry.run_in_thread(relay.write_manifest, manifest_fd, manifest)
+            nonce = await registry.run_in_thread(helper.check, offer.name)
+            receive = partial(helper.receive, offer.name, post_copy)
+            pages = await registry.run_in_thread(relay.receive, stream, nonce, receive, post_copy)
+            if post_copy:
+                statistics, handoff_time = await registry.run_in_thread(stream.receive_message), time.monotonic()
+                page_relay = asyncio.ensure_future(registry.run_in_thread(relay_pages, stream, pages))
+            restored = await registry.run_in_thread(helper.restore, offer.name)
+            process = registry.processes[offer.name] = ManagedProcess(
+                offer.name, restored.pid, offer.transfer_id, held=True, arrived=True, awaiting_pages=post_copy
+            )
+            await process.image_lock.acquire()
+            for pid in (process.pid, restored.fault_handler_pid):
+                self._agent.apply_limits(pid)
+            check_alive(process)
+            if page_relay is None:
+                statistics = await registry.run_in_thread(protocol.wait_for_handoff, stream)
             else:
-                figures["frozen"] += time.monotonic() - told
-            self._say(capsule, "arrived", figures)
+                statistics["downtime"] += time.monotonic() - handoff_time
+            self._report_phase(process, "arrived", statistics)
         except Exception as error:  # its source waits for an answer
-            if stock.capsules.pop(offered.name, None) is not None or figures:
+            if registry.processes.pop(offer.name, None) is not None or statistics:
                 # Its source may have left it to the scheduler already.
-                self._failed(offered.transfer_id, str(error))
-            await stock.remove(offered.name)
-            if following is not None:
-                await following
+                self._report_failure(offer.transfer_id, str(error))
+            await registry.remove(offer.name)
+            if page_relay is not None:
+                await page_relay
             elif pages is not None:
                 pages.close()
             raise
         finally:
-            self._under_way.pop(offered.transfer_id, None)
-        if following is None:
+            self._transfers.pop(offer.transfer_id, None)
+        if page_relay is None:
             with contextlib.suppress(MigrationError):  # else the source hears it from the scheduler
-                await stock.in_thread(lambda: wire.say(spoken=True))
+                await registry.run_in_thread(lambda: stream.send_message(spoken=True))
         else:
-            await following
+            await page_relay
         with contextlib.suppress(MigrationError):
-            complete = await stock.in_thread(helper.release, offered.name)
-            if capsule.follows and complete:
-                self._has_all(capsule, figures)
-        capsule.images.release()
+            complete = await registry.run_in_thread(helper.release, offer.name)
+            if process.awaiting_pages and complete:
+                self._finish_post_copy(process, statistics)
+        process.image_lock.release()
 
-    def _has_all(self, capsule: Capsule, figures: dict[str, Any]) -> None:
+    def _finish_post_copy(self, process: ManagedProcess, statistics: dict[str, Any]) -> None:
         """All of a capsule's memory has followed it: it needs its source no more."""
-        capsule.follows = False
+        process.awaiting_pages = False
         try:
-            self._say(capsule, "arrived", figures | {"post_copy": False})
+            self._report_phase(process, "arrived", statistics | {"post_copy": False})
         finally:
-            if not capsule.still:
-                capsule.transfer_id = ""
+            if not process.held:
+                process.transfer_id = ""
 
-    async def _expected(self, offered: Offer, source: str) -> PrepareMigration:
+    async def _authorize(self, offer: TransferOffer, source: str) -> PrepareMigration:
         """Let no capsule in that the driver has not announced: an image is code, and says what it may do."""
         try:
-            said = await asyncio.wait_for(asyncio.shield(self._announcement(offered.transfer_id)), EXPECTED_SECONDS)
+            announcement = await asyncio.wait_for(
+                asyncio.shield(self._get_announcement(offer.transfer_id)), ANNOUNCEMENT_TIMEOUT
+            )
         except TimeoutError:
-            raise MigrationError(f"the driver has not announced {offered.name}") from None
-        if (said.source, said.name) != (source, offered.name):
-            raise MigrationError(f"the driver has announced {said.name} from {said.source}")
-        del self._announced[offered.transfer_id]
+            raise MigrationError(f"the driver has not announced {offer.name}") from None
+        if (announcement.source, announcement.name) != (source, offer.name):
+            raise MigrationError(f"the driver has announced {announcement.name} from {announcement.source}")
+        del self._announcements[offer.transfer_id]
         # It may come back before the copy that it left here is gone, or from elsewhere when its last source has failed.
-        stock, until = self.stock, time.monotonic() + EXPECTED_SECONDS
-        while not said.snapshot_only and offered.name in (*stock.capsules, *stock.removing, *self._arriving):
-            left = stock.capsules.get(offered.name)
-            if time.monotonic() > until or (left is not None and not left.moved):
-                raise MigrationError(f"{offered.name} is here already")
+        registry, deadline = self.registry, time.monotonic() + ANNOUNCEMENT_TIMEOUT
+        while not announcement.snapshot_only and offer.name in (
+            *registry.processes,
+            *registry.removing,
+            *self._incoming,
+        ):
+            previous = registry.processes.get(offer.name)
+            if time.monotonic() > deadline or (previous is not None and not previous.migrated):
+                raise MigrationError(f"{offer.name} is here already")
             await asyncio.sleep(0.01)
-        return said
+        return announcement
 
-    def _say(self, capsule: Capsule, what: str, figures: dict[str, Any]) -> None:
+    def _report_phase(self, process: ManagedProcess, phase: str, statistics: dict[str, Any]) -> None:
         """Tell the driver how a move stands; it decides from then on, so it must hear it."""
-        capsule.said = MigrationStatus(transfer_id=capsule.transfer_id, phase=what, data=figures)
-        if not self._around.to_driver(capsule.said):
+        process.last_status = MigrationStatus(transfer_id=process.transfer_id, phase=phase, data=statistics)
+        if not self._agent.send_to_driver(process.last_status):
             raise MigrationError("there is no connection to the driver")
 
     def _adopt(self, name: str) -> None:
-        capsule = self.stock.capsules.get(name)
-        if capsule is None or not capsule.still:
-            gone = ProcessExited(name=name, code=1, text="it is not here, or no longer")
-            self._around.to_worker(gone)
+        process = self.registry.processes.get(name)
+        if process is None or not process.held:
+            exited = ProcessExited(name=name, code=1, text="it is not here, or no longer")
+            self._agent.send_to_worker(exited)
             return
-        self.stock.go_on(capsule)
-        self._around.to_worker(ProcessStarted(name=name))
+        self.registry.finish_migration(process)
+        self._agent.send_to_worker(ProcessStarted(name=name))

@@ -17,8 +17,8 @@ from pathlib import Path
 from computemesh import config
 from computemesh.node_agent.executors.process.channel import OUTBOX_FILE
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.container.mounts import NOBODYS, House, house_of
-from computemesh.node_agent.migration.criu.install import place
+from computemesh.node_agent.migration.container.mounts import DEFAULT_TASK_UID, ContainerConfig, configure_container
+from computemesh.node_agent.migration.criu.install import get_install_directory
 from computemesh.node_agent.migration.helper.client import HelperClient
 from computemesh.node_agent.migration.helper.protocol import HelperReady
 from computemesh.node_agent.migration.helper.settings import INSTALL_DIRECTORY, private_directory, socket_path
@@ -26,8 +26,8 @@ from computemesh.node_agent.platforms.processes import LINUX, get_process_state
 from computemesh.sandbox.layers import Layer, Sandbox
 from computemesh.security.credentials import write_private
 
-NAME = "m-00000000"
-BEATS = """
+PROCESS_NAME = "m-00000000"
+HEARTBEAT_SCRIPT = """
 import socket, time
 with socket.socket() as server:
     server.bind(("127.0.0.1", 0))
@@ -37,23 +37,23 @@ with socket.socket() as server:
             file.write(str(time.monotonic()))
         time.sleep(0.005)
 """
-BEAT_SECONDS = 10.0
+HEARTBEAT_TIMEOUT = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class Ability:
+class MigrationSupport:
     """By what this machine moves tasks, and how long it took with a small process, in seconds."""
 
-    version: str
-    user: int
+    criu_version: str
+    task_uid: int
     """Who capsules are."""
-    dump: float
-    restore: float
-    graphics: str = ""
+    dump_seconds: float
+    restore_seconds: float
+    gpu_support: str = ""
     """Whether tasks that use its GPUs can move, in words."""
 
 
-def find(sandbox: Sandbox, anew: bool = False) -> Ability:
+def run(sandbox: Sandbox, refresh: bool = False) -> MigrationSupport:
     """Return by what this machine moves tasks that are confined like `sandbox`.
 
     How the trial went is remembered until the machine boots or what moves them changes, but for who asks `anew`.
@@ -61,38 +61,38 @@ def find(sandbox: Sandbox, anew: bool = False) -> Ability:
     Raises:
         MigrationError: it cannot, and why.
     """
-    if why := _hopeless():
-        raise MigrationError(why)
+    if reason := _find_missing_prerequisite():
+        raise MigrationError(reason)
     if sandbox.layer is Layer.OFF:
         raise MigrationError("tasks are not confined here (computemesh.agent.sandbox)")
-    about = [_boot(), socket_path().stat().st_mtime_ns, str(sandbox.layer)]
-    memory = (private_directory() or place().parent) / "migration-self-test.json"
+    cache_key = [_get_boot_id(), socket_path().stat().st_mtime_ns, str(sandbox.layer)]
+    cache_path = (private_directory() or get_install_directory().parent) / "migration-self-test.json"
     try:
-        known = json.loads(memory.read_text("utf-8"))
-        if known["about"] == about and not anew:
-            if known["why"]:
-                raise MigrationError(f"{known['why']} (found earlier: `mesh doctor` tries again)")
-            return Ability(**known["ability"])
+        cached = json.loads(cache_path.read_text("utf-8"))
+        if cached["about"] == cache_key and not refresh:
+            if cached["why"]:
+                raise MigrationError(f"{cached['why']} (found earlier: `mesh doctor` tries again)")
+            return MigrationSupport(**cached["ability"])
     except (OSError, ValueError, KeyError, TypeError):
         pass  # never tried, or by another version
-    found, why = None, ""
+    support, reason = None, ""
     try:
-        found = _tried(sandbox)
+        support = _probe(sandbox)
     except MigrationError as error:
-        why = str(error)
+        reason = str(error)
         raise
     finally:
-        about_trial = {"about": about, "why": why, "ability": found and asdict(found)}
-        write_private(memory, json.dumps(about_trial).encode())
-    return found
+        entry = {"about": cache_key, "why": reason, "ability": support and asdict(support)}
+        write_private(cache_path, json.dumps(entry).encode())
+    return support
 
 
-def might() -> bool:
+def can_install_criu() -> bool:
     """Return whether all that could be missing is a CRIU that works here."""
-    return not _hopeless() and os.geteuid() == 0
+    return not _find_missing_prerequisite() and os.geteuid() == 0
 
 
-def _hopeless() -> str:
+def _find_missing_prerequisite() -> str:
     if not LINUX:
         return "only Linux can save running processes"
     if not config.get("agent.migration"):
@@ -111,51 +111,53 @@ def _hopeless() -> str:
     return f"the migration service is not installed. Run `sudo {mesh} doctor --enable-migration`"
 
 
-def _tried(sandbox: Sandbox) -> Ability:
-    with tempfile.TemporaryDirectory(prefix="computemesh-trial-") as folder:
-        work = Path(folder, "work")
+def _probe(sandbox: Sandbox) -> MigrationSupport:
+    with tempfile.TemporaryDirectory(prefix="computemesh-trial-") as directory:
+        work = Path(directory, "work")
         for name in ("tasks", "worker"):
             (work / name).mkdir(parents=True)
-        program_in = (sys.executable, "-I", "-S", "-c", BEATS)
-        house = house_of(replace(sandbox, work=work), Path(folder, "place"), NOBODYS, os.environ, True, program_in)
+        command = (sys.executable, "-I", "-S", "-c", HEARTBEAT_SCRIPT)
+        container = configure_container(
+            replace(sandbox, work=work), Path(directory, "place"), DEFAULT_TASK_UID, os.environ, True, command
+        )
         ready: list[HelperReady] = []
-        with closing(HelperClient(house, os.geteuid() == 0, on_ready=ready.append)) as helper:
-            dump, restore = _time_dump_and_restore(helper, house)
-        return Ability(ready[0].criu_version, ready[0].task_uid, dump, restore, ready[0].gpu_support)
+        with closing(HelperClient(container, os.geteuid() == 0, on_ready=ready.append)) as helper:
+            dump, restore = _time_dump_and_restore(helper, container)
+        return MigrationSupport(ready[0].criu_version, ready[0].task_uid, dump, restore, ready[0].gpu_support)
 
 
-def _time_dump_and_restore(helper: HelperClient, house: House) -> tuple[float, float]:
-    beat = Path(house.tasks, NAME, OUTBOX_FILE)
-    process = helper.launch(NAME)
-    if get_process_state(process) == "X":
+def _time_dump_and_restore(helper: HelperClient, container: ContainerConfig) -> tuple[float, float]:
+    heartbeat = Path(container.tasks_directory, PROCESS_NAME, OUTBOX_FILE)
+    pid = helper.launch(PROCESS_NAME)
+    if get_process_state(pid) == "X":
         raise MigrationError("other users' processes cannot be seen here (/proc is mounted with hidepid)")
-    _next_beat(beat)
-    os.close(helper.inspect(NAME)[1])
-    began = time.monotonic()
-    helper.dump(NAME)
-    dumped = time.monotonic()
-    helper.kill(NAME)
-    while helper.is_alive(NAME):
+    _wait_for_heartbeat(heartbeat)
+    os.close(helper.inspect(PROCESS_NAME)[1])
+    dump_start = time.monotonic()
+    helper.dump(PROCESS_NAME)
+    dump_end = time.monotonic()
+    helper.kill(PROCESS_NAME)
+    while helper.is_alive(PROCESS_NAME):
         time.sleep(0.002)
-    again = time.monotonic()
-    helper.restore(NAME)
-    ended = time.monotonic()
-    helper.resume(NAME)
-    _next_beat(beat)
-    return dumped - began, ended - again
+    restore_start = time.monotonic()
+    helper.restore(PROCESS_NAME)
+    restore_end = time.monotonic()
+    helper.resume(PROCESS_NAME)
+    _wait_for_heartbeat(heartbeat)
+    return dump_end - dump_start, restore_end - restore_start
 
 
-def _next_beat(beat: Path) -> None:
-    before, deadline = _changed(beat), time.monotonic() + BEAT_SECONDS
-    while _changed(beat) == before:
+def _wait_for_heartbeat(heartbeat: Path) -> None:
+    before, deadline = _get_mtime(heartbeat), time.monotonic() + HEARTBEAT_TIMEOUT
+    while _get_mtime(heartbeat) == before:
         if time.monotonic() > deadline:
             raise MigrationError("a process that was saved and made anew does not run")
         time.sleep(0.002)
 
 
-def _changed(file: Path) -> int:
+def _get_mtime(file: Path) -> int:
     return file.stat().st_mtime_ns if file.exists() else 0
 
 
-def _boot() -> str:
+def _get_boot_id() -> str:
     return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()

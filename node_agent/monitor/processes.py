@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 
 from computemesh.exceptions import ComputeMeshError, ConfigurationError
-from computemesh.node_agent.migration.manager import Carrier
+from computemesh.node_agent.migration.manager import MigrationManager
 from computemesh.node_agent.monitor.accounting import TrackedProcess
 from computemesh.node_agent.platforms.processes import LINUX, walk_tree
 from computemesh.node_agent.resources.manager import ResourceManager
@@ -133,7 +133,7 @@ class ProcessExplorer:
         self,
         supervisor: WorkerSupervisor,
         resources: ResourceManager,
-        migration: Carrier,
+        migration: MigrationManager,
         send: Callable[[Message], bool],
         set_paused: Callable[[bool], None],
         clock: Callable[[], float] = time.monotonic,
@@ -199,7 +199,7 @@ class ProcessExplorer:
         self._send(ProcessList(processes=tuple(infos[:MAX_PROCESSES]), omitted=max(0, len(infos) - MAX_PROCESSES)))
 
     def _get_duty_cycles(self) -> dict[int, float]:
-        migratable = self._migration.stock.everyone()
+        migratable = self._migration.registry.list_processes()
         return {**self._resources.throttle.task_fractions, **{entry.pid: 0.0 for entry in migratable if entry.paused}}
 
     def _resolve_task_pids(self) -> list[tuple[str, int]]:
@@ -207,7 +207,7 @@ class ProcessExplorer:
         root = self._resources.pid
         host_pids = map_namespace_pids(walk_tree(root)) if root is not None else {}
         task_pids = [
-            (ref.key, self._migration.process_of(ref.name) if ref.name else host_pids.get(ref.pid))
+            (ref.key, self._migration.get_pid(ref.name) if ref.name else host_pids.get(ref.pid))
             for ref in self._task_processes
         ]
         return [(key, pid) for key, pid in task_pids if pid is not None]
@@ -233,7 +233,7 @@ class ProcessExplorer:
                 raise ConfigurationError(
                     f"Task {key} is migratable and cannot be throttled. Pause or migrate it instead."
                 )
-            self._migration.stock.pause(name, duty_cycle == 0)
+            self._migration.registry.set_paused(name, duty_cycle == 0)
             return
         if sys.platform == "win32":
             raise ConfigurationError("Tasks on Windows cannot be throttled or paused. Stop the task instead.")

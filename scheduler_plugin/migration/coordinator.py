@@ -361,7 +361,7 @@ class MigrationCoordinator:
             # It has ended, or has begun anew right there meanwhile.
             self._take(move, MigrationEvent.ENDED)
         else:
-            move.stood, move.arrived = float(about.get("frozen", 0.0)), self._clock()
+            move.stood, move.arrived = float(about.get("downtime", 0.0)), self._clock()
             self._take(move, MigrationEvent.ARRIVED)
 
     def _run(self, move: ActiveMigration) -> None:
@@ -395,7 +395,7 @@ class MigrationCoordinator:
             case MigrationAction.HAND_OVER:
                 move.behind = get_worker(ts).address
                 ran = self._clock() - move.began
-                self._shadows.adopt(ts, move.to, {"name": move.capsule.name, "ran": ran})
+                self._shadows.adopt(ts, move.to, {"name": move.capsule.name, "runtime": ran})
             case MigrationAction.TAKE_BACK:
                 self._shadows.abandon_primary(ts, move.to)
             case MigrationAction.LET_GO:

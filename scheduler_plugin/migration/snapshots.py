@@ -308,9 +308,9 @@ class SnapshotCoordinator:
     def _has(self, book: TaskSnapshots, image: SnapshotRecord, said: MigrationStatusRelay) -> None:
         """A node has an image: the task's own, or the one with the copy."""
         image.holders.add(said.node)
-        if "frozen" in said.data:
-            image.cost = float(said.data["frozen"]) + float(said.data.get("busy", 0.0))
-            image.size = int(said.data.get("kept", 0))
+        if "downtime" in said.data:
+            image.cost = float(said.data["downtime"]) + float(said.data.get("cpu_seconds", 0.0))
+            image.size = int(said.data.get("new_bytes", 0))
             node = self._roster.nodes.get(said.node)
             between = between_losses(node.reliability if node is not None else None)
             book.due = book.since + interval(book.every, image.cost, between)
@@ -361,7 +361,7 @@ class SnapshotCoordinator:
                 return {}
             said = await self._brought(book, holder, place)
             if said.phase == "arrived":
-                return {"name": book.name, "ran": self._landed(said)}
+                return {"name": book.name, "runtime": self._landed(said)}
             why = said.text
         if self.by_key.get(key) is book:
             text = f"{key} does not go on from an image of it: {why or 'nobody who has one is there'}"
@@ -399,7 +399,7 @@ class SnapshotCoordinator:
         """A capsule stands still at its target until the worker takes it over; return for how long it had run."""
         coming = self._coming[said.transfer_id]
         coming.due = self._clock() + ADOPTED_SECONDS
-        coming.image = next(each for each in coming.book.saved if each.name == said.data["image"])
+        coming.image = next(each for each in coming.book.saved if each.name == said.data["snapshot_id"])
         return coming.image.ran
 
     def _fail(self, coming: PendingRestore, why: str) -> None:

@@ -11,8 +11,7 @@ import pytest
 import computemesh as mesh
 from computemesh.exceptions import RequestRejectedError
 from computemesh.kernel.client.connection import disconnect
-from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration import self_test as proving
+from computemesh.node_agent.migration import MigrationError, self_test
 from computemesh.node_agent.resources.sandbox import select_sandbox
 from computemesh.security.credentials import HOME_VARIABLE
 
@@ -111,7 +110,7 @@ def run(request, client, notebook, tmp_path):
     if request.param == "migratable":
         options = {"migrate": True}
         try:
-            proving.find(select_sandbox(tmp_path, 1 << 30))
+            self_test.run(select_sandbox(tmp_path, 1 << 30))
         except MigrationError as error:
             pytest.skip(str(error))
     return lambda name, *args: mesh.task(notebook[name], **options).submit(*args).result(90)

@@ -13,8 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration import self_test as proving
+from computemesh.node_agent.migration import MigrationError, self_test
 from computemesh.node_agent.resources.sandbox import select_sandbox
 from computemesh.security.credentials import HOME_VARIABLE
 from computemesh.testing import MeshHarness, run_cli, wait_for
@@ -75,7 +74,7 @@ def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
     folder = tmp_path_factory.mktemp("moves")
     with wired() as wiring:
         try:
-            proving.find(select_sandbox(folder / "trial", 1 << 30))
+            self_test.run(select_sandbox(folder / "trial", 1 << 30))
         except MigrationError as error:
             pytest.skip(str(error))
         with new_cluster(folder, hosts=wiring.add_lan("driver", *NODES)) as lan:

@@ -349,7 +349,7 @@ class ProcessExecutor(Executor):
             self._get_annotation(attempt.key, ADOPT_ANNOTATION),
         )
         if isinstance(adopted, Mapping):
-            attempt.adopted_process, attempt.previous_runtime = str(adopted["name"]), float(adopted["ran"])
+            attempt.adopted_process, attempt.previous_runtime = str(adopted["name"]), float(adopted["runtime"])
         attempt.migratable = bool(attempt.adopted_process) or (
             isinstance(options, Mapping) and bool(options.get("migrate"))
         )
@@ -482,7 +482,7 @@ class ProcessExecutor(Executor):
             return None
         finally:
             future.cancel()
-        attempt.adopted_process, attempt.previous_runtime = process.name, float(response["ran"])
+        attempt.adopted_process, attempt.previous_runtime = process.name, float(response["runtime"])
         return process
 
     def _report_process(self, attempt: TaskAttempt, name: str) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from computemesh.node_agent.executors.process.channel import Buffer, Frame, FrameKind, WorkerFileChannel, read_frame
-from computemesh.node_agent.migration.container.mounts import WORKER, in_house
+from computemesh.node_agent.migration.container.mounts import WORKER_MOUNT, to_container_path
 from computemesh.protocol.base import Message
 from computemesh.protocol.worker import AdoptProcess, ProcessExited, ProcessStarted, SignalProcess, StartProcess
 
@@ -37,9 +37,10 @@ def expose_uploads(directory: Path) -> None:
 
 def translate_sys_path(path: Iterable[str], directory: str) -> list[str]:
     """Return a module search path as such a capsule sees it: the worker's `folder` too, with what users uploaded."""
-    uploads = f"{WORKER}/{UPLOADS}"
+    uploads = f"{WORKER_MOUNT}/{UPLOADS}"
     return [
-        uploads + entry.removeprefix(directory) if entry.startswith(directory) else in_house(entry) for entry in path
+        uploads + entry.removeprefix(directory) if entry.startswith(directory) else to_container_path(entry)
+        for entry in path
     ]
 
 

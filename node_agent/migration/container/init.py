@@ -13,8 +13,8 @@ import sys
 
 def main() -> None:
     """Fork at once, while there is nothing yet that the first process would keep in memory."""
-    task = os.fork()
-    if task == 0:
+    task_pid = os.fork()
+    if task_pid == 0:
         try:
             from computemesh.node_agent.executors.process.migratable_child import main as serve
 
@@ -22,11 +22,11 @@ def main() -> None:
         except BaseException:  # nothing may unwind into the frames above
             sys.excepthook(*sys.exc_info())
         os._exit(1)
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
-    ended = 0
-    while ended != task:
-        ended, status = os.wait()
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signum, signal.SIG_IGN)
+    exited_pid = 0
+    while exited_pid != task_pid:
+        exited_pid, status = os.wait()
     code = os.waitstatus_to_exitcode(status)
     # It cannot end by a signal of its own, and says 128 and the signal instead.
     os._exit(code if code >= 0 else 128 - code)

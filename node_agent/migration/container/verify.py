@@ -14,143 +14,145 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.node_agent.migration.container.mounts import House, externals
+from computemesh.node_agent.migration.container.mounts import ContainerConfig, list_external_mounts
 from computemesh.node_agent.platforms.processes import walk_tree
 from computemesh.sandbox import seccomp
 
 # Which system calls another process may use, as the kernel itself says: the programs that filter a thread's.
 
 
-_SEIZE, _INTERRUPT, _DETACH, _GET_FILTER = 0x4206, 0x4207, 17, 0x420C
-_WAIT_FOR_THREADS = 0x40000000
-_INSTRUCTION = 8
+_PTRACE_SEIZE, _PTRACE_INTERRUPT, _PTRACE_DETACH, _PTRACE_SECCOMP_GET_FILTER = 0x4206, 0x4207, 17, 0x420C
+_WALL = 0x40000000
+_BPF_INSTRUCTION_SIZE = 8
 """Bytes."""
 
 
-def filters_of(thread: int) -> list[bytes]:
+def _read_seccomp_filters(thread: int) -> list[bytes]:
     """Return the programs that filter a thread's system calls; it stands still meanwhile, and then as before.
 
     Raises:
         OSError: the kernel does not say, as to a process whose own calls are filtered.
     """
-    _trace(_SEIZE, thread, 0, None)
+    _ptrace(_PTRACE_SEIZE, thread, 0, None)
     try:
-        _trace(_INTERRUPT, thread, 0, None)
-        os.waitpid(thread, _WAIT_FOR_THREADS)
-        found: list[bytes] = []
-        while length := _length(thread, len(found)):
-            program = ctypes.create_string_buffer(length * _INSTRUCTION)
-            _trace(_GET_FILTER, thread, len(found), program)
-            found.append(program.raw)
-        return found
+        _ptrace(_PTRACE_INTERRUPT, thread, 0, None)
+        os.waitpid(thread, _WALL)
+        filters: list[bytes] = []
+        while length := _get_filter_length(thread, len(filters)):
+            program = ctypes.create_string_buffer(length * _BPF_INSTRUCTION_SIZE)
+            _ptrace(_PTRACE_SECCOMP_GET_FILTER, thread, len(filters), program)
+            filters.append(program.raw)
+        return filters
     finally:
-        _trace(_DETACH, thread, 0, None)
+        _ptrace(_PTRACE_DETACH, thread, 0, None)
 
 
-def _length(thread: int, number: int) -> int:
+def _get_filter_length(thread: int, index: int) -> int:
     """Return how many instructions a thread's filter has; 0 when it has no further one."""
     try:
-        return _trace(_GET_FILTER, thread, number, None)
+        return _ptrace(_PTRACE_SECCOMP_GET_FILTER, thread, index, None)
     except OSError as error:
         if error.errno in (errno.ENOENT, errno.EINVAL):
             return 0
         raise
 
 
-def _trace(request: int, thread: int, address: int, data: ctypes.Array[ctypes.c_char] | None) -> int:
-    call = ctypes.CDLL(None, use_errno=True).ptrace
-    call.restype = ctypes.c_long
-    call.argtypes = [ctypes.c_long, ctypes.c_long, ctypes.c_void_p, ctypes.c_void_p]
-    result = int(call(request, thread, address, data))
+def _ptrace(request: int, thread: int, address: int, data: ctypes.Array[ctypes.c_char] | None) -> int:
+    ptrace = ctypes.CDLL(None, use_errno=True).ptrace
+    ptrace.restype = ctypes.c_long
+    ptrace.argtypes = [ctypes.c_long, ctypes.c_long, ctypes.c_void_p, ctypes.c_void_p]
+    result = int(ptrace(request, thread, address, data))
     if result < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), f"process {thread}")
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code), f"process {thread}")
     return result
 
 
-NO_RIGHTS = ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")
-OWN_MOUNTS = {"/proc": ("proc", False), "/dev/shm": ("tmpfs", True)}  # noqa: S108
+CAPABILITY_SETS = ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")
+PRIVATE_MOUNTS = {"/proc": ("proc", False), "/dev/shm": ("tmpfs", True)}  # noqa: S108
 """What a capsule has mounted that is nobody else's: its kind, and whether it may write there."""
 NAMESPACES = ("pid", "mnt", "ipc")
 
 
 @dataclass(frozen=True, slots=True)
-class Mounted:
+class MountEntry:
     """One line of a process's table of mounts."""
 
     target: str
     writable: bool
-    kind: str
+    filesystem: str
 
 
-def mounts_in(table: str) -> list[Mounted]:
+def parse_mountinfo(table: str) -> list[MountEntry]:
     """Read ``/proc/PID/mountinfo``."""
-    found = []
+    mounts = []
     for line in table.splitlines():
-        own, _, rest = line.partition(" - ")
-        fields = own.split()
-        found.append(Mounted(fields[4], "rw" in fields[5].split(","), rest.split()[0]))
-    return found
+        mount_fields, _, rest = line.partition(" - ")
+        fields = mount_fields.split()
+        mounts.append(MountEntry(fields[4], "rw" in fields[5].split(","), rest.split()[0]))
+    return mounts
 
 
-def strange_mounts(found: Iterable[Mounted], expected: Mapping[str, bool]) -> str:
+def find_mount_violation(mounts: Iterable[MountEntry], expected: Mapping[str, bool]) -> str:
     """Return what is mounted that should not be, or can be written and should not; empty when all is well.
 
     `expected` says of each folder that the machine gives whether it may be written.
     """
-    for mount in found:
-        own = OWN_MOUNTS.get(mount.target)
-        allowed = own[1] if own is not None else expected.get(mount.target)
-        if allowed is None or (own is not None and mount.kind != own[0]):
-            return f"a {mount.kind} at {mount.target} that no capsule has"
+    for mount in mounts:
+        private = PRIVATE_MOUNTS.get(mount.target)
+        allowed = private[1] if private is not None else expected.get(mount.target)
+        if allowed is None or (private is not None and mount.filesystem != private[0]):
+            return f"a {mount.filesystem} at {mount.target} that no capsule has"
         if mount.writable and not allowed:
             return f"a writable {mount.target}"
     return ""
 
 
-def strange_rights(status: str, user: int) -> str:
+def find_privilege_violation(status: str, uid: int) -> str:
     """Return what a thread may do that a capsule's may not, from its ``status`` in /proc; empty when all is well."""
-    said = {name: value.split() for name, _, value in (line.partition(":") for line in status.splitlines())}
-    if any(int(said[name][0], 16) for name in NO_RIGHTS):
+    fields = {name: value.split() for name, _, value in (line.partition(":") for line in status.splitlines())}
+    if any(int(fields[name][0], 16) for name in CAPABILITY_SETS):
         return "capabilities"
-    if set(said["Uid"] + said["Gid"]) != {str(user)}:
-        return f"the user {said['Uid'][0]}, group {said['Gid'][0]} instead of {user}"
-    if said["Groups"]:
-        return f"the supplementary groups {', '.join(said['Groups'])}"
-    return "a way to new rights" if said["NoNewPrivs"] != ["1"] else ""
+    if set(fields["Uid"] + fields["Gid"]) != {str(uid)}:
+        return f"the user {fields['Uid'][0]}, group {fields['Gid'][0]} instead of {uid}"
+    if fields["Groups"]:
+        return f"the supplementary groups {', '.join(fields['Groups'])}"
+    return "a way to new rights" if fields["NoNewPrivs"] != ["1"] else ""
 
 
-def strange_device(mode: int, device: int, allowed: Iterable[int]) -> str:
+def find_device_violation(mode: int, device: int, allowed: Iterable[int]) -> str:
     """Return what device an open file is that no capsule has; empty when it is none."""
     if stat.S_ISBLK(mode) or (stat.S_ISCHR(mode) and device not in allowed):
         return f"the device {os.major(device)}:{os.minor(device)}"
     return ""
 
 
-def strange(process: int, house: House, folder: str) -> str:
+def find_violation(init_pid: int, container: ContainerConfig, directory: str) -> str:
     """Return what about the capsule that `process` is the first of is not as here; empty when all is well."""
-    given = externals(house, folder)
-    writable = {bind.target: bind.writable for bind in house.binds} | {"/dev": False, "/": False, "/task": True}
-    if found := strange_mounts(mounts_in(Path(f"/proc/{process}/mountinfo").read_text("utf-8")), writable):
-        return found
-    for target, source in ({"/": f"{house.place}/root"} | given).items():
-        if not os.path.samestat(Path(f"/proc/{process}/root{target}").stat(), Path(source).stat()):
+    externals = list_external_mounts(container, directory)
+    writable = {bind.target: bind.writable for bind in container.binds} | {"/dev": False, "/": False, "/task": True}
+    if violation := find_mount_violation(
+        parse_mountinfo(Path(f"/proc/{init_pid}/mountinfo").read_text("utf-8")), writable
+    ):
+        return violation
+    for target, source in ({"/": f"{container.runtime_directory}/root"} | externals).items():
+        if not os.path.samestat(Path(f"/proc/{init_pid}/root{target}").stat(), Path(source).stat()):
             return f"another {target}"
-    allowed = {each.lstat().st_rdev for each in Path(house.place, "dev").rglob("*")}
-    for each in walk_tree(process):
+    allowed = {member.lstat().st_rdev for member in Path(container.runtime_directory, "dev").rglob("*")}
+    for member in walk_tree(init_pid):
         for name in NAMESPACES:
-            own = Path(f"/proc/{each}/ns/{name}").stat()
-            if os.path.samestat(own, Path(f"/proc/self/ns/{name}").stat()):
+            namespace = Path(f"/proc/{member}/ns/{name}").stat()
+            if os.path.samestat(namespace, Path(f"/proc/self/ns/{name}").stat()):
                 return f"the machine's own {name} namespace"
-            if not os.path.samestat(own, Path(f"/proc/{process}/ns/{name}").stat()):
+            if not os.path.samestat(namespace, Path(f"/proc/{init_pid}/ns/{name}").stat()):
                 return f"two {name} namespaces"
-        for descriptor in Path(f"/proc/{each}/fd").iterdir():
-            about = descriptor.stat()
-            if found := strange_device(about.st_mode, about.st_rdev, allowed):
-                return found
-        for thread in Path(f"/proc/{each}/task").iterdir():
-            if found := strange_rights((thread / "status").read_text("utf-8"), house.user):
-                return found
-            if house.filtered and seccomp.program() not in filters_of(int(thread.name)):
+        for descriptor in Path(f"/proc/{member}/fd").iterdir():
+            status = descriptor.stat()
+            if violation := find_device_violation(status.st_mode, status.st_rdev, allowed):
+                return violation
+        for thread in Path(f"/proc/{member}/task").iterdir():
+            if violation := find_privilege_violation((thread / "status").read_text("utf-8"), container.uid):
+                return violation
+            if container.seccomp and seccomp.program() not in _read_seccomp_filters(int(thread.name)):
                 return "other system calls than tasks have here"
     return ""

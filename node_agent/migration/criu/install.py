@@ -18,12 +18,12 @@ from computemesh.node_agent.migration import MigrationError
 SUITE = "forky"
 """Of Debian: the oldest whose CRIU can save a process with a socket on kernels since 6.16."""
 KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
-NOT_NEEDED = ("python3", "libpython3", "perl", "libperl", "gcc-", "media-types", "tzdata", "netbase")
+SKIPPED_PACKAGES = ("python3", "libpython3", "perl", "libperl", "gcc-", "media-types", "tzdata", "netbase")
 """Packages that Debian installs along with it and that it can do without."""
-PATIENCE_SECONDS = 300.0
+COMMAND_TIMEOUT = 300.0
 
 
-def place() -> Path:
+def get_install_directory() -> Path:
     """Return the folder where CRIU is unpacked: one for all agents as root, else this user's."""
     if os.geteuid() == 0:
         return Path("/var/cache/computemesh/criu")
@@ -32,7 +32,7 @@ def place() -> Path:
     return platformdirs.user_cache_path("computemesh", appauthor=False) / "criu"
 
 
-def install(folder: Path | None = None, say: Callable[[str], None] = lambda text: None) -> Path:
+def install(directory: Path | None = None, echo: Callable[[str], None] = lambda text: None) -> Path:
     """Unpack CRIU into `folder`, replacing what is there, and return the program.
 
     Raises:
@@ -49,30 +49,30 @@ def install(folder: Path | None = None, say: Callable[[str], None] = lambda text
             f"CRIU comes from Debian's packages, and the key to check them, {KEYRING}, is not here: "
             "`sudo apt install debian-archive-keyring` brings it, on Ubuntu too"
         )
-    target = folder or place()
+    target = directory or get_install_directory()
     target.parent.mkdir(parents=True, exist_ok=True)
-    mirror = _mirror()
-    say(f"Fetching CRIU from {mirror} ({SUITE}) into {target}")
-    with tempfile.TemporaryDirectory(prefix=".criu-", dir=target.parent) as draft:
-        made = Path(draft, "made")
-        for package in _fetched(Path(draft, "apt"), mirror):
-            if not package.name.startswith(NOT_NEEDED):
-                _run("dpkg-deb", "-x", str(package), str(made))
-        _write_starter(made, target)
-        made.chmod(0o755)
+    mirror = _find_mirror()
+    echo(f"Fetching CRIU from {mirror} ({SUITE}) into {target}")
+    with tempfile.TemporaryDirectory(prefix=".criu-", dir=target.parent) as temporary:
+        staging = Path(temporary, "made")
+        for package in _download_packages(Path(temporary, "apt"), mirror):
+            if not package.name.startswith(SKIPPED_PACKAGES):
+                _run("dpkg-deb", "-x", str(package), str(staging))
+        _write_wrapper(staging, target)
+        staging.chmod(0o755)
         shutil.rmtree(target, ignore_errors=True)
-        made.rename(target)
+        staging.rename(target)
     return target / "criu"
 
 
-def _mirror() -> str:
+def _find_mirror() -> str:
     """Return from where this machine takes its own Debian packages."""
-    sites = _run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages").split()
-    own = [site for site in sites if site.rstrip("/").endswith("/debian")]
-    return own[0] if own else "http://deb.debian.org/debian/"
+    uris = _run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages").split()
+    mirrors = [uri for uri in uris if uri.rstrip("/").endswith("/debian")]
+    return mirrors[0] if mirrors else "http://deb.debian.org/debian/"
 
 
-def _fetched(state: Path, mirror: str) -> list[Path]:
+def _download_packages(state: Path, mirror: str) -> list[Path]:
     """Return the packages of CRIU and all that it needs, checked by apt and downloaded below `state`."""
     for part in ("lists/partial", "cache/archives/partial"):
         (state / part).mkdir(parents=True)
@@ -99,41 +99,45 @@ def _fetched(state: Path, mirror: str) -> list[Path]:
         "Acquire::Retries": 3,
         "Debug::NoLocking": "true",
     }
-    get = ["apt-get", "-qq", *(word for name, value in options.items() for word in ("-o", f"{name}={value}"))]
-    _run(*get, "update")
-    _run(*get, "--yes", "--download-only", "install", "criu", "python3-pycriu-")
+    apt_get = [
+        "apt-get",
+        "-qq",
+        *(argument for name, value in options.items() for argument in ("-o", f"{name}={value}")),
+    ]
+    _run(*apt_get, "update")
+    _run(*apt_get, "--yes", "--download-only", "install", "criu", "python3-pycriu-")
     return sorted((state / "cache" / "archives").glob("*.deb"))
 
 
-def _write_starter(made: Path, target: Path) -> None:
+def _write_wrapper(staging: Path, target: Path) -> None:
     """Write the command that runs the unpacked program with its own libraries, once it lies at `target`."""
-    loader = next(made.glob("usr/lib/*/ld-linux*.so.*"), None)
-    if loader is None or not (made / "usr/sbin/criu").exists():
+    loader = next(staging.glob("usr/lib/*/ld-linux*.so.*"), None)
+    if loader is None or not (staging / "usr/sbin/criu").exists():
         raise MigrationError(f"Debian's package of CRIU in {SUITE} is not what it was: tell the authors of ComputeMesh")
-    (made / "usr/lib/criu").mkdir(parents=True, exist_ok=True)  # where it looks for plugins; without it a dump fails
-    at = target / loader.relative_to(made)
-    starter = made / "criu"
-    starter.write_text(
-        f'#!/bin/sh\nexec "{at}" --library-path "{at.parent}" "{target}/usr/sbin/criu" '
+    (staging / "usr/lib/criu").mkdir(parents=True, exist_ok=True)  # where it looks for plugins; without it a dump fails
+    final_loader = target / loader.relative_to(staging)
+    wrapper = staging / "criu"
+    wrapper.write_text(
+        f'#!/bin/sh\nexec "{final_loader}" --library-path "{final_loader.parent}" "{target}/usr/sbin/criu" '
         f'--libdir "{target}/usr/lib/criu" "$@"\n',
         "utf-8",
     )
-    starter.chmod(0o755)
+    wrapper.chmod(0o755)
 
 
 def _run(*command: str) -> str:
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command,
             capture_output=True,
             text=True,
-            timeout=PATIENCE_SECONDS,
+            timeout=COMMAND_TIMEOUT,
             check=False,
             env={**os.environ, "LC_ALL": "C", "DEBIAN_FRONTEND": "noninteractive"},
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise MigrationError(f"CRIU could not be fetched: {error}") from None
-    if done.returncode:
-        said = (done.stderr or done.stdout).strip().splitlines() or [f"exit code {done.returncode}"]
-        raise MigrationError(f"CRIU could not be fetched: {command[0]}: {said[-1]}")
-    return done.stdout
+    if result.returncode:
+        lines = (result.stderr or result.stdout).strip().splitlines() or [f"exit code {result.returncode}"]
+        raise MigrationError(f"CRIU could not be fetched: {command[0]}: {lines[-1]}")
+    return result.stdout

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container import mounts
-from computemesh.node_agent.migration.container.mounts import Bind, House
-from computemesh.node_agent.migration.container.verify import mounts_in
+from computemesh.node_agent.migration.container.mounts import Bind, ContainerConfig
+from computemesh.node_agent.migration.container.verify import parse_mountinfo
 from computemesh.node_agent.migration.helper.settings import (
     BINDS_MOUNT_POINT,
     CONTAINER_MOUNT_POINT,
@@ -32,7 +32,7 @@ from computemesh.sandbox.layers import SYSTEM
 MAX_CONNECTIONS_PER_USER = 16
 LOCK_TIMEOUT = 10.0
 """Seconds to wait for an agent's previous helper to release the task directory."""
-RESERVED_PATHS = (*SYSTEM, "/etc", "/proc", "/dev", "/run", "/tmp", "/var/tmp", str(TASKS_DIRECTORY), mounts.TASK)  # noqa: S108
+RESERVED_PATHS = (*SYSTEM, "/etc", "/proc", "/dev", "/run", "/tmp", "/var/tmp", str(TASKS_DIRECTORY), mounts.TASK_MOUNT)  # noqa: S108
 """Paths in a container that an unprivileged agent may not mount over."""
 _AGENT_DIRECTORY_NAME = re.compile(r"[0-9a-f]{8}")
 _SO_PEERGROUPS = 59
@@ -92,11 +92,11 @@ def has_submounts(directory: str, mountinfo: str) -> bool:
     for character in "\\ \t\n":
         directory = directory.replace(character, f"\\{ord(character):03o}")
     prefix = f"{directory.rstrip('/')}/"
-    return any(mount.target.startswith(prefix) and mount.target != "/" for mount in mounts_in(mountinfo))
+    return any(mount.target.startswith(prefix) and mount.target != "/" for mount in parse_mountinfo(mountinfo))
 
 
 @contextmanager
-def restrict_container(requested: House, caller: Caller, task_uid: int) -> Iterator[House]:
+def restrict_container(requested: ContainerConfig, caller: Caller, task_uid: int) -> Iterator[ContainerConfig]:
     """Yield a version of `requested` that gives the caller no additional privileges.
 
     Moves this process, which must be single-threaded, to a new mount namespace. Removes the task directory on exit.
@@ -106,24 +106,26 @@ def restrict_container(requested: House, caller: Caller, task_uid: int) -> Itera
     MigrationError
         If the caller may not use a requested directory.
     """
-    with _lock_tasks_directory(Path(requested.tasks).parent.name, caller.uid) as tasks:
+    with _lock_tasks_directory(Path(requested.tasks_directory).parent.name, caller.uid) as tasks:
         namespaces.unshare(namespaces.CLONE_NEWNS)
         namespaces.mount("", "/", flags=namespaces.MS_REC | namespaces.MS_SLAVE)
         # The agent may omit system directories, for example one that contains its keys.
-        binds = mounts.binds_for({bind.target: False for bind in requested.binds if bind.target in mounts.OWN_SYSTEM})
-        binds += _pin_sources((bind for bind in requested.binds if bind.target not in mounts.OWN_SYSTEM), caller)
+        binds = mounts.select_binds(
+            {bind.target: False for bind in requested.binds if bind.target in mounts.SYSTEM_BINDS}
+        )
+        binds += _pin_sources((bind for bind in requested.binds if bind.target not in mounts.SYSTEM_BINDS), caller)
         memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         yield replace(
             requested,
-            place=str(CONTAINER_MOUNT_POINT),
-            tasks=str(tasks),
-            user=task_uid,
-            guests=caller.gid,
+            runtime_directory=str(CONTAINER_MOUNT_POINT),
+            tasks_directory=str(tasks),
+            uid=task_uid,
+            worker_gid=caller.gid,
             binds=tuple(sorted(binds, key=lambda bind: bind.target)),
-            links=mounts.links_of_system(),
-            shared=min(requested.shared, memory),
-            images=min(requested.images, memory),
-            filtered=True,
+            symlinks=mounts.list_system_symlinks(),
+            shm_size=min(requested.shm_size, memory),
+            max_image_size=min(requested.max_image_size, memory),
+            seccomp=True,
         )
 
 
@@ -193,7 +195,7 @@ def _lock_tasks_directory(name: str, uid: int) -> Iterator[Path]:
         time.sleep(0.02)
     try:
         # Clean up after a helper that was killed.
-        mounts.end_leftovers(directory / "tasks")
+        mounts.kill_orphans(directory / "tasks")
         for leftover in directory.iterdir():
             shutil.rmtree(leftover, ignore_errors=True)
         (directory / "tasks").mkdir(mode=0o711)

@@ -12,7 +12,7 @@ from typing import cast
 import msgspec
 
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.container.mounts import House
+from computemesh.node_agent.migration.container.mounts import ContainerConfig
 from computemesh.node_agent.migration.helper.protocol import (
     HelperReady,
     Inspection,
@@ -50,7 +50,7 @@ class HelperClient:
 
     def __init__(
         self,
-        container: House,
+        container: ContainerConfig,
         privileged: bool = False,
         on_ready: Callable[[HelperReady], None] = lambda message: None,
         on_task_exit: Callable[[TaskExited], None] = lambda message: None,

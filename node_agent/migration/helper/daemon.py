@@ -26,7 +26,7 @@ import msgspec
 from computemesh import __version__
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.container import mounts
-from computemesh.node_agent.migration.container.mounts import House
+from computemesh.node_agent.migration.container.mounts import ContainerConfig
 from computemesh.node_agent.migration.criu import cuda, runner
 from computemesh.node_agent.migration.helper.access import Caller, rejection_reason, restrict_container
 from computemesh.node_agent.migration.helper.protocol import (
@@ -155,7 +155,7 @@ def _serve_connection(channel: Channel, caller: Caller, connections: int, module
         channel.respond(incoming)
         return
 
-    container, criu = msgspec.json.decode(message.container, type=House), runner.find()
+    container, criu = msgspec.json.decode(message.container, type=ContainerConfig), runner.find_executable()
     privileged = caller.is_privileged(incoming.fd)
     close_fd(incoming.fd)
     with ExitStack() as stack:
@@ -169,9 +169,9 @@ def _serve_connection(channel: Channel, caller: Caller, connections: int, module
         stack.callback(processes.kill_children, CLEANUP_TIMEOUT)
         if container.lower_priority and not container.dedicated:
             os.setpriority(os.PRIO_PROCESS, 0, HELPER_NICE)
-        mounts.build(container)
-        channel.notify(HelperReady(os.getpid(), container.user, runner.version_of(criu), cuda.look(criu).about))
-        criu = runner.able(criu, container.place, container.user)
+        mounts.build_root(container)
+        channel.notify(HelperReady(os.getpid(), container.uid, runner.get_version(criu), cuda.detect(criu).summary))
+        criu = runner.wrap_for_user(criu, container.runtime_directory, container.uid)
         server = HelperServer(channel, container, criu, settings.key, module_command)
         if not privileged:
             # An unprivileged agent cannot read the task directories, so it cannot measure them.

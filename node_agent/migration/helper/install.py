@@ -21,7 +21,7 @@ from pathlib import Path
 import msgspec
 
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.container.mounts import NOBODYS
+from computemesh.node_agent.migration.container.mounts import DEFAULT_TASK_UID
 from computemesh.node_agent.migration.criu import install as criu_install
 from computemesh.node_agent.migration.criu import runner
 from computemesh.node_agent.migration.helper.settings import (
@@ -43,7 +43,7 @@ from computemesh.node_agent.platforms.linux import systemd
 from computemesh.security.credentials import write_private
 
 UNIT_NAME = "computemesh-migration.service"
-TASK_UIDS = range(NOBODYS, 65534)
+TASK_UIDS = range(DEFAULT_TASK_UID, 65534)
 """User IDs for migratable tasks. Distributions do not assign them to accounts."""
 CAPABILITIES = (
     "CHOWN", "DAC_OVERRIDE", "FOWNER", "KILL", "MKNOD", "NET_ADMIN", "SETGID", "SETPCAP", "SETUID", "SYS_ADMIN",
@@ -101,11 +101,11 @@ def install_service(
     python, previous = find_safe_python(), _load_previous_settings()
     installed_criu = previous.installed_criu
     try:
-        runner.find()
+        runner.find_executable()
     except MigrationError:
-        criu_install.install(say=echo)
+        criu_install.install(echo=echo)
         installed_criu = True
-    _require_root_only(Path(runner.find()).resolve())
+    _require_root_only(Path(runner.find_executable()).resolve())
     _copy_modules()
     settings = ServiceSettings(
         key or previous.key or secrets.token_hex(32), assign_task_uids(previous.task_uids, uids), installed_criu
@@ -140,7 +140,7 @@ def uninstall_service(
         (unit_directory / UNIT_NAME).unlink()
         execute(("systemctl", "daemon-reload"))
     if _load_previous_settings().installed_criu:
-        shutil.rmtree(criu_install.place(), ignore_errors=True)
+        shutil.rmtree(criu_install.get_install_directory(), ignore_errors=True)
     for directory in (INSTALL_DIRECTORY, TASKS_DIRECTORY):
         shutil.rmtree(directory, ignore_errors=True)
     for mount_point in (CONTAINER_MOUNT_POINT, BINDS_MOUNT_POINT):

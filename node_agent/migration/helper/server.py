@@ -26,7 +26,7 @@ import msgspec
 from computemesh.node_agent.migration import MigrationError, compatibility
 from computemesh.node_agent.migration.compatibility import Manifest
 from computemesh.node_agent.migration.container import launcher, mounts, verify
-from computemesh.node_agent.migration.container.mounts import House
+from computemesh.node_agent.migration.container.mounts import ContainerConfig
 from computemesh.node_agent.migration.criu import cuda, runner
 from computemesh.node_agent.migration.helper.protocol import (
     Inspection,
@@ -37,12 +37,18 @@ from computemesh.node_agent.migration.helper.protocol import (
     TaskRequest,
 )
 from computemesh.node_agent.migration.postcopy import fault_handler, hugepages
-from computemesh.node_agent.migration.postcopy.session import MemoryKept, MemoryLater, can_hold
-from computemesh.node_agent.migration.postcopy.transport import Pages, follow
+from computemesh.node_agent.migration.postcopy.session import FaultHandlerProcess, PageServer, supports_post_copy
+from computemesh.node_agent.migration.postcopy.transport import PageStream, relay_pages
 from computemesh.node_agent.migration.snapshots import store
 from computemesh.node_agent.migration.transfer import archive, protocol
-from computemesh.node_agent.migration.transfer.hmac import Kept, Seal, Sealed, key_for, key_for_image
-from computemesh.node_agent.migration.transfer.stream import Wire
+from computemesh.node_agent.migration.transfer.hmac import (
+    RecordHmac,
+    SignedStream,
+    SnapshotStream,
+    derive_snapshot_key,
+    derive_transfer_key,
+)
+from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.node_agent.platforms import processes
 from computemesh.protocol.channel import Channel, Incoming, close_fd
 from computemesh.sandbox import scratch
@@ -83,11 +89,13 @@ class HelperServer:
         Command that runs a module of this package when the module's name is appended.
     """
 
-    def __init__(self, channel: Channel, container: House, criu: str, key: str, module_command: Sequence[str]) -> None:
+    def __init__(
+        self, channel: Channel, container: ContainerConfig, criu: str, key: str, module_command: Sequence[str]
+    ) -> None:
         self._channel, self._container, self._criu = channel, container, criu
         self._key, self._module_command = key, module_command
         # The agent compares Python packages, because the service runs in a different environment than tasks.
-        self._inspector = compatibility.Surveyor(container, criu, packages=dict)
+        self._inspector = compatibility.ManifestBuilder(container, criu, packages=dict)
         self._lower_priority = container.lower_priority and not container.dedicated
         self._request_slots = threading.BoundedSemaphore(MAX_CONCURRENT_REQUESTS)
         self._post_copy_slots = threading.BoundedSemaphore(MAX_POST_COPY_TRANSFERS)
@@ -100,12 +108,12 @@ class HelperServer:
         """Tasks whose images this helper has written or verified. Only these may be restored."""
         self._checked: dict[str, tuple[Manifest, str]] = {}
         """Manifest and nonce of incoming tasks."""
-        self._received: dict[str, MemoryLater] = {}
+        self._received: dict[str, FaultHandlerProcess] = {}
         """Page fault handlers of incoming tasks that are not restored yet."""
-        self._page_servers: dict[str, MemoryKept] = {}
+        self._page_servers: dict[str, PageServer] = {}
 
         # By process ID.
-        self._fault_handlers: dict[int, MemoryLater] = {}
+        self._fault_handlers: dict[int, FaultHandlerProcess] = {}
         self._exit_reasons: dict[int, str] = {}
         self._disk_usage_at_kill: dict[int, int] = {}
 
@@ -128,8 +136,8 @@ class HelperServer:
         """Kill the largest task whenever all tasks together exceed the disk limit. Never returns."""
         while True:
             start = time.monotonic()
-            usage = scratch.usage(Path(self._container.tasks).parent)
-            largest = scratch.largest_over_limit(usage, self._container.largest_file)
+            usage = scratch.usage(Path(self._container.tasks_directory).parent)
+            largest = scratch.largest_over_limit(usage, self._container.disk_limit)
             if largest is not None and (pid := self._pids.get(Path(largest).name)):
                 self._disk_usage_at_kill[pid] = sum(usage.values())
                 processes.kill_tree(pid)
@@ -152,11 +160,11 @@ class HelperServer:
             Operation.CHECK: lambda: self._check(name),
             Operation.RECEIVE: lambda: self._receive(name, request.post_copy, fd),
             Operation.RESTORE: lambda: self._restore(name),
-            Operation.RESTORE_GPU: lambda: cuda.give_back(processes.walk_tree(self._get_pid(name))),
+            Operation.RESTORE_GPU: lambda: cuda.restore_state(processes.walk_tree(self._get_pid(name))),
             Operation.RELEASE: lambda: self._release(name),
         }
         with self._channel.reporting_errors(incoming):
-            mounts.check(name)
+            mounts.validate_name(name)
             result = handlers[request.operation]()
             if mode := {Operation.INSPECT: "rb", Operation.PREPARE: "wb"}.get(request.operation):
                 with self._manifest_path(name).open(mode) as manifest:
@@ -171,7 +179,7 @@ class HelperServer:
     def _launch(self, name: str) -> int:
         self._check_task_limit()
         mounts.refresh_network(self._container)
-        directory = mounts.make(self._container, name)
+        directory = mounts.create_task_directory(self._container, name)
         process = subprocess.run(
             [*self._module_command, launcher.__name__, name],
             input=msgspec.json.encode(self._container),
@@ -208,7 +216,7 @@ class HelperServer:
         except ChildProcessError:
             return  # The cleanup at the end of the session reaped the process.
         if (handler := self._fault_handlers.pop(pid, None)) is not None:
-            handler.give_up()
+            handler.kill()
         with self._pids_changed:
             # The process may have been renamed since its start.
             name = next(name for name, task_pid in self._pids.items() if task_pid == pid)
@@ -222,7 +230,7 @@ class HelperServer:
         self._channel.notify(TaskExited(name, returncode, usage.ru_utime + usage.ru_stime, reason, disk_usage))
 
     def _rename(self, name: str, new_name: str) -> None:
-        mounts.check(new_name)
+        mounts.validate_name(new_name)
         with self._pids_changed:
             self._get_pid(name)
             self._task_directory(name).rename(self._task_directory(new_name))
@@ -250,9 +258,9 @@ class HelperServer:
             self._wait_for_pages(name)
             pid = self._get_pid(name)
             self._reset_images(name)
-            manifest = self._inspector.of_capsule(pid, self._task_directory(name))
+            manifest = self._inspector.describe_process(pid, self._task_directory(name))
             self._manifest_path(name).write_bytes(msgspec.json.encode(manifest))
-        return Inspection(manifest.memory, bool(manifest.graphics), can_hold(manifest.memory))
+        return Inspection(manifest.memory, bool(manifest.gpus), supports_post_copy(manifest.memory))
 
     def _dump(self, name: str) -> None:
         with self._image_locks[name]:
@@ -262,42 +270,42 @@ class HelperServer:
     def _run_dump(self, name: str, page_socket: socket.socket | None = None) -> None:
         """Run ``criu dump``. With `page_socket`, CRIU serves the memory there instead of writing it to the images."""
         pid, images = self._get_pid(name), self._image_directory(name)
-        externals = mounts.externals(self._container, str(self._task_directory(name)))
-        command = runner.dumping(self._criu, pid, images, externals)
+        externals = mounts.list_external_mounts(self._container, str(self._task_directory(name)))
+        command = runner.build_dump_command(self._criu, pid, images, externals)
         # CRIU injects code into the process, which crashes if CRIU dies before removing it.
         self._exit_reasons[pid] = "the process was damaged by an interrupted snapshot"
         if page_socket is None:
             runner.dump(command, images)
         else:
-            self._page_servers[name] = MemoryKept(command, images, page_socket)
+            self._page_servers[name] = PageServer(command, images, page_socket)
             # CRIU would resume the process if the target fails, but only the scheduler may decide that.
             processes.suspend_trees([pid])
         del self._exit_reasons[pid]
 
     def _send(self, name: str, nonce: str, post_copy: bool, fd: int | None) -> dict[str, object]:
         with ExitStack() as stack:
-            stream = Sealed(stack.enter_context(_open_stream(fd)), key_for(self._key, nonce, name))
+            stream = SignedStream(stack.enter_context(_open_stream(fd)), derive_transfer_key(self._key, nonce, name))
             relay_socket = page_socket = None
             if post_copy:
                 self._reserve_post_copy_slot(stack)
                 relay_socket, page_socket = map(stack.enter_context, socket.socketpair())
             with self._lock_images(name) as images:
-                statistics = protocol.send(
+                statistics = protocol.send_process(
                     stream, images, self._task_directory(name), lambda: self._run_dump(name, page_socket), post_copy
                 )
             if relay_socket is not None:
-                _start_page_relay(stack.pop_all(), stream.behind(leaves=True), Pages(relay_socket.detach()))
+                _start_page_relay(stack.pop_all(), stream.chain(is_source=True), PageStream(relay_socket.detach()))
         return statistics
 
     def _snapshot(self, name: str, snapshot_id: str, fd: int | None) -> None:
         with _open_stream(fd) as stream, self._lock_images(name) as images:
-            signed = Kept(stream, key_for_image(self._key, store.checked(snapshot_id), name))
-            archive.make_room(images, self._read_manifest(name).memory)
-            stream.say()
-            stream.hear()
+            signed = SnapshotStream(stream, derive_snapshot_key(self._key, store.validate_id(snapshot_id), name))
+            archive.reserve_memory(images, self._read_manifest(name).memory)
+            stream.send_message()
+            stream.receive_message()
             self._run_dump(name)
             archive.send_files(signed, self._task_directory(name))
-            stream.say()
+            stream.send_message()
             if self._lower_priority:
                 # The task runs again, so the rest is not urgent. On Linux this affects only the calling thread.
                 os.setpriority(os.PRIO_PROCESS, 0, MAX_NICE)
@@ -313,7 +321,7 @@ class HelperServer:
 
     def _check(self, name: str) -> str:
         manifest = self._read_manifest(name)
-        if reason := compatibility.why_not(manifest, self._inspector.as_here(manifest)):
+        if reason := compatibility.find_incompatibility(manifest, self._inspector.describe_host(manifest)):
             raise MigrationError(reason)
         nonce = secrets.token_hex(16)
         self._checked[name] = manifest, nonce
@@ -324,7 +332,7 @@ class HelperServer:
             raise MigrationError(f"the manifest of {name} has not been checked")
         manifest, nonce = self._checked.pop(name)
         with ExitStack() as stack:
-            stream = Sealed(stack.enter_context(_open_stream(fd)), key_for(self._key, nonce, name))
+            stream = SignedStream(stack.enter_context(_open_stream(fd)), derive_transfer_key(self._key, nonce, name))
             if post_copy:
                 self._reserve_post_copy_slot(stack)
             with self._lock_images(name) as images:
@@ -334,7 +342,7 @@ class HelperServer:
                     raise MigrationError(f"task process {name} is already on this node")
                 handler = self._received[name] = self._start_fault_handler(name)
                 try:
-                    archive.receive(stream, images, self._task_directory(name), manifest.disk + protocol.SLACK)
+                    archive.receive(stream, images, self._task_directory(name), manifest.disk + protocol.DISK_MARGIN)
                 except BaseException:
                     self._stop_post_copy(name)
                     # A later request must not sign or restore these unverified images.
@@ -342,7 +350,9 @@ class HelperServer:
                     raise
                 self._authenticated.add(name)
             if post_copy:
-                _start_page_relay(stack.pop_all(), stream.behind(leaves=False), Pages(handler.asks()))
+                _start_page_relay(
+                    stack.pop_all(), stream.chain(is_source=False), PageStream(handler.detach_page_socket())
+                )
 
     def _restore(self, name: str) -> RestoredProcess:
         with self._image_locks[name]:
@@ -350,7 +360,7 @@ class HelperServer:
                 raise MigrationError(f"there is no authenticated snapshot of {name} to restore")
             self._authenticated.discard(name)
             mounts.refresh_network(self._container)
-            mounts.give(self._container, self._task_directory(name))
+            mounts.set_ownership(self._container, self._task_directory(name))
             handler = self._received.pop(name, None) or self._start_fault_handler(name)
             pid = self._run_restore(name, handler)
             self._fault_handlers[pid] = handler
@@ -362,37 +372,37 @@ class HelperServer:
             self._register(name, pid)
             return RestoredProcess(pid, handler.pid)
 
-    def _run_restore(self, name: str, handler: MemoryLater) -> int:
+    def _run_restore(self, name: str, handler: FaultHandlerProcess) -> int:
         """Run ``criu restore`` and return the process ID."""
-        directory, root, pid = str(self._task_directory(name)), f"{self._container.place}/root", 0
+        directory, root, pid = str(self._task_directory(name)), f"{self._container.runtime_directory}/root", 0
         try:
-            handler.wait()
-            externals = mounts.externals(self._container, directory)
-            pid = runner.restore(self._criu, self._image_directory(name), root, externals, handler.gives)
-            handler.hold()
+            handler.wait_until_ready()
+            externals = mounts.list_external_mounts(self._container, directory)
+            pid = runner.restore(self._criu, self._image_directory(name), root, externals, handler.is_healthy)
+            handler.retain_uffds()
             self._verify_sandbox(pid, directory)
         except BaseException as error:
             if pid:
                 processes.kill_child(pid)
-            pages_missing = not handler.gives() and not handler.done()
-            handler.give_up()
+            pages_missing = not handler.is_healthy() and not handler.wait_for_pages()
+            handler.kill()
             if pages_missing:  # CRIU reports only a closed connection.
-                raise MigrationError(handler.why) from error
+                raise MigrationError(handler.failure_reason) from error
             raise
         return pid
 
     def _verify_sandbox(self, pid: int, directory: str) -> None:
-        if violation := verify.strange(pid, self._container, directory):
+        if violation := verify.find_violation(pid, self._container, directory):
             raise MigrationError(f"the restored process violates this node's sandbox: it has {violation}")
 
-    def _finish_restore(self, pid: int, handler: MemoryLater) -> None:
+    def _finish_restore(self, pid: int, handler: FaultHandlerProcess) -> None:
         """Wait until a restored process has all its pages, and kill it if the transfer fails."""
-        if handler.done():
-            handler.let_go()
+        if handler.wait_for_pages():
+            handler.close()
             os.setpriority(os.PRIO_PROCESS, 0, MAX_NICE)  # This thread only.
-            hugepages.give_back(pid)
+            hugepages.restore(pid)
         elif pid in self._fault_handlers:
-            self._exit_reasons[pid] = handler.why
+            self._exit_reasons[pid] = handler.failure_reason
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
@@ -403,26 +413,26 @@ class HelperServer:
             raise MigrationError(f"the agent has reached the limit of {MAX_POST_COPY_TRANSFERS} post-copy migrations")
         stack.callback(self._post_copy_slots.release)
 
-    def _start_fault_handler(self, name: str) -> MemoryLater:
-        return MemoryLater((*self._module_command, fault_handler.__name__), self._image_directory(name))
+    def _start_fault_handler(self, name: str) -> FaultHandlerProcess:
+        return FaultHandlerProcess((*self._module_command, fault_handler.__name__), self._image_directory(name))
 
     def _wait_for_pages(self, name: str) -> bool:
         handler = self._fault_handlers.get(self._pids.get(name, 0))
-        return handler is None or handler.done()
+        return handler is None or handler.wait_for_pages()
 
     def _stop_post_copy(self, name: str) -> None:
         if (page_server := self._page_servers.pop(name, None)) is not None:
-            page_server.end()
+            page_server.close()
         if (handler := self._received.pop(name, None)) is not None:
-            handler.give_up()
+            handler.kill()
 
     # Files
 
     def _task_directory(self, name: str) -> Path:
-        return Path(self._container.tasks, name)
+        return Path(self._container.tasks_directory, name)
 
     def _image_directory(self, name: str) -> Path:
-        return Path(self._container.place, "images", name)
+        return Path(self._container.runtime_directory, "images", name)
 
     def _manifest_path(self, name: str) -> Path:
         return self._image_directory(name) / archive.MANIFEST
@@ -445,24 +455,24 @@ class HelperServer:
 
 def handle_replay(request: ReplaySnapshot, fd: int | None, key: str) -> None:
     """Copy a stored snapshot back to its stream, and sign it for the target only if its stored signature is valid."""
-    mounts.check(request.name)
-    stored_hmac = Seal(key_for_image(key, store.checked(request.snapshot_id), request.name))
+    mounts.validate_name(request.name)
+    stored_hmac = RecordHmac(derive_snapshot_key(key, store.validate_id(request.snapshot_id), request.name))
     with _open_stream(fd) as stream:
-        signed = Sealed(stream, key_for(key, request.nonce, request.name))
-        store.play(store.pieces_of(stream), signed, store.checked(request.transfer_id), stored_hmac)
+        signed = SignedStream(stream, derive_transfer_key(key, request.nonce, request.name))
+        store.replay(store.iter_records(stream), signed, store.validate_id(request.transfer_id), stored_hmac)
 
 
-def _open_stream(fd: int | None) -> closing[Wire]:
+def _open_stream(fd: int | None) -> closing[RecordStream]:
     if fd is None:
         raise MigrationError("the request has no stream attached")
-    return closing(Wire(socket.fromfd(fd, socket.AF_UNIX, socket.SOCK_STREAM), _AGENT))
+    return closing(RecordStream(socket.fromfd(fd, socket.AF_UNIX, socket.SOCK_STREAM), _AGENT))
 
 
-def _start_page_relay(resources: ExitStack, stream: Wire, pages: Wire) -> None:
+def _start_page_relay(resources: ExitStack, stream: RecordStream, pages: RecordStream) -> None:
     """Relay pages between the agent and CRIU in a thread, then close `resources`."""
 
     def relay() -> None:
         with resources:
-            follow(stream, pages)
+            relay_pages(stream, pages)
 
     threading.Thread(target=relay, daemon=True).start()

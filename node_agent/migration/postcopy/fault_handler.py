@@ -26,278 +26,288 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from computemesh.node_agent.migration.criu.image_format import PAGE, SavedMemory, saved_memory
-from computemesh.node_agent.migration.postcopy.missing_pages import Parts
+from computemesh.node_agent.migration.criu.image_format import PAGE_SIZE, MemoryImage, read_memory_image
+from computemesh.node_agent.migration.postcopy.missing_pages import RangeSet
 
-LISTENS = "lazy-pages.socket"
-ALL_MADE = 0x52535446
+SOCKET_NAME = "lazy-pages.socket"
+RESTORE_FINISHED = 0x52535446
 """What CRIU says when all processes are there; before that, the number of each, and its page faults' descriptor."""
-GET, CLOSE = 7, 0x1023
-QUESTION = struct.Struct("=I4xQQQ")
+PS_IOV_GET, PS_IOV_CLOSE = 7, 0x1023
+PAGE_REQUEST = struct.Struct("=I4xQQQ")
 """What, how many pages, from where on, and of which process; an answer begins with the same."""
 
-LEAST, MOST = 64 << 10, 1 << 20
+MIN_CHUNK_SIZE, MAX_CHUNK_SIZE = 64 << 10, 1 << 20
 """Bytes that come together with a page that is needed, or while nobody needs any: fewer from slow machines."""
-QUICK = 0.003
+TARGET_LATENCY = 0.003
 """Seconds in which they come: whoever needs a page next waits as long."""
-WHOLE = b"1"
+COMPLETE = b"1"
 """What it says on its stdin, a socket, when all is there; anything else, or its end: never."""
-AHEAD = 3
+MAX_PREFETCH_REQUESTS = 3
 """Questions that wait for their answer, so that the way is never empty."""
 
-EVENT = struct.Struct("=B7xQQQ")
-FAULT, FORK, MOVED, EMPTIED, UNMAPPED = 0x12, 0x13, 0x14, 0x15, 0x16
+UFFD_MESSAGE = struct.Struct("=B7xQQQ")
+EVENT_PAGEFAULT, EVENT_FORK, EVENT_REMAP, EVENT_REMOVE, EVENT_UNMAP = 0x12, 0x13, 0x14, 0x15, 0x16
 """What userfaultfd(2) tells."""
-_COPY, _ZERO, _WAKE = 0xC028AA03, 0xC020AA04, 0x8010AA02
+UFFDIO_COPY, UFFDIO_ZEROPAGE, UFFDIO_WAKE = 0xC028AA03, 0xC020AA04, 0x8010AA02
 
 
 @dataclass(eq=False)
-class Memory:
+class AddressSpace:
     """One process's."""
 
-    faults: int
+    uffd: int
     """Where the kernel tells of its page faults, and takes pages."""
-    source: int
+    image_pid: int
     """The process's number in the images."""
-    saved: SavedMemory
-    missing: Parts
-    asked: Parts = field(default_factory=Parts)
+    image: MemoryImage
+    missing: RangeSet
+    requested: RangeSet = field(default_factory=RangeSet)
     """What is on its way."""
 
 
-class Pager:
+class FaultHandler:
     """Answers page faults until nothing is missing; `pages` leads to who keeps the memory that is not here."""
 
-    def __init__(self, pages: socket.socket) -> None:
-        self.made = False
+    def __init__(self, page_server: socket.socket) -> None:
+        self.restored = False
         """All processes are there."""
-        self._pages = pages
-        self._memories: dict[int, Memory] = {}
+        self._page_server = page_server
+        self._spaces: dict[int, AddressSpace] = {}
         """By the descriptor of their page faults."""
-        self._questions: deque[tuple[Memory, int, int, float]] = deque()
+        self._requests: deque[tuple[AddressSpace, int, int, float]] = deque()
         """Whose memory was asked for, from where on and to where, as it was saved, and when."""
-        self._again: deque[tuple[Memory, int, int]] = deque()
+        self._retries: deque[tuple[AddressSpace, int, int]] = deque()
         """What did not come when it was asked for, and somebody may wait for."""
-        self._needed: deque[tuple[Memory, int]] = deque()
+        self._faults: deque[tuple[AddressSpace, int]] = deque()
         """Pages that somebody waits for."""
-        self._piece, self._taken = LEAST, 0.0
-        self._buffer = mmap.mmap(-1, MOST)
-        self._place = ctypes.addressof(ctypes.c_char.from_buffer(self._buffer))
-        self._events = select.poll()
-        self._call = ctypes.CDLL(None, use_errno=True).ioctl
+        self._chunk_size, self._last_response_time = MIN_CHUNK_SIZE, 0.0
+        self._buffer = mmap.mmap(-1, MAX_CHUNK_SIZE)
+        self._buffer_address = ctypes.addressof(ctypes.c_char.from_buffer(self._buffer))
+        self._poller = select.poll()
+        self._libc_ioctl = ctypes.CDLL(None, use_errno=True).ioctl
 
-    def serve(self, maker: socket.socket) -> None:
+    def serve(self, criu: socket.socket) -> None:
         """Do it; `maker` is the CRIU that makes the processes."""
-        self._events.register(maker, select.POLLIN)
-        while not self.made or any(memory.missing or memory.asked for memory in self._memories.values()):
-            goes_on = (self.made or self._again) and len(self._questions) < AHEAD and self._ask_for_next()
-            for descriptor, _ in self._events.poll(0 if goes_on else None):
-                if descriptor in self._memories:
-                    self._hear(self._memories[descriptor])
-                elif descriptor == maker.fileno():
-                    self.made = self._meet(maker)
-                elif descriptor == self._pages.fileno() and self._questions:
-                    self._take_answer()
-            while self._needed:
-                self._needs(*self._needed.popleft())
+        self._poller.register(criu, select.POLLIN)
+        while not self.restored or any(space.missing or space.requested for space in self._spaces.values()):
+            prefetched = (
+                (self.restored or self._retries) and len(self._requests) < MAX_PREFETCH_REQUESTS and self._prefetch()
+            )
+            for descriptor, _ in self._poller.poll(0 if prefetched else None):
+                if descriptor in self._spaces:
+                    self._handle_event(self._spaces[descriptor])
+                elif descriptor == criu.fileno():
+                    self.restored = self._accept_process(criu)
+                elif descriptor == self._page_server.fileno() and self._requests:
+                    self._handle_response()
+            while self._faults:
+                self._handle_fault(*self._faults.popleft())
 
-    def _meet(self, maker: socket.socket) -> bool:
+    def _accept_process(self, criu: socket.socket) -> bool:
         """Hear of one more process; return whether it was the last."""
-        (said,) = struct.unpack("=i", _exactly(maker, 4))
-        if said == ALL_MADE:
-            self._events.unregister(maker)
+        (pid,) = struct.unpack("=i", _read_exactly(criu, 4))
+        if pid == RESTORE_FINISHED:
+            self._poller.unregister(criu)
             return True
-        if said >= 0:  # else it has ended, and was not waited for
-            _, (faults,), _, _ = socket.recv_fds(maker, 1, 1)
-            saved = saved_memory(Path(), said)
-            self._follow(Memory(faults, said, saved, Parts(saved.missing())))
+        if pid >= 0:  # else it has ended, and was not waited for
+            _, (uffd,), _, _ = socket.recv_fds(criu, 1, 1)
+            image = read_memory_image(Path(), pid)
+            self._register(AddressSpace(uffd, pid, image, RangeSet(image.list_lazy_ranges())))
         return False
 
-    def _follow(self, memory: Memory) -> None:
-        self._memories[memory.faults] = memory
-        self._events.register(memory.faults, select.POLLIN)
+    def _register(self, space: AddressSpace) -> None:
+        self._spaces[space.uffd] = space
+        self._poller.register(space.uffd, select.POLLIN)
 
-    def _forget(self, memory: Memory) -> None:
+    def _unregister(self, space: AddressSpace) -> None:
         """Its process has ended; what is on its way for it goes nowhere."""
-        self._events.unregister(memory.faults)
-        del self._memories[memory.faults]
-        os.close(memory.faults)
-        memory.missing = memory.asked = Parts()
+        self._poller.unregister(space.uffd)
+        del self._spaces[space.uffd]
+        os.close(space.uffd)
+        space.missing = space.requested = RangeSet()
 
     # ------------------------------------------------------------ what the processes do
 
-    def _hear(self, memory: Memory) -> None:
+    def _handle_event(self, space: AddressSpace) -> None:
         try:
-            said = os.read(memory.faults, EVENT.size)
+            data = os.read(space.uffd, UFFD_MESSAGE.size)
         except BlockingIOError:  # somebody else's answer was one to this as well
             return
-        event, one, two, three = EVENT.unpack(said)
-        if event == FAULT:
-            self._needed.append((memory, two // PAGE * PAGE))
-        elif event == FORK:
+        event, arg1, arg2, arg3 = UFFD_MESSAGE.unpack(data)
+        if event == EVENT_PAGEFAULT:
+            self._faults.append((space, arg2 // PAGE_SIZE * PAGE_SIZE))
+        elif event == EVENT_FORK:
             # What is on its way to the parent comes once more for the child.
-            lacks = Parts([*memory.missing, *memory.asked])
-            self._follow(Memory(struct.unpack_from("=I", said, 8)[0], memory.source, memory.saved, lacks))
-        elif event == MOVED:
-            for parts in (memory.missing, memory.asked):
-                parts.move(one, two, three)
-            self._do(memory, _WAKE, one, three)
-        elif event in (EMPTIED, UNMAPPED):
-            for parts in (memory.missing, memory.asked):
-                parts.take(one, two)
+            missing = RangeSet([*space.missing, *space.requested])
+            self._register(AddressSpace(struct.unpack_from("=I", data, 8)[0], space.image_pid, space.image, missing))
+        elif event == EVENT_REMAP:
+            for ranges in (space.missing, space.requested):
+                ranges.remap(arg1, arg2, arg3)
+            self._ioctl(space, UFFDIO_WAKE, arg1, arg3)
+        elif event in (EVENT_REMOVE, EVENT_UNMAP):
+            for ranges in (space.missing, space.requested):
+                ranges.remove(arg1, arg2)
             # Who waits for a page there looks again. Not UFFDIO_UNREGISTER: other memory may have moved there since.
-            self._do(memory, _WAKE, one, two - one)
+            self._ioctl(space, UFFDIO_WAKE, arg1, arg2 - arg1)
 
-    def _needs(self, memory: Memory, page: int) -> None:
-        if (part := memory.missing.at(page)) is not None:
-            start = max(part.start, page // self._piece * self._piece)
-            self._ask(memory, start, min(part.end, start + self._piece))
-        elif memory.asked.at(page) is None:
-            self._do(memory, _ZERO, page, PAGE, 0, 0)
-            self._do(memory, _WAKE, page, PAGE)
+    def _handle_fault(self, space: AddressSpace, page: int) -> None:
+        if (span := space.missing.find(page)) is not None:
+            start = max(span.start, page // self._chunk_size * self._chunk_size)
+            self._fetch(space, start, min(span.end, start + self._chunk_size))
+        elif space.requested.find(page) is None:
+            self._ioctl(space, UFFDIO_ZEROPAGE, page, PAGE_SIZE, 0, 0)
+            self._ioctl(space, UFFDIO_WAKE, page, PAGE_SIZE)
 
     # ------------------------------------------------------------ what is given to them
 
-    def _ask_for_next(self) -> bool:
+    def _prefetch(self) -> bool:
         """Ask for something that nobody needs yet, as far as is known; return whether there was anything."""
-        if self._again:
-            self._ask(*self._again.popleft())
+        if self._retries:
+            self._fetch(*self._retries.popleft())
             return True
-        for memory in self._memories.values():
-            for part in memory.missing:
-                self._ask(memory, part.start, min(part.end, part.start + self._piece))
+        for space in self._spaces.values():
+            for span in space.missing:
+                self._fetch(space, span.start, min(span.end, span.start + self._chunk_size))
                 return True
         return False
 
-    def _ask(self, memory: Memory, start: int, end: int) -> None:
+    def _fetch(self, space: AddressSpace, start: int, end: int) -> None:
         """Have a process get what it lacks between two addresses: at once if it is here."""
-        parts = memory.missing.take(start, end)
-        for part in parts:  # all of them first: what the process does meanwhile counts for each
-            memory.asked.add(part)
-        for part in parts:
-            began, length, place = time.monotonic(), part.end - part.start, memory.saved.place_of(part.kept)
-            if place < 0:
-                if not self._questions:
-                    self._events.register(self._pages, select.POLLIN)
-                self._questions.append((memory, part.kept, part.kept + length, began))
-                self._pages.sendall(QUESTION.pack(GET, length // PAGE, part.kept, memory.source))
+        ranges = space.missing.remove(start, end)
+        for span in ranges:  # all of them first: what the process does meanwhile counts for each
+            space.requested.add(span)
+        for span in ranges:
+            start_time, length, offset = time.monotonic(), span.end - span.start, space.image.get_offset(span.origin)
+            if offset < 0:
+                if not self._requests:
+                    self._poller.register(self._page_server, select.POLLIN)
+                self._requests.append((space, span.origin, span.origin + length, start_time))
+                self._page_server.sendall(
+                    PAGE_REQUEST.pack(PS_IOV_GET, length // PAGE_SIZE, span.origin, space.image_pid)
+                )
             else:
-                with memory.saved.file.open("rb", buffering=0) as file:
-                    got = os.preadv(file.fileno(), [memoryview(self._buffer)[:length]], place)
-                if not got:
-                    raise ValueError(f"{memory.saved.file} is too short")
-                self._give(memory, part.kept, part.kept + length, got)
-                self._learn(length, began)
+                with space.image.file.open("rb", buffering=0) as file:
+                    received = os.preadv(file.fileno(), [memoryview(self._buffer)[:length]], offset)
+                if not received:
+                    raise ValueError(f"{space.image.file} is too short")
+                self._install_pages(space, span.origin, span.origin + length, received)
+                self._adapt_chunk_size(length, start_time)
 
-    def _take_answer(self) -> None:
-        memory, first, last, asked = self._questions.popleft()
-        _, count, _, _ = QUESTION.unpack(_exactly(self._pages, QUESTION.size))
-        if not 0 < count <= (last - first) // PAGE:
+    def _handle_response(self) -> None:
+        space, start, end, request_time = self._requests.popleft()
+        _, count, _, _ = PAGE_REQUEST.unpack(_read_exactly(self._page_server, PAGE_REQUEST.size))
+        if not 0 < count <= (end - start) // PAGE_SIZE:
             raise EOFError(f"{count} pages came")
-        view = memoryview(self._buffer)[: count * PAGE]
-        if self._pages.recv_into(view, 0, socket.MSG_WAITALL) < len(view):
+        view = memoryview(self._buffer)[: count * PAGE_SIZE]
+        if self._page_server.recv_into(view, 0, socket.MSG_WAITALL) < len(view):
             raise EOFError("who keeps the memory has gone")
-        self._learn(len(view), max(asked, self._taken))
-        self._give(memory, first, last, len(view))
-        self._taken = time.monotonic()
+        self._adapt_chunk_size(len(view), max(request_time, self._last_response_time))
+        self._install_pages(space, start, end, len(view))
+        self._last_response_time = time.monotonic()
 
-    def _learn(self, length: int, began: float) -> None:
-        if length >= self._piece:  # little is quick on every way
-            self._piece = next_piece(self._piece, time.monotonic() - began)
+    def _adapt_chunk_size(self, length: int, start_time: float) -> None:
+        if length >= self._chunk_size:  # little is quick on every way
+            self._chunk_size = next_chunk_size(self._chunk_size, time.monotonic() - start_time)
 
-    def _give(self, memory: Memory, first: int, last: int, there: int) -> None:
+    def _install_pages(self, space: AddressSpace, start: int, end: int, received: int) -> None:
         """Give a process what it had between two addresses: so many bytes are there, the rest is asked for again."""
-        while part := next((part for part in memory.asked if first <= part.kept < last), None):
-            length = min(part.end - part.start, first + there - part.kept)
+        while span := next((span for span in space.requested if start <= span.origin < end), None):
+            length = min(span.end - span.start, start + received - span.origin)
             if length <= 0:
-                memory.asked.take(part.start, part.end)
-                memory.missing.add(part)
-                self._again.append((memory, part.start, part.end))
+                space.requested.remove(span.start, span.end)
+                space.missing.add(span)
+                self._retries.append((space, span.start, span.end))
                 continue
-            given = self._copy(memory, part.start, self._place + part.kept - first, length)
-            memory.asked.take(part.start, part.start + given)
-            if given < length:  # it is changing its memory: that is to be heard first
-                self._hear(memory)
+            total = self._copy(space, span.start, self._buffer_address + span.origin - start, length)
+            space.requested.remove(span.start, span.start + total)
+            if total < length:  # it is changing its memory: that is to be heard first
+                self._handle_event(space)
 
-    def _copy(self, memory: Memory, address: int, source: int, length: int) -> int:
+    def _copy(self, space: AddressSpace, address: int, source: int, length: int) -> int:
         """Copy bytes into a process; return how many are done with."""
-        given = 0
-        while given < length:
-            trouble, copied = self._do(memory, _COPY, address + given, source + given, length - given, 0, 0)
+        total = 0
+        while total < length:
+            error, copied = self._ioctl(space, UFFDIO_COPY, address + total, source + total, length - total, 0, 0)
             if copied > 0:
-                given += copied
-            elif trouble == errno.EAGAIN:
-                return given
-            elif trouble == errno.ENOENT and length - given > PAGE:
+                total += copied
+            elif error == errno.EAGAIN:
+                return total
+            elif error == errno.ENOENT and length - total > PAGE_SIZE:
                 # A border has come to be there since it was saved.
-                half = (length - given) // PAGE // 2 * PAGE
-                done = self._copy(memory, address + given, source + given, half)
-                given += done
+                half = (length - total) // PAGE_SIZE // 2 * PAGE_SIZE
+                done = self._copy(space, address + total, source + total, half)
+                total += done
                 if done < half:
-                    return given
-            elif trouble in (errno.ENOENT, errno.EEXIST):  # it has thrown it away, or has it
-                given += PAGE
+                    return total
+            elif error in (errno.ENOENT, errno.EEXIST):  # it has thrown it away, or has it
+                total += PAGE_SIZE
             else:
                 return length
-        return given
+        return total
 
-    def _do(self, memory: Memory, what: int, *numbers: int) -> tuple[int, int]:
+    def _ioctl(self, space: AddressSpace, request: int, *fields: int) -> tuple[int, int]:
         """Have the kernel do something with a process's memory; return its error, and the last number that it wrote.
 
         Raises:
             OSError: it cannot, and the process cannot live like that.
         """
-        if self._memories.get(memory.faults) is not memory:  # it has ended
+        if self._spaces.get(space.uffd) is not space:  # it has ended
             return errno.ESRCH, 0
-        said = (ctypes.c_int64 * len(numbers))(*numbers)
-        if self._call(memory.faults, ctypes.c_ulong(what), said) == 0:
-            return 0, said[-1]
-        trouble = ctypes.get_errno()
-        if trouble in (errno.ESRCH, errno.ENOSPC):
-            self._forget(memory)
-        elif trouble not in (errno.EAGAIN, errno.ENOENT, errno.EEXIST):
-            raise OSError(trouble, os.strerror(trouble))
-        return trouble, said[-1]
+        argument = (ctypes.c_int64 * len(fields))(*fields)
+        if self._libc_ioctl(space.uffd, ctypes.c_ulong(request), argument) == 0:
+            return 0, argument[-1]
+        error = ctypes.get_errno()
+        if error in (errno.ESRCH, errno.ENOSPC):
+            self._unregister(space)
+        elif error not in (errno.EAGAIN, errno.ENOENT, errno.EEXIST):
+            raise OSError(error, os.strerror(error))
+        return error, argument[-1]
 
 
-def next_piece(piece: int, seconds: float) -> int:
+def next_chunk_size(size: int, seconds: float) -> int:
     """Return how many bytes to ask for at once, now that so many have come in so many seconds."""
-    return min(2 * piece, MOST) if seconds < QUICK / 2 else max(piece // 2, LEAST) if seconds > QUICK else piece
+    return (
+        min(2 * size, MAX_CHUNK_SIZE)
+        if seconds < TARGET_LATENCY / 2
+        else max(size // 2, MIN_CHUNK_SIZE)
+        if seconds > TARGET_LATENCY
+        else size
+    )
 
 
-def _exactly(channel: socket.socket, length: int) -> bytes:
-    said = channel.recv(length, socket.MSG_WAITALL)
-    if len(said) < length:
+def _read_exactly(sock: socket.socket, length: int) -> bytes:
+    data = sock.recv(length, socket.MSG_WAITALL)
+    if len(data) < length:
         raise EOFError("the other end has gone before all memory was here")
-    return said
+    return data
 
 
 def main() -> None:
     """Wait for the CRIU that makes the processes, and give them their memory."""
     # One descriptor for each process that is forked meanwhile, and kept until its end is noticed.
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    with socket.socket(socket.AF_UNIX) as server, socket.socket(fileno=int(sys.argv[1])) as pages:
-        server.bind(LISTENS)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    with socket.socket(socket.AF_UNIX) as server, socket.socket(fileno=int(sys.argv[1])) as page_server:
+        server.bind(SOCKET_NAME)
         server.listen()
         # Somebody has the other end until the capsule has all; without them nobody comes.
-        if select.select([server, pages], [], [])[0] == [pages]:
+        if select.select([server, page_server], [], [])[0] == [page_server]:
             return
-        maker, _ = server.accept()
-        pager = Pager(pages)
+        criu, _ = server.accept()
+        handler = FaultHandler(page_server)
         try:
-            pager.serve(maker)
+            handler.serve(criu)
         except BaseException:
             traceback.print_exc()
-            if not pager.made:  # CRIU waits for us, and gives up
+            if not handler.restored:  # CRIU waits for us, and gives up
                 raise
             os.write(0, b"0")
             # Our end would give empty pages to who was forked meanwhile: first the mover ends them all, then us.
             os.read(0, 1)
             raise
         with suppress(OSError):  # it may not be there, and is not needed any more
-            pages.sendall(QUESTION.pack(CLOSE, 0, 0, 0))
-        os.write(0, WHOLE)
+            page_server.sendall(PAGE_REQUEST.pack(PS_IOV_CLOSE, 0, 0, 0))
+        os.write(0, COMPLETE)
 
 
 if __name__ == "__main__":

@@ -7,57 +7,59 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 
-class Part(NamedTuple):
+class AddressRange(NamedTuple):
     """Addresses from `start` up to `end`, in bytes."""
 
     start: int
     end: int
-    kept: int
+    origin: int
     """Where `start` was when the process was saved; it may have moved its memory since."""
 
-    def within(self, start: int, end: int) -> Part:
+    def clip(self, start: int, end: int) -> AddressRange:
         """Return what of it lies between two addresses; the end comes first where there is nothing."""
         first = max(self.start, start)
-        return Part(first, min(self.end, end), self.kept + first - self.start)
+        return AddressRange(first, min(self.end, end), self.origin + first - self.start)
 
 
-class Parts:
+class RangeSet:
     """Parts in the order of their addresses; none overlaps another."""
 
-    def __init__(self, parts: Iterable[Part] = ()) -> None:
-        self._parts = sorted(parts)
+    def __init__(self, ranges: Iterable[AddressRange] = ()) -> None:
+        self._ranges = sorted(ranges)
 
-    def __iter__(self) -> Iterator[Part]:
-        return iter(self._parts)
+    def __iter__(self) -> Iterator[AddressRange]:
+        return iter(self._ranges)
 
     def __len__(self) -> int:
-        return len(self._parts)
+        return len(self._ranges)
 
-    def at(self, address: int) -> Part | None:
+    def find(self, address: int) -> AddressRange | None:
         """Return the part with this address."""
-        for part in self._parts[self._first(address) :][:1]:
-            if part.start <= address:
-                return part
+        for span in self._ranges[self._find_index(address) :][:1]:
+            if span.start <= address:
+                return span
         return None
 
-    def add(self, part: Part) -> None:
+    def add(self, span: AddressRange) -> None:
         """Add one that overlaps none."""
-        insort(self._parts, part)
+        insort(self._ranges, span)
 
-    def take(self, start: int, end: int) -> list[Part]:
+    def remove(self, start: int, end: int) -> list[AddressRange]:
         """Remove what lies between two addresses, and return it."""
-        first, last = self._first(start), bisect_left(self._parts, (end,))
-        met = self._parts[first:last] if start < end else []
-        around = [each for part in met for each in (part.within(0, start), part.within(end, part.end))]
-        self._parts[first : first + len(met)] = [part for part in around if part.start < part.end]
-        return [part.within(start, end) for part in met]
+        first, last = self._find_index(start), bisect_left(self._ranges, (end,))
+        overlapping = self._ranges[first:last] if start < end else []
+        remainders = [
+            remainder for span in overlapping for remainder in (span.clip(0, start), span.clip(end, span.end))
+        ]
+        self._ranges[first : first + len(overlapping)] = [span for span in remainders if span.start < span.end]
+        return [span.clip(start, end) for span in overlapping]
 
-    def move(self, old: int, new: int, length: int) -> None:
+    def remap(self, old: int, new: int, length: int) -> None:
         """Follow memory that its process has moved from one address to another."""
-        for part in self.take(old, old + length):
-            self.add(Part(part.start + new - old, part.end + new - old, part.kept))
+        for span in self.remove(old, old + length):
+            self.add(AddressRange(span.start + new - old, span.end + new - old, span.origin))
 
-    def _first(self, address: int) -> int:
+    def _find_index(self, address: int) -> int:
         """Return the number of the first part that does not end before an address or there."""
-        place = bisect_left(self._parts, (address,))
-        return place - 1 if place and self._parts[place - 1].end > address else place
+        index = bisect_left(self._ranges, (address,))
+        return index - 1 if index and self._ranges[index - 1].end > address else index

@@ -23,121 +23,121 @@ from pathlib import Path
 from typing import cast
 
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.criu.runner import reason_in
-from computemesh.node_agent.migration.postcopy.fault_handler import LISTENS, WHOLE
+from computemesh.node_agent.migration.criu.runner import extract_error
+from computemesh.node_agent.migration.postcopy.fault_handler import COMPLETE, SOCKET_NAME
 
-START_SECONDS = 10.0
-PATIENT = 10
+START_TIMEOUT = 10.0
+HANDLER_NICE = 10
 """Its priority: it never sleeps until it is done, and is not to take the capsule's turns."""
-END_SECONDS = 10.0
-NO_MEMORY = "the machine that it left did not give it its memory"
-GONE = ("EOFError", "BrokenPipeError", "ConnectionResetError")
+STOP_TIMEOUT = 10.0
+SOURCE_LOST = "the machine that it left did not give it its memory"
+DISCONNECT_ERRORS = ("EOFError", "BrokenPipeError", "ConnectionResetError")
 """By which the program that gives memory notices that."""
 _PIDFD_GETFD = 438
 
 
-class MemoryLater:
+class FaultHandlerProcess:
     """The memory of a capsule that was made anew here. Its images must stay until `done`."""
 
-    def __init__(self, pager: Sequence[str], images: Path) -> None:
+    def __init__(self, command: Sequence[str], images: Path) -> None:
         """Start the program by the command `pager`. It takes a moment, and there need not be any images yet."""
-        pages, self._keeper = socket.socketpair()
-        tells, self._hears = socket.socketpair()
-        self._listens, self._errors = images / LISTENS, images / "pager.err"
-        self.why = why_none("")
+        pages, self._page_socket = socket.socketpair()
+        status, self._status_socket = socket.socketpair()
+        self._socket_path, self._log_path = images / SOCKET_NAME, images / "pager.err"
+        self.failure_reason = explain_failure("")
         """Why the capsule will never have all of its memory, once that is known."""
-        with pages, tells, self._errors.open("wb") as errors:
-            self._pager = subprocess.Popen(
-                [*pager, str(pages.fileno())],
+        with pages, status, self._log_path.open("wb") as log:
+            self._process = subprocess.Popen(
+                [*command, str(pages.fileno())],
                 cwd=images,
-                stdin=tells.fileno(),
+                stdin=status.fileno(),
                 stdout=subprocess.DEVNULL,
-                stderr=errors,
+                stderr=log,
                 pass_fds=[pages.fileno()],
             )
-        self.pid = self._pager.pid
+        self.pid = self._process.pid
         with suppress(ProcessLookupError):
-            os.setpriority(os.PRIO_PROCESS, self.pid, PATIENT)
-        self._asked, self._whole = threading.Lock(), cast(bool | None, None)
-        self._held: dict[int, int] = {}
+            os.setpriority(os.PRIO_PROCESS, self.pid, HANDLER_NICE)
+        self._lock, self._complete = threading.Lock(), cast(bool | None, None)
+        self._uffds: dict[int, int] = {}
         """What page faults go to, by its number at the program."""
 
-    def asks(self) -> int:
+    def detach_page_socket(self) -> int:
         """Return a descriptor that leads to the program: who takes it is asked for what is not in the images.
 
         Its end is the program's and the capsule's, until all is there.
         """
-        return self._keeper.detach()
+        return self._page_socket.detach()
 
-    def wait(self) -> None:
+    def wait_until_ready(self) -> None:
         """Wait until the capsule can be made.
 
         Raises:
             MigrationError: the program does not start.
         """
-        deadline = time.monotonic() + START_SECONDS
-        while not self._listens.exists():
-            if self._pager.poll() is not None or time.monotonic() > deadline:
-                self.give_up()
+        deadline = time.monotonic() + START_TIMEOUT
+        while not self._socket_path.exists():
+            if self._process.poll() is not None or time.monotonic() > deadline:
+                self.kill()
                 raise MigrationError("the program that gives a process its memory does not start")
             time.sleep(0.001)
 
-    def hold(self) -> None:
+    def retain_uffds(self) -> None:
         """Hold what the capsule's page faults go to; it has been made, and does not run yet."""
-        call = ctypes.CDLL(None, use_errno=True).syscall
-        process = os.pidfd_open(self._pager.pid)
+        syscall = ctypes.CDLL(None, use_errno=True).syscall
+        pidfd = os.pidfd_open(self._process.pid)
         try:
-            for descriptor in Path(f"/proc/{self._pager.pid}/fd").iterdir():
+            for descriptor in Path(f"/proc/{self._process.pid}/fd").iterdir():
                 with suppress(OSError):
                     if "userfaultfd" in str(descriptor.readlink()):
-                        held = int(call(_PIDFD_GETFD, process, int(descriptor.name), 0))
-                        if held >= 0:
-                            self._held[int(descriptor.name)] = held
+                        uffd = int(syscall(_PIDFD_GETFD, pidfd, int(descriptor.name), 0))
+                        if uffd >= 0:
+                            self._uffds[int(descriptor.name)] = uffd
                         elif ctypes.get_errno() != errno.EBADF:  # then this one has all of its memory already
                             raise MigrationError("this kernel does not let its memory be guarded")
         finally:
-            os.close(process)
+            os.close(pidfd)
 
-    def gives(self) -> bool:
+    def is_healthy(self) -> bool:
         """Return whether the program still runs, or has given all."""
-        return not self._pager.poll()
+        return not self._process.poll()
 
-    def done(self) -> bool:
+    def wait_for_pages(self) -> bool:
         """Wait until the capsule has all of its memory, or never will; return whether it has."""
-        with self._asked:
-            if self._whole is None:
-                self._whole = self._hears.recv(1) == WHOLE
-                if not self._whole:
+        with self._lock:
+            if self._complete is None:
+                self._complete = self._status_socket.recv(1) == COMPLETE
+                if not self._complete:
                     with suppress(OSError):
-                        self.why = why_none(self._errors.read_text("utf-8", "replace"))
-            return self._whole
+                        self.failure_reason = explain_failure(self._log_path.read_text("utf-8", "replace"))
+            return self._complete
 
-    def give_up(self) -> None:
+    def kill(self) -> None:
         """End it, now that its capsule has ended."""
-        self._pager.kill()
-        self.let_go()
+        self._process.kill()
+        self.close()
 
-    def let_go(self) -> None:
+    def close(self) -> None:
         """Hold its page faults no longer: from now on new pages are empty, as they should be."""
-        self._pager.wait()
-        self._keeper.close()
+        self._process.wait()
+        self._page_socket.close()
         with suppress(KeyError):
             while True:
-                os.close(self._held.popitem()[1])
+                os.close(self._uffds.popitem()[1])
 
 
-def why_none(errors: str) -> str:
+def explain_failure(log: str) -> str:
     """Return why a capsule gets no more memory, from what the program that gives it has said at last."""
-    last = errors.strip().rpartition("\n")[2]
-    if last.startswith(GONE):
-        return NO_MEMORY
+    last = log.strip().rpartition("\n")[2]
+    if last.startswith(DISCONNECT_ERRORS):
+        return SOURCE_LOST
     return f"it did not get its memory here: {last or 'the program that gives it was ended'}"
 
 
-class MemoryKept:
+class PageServer:
     """The memory of a capsule that leaves without it: its copy here stands still, and CRIU gives away page by page."""
 
-    def __init__(self, dump: list[str], images: Path, pages: socket.socket) -> None:
+    def __init__(self, dump_command: list[str], images: Path, pages: socket.socket) -> None:
         """Have the capsule saved but for its memory by the command `dump`; CRIU is asked for the rest by `pages`.
 
         The copy stands still while CRIU has it, and if that fails goes on unless somebody else has stopped it.
@@ -146,40 +146,40 @@ class MemoryKept:
             MigrationError: with CRIU's own reason.
         """
         self._pages = pages
-        hears, says = os.pipe()
+        read_fd, write_fd = os.pipe()
         try:
-            given = ["--lazy-pages", "--ps-socket", str(pages.fileno()), "--status-fd", str(says)]
+            options = ["--lazy-pages", "--ps-socket", str(pages.fileno()), "--status-fd", str(write_fd)]
             self._criu = subprocess.Popen(
-                [*dump, *given],
+                [*dump_command, *options],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
-                pass_fds=[pages.fileno(), says],
+                pass_fds=[pages.fileno(), write_fd],
                 # The end of who asks must be an error to it, not its end: it has yet to let go of the copy.
                 restore_signals=False,
             )
         finally:
-            os.close(says)
-        with os.fdopen(hears, "rb") as ready:
+            os.close(write_fd)
+        with os.fdopen(read_fd, "rb") as ready:
             if not ready.read(1):
-                self.end()
-                raise MigrationError(f"CRIU cannot dump it: {reason_in(images / 'dump.log')}")
-        threading.Thread(target=self._tell_end, daemon=True).start()
+                self.close()
+                raise MigrationError(f"CRIU cannot dump it: {extract_error(images / 'dump.log')}")
+        threading.Thread(target=self._shutdown_on_exit, daemon=True).start()
 
-    def _tell_end(self) -> None:
+    def _shutdown_on_exit(self) -> None:
         """Let whoever asks for pages know when there are no more: we hold CRIU's end too."""
         self._criu.wait()
-        self._hang_up()
+        self._shutdown()
 
-    def _hang_up(self) -> None:
+    def _shutdown(self) -> None:
         with suppress(OSError):
             self._pages.shutdown(socket.SHUT_RDWR)
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Have CRIU let go of the copy; nobody asks for more."""
-        self._hang_up()
+        self._shutdown()
         try:
-            self._criu.wait(END_SECONDS)
+            self._criu.wait(STOP_TIMEOUT)
         except subprocess.TimeoutExpired:
             self._criu.kill()
             self._criu.wait()
@@ -190,67 +190,69 @@ class MemoryKept:
 # MB, and cannot do with smaller ones.
 
 
-SIZE = 4 << 20
-OTHERS = 1000
+PIPE_SIZE = 4 << 20
+RESERVED_FDS = 1000
 """Files that it may have open beside them."""
-LIMIT = Path("/proc/sys/fs/pipe-max-size")
-LASTING = Path("/etc/sysctl.d/60-computemesh.conf")
+PIPE_LIMIT_FILE = Path("/proc/sys/fs/pipe-max-size")
+SYSCTL_FILE = Path("/etc/sysctl.d/60-computemesh.conf")
 
 
-def can_hold(memory: int) -> bool:
+def supports_post_copy(memory: int) -> bool:
     """Return whether CRIU gets pipes for so many bytes, started by this process."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    _, max_fds = resource.getrlimit(resource.RLIMIT_NOFILE)
     # It fills three quarters of each, and each has two ends.
-    return are_wide() and (most == resource.RLIM_INFINITY or 2 * memory // (SIZE * 3 // 4) + OTHERS < most)
+    return has_large_pipes() and (
+        max_fds == resource.RLIM_INFINITY or 2 * memory // (PIPE_SIZE * 3 // 4) + RESERVED_FDS < max_fds
+    )
 
 
-def are_wide() -> bool:
+def has_large_pipes() -> bool:
     """Return whether this process gets pipes of that size."""
-    ends = os.pipe()
+    fds = os.pipe()
     try:
-        return fcntl.fcntl(ends[0], fcntl.F_SETPIPE_SZ, SIZE) >= SIZE
+        return fcntl.fcntl(fds[0], fcntl.F_SETPIPE_SZ, PIPE_SIZE) >= PIPE_SIZE
     except OSError:
         return False
     finally:
-        for end in ends:
-            os.close(end)
+        for fd in fds:
+            os.close(fd)
 
 
 @contextmanager
-def wide() -> Iterator[None]:
+def large_pipes() -> Iterator[None]:
     """Let every process of this machine have them for a while.
 
     Raises:
         OSError: this needs root.
     """
-    before = LIMIT.read_text("ascii")
-    LIMIT.write_text(str(max(SIZE, int(before))), "ascii")
+    before = PIPE_LIMIT_FILE.read_text("ascii")
+    PIPE_LIMIT_FILE.write_text(str(max(PIPE_SIZE, int(before))), "ascii")
     try:
         yield
     finally:
-        LIMIT.write_text(before, "ascii")
+        PIPE_LIMIT_FILE.write_text(before, "ascii")
 
 
-def widen() -> None:
+def enable_large_pipes() -> None:
     """Let them have them from now on, and after each start.
 
     Raises:
         OSError: this needs root.
     """
-    LIMIT.write_text(str(SIZE), "ascii")
-    LASTING.parent.mkdir(exist_ok=True)
-    why = "# ComputeMesh: through such pipes the memory of a running task follows it to another machine."
-    LASTING.write_text(f"{why}\nfs.pipe-max-size = {SIZE}\n", "utf-8")
+    PIPE_LIMIT_FILE.write_text(str(PIPE_SIZE), "ascii")
+    SYSCTL_FILE.parent.mkdir(exist_ok=True)
+    comment = "# ComputeMesh: through such pipes the memory of a running task follows it to another machine."
+    SYSCTL_FILE.write_text(f"{comment}\nfs.pipe-max-size = {PIPE_SIZE}\n", "utf-8")
 
 
-def about(install: bool) -> str:
+def check_pipe_limit(install: bool) -> str:
     """Say whether the memory of tasks that leave this machine can follow them; see to it that it can if `install`."""
-    if install and not are_wide():
+    if install and not has_large_pipes():
         try:
-            widen()
+            enable_large_pipes()
         except OSError as error:
             return f"Large tasks stand still for seconds when they leave: {error}, and `fs.pipe-max-size` is too small."
-        return f"Large tasks leave quickly now: fs.pipe-max-size is {SIZE}, here and in {LASTING}."
-    if are_wide():
+        return f"Large tasks leave quickly now: fs.pipe-max-size is {PIPE_SIZE}, here and in {SYSCTL_FILE}."
+    if has_large_pipes():
         return "Large tasks leave quickly: their memory follows while they run."
     return "Large tasks stand still for seconds when they leave: `mesh doctor --install` lets their memory follow."

@@ -11,53 +11,53 @@ import socket
 from contextlib import suppress
 
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.transfer.archive import END, MEMORY, PIECE
-from computemesh.node_agent.migration.transfer.stream import Wire
+from computemesh.node_agent.migration.transfer.archive import CHUNK_SIZE, END, MEMORY
+from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.security.certificates import Peer, Role
 
-OURS = Peer(Role.NODE, "this machine's CRIU", 0)
+_CRIU_PEER = Peer(Role.NODE, "this machine's CRIU", 0)
 
 
-class Pages(Wire):
+class PageStream(RecordStream):
     """What CRIU, or the program in its place, says: it knows no records, so whatever has come is one."""
 
     def __init__(self, descriptor: int) -> None:
-        super().__init__(socket.socket(fileno=descriptor), OURS)
+        super().__init__(socket.socket(fileno=descriptor), _CRIU_PEER)
 
     def send(self, kind: bytes, name: bytes = b"", number: int = 0, data: bytes | memoryview = b"") -> None:
         """Let it have the data, or the end."""
         if kind == MEMORY:
-            self._channel.sendall(data)
+            self._socket.sendall(data)
         else:
-            self.hang_up()
+            self.shutdown()
 
-    def take(self, piece: memoryview) -> tuple[bytes, bytes, int, memoryview]:
+    def receive(self, buffer: memoryview) -> tuple[bytes, bytes, int, memoryview]:
         """Wait for something that it says."""
-        taken = self._channel.recv_into(piece)
-        return MEMORY if taken else END, b"", 0, piece[:taken]
+        received = self._socket.recv_into(buffer)
+        return MEMORY if received else END, b"", 0, buffer[:received]
 
 
-def follow(wire: Wire, pages: Wire) -> None:
+def relay_pages(stream: RecordStream, pages: RecordStream) -> None:
     """Carry what is said between `wire` and this machine's CRIU until one of the ends has ended; then both hear it.
 
     The copy here may live without the rest or not: its mover knows.
     """
-    piece, waiting = memoryview(bytearray(PIECE)), select.poll()
-    ways = {wire.fileno(): (wire, pages), pages.fileno(): (pages, wire)}
-    for end in ways:
-        waiting.register(end, select.POLLIN)
+    buffer, poller = memoryview(bytearray(CHUNK_SIZE)), select.poll()
+    routes = {stream.fileno(): (stream, pages), pages.fileno(): (pages, stream)}
+    for fd in routes:
+        poller.register(fd, select.POLLIN)
     with suppress(OSError, MigrationError):
-        while all(_carry(*ways[ready], piece) for ready, _ in waiting.poll()):
+        while all(_forward_record(*routes[ready], buffer) for ready, _ in poller.poll()):
             pass
-    for each in (wire, pages):
+    for endpoint in (stream, pages):
         with suppress(OSError, MigrationError):
-            each.send(END)
+            endpoint.send(END)
     pages.close()
 
 
-def _carry(source: Wire, target: Wire, piece: memoryview) -> bool:
+def _forward_record(source: RecordStream, target: RecordStream, buffer: memoryview) -> bool:
     """Pass one record on; return whether it was not the last."""
-    record = source.take(piece)
+    record = source.receive(buffer)
     if record[0] == MEMORY:
         target.send(*record)
     return record[0] == MEMORY

@@ -25,15 +25,14 @@ import msgspec
 
 from computemesh import config
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.container import mounts as capsule_folder
-from computemesh.node_agent.migration.registry import Capsule, Stock, Surroundings
-from computemesh.node_agent.migration.snapshots import replication as images_travel
-from computemesh.node_agent.migration.snapshots.store import Shelf, checked
+from computemesh.node_agent.migration.container import mounts
+from computemesh.node_agent.migration.registry import AgentHooks, ManagedProcess, ProcessRegistry
+from computemesh.node_agent.migration.snapshots import replication
+from computemesh.node_agent.migration.snapshots.store import SnapshotStore, validate_id
 from computemesh.node_agent.migration.snapshots.writer import BeginSnapshot, StoreFiles, StoreMemory
-from computemesh.node_agent.migration.transfer import protocol as crossing
-from computemesh.node_agent.migration.transfer import relay as courier
-from computemesh.node_agent.migration.transfer.protocol import Offer
-from computemesh.node_agent.migration.transfer.stream import Wire
+from computemesh.node_agent.migration.transfer import protocol, relay
+from computemesh.node_agent.migration.transfer.protocol import TransferOffer
+from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.protocol.agent import MigrationStatus, PruneSnapshots, StartMigration, TakeSnapshot
 from computemesh.protocol.channel import Channel, ChannelError, PipeTransport
 from computemesh.sandbox.scratch import directory_size
@@ -59,7 +58,7 @@ class WriterProcess:
         self._channel = Channel(transport, None, "snapshot writer")
         self._threads = ThreadPoolExecutor(2, "snapshot")
         self._threads.submit(self._channel.read_responses)
-        self._producer = self._threads.submit(courier.done, produce, helper_end)
+        self._producer = self._threads.submit(relay.call_helper, produce, helper_end)
 
     def request(self, message: BeginSnapshot | StoreFiles | StoreMemory) -> dict[str, Any]:
         """Run one step and return its statistics. On failure, wait for the helper and raise `MigrationError`."""
@@ -69,7 +68,7 @@ class WriterProcess:
             self.kill()
             helper_error = self._producer.exception()
             # If the helper failed first, the writer saw only a closed stream.
-            if helper_error is not None and courier.SERVICE.name in str(error):
+            if helper_error is not None and relay.HELPER_PEER.name in str(error):
                 raise helper_error from None
             raise MigrationError(str(error)) from None
 
@@ -84,12 +83,12 @@ class WriterProcess:
             self._threads.shutdown()
 
 
-SPARE_DISK = 0.5
+MAX_FREE_DISK_FRACTION = 0.5
 """The part of the disk's free room that images leave."""
-OWNER = "the owner of its machine is back"
+NODE_IN_USE = "the owner of its machine is back"
 
 
-class Saving:
+class SnapshotManager:
     """The images on one machine, in `folder`; what was there before is gone. Its methods are called on the loop.
 
     `connect` speaks to the agent at an address, and blocks; `tell` reaches the driver.
@@ -97,253 +96,261 @@ class Saving:
 
     def __init__(
         self,
-        folder: Path,
-        stock: Stock,
-        around: Surroundings,
-        connect: Callable[[str], Wire],
-        tell: Callable[[MigrationStatus], None],
+        directory: Path,
+        registry: ProcessRegistry,
+        agent: AgentHooks,
+        connect: Callable[[str], RecordStream],
+        send_status: Callable[[MigrationStatus], None],
     ) -> None:
-        self._folder, self._stock, self._around = folder, stock, around
-        self._connect, self._tell = connect, tell
-        shutil.rmtree(folder, ignore_errors=True)
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._directory, self._registry, self._agent = directory, registry, agent
+        self._connect, self._send_status = connect, send_status
+        shutil.rmtree(directory, ignore_errors=True)
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """By capsule: one thing at a time happens to its images."""
-        self._own: dict[str, Shelf] = {}
+        self._stores: dict[str, SnapshotStore] = {}
         """Where images lie that were taken here, by capsule."""
-        self._savers: dict[str, WriterProcess] = {}
-        self._copies: dict[Wire, str] = {}
+        self._writers: dict[str, WriterProcess] = {}
+        self._transfers: dict[RecordStream, str] = {}
         """Conversations about copies, and of which capsule they are."""
 
-    def hear(self, order: TakeSnapshot | PruneSnapshots | StartMigration) -> None:
+    def handle_message(self, request: TakeSnapshot | PruneSnapshots | StartMigration) -> None:
         """Do what the driver says."""
-        match order:
+        match request:
             case TakeSnapshot():
-                self._stock.begin(self._save(order))
+                self._registry.create_task(self._save(request))
             case StartMigration():
-                self._stock.begin(self._revive(order))
+                self._registry.create_task(self._restore(request))
             case PruneSnapshots(name=name, keep=keep):
-                for each in [name] if name else self._capsules():
-                    self._stock.begin(self._keep_only(each, keep))
+                for process_name in [name] if name else self._list_process_names():
+                    self._registry.create_task(self._prune(process_name, keep))
 
-    def ask(self) -> None:
+    def report_inventory(self) -> None:
         """Ask the driver, which was away, whether what is kept here is still wanted."""
-        for name in self._capsules():
-            self._say("", "inventory", name=name)
+        for name in self._list_process_names():
+            self._report("", "inventory", name=name)
 
-    def stop(self, name: str = "") -> None:
+    def cancel(self, name: str = "") -> None:
         """Give up what is being done for images of a capsule; without a name, for all."""
-        for of in self._savers:
-            if name in (of, ""):
-                self.give_way(of)
-        for wire, of in self._copies.items():
-            if name in (of, ""):
-                wire.hang_up()
+        for process_name in self._writers:
+            if name in (process_name, ""):
+                self.cancel_write(process_name)
+        for stream, process_name in self._transfers.items():
+            if name in (process_name, ""):
+                stream.shutdown()
 
-    def give_way(self, name: str) -> None:
+    def cancel_write(self, name: str) -> None:
         """Give up the image that is being taken of a capsule, if one is: it is to move."""
-        if name in self._savers:
-            self._savers[name].kill()
+        if name in self._writers:
+            self._writers[name].kill()
 
     def close(self) -> None:
         """Leave nothing behind."""
-        self.stop()
-        shutil.rmtree(self._folder, ignore_errors=True)
+        self.cancel()
+        shutil.rmtree(self._directory, ignore_errors=True)
 
-    def _turn(self, name: str) -> asyncio.Lock:
-        return self._turns.setdefault(name, asyncio.Lock())
+    def _get_lock(self, name: str) -> asyncio.Lock:
+        return self._locks.setdefault(name, asyncio.Lock())
 
-    def _capsules(self) -> list[str]:
+    def _list_process_names(self) -> list[str]:
         with contextlib.suppress(OSError):
-            return [each.name for each in self._folder.iterdir()]
+            return [path.name for path in self._directory.iterdir()]
         return []
 
-    def _room(self) -> int:
+    def _get_free_space(self) -> int:
         """Return how many bytes images may still take here; blocks."""
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        free = shutil.disk_usage(self._folder).free * SPARE_DISK
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        free = shutil.disk_usage(self._directory).free * MAX_FREE_DISK_FRACTION
         return max(
-            0, min(config.get_bytes("checkpoints.snapshot-quota") - directory_size(str(self._folder)), int(free))
+            0, min(config.get_bytes("checkpoints.snapshot-quota") - directory_size(str(self._directory)), int(free))
         )
 
-    def _say(self, transfer_id: str, what: str, text: str = "", **data: Any) -> None:
-        self._tell(MigrationStatus(transfer_id=transfer_id, phase=what, text=text, data=data))
+    def _report(self, transfer_id: str, phase: str, text: str = "", **data: Any) -> None:
+        self._send_status(MigrationStatus(transfer_id=transfer_id, phase=phase, text=text, data=data))
 
-    def _say_why(self, transfer_id: str, name: str, error: Exception) -> None:
-        why = str(error) or type(error).__name__
+    def _report_failure(self, transfer_id: str, name: str, error: Exception) -> None:
+        reason = str(error) or type(error).__name__
         logger.log(
-            logging.INFO if isinstance(error, MigrationError) else logging.ERROR, "no image of %s: %s", name, why
+            logging.INFO if isinstance(error, MigrationError) else logging.ERROR, "no image of %s: %s", name, reason
         )
-        self._say(transfer_id, "failed", why)
+        self._report(transfer_id, "failed", reason)
 
     # ------------------------------------------------------------ taking one
 
-    async def _save(self, order: TakeSnapshot) -> None:
+    async def _save(self, request: TakeSnapshot) -> None:
         try:
-            capsule_folder.check(order.name)
-            async with self._turn(order.name):
-                shelf = self._own.setdefault(order.name, Shelf(self._folder / order.name / checked(order.transfer_id)))
-                self._say(order.transfer_id, "saved", name=order.name, **await self._take(order, shelf))
-                if order.destination:
-                    await self._copy(order, shelf)
+            mounts.validate_name(request.name)
+            async with self._get_lock(request.name):
+                store = self._stores.setdefault(
+                    request.name, SnapshotStore(self._directory / request.name / validate_id(request.transfer_id))
+                )
+                self._report(
+                    request.transfer_id, "saved", name=request.name, **await self._take_snapshot(request, store)
+                )
+                if request.destination:
+                    await self._replicate(request, store)
         except Exception as error:  # whatever it is, the task goes on
-            self._say_why(order.transfer_id, order.name, error)
+            self._report_failure(request.transfer_id, request.name, error)
 
-    async def _take(self, order: TakeSnapshot, shelf: Shelf) -> dict[str, Any]:
+    async def _take_snapshot(self, request: TakeSnapshot, store: SnapshotStore) -> dict[str, Any]:
         """Take an image; return figures."""
-        stock, house = self._stock, self._around.house()
-        capsule = stock.capsules.get(order.name)
-        if capsule is None or house is None or capsule.transfer_id:
+        registry, container = self._registry, self._agent.get_container()
+        process = registry.processes.get(request.name)
+        if process is None or container is None or process.transfer_id:
             raise MigrationError("it has ended, or is on its way to another machine")
-        async with capsule.images:
-            helper = stock.helper()
-            inspection, manifest_fd = await stock.in_thread(helper.inspect, order.name)
-            with crossing.closing_fd(manifest_fd):
+        async with process.image_lock:
+            helper = registry.get_helper()
+            inspection, manifest_fd = await registry.run_in_thread(helper.inspect, request.name)
+            with protocol.closing_fd(manifest_fd):
                 try:
-                    if inspection.memory > (room := await stock.in_thread(self._around.room)):
+                    if inspection.memory > (free_memory := await registry.run_in_thread(self._agent.get_free_memory)):
                         raise MigrationError(
-                            f"a snapshot needs {inspection.memory >> 20} MB of memory, but {room >> 20} MB are free"
+                            f"a snapshot needs {inspection.memory >> 20} MB of memory, but {free_memory >> 20} MB are free"
                         )
-                    most = await stock.in_thread(self._room)
-                    manifest = await stock.in_thread(courier.needs_in, manifest_fd)
-                    if stock.held or capsule.transfer_id:
-                        raise MigrationError(OWNER)
-                    capsule.graphics = inspection.uses_gpu
-                    saver = WriterProcess(partial(helper.snapshot, order.name, order.transfer_id))
+                    quota = await registry.run_in_thread(self._get_free_space)
+                    manifest = await registry.run_in_thread(relay.read_manifest, manifest_fd)
+                    if registry.suspended or process.transfer_id:
+                        raise MigrationError(NODE_IN_USE)
+                    process.needs_gpu_restore = inspection.uses_gpu
+                    writer = WriterProcess(partial(helper.snapshot, request.name, request.transfer_id))
                     encoded = msgspec.json.encode(manifest).decode()
                     begin = BeginSnapshot(
-                        order.transfer_id, str(shelf.folder), saver.stream_fd, most, house.dedicated, encoded
+                        request.transfer_id, str(store.directory), writer.stream_fd, quota, container.dedicated, encoded
                     )
-                    return await self._taken_by(saver, begin, capsule, shelf)
+                    return await self._run_writer(writer, begin, process, store)
                 finally:
                     with contextlib.suppress(MigrationError):
-                        await stock.in_thread(helper.release, order.name)
+                        await registry.run_in_thread(helper.release, request.name)
 
-    async def _taken_by(
-        self, saver: WriterProcess, begin: BeginSnapshot, capsule: Capsule, shelf: Shelf
+    async def _run_writer(
+        self, writer: WriterProcess, begin: BeginSnapshot, process: ManagedProcess, store: SnapshotStore
     ) -> dict[str, Any]:
-        stock = self._stock
-        self._savers[capsule.name] = saver
-        self._around.follow(saver.pid)
-        self._around.joins(saver.pid)
-        whole = False
+        registry = self._registry
+        self._writers[process.name] = writer
+        self._agent.track(writer.pid)
+        self._agent.apply_limits(writer.pid)
+        complete = False
         try:
-            await stock.in_thread(saver.request, begin)
-            frozen = await self._stand_still(saver, capsule)
-            figures = await stock.in_thread(saver.request, StoreMemory())
-            whole = True
+            await registry.run_in_thread(writer.request, begin)
+            downtime = await self._dump(writer, process)
+            statistics = await registry.run_in_thread(writer.request, StoreMemory())
+            complete = True
         finally:
-            del self._savers[capsule.name]
-            await stock.in_thread(saver.close)
-            self._around.forget(saver.pid)
-            if not whole:
-                await stock.in_thread(shelf.trim)
-        return {**figures, "frozen": frozen}
+            del self._writers[process.name]
+            await registry.run_in_thread(writer.close)
+            self._agent.untrack(writer.pid)
+            if not complete:
+                await registry.run_in_thread(store.trim)
+        return {**statistics, "downtime": downtime}
 
-    async def _stand_still(self, saver: WriterProcess, capsule: Capsule) -> float:
+    async def _dump(self, writer: WriterProcess, process: ManagedProcess) -> float:
         """Save what must be of one moment; return for how many seconds the task stood still for it."""
-        began = time.monotonic()
-        capsule.still = True
+        start_time = time.monotonic()
+        process.held = True
         try:
-            await self._stock.in_thread(saver.request, StoreFiles())
-            if not capsule.still:
+            await self._registry.run_in_thread(writer.request, StoreFiles())
+            if not process.held:
                 raise MigrationError("a move let it go on while it was saved")
         finally:
-            self._stock.let_run(capsule)
-        return time.monotonic() - began
+            self._registry.release_hold(process)
+        return time.monotonic() - start_time
 
-    async def _copy(self, order: TakeSnapshot, shelf: Shelf) -> None:
+    async def _replicate(self, request: TakeSnapshot, store: SnapshotStore) -> None:
         """Have the agent that was named keep the image too; that one tells the driver."""
-        if self._stock.held:
-            raise MigrationError(OWNER)
-        in_thread = self._stock.in_thread
-        wire = await in_thread(self._connect, order.destination)
-        self._copies[wire] = order.name
+        if self._registry.suspended:
+            raise MigrationError(NODE_IN_USE)
+        run_in_thread = self._registry.run_in_thread
+        stream = await run_in_thread(self._connect, request.destination)
+        self._transfers[stream] = request.name
         try:
-            offered = Offer(order.name, order.transfer_id)
-            await in_thread(images_travel.send_copy, wire, offered, shelf, order.transfer_id)
+            offer = TransferOffer(request.name, request.transfer_id)
+            await run_in_thread(replication.send_replica, stream, offer, store, request.transfer_id)
         finally:
-            del self._copies[wire]
-            wire.close()
+            del self._transfers[stream]
+            stream.close()
 
     # ------------------------------------------------------------ others'
 
-    async def keep_copy(self, wire: Wire, offered: Offer) -> None:
+    async def receive_replica(self, stream: RecordStream, offer: TransferOffer) -> None:
         """Keep an image that another agent sends.
 
         Raises:
             MigrationError: there is no room, or the owner is there.
         """
-        if self._stock.held:
+        if self._registry.suspended:
             raise MigrationError("its owner is there")
-        in_thread, images = self._stock.in_thread, self._folder / offered.name
-        self._copies[wire] = offered.name
+        run_in_thread, directory = self._registry.run_in_thread, self._directory / offer.name
+        self._transfers[stream] = offer.name
         try:
-            async with self._turn(offered.name):
-                room = await in_thread(self._room)
-                found = await in_thread(images_travel.keep_copy, wire, images, checked(offered.transfer_id), room)
+            async with self._get_lock(offer.name):
+                quota = await run_in_thread(self._get_free_space)
+                statistics = await run_in_thread(
+                    replication.receive_replica, stream, directory, validate_id(offer.transfer_id), quota
+                )
         finally:
-            del self._copies[wire]
-        self._say(offered.transfer_id, "replicated", name=offered.name, **found)
-        await in_thread(wire.say)
+            del self._transfers[stream]
+        self._report(offer.transfer_id, "replicated", name=offer.name, **statistics)
+        await run_in_thread(stream.send_message)
 
-    async def _keep_only(self, name: str, keep: tuple[str, ...]) -> None:
+    async def _prune(self, name: str, keep: tuple[str, ...]) -> None:
         """Remove what is of no use any more."""
-        capsule_folder.check(name)
+        mounts.validate_name(name)
         if not keep:
-            self.stop(name)
-        async with self._turn(name):
-            await self._stock.in_thread(_keep, self._folder / name, keep)
-            if name in self._own and not self._own[name].folder.exists():
+            self.cancel(name)
+        async with self._get_lock(name):
+            await self._registry.run_in_thread(_prune_stores, self._directory / name, keep)
+            if name in self._stores and not self._stores[name].directory.exists():
                 # The next one begins with blocks of its own: a copy of this shelf may still be somewhere.
-                del self._own[name]
+                del self._stores[name]
 
     # ------------------------------------------------------------ going on
 
-    async def _revive(self, order: StartMigration) -> None:
+    async def _restore(self, request: StartMigration) -> None:
         """Send a task to another agent, or to this one, from the first of its images here that is whole."""
-        in_thread = self._stock.in_thread
+        run_in_thread = self._registry.run_in_thread
         try:
-            capsule_folder.check(order.name)
-            async with self._turn(order.name):
-                shelf, image = await in_thread(_first_whole, self._folder / order.name, order.snapshots)
-                wire = await in_thread(self._connect, order.destination)
+            mounts.validate_name(request.name)
+            async with self._get_lock(request.name):
+                store, snapshot_id = await run_in_thread(
+                    _find_intact_snapshot, self._directory / request.name, request.snapshots
+                )
+                stream = await run_in_thread(self._connect, request.destination)
                 try:
-                    offered = Offer(order.name, order.transfer_id)
-                    await in_thread(images_travel.revive, wire, offered, shelf, image)
+                    offer = TransferOffer(request.name, request.transfer_id)
+                    await run_in_thread(replication.send_for_restore, stream, offer, store, snapshot_id)
                 finally:
-                    wire.close()
+                    stream.close()
         except Exception as error:  # somebody waits for it
-            self._say_why(order.transfer_id, order.name, error)
+            self._report_failure(request.transfer_id, request.name, error)
 
 
-def _shelves(folder: Path) -> list[Shelf]:
+def _list_stores(directory: Path) -> list[SnapshotStore]:
     with contextlib.suppress(OSError):
-        return [Shelf(each) for each in folder.iterdir()]
+        return [SnapshotStore(path) for path in directory.iterdir()]
     return []
 
 
-def _keep(folder: Path, images: tuple[str, ...]) -> None:
-    for shelf in _shelves(folder):
-        shelf.keep(images)
+def _prune_stores(directory: Path, snapshot_ids: tuple[str, ...]) -> None:
+    for store in _list_stores(directory):
+        store.prune(snapshot_ids)
     with contextlib.suppress(OSError):  # there is one left
-        folder.rmdir()
+        directory.rmdir()
 
 
-def _first_whole(folder: Path, images: tuple[str, ...]) -> tuple[Shelf, str]:
+def _find_intact_snapshot(directory: Path, snapshot_ids: tuple[str, ...]) -> tuple[SnapshotStore, str]:
     """Return the first of these images that is whole, and where it lies.
 
     Raises:
         MigrationError: none of them is.
     """
-    why = "its images are not here any more"
-    for image in images:
-        for shelf in _shelves(folder):
-            if image in shelf.images():
+    reason = "its images are not here any more"
+    for snapshot_id in snapshot_ids:
+        for store in _list_stores(directory):
+            if snapshot_id in store.list_snapshots():
                 try:
-                    shelf.check(image)
+                    store.verify(snapshot_id)
                 except MigrationError as error:
-                    logger.warning("%s: %s", folder.name, error)
-                    why = str(error)
+                    logger.warning("%s: %s", directory.name, error)
+                    reason = str(error)
                 else:
-                    return shelf, image
-    raise MigrationError(why)
+                    return store, snapshot_id
+    raise MigrationError(reason)

@@ -21,23 +21,30 @@ import msgspec
 
 from computemesh.node_agent.executors.process.channel import OUTBOX_FILE, generation_filename
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.transfer.archive import END, FILE, IMAGE_PIECE, MANIFEST, PIECE, Packing
-from computemesh.node_agent.migration.transfer.hmac import Seal
-from computemesh.node_agent.migration.transfer.stream import Wire
+from computemesh.node_agent.migration.transfer.archive import (
+    CHUNK_SIZE,
+    END,
+    FILE,
+    IMAGE_CHUNK,
+    MANIFEST,
+    AdaptiveCompressor,
+)
+from computemesh.node_agent.migration.transfer.hmac import RecordHmac
+from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.node_agent.platforms.linux.namespaces import punch_hole
 
-BLOCK = 4096
+BLOCK_SIZE = 4096
 """Bytes. What changes of a process's memory changes by pages."""
-HASH = 16
+HASH_SIZE = 16
 """Bytes of a block's hash."""
-BLOCKS, INDEX = "blocks", "index"
-TICKET = re.compile(r"[0-9a-f]{16}")
+BLOCKS_FILE, INDEX_FILE = "blocks", "index"
+ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 
-Runs = Sequence[tuple[int, int]]
+Extents = Sequence[tuple[int, int]]
 """Blocks: the number of the first, and how many follow each other; several of them in order."""
 
 
-class Record(msgspec.Struct, frozen=True, array_like=True):
+class IndexEntry(msgspec.Struct, frozen=True, array_like=True):
     """One record of a move, with its data or where these are."""
 
     kind: bytes
@@ -46,23 +53,23 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     size: int
     data: bytes = b""
     """Of a short one, which has no blocks."""
-    runs: list[tuple[int, int]] = []
+    extents: list[tuple[int, int]] = []
     hashes: bytes = b""
     """One after the other, of each block."""
 
 
-def checked(transfer_id: str) -> str:
+def validate_id(transfer_id: str) -> str:
     """Let no other name than an image's pass: paths are made of it.
 
     Raises:
         MigrationError: it is none.
     """
-    if not TICKET.fullmatch(transfer_id):
+    if not ID_PATTERN.fullmatch(transfer_id):
         raise MigrationError(f"{transfer_id!r} is no image's name")
     return transfer_id
 
 
-def write(file: int, data: bytes | bytearray, start: int) -> None:
+def write_at(file: int, data: bytes | bytearray, start: int) -> None:
     """Write all of `data` at a place in a file."""
     view = memoryview(data)
     while view:
@@ -70,46 +77,46 @@ def write(file: int, data: bytes | bytearray, start: int) -> None:
         view, start = view[written:], start + written
 
 
-def joined(runs: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+def merge_extents(extents: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
     """Return the same blocks in order, each once."""
-    found: list[tuple[int, int]] = []
-    for first, count in sorted(runs):
+    result: list[tuple[int, int]] = []
+    for first, count in sorted(extents):
         end = first + count
-        if found and first <= sum(found[-1]):
-            before = found[-1][0]
-            found[-1] = before, max(end, sum(found[-1])) - before
+        if result and first <= sum(result[-1]):
+            start = result[-1][0]
+            result[-1] = start, max(end, sum(result[-1])) - start
         else:
-            found.append((first, count))
-    return found
+            result.append((first, count))
+    return result
 
 
-def without(runs: Runs, others: Runs) -> list[tuple[int, int]]:
+def subtract_extents(extents: Extents, others: Extents) -> list[tuple[int, int]]:
     """Return the blocks of `runs` that are not among `others`; both are in order."""
-    found: list[tuple[int, int]] = []
-    at = 0
-    for first, count in runs:
+    result: list[tuple[int, int]] = []
+    cursor = 0
+    for first, count in extents:
         start, end = first, first + count
-        while at < len(others) and sum(others[at]) <= start:
-            at += 1
-        for place in range(at, len(others)):
-            other, length = others[place]
+        while cursor < len(others) and sum(others[cursor]) <= start:
+            cursor += 1
+        for index in range(cursor, len(others)):
+            other, length = others[index]
             if other >= end:
                 break
             if other > start:
-                found.append((start, other - start))
+                result.append((start, other - start))
             start = max(start, other + length)
         if start < end:
-            found.append((start, end - start))
-    return found
+            result.append((start, end - start))
+    return result
 
 
 @dataclass(frozen=True, slots=True)
-class Shelf:
+class SnapshotStore:
     """The folder of some images of one capsule; all functions block."""
 
-    folder: Path
+    directory: Path
 
-    def hashing(self) -> Callable[[bytes | memoryview], bytes]:
+    def create_hasher(self) -> Callable[[bytes | memoryview], bytes]:
         """Return what tells by what a block is known on this shelf.
 
         GMAC, which takes less than half of SHA-256's time. Blocks with the same one can be made only by who knows its
@@ -118,170 +125,170 @@ class Shelf:
         """
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # not before there are images
 
-        return partial(AESGCM(sha256(self.folder.name.encode()).digest()).encrypt, bytes(12), b"")
+        return partial(AESGCM(sha256(self.directory.name.encode()).digest()).encrypt, bytes(12), b"")
 
-    def images(self) -> list[str]:
+    def list_snapshots(self) -> list[str]:
         """Return the names of those that are whole, newest first."""
         with suppress(OSError):
-            found = [each for each in self.folder.iterdir() if TICKET.fullmatch(each.name)]
-            return [each.name for each in sorted(found, key=lambda each: each.stat().st_mtime_ns, reverse=True)]
+            paths = [path for path in self.directory.iterdir() if ID_PATTERN.fullmatch(path.name)]
+            return [path.name for path in sorted(paths, key=lambda path: path.stat().st_mtime_ns, reverse=True)]
         return []
 
-    def records(self, image: str) -> list[Record]:
+    def read_index(self, snapshot_id: str) -> list[IndexEntry]:
         """Return what an image consists of.
 
         Raises:
             MigrationError: it is not here, or not what it was.
         """
         try:
-            said = (self.folder / checked(image) / INDEX).read_bytes()
-            digest, packed = said[:32], said[32:]
-            if sha256(packed).digest() == digest:
-                return msgspec.msgpack.decode(packed, type=list[Record])
+            contents = (self.directory / validate_id(snapshot_id) / INDEX_FILE).read_bytes()
+            digest, payload = contents[:32], contents[32:]
+            if sha256(payload).digest() == digest:
+                return msgspec.msgpack.decode(payload, type=list[IndexEntry])
         except (OSError, msgspec.DecodeError) as error:
-            raise MigrationError(f"the image {image} cannot be read: {error}") from None
-        raise MigrationError(f"the image {image} is damaged")
+            raise MigrationError(f"the image {snapshot_id} cannot be read: {error}") from None
+        raise MigrationError(f"the image {snapshot_id} is damaged")
 
-    def runs_of(self, images: Iterable[str]) -> list[tuple[int, int]]:
+    def get_extents(self, snapshot_ids: Iterable[str]) -> list[tuple[int, int]]:
         """Return the blocks that any of these images needs; a damaged one needs none."""
-        found: list[tuple[int, int]] = []
-        for image in images:
+        result: list[tuple[int, int]] = []
+        for snapshot_id in snapshot_ids:
             with suppress(MigrationError):
-                found += [run for record in self.records(image) for run in record.runs]
-        return joined(found)
+                result += [extent for record in self.read_index(snapshot_id) for extent in record.extents]
+        return merge_extents(result)
 
-    def data_of(self, blocks: int, record: Record) -> bytes:
+    def read_data(self, blocks_fd: int, record: IndexEntry) -> bytes:
         """Return a record's data, read from the opened file of blocks.
 
         Raises:
             MigrationError: they are not what they were.
         """
-        if not record.runs:
+        if not record.extents:
             return record.data
-        if max(record.size, sum(count for _, count in record.runs) * BLOCK) > PIECE:
+        if max(record.size, sum(count for _, count in record.extents) * BLOCK_SIZE) > CHUNK_SIZE:
             raise MigrationError("an image of it claims more in a piece than there can be")
-        data = b"".join(os.pread(blocks, count * BLOCK, first * BLOCK) for first, count in record.runs)
-        data, hash_of = data[: record.size], self.hashing()
-        hashes = b"".join(hash_of(data[start : start + BLOCK]) for start in range(0, record.size, BLOCK))
+        data = b"".join(os.pread(blocks_fd, count * BLOCK_SIZE, first * BLOCK_SIZE) for first, count in record.extents)
+        data, hash_block = data[: record.size], self.create_hasher()
+        hashes = b"".join(hash_block(data[start : start + BLOCK_SIZE]) for start in range(0, record.size, BLOCK_SIZE))
         if len(data) < record.size or hashes != record.hashes:
             raise MigrationError("an image of it is damaged")
         return data
 
-    def opened(self, flags: int = os.O_RDONLY) -> int:
+    def open_blocks(self, flags: int = os.O_RDONLY) -> int:
         """Open the file of blocks.
 
         Raises:
             OSError: it cannot be.
         """
-        return os.open(self.folder / BLOCKS, flags | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        return os.open(self.directory / BLOCKS_FILE, flags | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
 
-    def check(self, image: str) -> None:
+    def verify(self, snapshot_id: str) -> None:
         """Read an image through.
 
         Raises:
             MigrationError: it is not here whole.
         """
         try:
-            blocks = self.opened()
+            blocks_fd = self.open_blocks()
         except OSError as error:
-            raise MigrationError(f"the image {image} cannot be read: {error}") from None
+            raise MigrationError(f"the image {snapshot_id} cannot be read: {error}") from None
         try:
-            for record in self.records(image):
-                self.data_of(blocks, record)
+            for record in self.read_index(snapshot_id):
+                self.read_data(blocks_fd, record)
         finally:
-            os.close(blocks)
+            os.close(blocks_fd)
 
-    def add(self, image: str, index: bytes, manifest: bytes) -> None:
+    def commit(self, snapshot_id: str, index: bytes, manifest: bytes) -> None:
         """Put an image on the shelf whose blocks are there. From now on it counts as whole.
 
         Raises:
             OSError: there is no room.
         """
-        making = self.folder / f".{checked(image)}"
-        shutil.rmtree(making, ignore_errors=True)
-        making.mkdir(mode=0o700)
-        (making / INDEX).write_bytes(index)
-        (making / MANIFEST).write_bytes(manifest)
-        making.rename(self.folder / image)
+        staging = self.directory / f".{validate_id(snapshot_id)}"
+        shutil.rmtree(staging, ignore_errors=True)
+        staging.mkdir(mode=0o700)
+        (staging / INDEX_FILE).write_bytes(index)
+        (staging / MANIFEST).write_bytes(manifest)
+        staging.rename(self.directory / snapshot_id)
 
-    def keep(self, images: Collection[str]) -> None:
+    def prune(self, snapshot_ids: Collection[str]) -> None:
         """Remove all other images, and give back the room that they alone needed; with the last one all goes."""
-        there = self.images()
-        left = [each for each in there if each in images]
-        if not left:
-            shutil.rmtree(self.folder, ignore_errors=True)
-        elif gone := [each for each in there if each not in images]:
-            unused = without(self.runs_of(gone), self.runs_of(left))
-            for each in gone:
-                shutil.rmtree(self.folder / each, ignore_errors=True)
+        existing = self.list_snapshots()
+        retained = [snapshot_id for snapshot_id in existing if snapshot_id in snapshot_ids]
+        if not retained:
+            shutil.rmtree(self.directory, ignore_errors=True)
+        elif expired := [snapshot_id for snapshot_id in existing if snapshot_id not in snapshot_ids]:
+            unused = subtract_extents(self.get_extents(expired), self.get_extents(retained))
+            for snapshot_id in expired:
+                shutil.rmtree(self.directory / snapshot_id, ignore_errors=True)
             with suppress(OSError):  # not every file system can
-                self._give_back(unused)
+                self._free_blocks(unused)
 
-    def _give_back(self, runs: Runs) -> None:
-        blocks = self.opened(os.O_RDWR)
+    def _free_blocks(self, extents: Extents) -> None:
+        blocks_fd = self.open_blocks(os.O_RDWR)
         try:
-            for first, count in runs:
-                punch_hole(blocks, first * BLOCK, count * BLOCK)
+            for first, count in extents:
+                punch_hole(blocks_fd, first * BLOCK_SIZE, count * BLOCK_SIZE)
         finally:
-            os.close(blocks)
+            os.close(blocks_fd)
 
-    def end(self) -> int:
+    def _count_blocks(self) -> int:
         """Return the number of the first block that no image has ever used."""
-        return max((sum(run) for run in self.runs_of(self.images())), default=0)
+        return max((sum(extent) for extent in self.get_extents(self.list_snapshots())), default=0)
 
     def trim(self) -> None:
         """Give back what an image has left that did not come to its end."""
         with suppress(OSError):
-            if self.images():
-                os.truncate(self.folder / BLOCKS, self.end() * BLOCK)
+            if self.list_snapshots():
+                os.truncate(self.directory / BLOCKS_FILE, self._count_blocks() * BLOCK_SIZE)
             else:
-                shutil.rmtree(self.folder)
+                shutil.rmtree(self.directory)
 
 
-def packed(records: Sequence[Record]) -> bytes:
+def encode_index(records: Sequence[IndexEntry]) -> bytes:
     """Return an image's index, as `Shelf.records` reads it."""
-    found = msgspec.msgpack.encode(records)
-    return sha256(found).digest() + found
+    payload = msgspec.msgpack.encode(records)
+    return sha256(payload).digest() + payload
 
 
-Piece = tuple[bytes, bytes, int, bytes | memoryview]
+StreamRecord = tuple[bytes, bytes, int, bytes | memoryview]
 """A record: kind, name, number and data."""
-EMPTY = bytes(16)
+EMPTY_FILE_METADATA = bytes(16)
 """What `baggage` says of a file without contents: its size and when it changed."""
 
 
-def play(pieces: Iterable[Piece], target: Wire, transfer_id: str, own: Seal) -> None:
+def replay(records: Iterable[StreamRecord], target: RecordStream, transfer_id: str, stored_hmac: RecordHmac) -> None:
     """Send an image's records as the move `transfer_id`; their end only if they carry the image's `own` seal.
 
     Raises:
         MigrationError: they do not, or the target is gone.
     """
-    packing, given = Packing(), b""
-    for kind, name, number, data in pieces:
+    compressor, signature = AdaptiveCompressor(), b""
+    for kind, name, number, data in records:
         if kind == END:
-            given = bytes(data)
+            signature = bytes(data)
             break
-        own.add(kind, name, number, data)
+        stored_hmac.update(kind, name, number, data)
         if (kind, name) == (FILE, OUTBOX_FILE.encode()):
             # Another copy may have said something else after that.
-            said = int.from_bytes(data[:8], "big")
-            target.send(FILE, generation_filename(said, transfer_id).encode(), 0o644, EMPTY)
-        if kind == IMAGE_PIECE:
-            kind, data = packing.packed(memoryview(data), target.speed)
+            output_size = int.from_bytes(data[:8], "big")
+            target.send(FILE, generation_filename(output_size, transfer_id).encode(), 0o644, EMPTY_FILE_METADATA)
+        if kind == IMAGE_CHUNK:
+            kind, data = compressor.encode(memoryview(data), target.speed)
         target.send(kind, name, number, data)
-    if not own.is_right(given):
+    if not stored_hmac.verify(signature):
         raise MigrationError("its image is not what a machine with this one's key has saved, or was changed since")
     target.send(END)
 
 
-def pieces_of(wire: Wire) -> Iterator[Piece]:
+def iter_records(stream: RecordStream) -> Iterator[StreamRecord]:
     """Yield the records that come, up to their end; each one's data only until the next.
 
     Raises:
         MigrationError: the other end is gone, or sends more in one than there can be.
     """
-    piece, kind = memoryview(bytearray(PIECE)), b""
+    buffer, kind = memoryview(bytearray(CHUNK_SIZE)), b""
     while kind != END:
-        record = wire.take(piece)
+        record = stream.receive(buffer)
         kind = record[0]
         yield record

@@ -15,14 +15,22 @@ from math import inf
 from pathlib import Path
 
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.snapshots.store import BLOCK, HASH, Record, Shelf, packed, pieces_of, write
-from computemesh.node_agent.migration.transfer.relay import SERVICE
-from computemesh.node_agent.migration.transfer.stream import WORD, Wire
+from computemesh.node_agent.migration.snapshots.store import (
+    BLOCK_SIZE,
+    HASH_SIZE,
+    IndexEntry,
+    SnapshotStore,
+    encode_index,
+    iter_records,
+    write_at,
+)
+from computemesh.node_agent.migration.transfer.relay import HELPER_PEER
+from computemesh.node_agent.migration.transfer.stream import MESSAGE, RecordStream
 from computemesh.node_agent.platforms.processes import lower_own_priority
 from computemesh.protocol.base import Message
 from computemesh.protocol.channel import Channel, PipeTransport
 
-SHORT = 256
+MAX_INLINE_SIZE = 256
 """Bytes of data that stand in the image's index."""
 
 
@@ -47,28 +55,30 @@ class StoreMemory(Message, frozen=True, tag="store-memory"):
     """Request to store the CRIU images and commit the snapshot. The result has statistics."""
 
 
-class Tape:
+class BlockWriter:
     """Takes the records of a move as a `Wire` does, and keeps them; what the newest image has already it keeps once."""
 
     speed = inf
     """What is kept here is not compressed for a slow way."""
 
-    def __init__(self, shelf: Shelf, room: int) -> None:
-        self._room = room
-        self.records: list[Record] = []
-        self._known: dict[bytes, int] = {}
-        self._hash_of = shelf.hashing()
-        for image in shelf.images()[:1]:
+    def __init__(self, store: SnapshotStore, quota: int) -> None:
+        self._quota = quota
+        self.records: list[IndexEntry] = []
+        self._block_by_hash: dict[bytes, int] = {}
+        self._hash_block = store.create_hasher()
+        for snapshot_id in store.list_snapshots()[:1]:
             with suppress(MigrationError):  # of one that is damaged nothing is used
-                for record in shelf.records(image):
-                    blocks = (block for first, count in record.runs for block in range(first, first + count))
-                    hashes = (record.hashes[at : at + HASH] for at in range(0, len(record.hashes), HASH))
-                    self._known.update(zip(hashes, blocks, strict=True))
-        shelf.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._blocks = shelf.opened(os.O_RDWR | os.O_CREAT)
-        self._next = -(-os.fstat(self._blocks).st_size // BLOCK)
+                for record in store.read_index(snapshot_id):
+                    blocks = (block for first, count in record.extents for block in range(first, first + count))
+                    hashes = (
+                        record.hashes[offset : offset + HASH_SIZE] for offset in range(0, len(record.hashes), HASH_SIZE)
+                    )
+                    self._block_by_hash.update(zip(hashes, blocks, strict=True))
+        store.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._blocks_fd = store.open_blocks(os.O_RDWR | os.O_CREAT)
+        self._next_block = -(-os.fstat(self._blocks_fd).st_size // BLOCK_SIZE)
         """The block that is written next."""
-        self.size = self.kept = 0
+        self.size = self.new_bytes = 0
         """Bytes of all records, and how many of them were new."""
 
     def send(self, kind: bytes, name: bytes = b"", number: int = 0, data: bytes | memoryview = b"") -> None:
@@ -78,59 +88,67 @@ class Tape:
             MigrationError: there is no room for it.
         """
         size = len(data)
-        if size <= SHORT:
-            self.records.append(Record(kind, name, number, size, bytes(data)))
+        if size <= MAX_INLINE_SIZE:
+            self.records.append(IndexEntry(kind, name, number, size, bytes(data)))
             return
-        runs: list[tuple[int, int]] = []
-        hashes, new = bytearray(), list[memoryview]()
-        view, known, hash_of, start, after = memoryview(data), self._known, self._hash_of, self._next, -1
-        for at in range(0, size, BLOCK):
-            block = view[at : at + BLOCK]
-            found = hash_of(block)
-            hashes += found
-            place = known.setdefault(found, start + len(new))
-            if place == start + len(new):
-                new.append(block)
-            if place == after:
-                runs[-1] = runs[-1][0], runs[-1][1] + 1
+        extents: list[tuple[int, int]] = []
+        hashes, new_blocks = bytearray(), list[memoryview]()
+        view, by_hash, hash_block, start, extent_end = (
+            memoryview(data),
+            self._block_by_hash,
+            self._hash_block,
+            self._next_block,
+            -1,
+        )
+        for offset in range(0, size, BLOCK_SIZE):
+            block = view[offset : offset + BLOCK_SIZE]
+            digest = hash_block(block)
+            hashes += digest
+            index = by_hash.setdefault(digest, start + len(new_blocks))
+            if index == start + len(new_blocks):
+                new_blocks.append(block)
+            if index == extent_end:
+                extents[-1] = extents[-1][0], extents[-1][1] + 1
             else:
-                runs.append((place, 1))
-            after = place + 1
-        self._write(b"".join(new), len(new))
+                extents.append((index, 1))
+            extent_end = index + 1
+        self._write(b"".join(new_blocks), len(new_blocks))
         self.size += size
-        self.records.append(Record(kind, name, number, size, runs=runs, hashes=bytes(hashes)))
+        self.records.append(IndexEntry(kind, name, number, size, extents=extents, hashes=bytes(hashes)))
 
     def _write(self, data: bytes, blocks: int) -> None:
-        self.kept += len(data)
-        if self.kept > self._room:
+        self.new_bytes += len(data)
+        if self.new_bytes > self._quota:
             raise MigrationError(
                 "there is no room for it where images are kept (computemesh.checkpoints.snapshot-quota)"
             )
-        write(self._blocks, data, self._next * BLOCK)
-        self._next += blocks
+        write_at(self._blocks_fd, data, self._next_block * BLOCK_SIZE)
+        self._next_block += blocks
 
 
 class _SnapshotWriter:
     def __init__(self, request: BeginSnapshot) -> None:
         self._request = request
-        self._store = Shelf(Path(request.directory))
-        self._recorder = Tape(self._store, request.quota)
-        self._helper = Wire(socket.socket(fileno=request.stream_fd), SERVICE)
-        self._helper.hear()
+        self._store = SnapshotStore(Path(request.directory))
+        self._recorder = BlockWriter(self._store, request.quota)
+        self._helper = RecordStream(socket.socket(fileno=request.stream_fd), HELPER_PEER)
+        self._helper.receive_message()
 
     def store_files(self) -> None:
-        self._helper.say()
+        self._helper.send_message()
         self._store_records()
 
     def store_memory(self) -> dict[str, float]:
         lower_own_priority(self._request.dedicated)
         self._store_records()
-        self._store.add(self._request.snapshot_id, packed(self._recorder.records), self._request.manifest.encode())
-        return {"bytes": self._recorder.size, "kept": self._recorder.kept, "busy": time.process_time()}
+        self._store.commit(
+            self._request.snapshot_id, encode_index(self._recorder.records), self._request.manifest.encode()
+        )
+        return {"bytes": self._recorder.size, "new_bytes": self._recorder.new_bytes, "cpu_seconds": time.process_time()}
 
     def _store_records(self) -> None:
-        for record in pieces_of(self._helper):
-            if record[0] == WORD:
+        for record in iter_records(self._helper):
+            if record[0] == MESSAGE:
                 return
             self._recorder.send(*record)
 

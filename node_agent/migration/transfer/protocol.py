@@ -32,24 +32,24 @@ import msgspec
 
 from computemesh.node_agent.migration import MigrationError
 from computemesh.node_agent.migration.compatibility import Manifest
-from computemesh.node_agent.migration.container.mounts import check
-from computemesh.node_agent.migration.postcopy.transport import follow
-from computemesh.node_agent.migration.transfer.archive import send_folder, send_images
-from computemesh.node_agent.migration.transfer.stream import Wire
+from computemesh.node_agent.migration.container.mounts import validate_name
+from computemesh.node_agent.migration.postcopy.transport import relay_pages
+from computemesh.node_agent.migration.transfer.archive import send_directory, send_images
+from computemesh.node_agent.migration.transfer.stream import RecordStream
 
-SHORT_WORD = 1024
+MAX_OFFER_SIZE = 1024
 """Bytes of what a stranger may say."""
-SLACK = 64 << 20
+DISK_MARGIN = 64 << 20
 """Bytes that a capsule's files may have grown by while it was being looked at."""
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class TransferOffer:
     """Which capsule it is about."""
 
     name: str
     transfer_id: str
-    follows: bool = False
+    post_copy: bool = False
     """Its memory comes behind it, while it runs."""
 
 
@@ -65,96 +65,105 @@ def closing_fd(fd: int) -> Iterator[int]:
 # ---------------------------------------------------------------- the source
 
 
-def offer(wire: Wire, offered: Offer, manifest: Manifest) -> dict[str, Any]:
+def send_offer(stream: RecordStream, offer: TransferOffer, manifest: Manifest) -> dict[str, Any]:
     """Ask the target whether it can take the capsule that `manifest` describes; return its welcome.
 
     Raises:
         MigrationError: it cannot, with its reason; as all functions here, also when the connection breaks.
     """
-    wire.say(name=offered.name, transfer_id=offered.transfer_id, post_copy=offered.follows)
-    wire.say(manifest=msgspec.to_builtins(manifest))
-    return wire.hear()
+    stream.send_message(name=offer.name, transfer_id=offer.transfer_id, post_copy=offer.post_copy)
+    stream.send_message(manifest=msgspec.to_builtins(manifest))
+    return stream.receive_message()
 
 
-def send(wire: Wire, images: int, folder: Path, dump: Callable[[], object], follows: bool = False) -> dict[str, Any]:
+def send_process(
+    stream: RecordStream, images_fd: int, directory: Path, dump: Callable[[], object], post_copy: bool = False
+) -> dict[str, Any]:
     """Have the capsule saved, and send its images meanwhile; then its folder. Return figures of it.
 
     Unless its memory follows it stands at the target then, ready to go on.
     """
-    began, written = time.monotonic(), threading.Event()
-    trouble: list[Exception] = []
+    start_time, written = time.monotonic(), threading.Event()
+    errors: list[Exception] = []
 
-    def stream() -> None:
+    def stream_images() -> None:
         try:
-            send_images(wire, images, written)
+            send_images(stream, images_fd, written)
         except Exception as error:  # it is raised below, where somebody waits
-            trouble.append(error)
+            errors.append(error)
 
-    sender = threading.Thread(target=stream, name="images", daemon=True)
+    sender = threading.Thread(target=stream_images, name="images", daemon=True)
     sender.start()
     try:
         dump()
     except MigrationError:
         # What is on its way is of no use, and the other end learns it by the connection's end.
-        wire.close()
+        stream.close()
         raise
     finally:
-        saved = time.monotonic()
+        dump_end = time.monotonic()
         written.set()
         sender.join()
-    if trouble:
-        raise trouble[0]
-    send_folder(wire, folder)
-    if not follows:
-        wire.hear()
-    return {"bytes": wire.sent, "saved": saved - began, "frozen": time.monotonic() - began, "post_copy": follows}
+    if errors:
+        raise errors[0]
+    send_directory(stream, directory)
+    if not post_copy:
+        stream.receive_message()
+    return {
+        "bytes": stream.bytes_sent,
+        "dump_seconds": dump_end - start_time,
+        "downtime": time.monotonic() - start_time,
+        "post_copy": post_copy,
+    }
 
 
-def let_speak(wire: Wire, figures: dict[str, Any]) -> None:
+def hand_off(stream: RecordStream, statistics: dict[str, Any]) -> None:
     """Have the target tell the driver that the capsule is there; when this returns both copies wait for the scheduler.
 
     Raises:
         MigrationError: the target could not, and has ended its copy. Nobody but us has the capsule now.
     """
-    said: dict[str, Any] = {}
+    message: dict[str, Any] = {}
     # Whatever breaks now, the target may have spoken or not: the scheduler will say.
     with suppress(MigrationError, ValueError):
-        wire.say(**figures)
-        said = wire.answer()
-    if said.get("error"):
-        raise MigrationError(f"{wire.peer.name}: {said['error']}")
+        stream.send_message(**statistics)
+        message = stream.receive_unchecked()
+    if message.get("error"):
+        raise MigrationError(f"{stream.peer.name}: {message['error']}")
 
 
-def let_follow(wire: Wire, figures: dict[str, Any], pages: Wire) -> None:
+def hand_off_post_copy(stream: RecordStream, statistics: dict[str, Any], pages: RecordStream) -> None:
     """Have the target make the capsule and speak, and give it its memory until it has all, or one of us has ended.
 
     Whatever breaks: the scheduler will say what becomes of the copy here.
     """
     with suppress(MigrationError):
-        wire.say(**figures)
-        follow(wire, pages)
+        stream.send_message(**statistics)
+        relay_pages(stream, pages)
 
 
 # ---------------------------------------------------------------- the target
 
 
-def hear_offer(wire: Wire) -> Offer:
+def receive_offer(stream: RecordStream) -> TransferOffer:
     """Return which capsule another agent offers; no more is read of one that nobody has announced."""
-    said = wire.answer(SHORT_WORD)
-    offered = Offer(str(said.get("name")), str(said.get("transfer_id")), said.get("post_copy") is True)
-    check(offered.name)
-    return offered
+    message = stream.receive_unchecked(MAX_OFFER_SIZE)
+    offer = TransferOffer(str(message.get("name")), str(message.get("transfer_id")), message.get("post_copy") is True)
+    validate_name(offer.name)
+    return offer
 
 
-def hear_needs(wire: Wire) -> Manifest:
+def receive_manifest(stream: RecordStream) -> Manifest:
     """Return what the offered capsule needs."""
     try:
-        return msgspec.convert(wire.hear().get("manifest"), Manifest)
+        return msgspec.convert(stream.receive_message().get("manifest"), Manifest)
     except msgspec.ValidationError as error:
-        raise MigrationError(f"{wire.peer.name} says what it needs in words that are not known here: {error}") from None
+        raise MigrationError(
+            f"{stream.peer.name} says what it needs in words that are not known here: {error}"
+        ) from None
 
 
-def wait_for_word(wire: Wire) -> dict[str, Any]:
+def wait_for_handoff(stream: RecordStream) -> dict[str, Any]:
     """Say that the capsule is here, and wait until its source leaves it to the scheduler; return the move's figures."""
-    wire.say()
-    return wire.hear()
+    stream.send_message()
+    return stream.receive_message()

@@ -12,114 +12,117 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration import compatibility as preflight
+from computemesh.node_agent.migration import MigrationError, compatibility
 from computemesh.node_agent.migration.compatibility import Manifest
 from computemesh.node_agent.migration.helper.client import replay_snapshot
 from computemesh.node_agent.migration.helper.protocol import ReplaySnapshot
-from computemesh.node_agent.migration.snapshots.store import Piece, pieces_of
+from computemesh.node_agent.migration.snapshots.store import StreamRecord, iter_records
 from computemesh.node_agent.migration.transfer.archive import END
-from computemesh.node_agent.migration.transfer.stream import Wire
+from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.security.certificates import Peer, Role
 
-SERVICE = Peer(Role.NODE, "this machine's service for moving", 0)
+HELPER_PEER = Peer(Role.NODE, "this machine's service for moving", 0)
 T = TypeVar("T")
-Work = Callable[[int], T]
+HelperCall = Callable[[int], T]
 """Has the service write to, or read from, a descriptor, and returns when it is done."""
 
 
-def needs_in(manifest: int) -> Manifest:
+def read_manifest(manifest_fd: int) -> Manifest:
     """Return what the capsule needs that the open file `manifest` describes.
 
     Root's own program does not know what is installed for tasks: that is added.
     """
-    with open(manifest, "rb", closefd=False) as file:
-        found = msgspec.json.decode(file.read(), type=Manifest)
-    return replace(found, packages=preflight.packages())
+    with open(manifest_fd, "rb", closefd=False) as file:
+        manifest = msgspec.json.decode(file.read(), type=Manifest)
+    return replace(manifest, packages=compatibility.list_packages())
 
 
-def keep_manifest(manifest: int, wanted: Manifest) -> None:
+def write_manifest(manifest_fd: int, manifest: Manifest) -> None:
     """Write down what a capsule that comes needs, if what is installed here is what it had.
 
     Raises:
         MigrationError: it is not.
     """
-    if why := preflight.other_package(wanted.packages, preflight.packages()):
-        raise MigrationError(why)
-    with open(manifest, "wb", closefd=False) as file:
-        file.write(msgspec.json.encode(replace(wanted, packages={})))
+    if reason := compatibility.find_package_mismatch(manifest.packages, compatibility.list_packages()):
+        raise MigrationError(reason)
+    with open(manifest_fd, "wb", closefd=False) as file:
+        file.write(msgspec.json.encode(replace(manifest, packages={})))
 
 
-def send(wire: Wire, save: Work[dict[str, Any]], follows: bool) -> tuple[dict[str, Any], Wire]:
+def send(
+    stream: RecordStream, dump: HelperCall[dict[str, Any]], post_copy: bool
+) -> tuple[dict[str, Any], RecordStream]:
     """Have the service save a capsule, and pass on what it writes.
 
     Return figures of it, and the stream by which its memory `follows`, closed if it does not.
     """
-    return _beside(save, lambda local: _pass_on(local, wire, wait=not follows), follows)
+    return _run_relay(dump, lambda local: _forward(local, stream, wait=not post_copy), post_copy)
 
 
-def take(wire: Wire, seal: str, read: Work[None], follows: bool) -> Wire:
+def receive(stream: RecordStream, nonce: str, read: HelperCall[None], post_copy: bool) -> RecordStream:
     """Welcome a capsule, and pass on what comes of it, which must carry that `seal`; return such a stream."""
-    wire.say(seal=seal, post_copy=follows)
-    return _beside(read, lambda local: _pass_on(wire, local, wait=False), follows)[1]
+    stream.send_message(nonce=nonce, post_copy=post_copy)
+    return _run_relay(read, lambda local: _forward(stream, local, wait=False), post_copy)[1]
 
 
-def revive(wire: Wire, wanted: ReplaySnapshot, pieces: Iterable[Piece]) -> None:
+def replay(stream: RecordStream, request: ReplaySnapshot, records: Iterable[StreamRecord]) -> None:
     """Have the service make a move of an image, whose `pieces` it reads, and pass on what it writes."""
 
-    def feed(local: Wire) -> None:
+    def feed(local: RecordStream) -> None:
         last = b""
         try:
-            for piece in pieces:
-                local.send(*piece)
-                last = piece[0]
+            for record in records:
+                local.send(*record)
+                last = record[0]
             if last != END:
                 local.send(END)
         except MigrationError:
-            local.hang_up()
+            local.shutdown()
 
-    def carry(local: Wire) -> None:
+    def forward(local: RecordStream) -> None:
         with ThreadPoolExecutor(1) as feeder:
             feeder.submit(feed, local)
             try:
-                _pass_on(local, wire, wait=False)
+                _forward(local, stream, wait=False)
             finally:
-                local.hang_up()
+                local.shutdown()
 
-    _beside(partial(replay_snapshot, wanted), carry)
+    _run_relay(partial(replay_snapshot, request), forward)
 
 
-def _beside(work: Work[T], carry: Callable[[Wire], None], stays: bool = False) -> tuple[T, Wire]:
+def _run_relay(
+    call: HelperCall[T], forward: Callable[[RecordStream], None], keep_open: bool = False
+) -> tuple[T, RecordStream]:
     """Have the service work at one end of a stream, and carry at the other, which `stays` open if all goes well."""
-    ours, theirs = socket.socketpair()
-    local = Wire(ours, SERVICE)
-    with ThreadPoolExecutor(1) as service, contextlib.ExitStack() as held:
-        held.callback(local.close)
-        working = service.submit(done, work, theirs)
+    agent_end, helper_end = socket.socketpair()
+    local = RecordStream(agent_end, HELPER_PEER)
+    with ThreadPoolExecutor(1) as executor, contextlib.ExitStack() as stack:
+        stack.callback(local.close)
+        future = executor.submit(call_helper, call, helper_end)
         try:
-            carry(local)
+            forward(local)
         except MigrationError as error:
             local.close()
             # Where the service gave up first its reason is the better one.
-            why = working.exception()
-            raise (why if why is not None and SERVICE.name in str(error) else error) from None
-        if not stays:
+            helper_error = future.exception()
+            raise (helper_error if helper_error is not None and HELPER_PEER.name in str(error) else error) from None
+        if not keep_open:
             local.close()
-        figures = working.result()
-        held.pop_all()
-        return figures, local
+        result = future.result()
+        stack.pop_all()
+        return result, local
 
 
-def done(work: Work[T], theirs: socket.socket) -> T:
+def call_helper(call: HelperCall[T], helper_end: socket.socket) -> T:
     """Have the service work at its end of a stream, close that, and return figures."""
-    with theirs:
-        return work(theirs.fileno())
+    with helper_end:
+        return call(helper_end.fileno())
 
 
-def _pass_on(source: Wire, target: Wire, wait: bool) -> None:
+def _forward(source: RecordStream, target: RecordStream, wait: bool) -> None:
     """Pass all records on, and then, if the source waits for it, the target's word that it has them."""
-    for piece in pieces_of(source):
-        target.send(*piece)
+    for record in iter_records(source):
+        target.send(*record)
     if wait:
-        target.hear()
-        source.say()
+        target.receive_message()
+        source.send_message()

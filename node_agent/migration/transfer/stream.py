@@ -15,96 +15,96 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, cast
 
-from computemesh.node_agent.migration import MigrationError, Refused
+from computemesh.node_agent.migration import MigrationError, TransferRejectedError
 from computemesh.security.certificates import MeshSSLContext, Peer, parse_peer
 
-_HEAD = struct.Struct("!cHQQ")
-WORD = b"J"
+RECORD_HEADER = struct.Struct("!cHQQ")
+MESSAGE = b"J"
 """Kind of a record whose data is a JSON document; the others are `baggage`'s."""
-LONGEST_WORD = 64 << 20
-HANDSHAKE_SECONDS = 10.0
-SILENT_SECONDS = 300.0
+MAX_MESSAGE_SIZE = 64 << 20
+HANDSHAKE_TIMEOUT = 10.0
+IDLE_TIMEOUT = 300.0
 """How long the other may be busy; its machine's or cable's end is noticed within `LOST_SECONDS`."""
-REFUSED_SECONDS = 2.0
-LOST_SECONDS = 5
-SMALL = 8192
+LINGER_TIMEOUT = 2.0
+KEEPALIVE_TIMEOUT = 5
+MAX_COALESCED_SIZE = 8192
 """Bytes of data that go in one packet with what stands before them."""
-BUFFERED = 16 << 20
+MIN_SPEED_SAMPLE = 16 << 20
 """Bytes that the two machines may hold on the way: until then every connection looks quick."""
 
 
-class Wire:
+class RecordStream:
     """One connection. All that fails raises `MigrationError`."""
 
-    def __init__(self, channel: socket.socket, peer: Peer) -> None:
-        self._channel = channel
+    def __init__(self, connection: socket.socket, peer: Peer) -> None:
+        self._socket = connection
         self.peer = peer
-        self.sent = 0
+        self.bytes_sent = 0
         """Bytes of data so far."""
-        self.rate: Callable[[], float] = lambda: inf
+        self.get_rate_limit: Callable[[], float] = lambda: inf
         """Bits per second that may be sent."""
-        self._sending = 0.0
+        self._send_seconds = 0.0
 
     @classmethod
-    def to(cls, address: str, context: MeshSSLContext) -> Wire:
+    def connect(cls, address: str, context: MeshSSLContext) -> RecordStream:
         """Connect to the agent at ``host:port``."""
         from computemesh.net.address import parse_address  # root's own program speaks with no other machine
 
         try:
-            plain = socket.create_connection(parse_address(address), HANDSHAKE_SECONDS)
+            sock = socket.create_connection(parse_address(address), HANDSHAKE_TIMEOUT)
         except OSError as error:
             raise MigrationError(f"the agent at {address} does not answer: {error}") from None
-        return cls.over(plain, context, server=False)
+        return cls.handshake(sock, context, server=False)
 
     @classmethod
-    def over(cls, plain: socket.socket, context: MeshSSLContext, server: bool) -> Wire:
+    def handshake(cls, sock: socket.socket, context: MeshSSLContext, server: bool) -> RecordStream:
         """Agree on TLS over a connection that stands; its other end must have a certificate of the mesh."""
         try:
-            _notice_ends(plain)
-            plain.settimeout(HANDSHAKE_SECONDS)
-            channel = context.wrap_socket(plain, server_side=server)
+            _enable_keepalive(sock)
+            sock.settimeout(HANDSHAKE_TIMEOUT)
+            connection = context.wrap_socket(sock, server_side=server)
         except OSError as error:
-            plain.close()
+            sock.close()
             raise MigrationError(f"no agent of this mesh answers there: {error}") from None
         # The context has let nobody pass who has no certificate of the mesh.
-        peer = cast(Peer, parse_peer(channel.getpeercert(), channel.getpeercert(binary_form=True)))
-        channel.settimeout(SILENT_SECONDS)
-        return cls(channel, peer)
+        peer = cast(Peer, parse_peer(connection.getpeercert(), connection.getpeercert(binary_form=True)))
+        connection.settimeout(IDLE_TIMEOUT)
+        return cls(connection, peer)
 
     def send(self, kind: bytes, name: bytes = b"", number: int = 0, data: bytes | memoryview = b"") -> None:
         """Send one record."""
-        began = time.monotonic()
+        start_time = time.monotonic()
         try:
-            head = _HEAD.pack(kind, len(name), number, len(data)) + name
-            if len(data) <= SMALL:
-                self._channel.sendall(head + data)
+            header = RECORD_HEADER.pack(kind, len(name), number, len(data)) + name
+            if len(data) <= MAX_COALESCED_SIZE:
+                self._socket.sendall(header + data)
             else:
-                self._channel.sendall(head)
-                self._channel.sendall(data)
+                self._socket.sendall(header)
+                self._socket.sendall(data)
         except (OSError, ValueError) as error:
-            raise self._broken(error) from None
-        self.sent += len(data)
-        if data and (rate := self.rate()) < inf:
+            raise self._connection_error(error) from None
+        self.bytes_sent += len(data)
+        if data and (rate := self.get_rate_limit()) < inf:
             time.sleep(8 * len(data) / rate)
-        self._sending += time.monotonic() - began
+        self._send_seconds += time.monotonic() - start_time
 
     @property
     def speed(self) -> float:
         """Bytes per second that the other end has taken so far; infinity while that cannot be told."""
-        return self.sent / self._sending if self.sent > BUFFERED else inf
+        return self.bytes_sent / self._send_seconds if self.bytes_sent > MIN_SPEED_SAMPLE else inf
 
-    def next(self) -> tuple[bytes, bytes, int, int]:
+    def read_header(self) -> tuple[bytes, bytes, int, int]:
         """Wait for a record and return its kind, name, number and how much data follows: `read` it."""
-        kind, length, number, size = _HEAD.unpack(self.read(_HEAD.size))
+        kind, length, number, size = RECORD_HEADER.unpack(self.read(RECORD_HEADER.size))
         return kind, bytes(self.read(length)), number, size
 
-    def take(self, piece: memoryview) -> tuple[bytes, bytes, int, memoryview]:
+    def receive(self, buffer: memoryview) -> tuple[bytes, bytes, int, memoryview]:
         """Wait for a record, and return its kind, name, number and data; these lie in `piece`, and must fit."""
-        kind, name, number, size = self.next()
-        if size > len(piece):
+        kind, name, number, size = self.read_header()
+        if size > len(buffer):
             raise MigrationError(f"{self.peer.name} sends more in a piece than there can be")
-        self.read_into(piece[:size])
-        return kind, name, number, piece[:size]
+        self.read_into(buffer[:size])
+        return kind, name, number, buffer[:size]
 
     def read(self, length: int) -> bytearray:
         """Return so many bytes of data."""
@@ -116,70 +116,70 @@ class Wire:
         """Fill `view` with data."""
         try:
             while view:
-                taken = self._channel.recv_into(view)
-                if not taken:
+                received = self._socket.recv_into(view)
+                if not received:
                     break
-                view = view[taken:]
+                view = view[received:]
         except (OSError, ValueError) as error:
-            raise self._broken(error) from None
+            raise self._connection_error(error) from None
         if view:
-            raise self._broken(EOFError("the other end has closed it"))
+            raise self._connection_error(EOFError("the other end has closed it"))
 
-    def say(self, **said: Any) -> None:
+    def send_message(self, **message: Any) -> None:
         """Send a word."""
-        self.send(WORD, data=json.dumps(said).encode())
+        self.send(MESSAGE, data=json.dumps(message).encode())
 
-    def refuse(self, why: str) -> None:
+    def reject(self, reason: str) -> None:
         """Say why not, and wait a moment for the other's end: closing on what it still sends cuts our word off."""
-        self.say(error=why)
-        until = time.monotonic() + REFUSED_SECONDS
+        self.send_message(error=reason)
+        deadline = time.monotonic() + LINGER_TIMEOUT
         with contextlib.suppress(OSError, ValueError):
-            self._channel.settimeout(REFUSED_SECONDS)
-            while time.monotonic() < until and self._channel.recv(1 << 16):
+            self._socket.settimeout(LINGER_TIMEOUT)
+            while time.monotonic() < deadline and self._socket.recv(1 << 16):
                 pass
 
-    def hear(self) -> dict[str, Any]:
+    def receive_message(self) -> dict[str, Any]:
         """Wait for a word; an ``error`` in it is raised."""
-        said = self.answer()
-        if said.get("error"):
-            raise Refused(f"{self.peer.name}: {said['error']}")
-        return said
+        message = self.receive_unchecked()
+        if message.get("error"):
+            raise TransferRejectedError(f"{self.peer.name}: {message['error']}")
+        return message
 
-    def answer(self, longest: int = LONGEST_WORD) -> dict[str, Any]:
+    def receive_unchecked(self, max_size: int = MAX_MESSAGE_SIZE) -> dict[str, Any]:
         """Wait for a word of at most so many bytes, whatever it says."""
-        kind, _, _, size = self.next()
-        if kind != WORD or size > longest:
+        kind, _, _, size = self.read_header()
+        if kind != MESSAGE or size > max_size:
             raise MigrationError(f"{self.peer.name} said something else than was expected")
         return dict(json.loads(self.read(size)))
 
     def fileno(self) -> int:
         """Return the descriptor to wait at. Records are read whole, so there is nothing more behind one."""
-        return self._channel.fileno()
+        return self._socket.fileno()
 
-    def hang_up(self) -> None:
+    def shutdown(self) -> None:
         """End a conversation that another thread is in, who closes it."""
         with contextlib.suppress(OSError):
             # Not the channel's own: it would let that thread go on in plain text.
-            socket.socket.shutdown(self._channel, socket.SHUT_RDWR)
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
     def close(self) -> None:
         """End the conversation."""
-        self.hang_up()
+        self.shutdown()
         with contextlib.suppress(OSError):
-            self._channel.close()
+            self._socket.close()
 
-    def _broken(self, error: Exception) -> MigrationError:
+    def _connection_error(self, error: Exception) -> MigrationError:
         return MigrationError(f"the connection with {self.peer.name} broke: {error}")
 
 
-def _notice_ends(plain: socket.socket) -> None:
+def _enable_keepalive(sock: socket.socket) -> None:
     """Have the kernel end the connection soon when the other's machine or cable is gone."""
-    plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, number in (
-        (socket.TCP_KEEPIDLE, 1), (socket.TCP_KEEPINTVL, 1), (socket.TCP_KEEPCNT, LOST_SECONDS - 1),
-        (socket.TCP_USER_TIMEOUT, LOST_SECONDS * 1000), (socket.TCP_NODELAY, 1),
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option, value in (
+        (socket.TCP_KEEPIDLE, 1), (socket.TCP_KEEPINTVL, 1), (socket.TCP_KEEPCNT, KEEPALIVE_TIMEOUT - 1),
+        (socket.TCP_USER_TIMEOUT, KEEPALIVE_TIMEOUT * 1000), (socket.TCP_NODELAY, 1),
     ):  # fmt: skip
-        plain.setsockopt(socket.IPPROTO_TCP, option, number)
+        sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 def listen() -> socket.socket:
@@ -189,11 +189,11 @@ def listen() -> socket.socket:
     return socket.create_server(("", 0))
 
 
-def port_of(server: socket.socket) -> int:
+def get_port(server: socket.socket) -> int:
     """Return the port on which `server` listens."""
     return int(server.getsockname()[1])
 
 
-def address(host: str, port: int) -> str:
+def join_host_port(host: str, port: int) -> str:
     """Return ``host:port``, an IPv6 host in brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -32,8 +32,8 @@ def test_who_takes_a_capsule_hears_of_it_before_it_leaves() -> None:
         ("b", PrepareMigration(transfer_id="t", name="m-1", source="a")),
         ("a", StartMigration(transfer_id="t", name="m-1", destination="b:1")),
     ]
-    wires.moves.handle_agent_status("b", MigrationStatus(transfer_id="t", phase="arrived", data={"frozen": 0.5}))
-    assert wires.answered == [MigrationStatusRelay(transfer_id="t", node="b", phase="arrived", data={"frozen": 0.5})]
+    wires.moves.handle_agent_status("b", MigrationStatus(transfer_id="t", phase="arrived", data={"downtime": 0.5}))
+    assert wires.answered == [MigrationStatusRelay(transfer_id="t", node="b", phase="arrived", data={"downtime": 0.5})]
 
 
 def test_a_move_from_or_to_a_node_that_is_away_fails_at_once() -> None:

@@ -156,12 +156,12 @@ async def test_another_worker_goes_on_with_it_and_nothing_that_it_said_is_lost(
         await other.plugin_add(plugin)
         ts = scheduler.tasks[future.key]
         message = scheduler._task_to_msg(ts)
-        message["annotations"] = {**message["annotations"], ADOPT_ANNOTATION: {"name": name, "ran": 1.0}}
+        message["annotations"] = {**message["annotations"], ADOPT_ANNOTATION: {"name": name, "runtime": 1.0}}
         before, after = ts.processing_on, scheduler.workers[other.address]
         before.remove_from_processing(ts)
         ts.processing_on = after
         after.add_to_processing(ts)
-        carrier.here[name].handle_message(ProcessExited(name=name, code=-9, text="moved"))
+        carrier.here[name].handle_message(ProcessExited(name=name, code=-9, text="migrated"))
         await async_wait_for(lambda: not travelling.executor.running, "its first worker lets go of it")
         scheduler.worker_send(other.address, message)
         assert await future == list(range(40))

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.node_agent.migration.postcopy import hugepages as large_pages
+from computemesh.node_agent.migration.postcopy import hugepages
 from computemesh.node_agent.platforms.linux.namespaces import collapse_huge_pages
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux joins pages")
 
 MB = 1 << 20
-ASKS = f"""
+SCRIPT = f"""
 import mmap, sys
 memory = mmap.mmap(-1, {32 * MB}, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 memory.madvise(mmap.MADV_NOHUGEPAGE)
@@ -23,7 +23,7 @@ for place in range(0, {16 * MB}, 4096):
     memory[place] = 1
 for place in range({16 * MB}, {32 * MB}, 8192):
     memory[place] = 1
-if sys.argv[1] == "asks":
+if sys.argv[1] == "advised":
     memory.madvise(mmap.MADV_HUGEPAGE)
 print("ready", flush=True)
 sys.stdin.read()
@@ -38,7 +38,7 @@ VmFlags: rd wr mr mw me ac {}
 
 
 @pytest.mark.parametrize(
-    ("where", "large", "flags", "expected"),
+    ("addresses", "huge_kib", "flags", "expected"),
     [
         ("200000-800000", 0, "hg sd", [0x200000, 0x400000, 0x600000]),
         ("200000-800000", 4096, "hg", [0x200000, 0x400000, 0x600000]),
@@ -48,59 +48,62 @@ VmFlags: rd wr mr mw me ac {}
         ("201000-3ff000", 0, "hg", []),
     ],
 )
-def test_it_is_where_it_was_asked_for_and_fits(where: str, large: int, flags: str, expected: list[int]) -> None:
+def test_find_candidates(addresses: str, huge_kib: int, flags: str, expected: list[int]) -> None:
     others = AREA.format("1000-9000000", "[heap]", 0, "nh"), AREA.format("a000000-b000000", "/a file", 0, "")
-    smaps = others[0] + AREA.format(where, "", large, flags) + others[1]
-    assert list(large_pages.places(smaps, 2 * MB)) == expected
+    smaps = others[0] + AREA.format(addresses, "", huge_kib, flags) + others[1]
+    assert list(hugepages.find_candidates(smaps, 2 * MB)) == expected
 
 
-@pytest.mark.parametrize("asks", [True, False])
+@pytest.mark.parametrize("advised", [True, False])
 @pytest.mark.criu
-def test_only_whole_ones_are_joined_and_hold_what_they_held(asks: bool) -> None:
+def test_collapses_only_resident_ranges(advised: bool) -> None:
     with subprocess.Popen(
-        [sys.executable, "-c", ASKS, "asks" if asks else ""], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        [sys.executable, "-c", SCRIPT, "advised" if advised else ""],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
     ) as process:
         assert process.stdout is not None
         process.stdout.readline()
-        must_be_allowed(process.pid)
-        before = large_in(process.pid), resident(process.pid)
+        require_collapse_support(process.pid)
+        before = get_huge_bytes(process.pid), get_rss(process.pid)
         for _ in range(3):  # a busy kernel refuses some at first
-            large_pages.give_back(process.pid)
-        joined = large_in(process.pid) - before[0]
+            hugepages.restore(process.pid)
+        collapsed = get_huge_bytes(process.pid) - before[0]
         # It may refuse a few for good, and the area need not begin where a large page does.
-        assert (8 * MB < joined <= 16 * MB) if asks else joined == 0
-        assert resident(process.pid) - before[1] < MB
+        assert (8 * MB < collapsed <= 16 * MB) if advised else collapsed == 0
+        assert get_rss(process.pid) - before[1] < MB
         assert process.communicate("")[0].split() == [str(4096 + 2048)]
 
 
-def test_a_process_that_has_ended_is_no_error() -> None:
+def test_exited_process_is_ignored() -> None:
     with subprocess.Popen([sys.executable, "-c", ""]) as process:
         process.wait()
-    large_pages.give_back(process.pid)
+    hugepages.restore(process.pid)
 
 
-def must_be_allowed(process: int) -> None:
+def require_collapse_support(process: int) -> None:
     """Skip a test where this user cannot join another process's pages, or no kernel of this age; fail in CI."""
-    number = os.pidfd_open(process)
+    pidfd = os.pidfd_open(process)
     try:
-        large_pages.SIZE.read_text()
-        collapse_huge_pages(number, 0, 0)
+        hugepages.HUGE_PAGE_SIZE_FILE.read_text()
+        collapse_huge_pages(pidfd, 0, 0)
     except OSError as error:
         pytest.skip(str(error))
     finally:
-        os.close(number)
+        os.close(pidfd)
 
 
-def large_in(process: int) -> int:
+def get_huge_bytes(process: int) -> int:
     """Return how many bytes of a process are in large pages."""
-    return _said(process, "AnonHugePages")
+    return _read_smaps_field(process, "AnonHugePages")
 
 
-def resident(process: int) -> int:
+def get_rss(process: int) -> int:
     """Return how many bytes a process has."""
-    return _said(process, "Rss")
+    return _read_smaps_field(process, "Rss")
 
 
-def _said(process: int, what: str) -> int:
+def _read_smaps_field(process: int, field: str) -> int:
     text = Path(f"/proc/{process}/smaps_rollup").read_text("ascii")
-    return int(text.partition(f"{what}:")[2].split()[0]) << 10
+    return int(text.partition(f"{field}:")[2].split()[0]) << 10

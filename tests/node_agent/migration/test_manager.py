@@ -23,9 +23,9 @@ import pytest
 import pytest_asyncio
 
 from computemesh.node_agent.executors.process.channel import FrameKind, unpack
-from computemesh.node_agent.migration import self_test as proving
-from computemesh.node_agent.migration.container import mounts as house
-from computemesh.node_agent.migration.container.mounts import end_leftovers
+from computemesh.node_agent.migration import self_test
+from computemesh.node_agent.migration.container import mounts
+from computemesh.node_agent.migration.container.mounts import kill_orphans
 from computemesh.node_agent.migration.helper.protocol import Operation
 from computemesh.node_agent.platforms.linux.namespaces import mount
 from computemesh.node_agent.platforms.processes import get_process_state
@@ -34,20 +34,20 @@ from computemesh.sandbox.layers import Layer, Sandbox, SandboxLimits
 from computemesh.testing import async_wait_for
 from tests.node_agent import hostile
 from tests.node_agent.migration.harness import (
-    CUT,
+    DISCONNECT,
     MB,
     Node,
-    adopts,
-    cable,
-    counts,
-    departs,
+    adopt,
+    assert_intact,
+    count_steps,
+    faulty_proxy,
     helper_process,
     in_thread,
     kill_helper,
-    right,
+    start_migration,
     two_nodes,
 )
-from tests.node_agent.migration.workloads import ENOUGH
+from tests.node_agent.migration.workloads import STOP_FILE
 
 pytestmark = [pytest.mark.criu, pytest.mark.asyncio(loop_scope="module")]
 Pair = tuple[Node, Node]
@@ -55,48 +55,48 @@ Pair = tuple[Node, Node]
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pair]:
-    async with two_nodes(tmp_path_factory.mktemp("nodes")) as both:
-        with own_disk(tasks_of(both[1])):
-            yield both
+    async with two_nodes(tmp_path_factory.mktemp("nodes")) as pair:
+        with small_disk(get_tasks_directory(pair[1])):
+            yield pair
 
 
 @contextmanager
-def own_disk(folder: Path) -> Iterator[None]:
+def small_disk(directory: Path) -> Iterator[None]:
     """Have a folder lie on a small disk, which can be filled."""
-    mount("tmpfs", str(folder), "tmpfs", options="mode=711,size=64m")
+    mount("tmpfs", str(directory), "tmpfs", options="mode=711,size=64m")
     try:
         yield
     finally:
-        subprocess.run(["umount", "--lazy", folder], check=True)
+        subprocess.run(["umount", "--lazy", directory], check=True)
 
 
-def tasks_of(node: Node) -> Path:
+def get_tasks_directory(node: Node) -> Path:
     """Return where a node's tasks have their files."""
-    assert node.house is not None
-    return Path(node.house.tasks)
+    assert node.container is not None
+    return Path(node.container.tasks_directory)
 
 
 @pytest.fixture(autouse=True)
-def along() -> Iterator[None]:
+def disable_post_copy() -> Iterator[None]:
     with dask.config.set({"computemesh.agent.post-copy": False}):
         yield
 
 
-async def test_a_running_task_moves_and_does_not_notice(nodes: Pair) -> None:
-    here, there = nodes
-    capsule = await here.runs(counts, 20)
-    name = capsule.name
-    departs(here, there, name)
-    said = await there.says("arrived")
-    assert said.data["bytes"] > 20 * MB
-    assert (await here.says("sent")).data == said.data
-    assert get_process_state(here.process_of(name)) == get_process_state(there.process_of(name)) == "T"
-    right(await there.result(await adopts(here, there, name)))
-    await here.has_nothing_of(name)
-    assert (capsule.error, capsule.exit_code) == ("moved", -9)
+async def test_migration_preserves_state(nodes: Pair) -> None:
+    source, target = nodes
+    task = await source.start_task(count_steps, 20)
+    name = task.name
+    start_migration(source, target, name)
+    status = await target.expect_phase("arrived")
+    assert status.data["bytes"] > 20 * MB
+    assert (await source.expect_phase("sent")).data == status.data
+    assert get_process_state(source.get_pid(name)) == get_process_state(target.get_pid(name)) == "T"
+    assert_intact(await target.result(await adopt(source, target, name)))
+    await source.wait_for_cleanup(name)
+    assert (task.error, task.exit_code) == ("migrated", -9)
 
 
-def speaks() -> int:
+def emit_numbers() -> int:
     """Say numbers until it is enough, and return how many."""
     from computemesh.runtime import output
 
@@ -104,33 +104,33 @@ def speaks() -> int:
     for number in count():
         output.emit("topic", {"text": f"number {number}."})
         time.sleep(0.005)
-        if Path(ENOUGH).exists():
+        if Path(STOP_FILE).exists():
             return number + 1
     return 0
 
 
-async def test_all_that_it_says_is_heard_on_its_way(nodes: Pair) -> None:
-    here, there = nodes
-    capsule = await here.runs(speaks)
-    heard = {}
+async def test_migration_preserves_output(nodes: Pair) -> None:
+    source, target = nodes
+    task = await source.start_task(emit_numbers)
+    frames = {}
     for _ in range(3):
-        frame = await in_thread(capsule.read)
-        heard[capsule.position[1]] = frame
-    departs(here, there, capsule.name)
-    await there.says("arrived")
-    after = await adopts(here, there, capsule.name)
-    (there.home(capsule.name) / ENOUGH).touch()
-    while (frame := await in_thread(after.read)).kind is not FrameKind.RESULT:
-        heard[after.position[1]] = frame
-    said = b"".join(bytes(each.parts[0]) for each in heard.values())
-    numbers = [int(each) for each in re.findall(rb"number (\d+)\.", said)]
+        frame = await in_thread(task.read)
+        frames[task.position[1]] = frame
+    start_migration(source, target, task.name)
+    await target.expect_phase("arrived")
+    adopted = await adopt(source, target, task.name)
+    (target.home(task.name) / STOP_FILE).touch()
+    while (frame := await in_thread(adopted.read)).kind is not FrameKind.RESULT:
+        frames[adopted.position[1]] = frame
+    output = b"".join(bytes(item.parts[0]) for item in frames.values())
+    numbers = [int(item) for item in re.findall(rb"number (\d+)\.", output)]
     assert numbers == list(range(unpack(frame.parts[1:]))), "by its place each is known, should it come twice"
 
 
-def listens() -> dict[str, Any]:
+def count_while_listening() -> dict[str, Any]:
     """Listen on a port of the machine's, which only one can do."""
     with socket.create_server(("127.0.0.1", 0)):
-        return counts()
+        return count_steps()
 
 
 FAULTS = {
@@ -152,229 +152,232 @@ def fill(disk: Path) -> None:
 
 def kill_at(node: Node, operation: str, patch: pytest.MonkeyPatch) -> None:
     """Kill a node's helper right after the agent has requested `operation`."""
-    process, channel = helper_process(node), node.carrier.stock.helper()._channel
+    helper, channel = helper_process(node), node.manager.registry.get_helper()._channel
     start_request = channel._start_request
 
     @contextmanager
     def start_and_kill(message, fd):
         with start_request(message, fd) as future:
             if message.operation == operation:
-                process.kill()
+                helper.kill()
             yield future
 
     patch.setattr(channel, "_start_request", start_and_kill)
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-async def test_whatever_fails_on_the_way_it_goes_on_where_it_was(
-    nodes: Pair, fault: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (here, there), disk = nodes, tasks_of(nodes[1])
+async def test_failure_resumes_on_source(nodes: Pair, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    (source, target), disk = nodes, get_tasks_directory(nodes[1])
     # The port is taken by the one that waits here: CRIU cannot make the other, after all of it has come.
-    capsule = await here.runs(*((listens,) if fault == "restore fails" else (counts, 40)))
-    strikes = {"cable cut": lambda: CUT, "disk full": partial(fill, disk), "target killed": kill_helper(there)}
-    kill_at(there, fault, monkeypatch)
-    async with cable(there.carrier.address, 20 * MB, strikes.get(fault, lambda: None)) as by:
-        there.carrier.stock.held = fault == "owner there"
-        departs(here, there, capsule.name, by)
-        said = await here.says("failed")
-    there.carrier.stock.held = False
+    task = await source.start_task(*((count_while_listening,) if fault == "restore fails" else (count_steps, 40)))
+    injectors = {
+        "cable cut": lambda: DISCONNECT,
+        "disk full": partial(fill, disk),
+        "target killed": kill_helper(target),
+    }
+    kill_at(target, fault, monkeypatch)
+    async with faulty_proxy(target.manager.address, 20 * MB, injectors.get(fault, lambda: None)) as proxy:
+        target.manager.registry.suspended = fault == "owner there"
+        start_migration(source, target, task.name, proxy)
+        status = await source.expect_phase("failed")
+    target.manager.registry.suspended = False
     (disk / "full").unlink(missing_ok=True)
-    assert FAULTS[fault] in said.text
-    right(await here.result(capsule))
-    assert [message for message in there.said if message.phase == "arrived"] == []
-    await there.has_nothing_of(capsule.name)
+    assert FAULTS[fault] in status.text
+    assert_intact(await source.result(task))
+    assert [message for message in target.driver_messages if message.phase == "arrived"] == []
+    await target.wait_for_cleanup(task.name)
 
 
-async def test_without_a_driver_no_move_ends_and_the_task_goes_on_where_it_was(nodes: Pair) -> None:
-    here, there = nodes
-    capsule = await here.runs(counts, 40)
+async def test_driver_loss_resumes_on_source(nodes: Pair) -> None:
+    source, target = nodes
+    task = await source.start_task(count_steps, 40)
 
     def driver_dies() -> None:
-        here.heard = there.heard = False
+        source.driver_connected = target.driver_connected = False
 
-    async with cable(there.carrier.address, 20 * MB, driver_dies) as by:
-        departs(here, there, capsule.name, by)
-        await async_wait_for(lambda: not here.heard, "a driver that dies")
-        await there.has_nothing_of(capsule.name)
-    right(await here.result(capsule))
-    here.heard = there.heard = True
-    here.carrier.say_again()
-    assert "no connection to the driver" in (await here.says("failed")).text
+    async with faulty_proxy(target.manager.address, 20 * MB, driver_dies) as proxy:
+        start_migration(source, target, task.name, proxy)
+        await async_wait_for(lambda: not source.driver_connected, "a driver that dies")
+        await target.wait_for_cleanup(task.name)
+    assert_intact(await source.result(task))
+    source.driver_connected = target.driver_connected = True
+    source.manager.resend_statuses()
+    assert "no connection to the driver" in (await source.expect_phase("failed")).text
 
 
 @pytest.mark.parametrize("moment", [Operation.SEND, "on the way"])
-async def test_a_source_that_dies_before_its_task_is_elsewhere_leaves_no_copy(
-    nodes: Pair, moment: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    here, there = nodes
-    capsule = await here.runs(counts, 40)
-    kill_at(here, moment, monkeypatch)
-    async with cable(there.carrier.address, 20 * MB, kill_helper(here)) as by:
-        departs(here, there, capsule.name, by)
+async def test_source_dies_before_handoff(nodes: Pair, moment: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    source, target = nodes
+    task = await source.start_task(count_steps, 40)
+    kill_at(source, moment, monkeypatch)
+    async with faulty_proxy(target.manager.address, 20 * MB, kill_helper(source)) as proxy:
+        start_migration(source, target, task.name, proxy)
         with pytest.raises(EOFError):  # by which its worker knows: the task begins anew
-            await in_thread(lambda: [capsule.read() for _ in iter(int, 1)])
-    await there.has_nothing_of(capsule.name)
-    assert not [said for said in there.said if said.phase == "arrived"]
+            await in_thread(lambda: [task.read() for _ in iter(int, 1)])
+    await target.wait_for_cleanup(task.name)
+    assert not [status for status in target.driver_messages if status.phase == "arrived"]
 
 
-async def test_a_source_that_dies_later_leaves_one(nodes: Pair) -> None:
-    here, there = nodes
-    capsule = await here.runs(counts, 40)
-    departs(here, there, capsule.name)
-    await there.says("arrived")
-    kill_helper(here)()
-    await here.has_nothing_of(capsule.name)
-    right(await there.result(await adopts(here, there, capsule.name)))
+async def test_source_dies_after_handoff(nodes: Pair) -> None:
+    source, target = nodes
+    task = await source.start_task(count_steps, 40)
+    start_migration(source, target, task.name)
+    await target.expect_phase("arrived")
+    kill_helper(source)()
+    await source.wait_for_cleanup(task.name)
+    assert_intact(await target.result(await adopt(source, target, task.name)))
 
 
-async def test_from_its_arrival_on_only_the_schedulers_word_lets_a_copy_go_on(nodes: Pair) -> None:
-    here, there = nodes
-    capsule = await here.runs(counts)
-    departs(here, there, capsule.name)
-    await there.says("arrived")
-    copies = [node.process_of(capsule.name) for node in nodes]
+async def test_only_scheduler_resumes_after_handoff(nodes: Pair) -> None:
+    source, target = nodes
+    task = await source.start_task(count_steps)
+    start_migration(source, target, task.name)
+    await target.expect_phase("arrived")
+    copies = [node.get_pid(task.name) for node in nodes]
     for node in nodes:
-        node.carrier.freeze()
-        node.carrier.thaw()
+        node.manager.suspend()
+        node.manager.resume()
     assert [get_process_state(copy) for copy in copies] == ["T", "T"]
     # The target is lost before it says that the task runs.
-    there.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=False))
-    here.carrier.hear(MigrationResolved(transfer_id=capsule.name, resume=True))
-    right(await here.result(capsule))
-    await there.has_nothing_of(capsule.name)
+    target.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=False))
+    source.manager.handle_message(MigrationResolved(transfer_id=task.name, resume=True))
+    assert_intact(await source.result(task))
+    await target.wait_for_cleanup(task.name)
 
 
-async def test_what_the_owner_froze_moves_and_goes_on_elsewhere(nodes: Pair) -> None:
-    here, there = nodes
-    capsule = await here.runs(counts)
-    here.carrier.freeze()
-    await async_wait_for(lambda: get_process_state(here.process_of(capsule.name)) == "T", "a frozen capsule")
-    departs(here, there, capsule.name)
-    await there.says("arrived")
-    right(await there.result(await adopts(here, there, capsule.name)))
-    here.carrier.thaw()
+async def test_suspended_task_migrates(nodes: Pair) -> None:
+    source, target = nodes
+    task = await source.start_task(count_steps)
+    source.manager.suspend()
+    await async_wait_for(lambda: get_process_state(source.get_pid(task.name)) == "T", "a frozen capsule")
+    start_migration(source, target, task.name)
+    await target.expect_phase("arrived")
+    assert_intact(await target.result(await adopt(source, target, task.name)))
+    source.manager.resume()
 
 
-def connects(port: int) -> dict[str, Any]:
+def count_while_connected(port: int) -> dict[str, Any]:
     with socket.create_connection(("127.0.0.1", port)):
-        return counts()
+        return count_steps()
 
 
-async def test_what_cannot_move_is_said_before_it_is_stopped(nodes: Pair) -> None:
-    here, there = nodes
+async def test_blocker_is_reported(nodes: Pair) -> None:
+    source, target = nodes
     with socket.create_server(("127.0.0.1", 0)) as server:
-        capsule = await here.runs(connects, server.getsockname()[1])
-        departs(here, there, capsule.name)
-        assert "open connection to 127.0.0.1" in (await here.says("failed")).text
-        right(await here.result(capsule))
+        task = await source.start_task(count_while_connected, server.getsockname()[1])
+        start_migration(source, target, task.name)
+        assert "open connection to 127.0.0.1" in (await source.expect_phase("failed")).text
+        assert_intact(await source.result(task))
 
 
-async def test_a_capsule_that_the_driver_has_not_announced_is_not_taken(nodes: Pair) -> None:
-    here, there = nodes
-    capsule = await here.runs(counts)
-    there.carrier.hear(PrepareMigration(transfer_id=capsule.name, name=capsule.name, source="somebody"))
-    here.said.clear()
-    here.carrier.hear(StartMigration(transfer_id=capsule.name, name=capsule.name, destination=there.carrier.address))
-    assert f"has announced {capsule.name} from somebody" in (await here.says("failed")).text
-    right(await here.result(capsule))
+async def test_unannounced_process_is_rejected(nodes: Pair) -> None:
+    source, target = nodes
+    task = await source.start_task(count_steps)
+    target.manager.handle_message(PrepareMigration(transfer_id=task.name, name=task.name, source="somebody"))
+    source.driver_messages.clear()
+    source.manager.handle_message(
+        StartMigration(transfer_id=task.name, name=task.name, destination=target.manager.address)
+    )
+    assert f"has announced {task.name} from somebody" in (await source.expect_phase("failed")).text
+    assert_intact(await source.result(task))
 
 
-def is_hostile(home: str, owners: str) -> tuple[dict[str, Any], dict[str, Any]]:
+def attack_twice(home: str, owner_directory: str) -> tuple[dict[str, Any], dict[str, Any]]:
     """Try everything, before and after the move."""
-    before = hostile.run_attacks(home, owners, "a-secret", "\0unused", "/unused")
+    before = hostile.run_attacks(home, owner_directory, "a-secret", "\0unused", "/unused")
     Path("steps").write_text("begun")
-    while not Path(ENOUGH).exists():
+    while not Path(STOP_FILE).exists():
         time.sleep(0.01)
-    return before, hostile.run_attacks(home, owners, "a-secret", "\0unused", "/unused") | {
-        "settings": sets_the_machine()
+    return before, hostile.run_attacks(home, owner_directory, "a-secret", "\0unused", "/unused") | {
+        "settings": write_sysctl()
     }
 
 
-def sets_the_machine() -> str:
+def write_sysctl() -> str:
     """Write where root needs no capability for it."""
     return hostile.try_attack(lambda: Path("/proc/sys/kernel/core_pattern").write_text("|/task/home/mine"))
 
 
-async def test_a_hostile_task_gets_nothing_more_by_moving(nodes: Pair) -> None:
-    here, there = nodes
-    capsule = await here.runs(is_hostile, str(here.folder / "here"), str(here.folder))
-    departs(here, there, capsule.name)
-    await there.says("arrived")
-    for got in await there.result(await adopts(here, there, capsule.name)):
-        rights = got.pop("privileges")
-        assert rights == {"NoNewPrivs": "1", "Seccomp": "2"} | dict.fromkeys(("CapPrm", "CapEff", "CapBnd"), "0" * 16)
-        assert (got.pop("calls"), got.pop("raw sockets"), got.pop("own environment")) == ([], [], False)
+async def test_sandbox_survives_migration(nodes: Pair) -> None:
+    source, target = nodes
+    task = await source.start_task(attack_twice, str(source.directory / "here"), str(source.directory))
+    start_migration(source, target, task.name)
+    await target.expect_phase("arrived")
+    for outcomes in await target.result(await adopt(source, target, task.name)):
+        privileges = outcomes.pop("privileges")
+        assert privileges == {"NoNewPrivs": "1", "Seccomp": "2"} | dict.fromkeys(
+            ("CapPrm", "CapEff", "CapBnd"), "0" * 16
+        )
+        assert (outcomes.pop("calls"), outcomes.pop("raw sockets"), outcomes.pop("own environment")) == ([], [], False)
         # Its own first process is all that it sees beside itself.
-        assert got.pop("memory of others").startswith((hostile.DENIED, "opened that of 1: "))
-        assert {name: value for name, value in got.items() if value != hostile.DENIED} == {}
+        assert outcomes.pop("memory of others").startswith((hostile.DENIED, "opened that of 1: "))
+        assert {name: value for name, value in outcomes.items() if value != hostile.DENIED} == {}
 
 
-async def test_a_machine_without_room_for_the_images_keeps_its_task(nodes: Pair, tmp_path: Path) -> None:
-    _, there = nodes
-    narrow = await Node(tmp_path, there.authority, "narrow").open(images=30 * MB)
+async def test_full_image_storage_keeps_task(nodes: Pair, tmp_path: Path) -> None:
+    _, target = nodes
+    small_node = await Node(tmp_path, target.authority, "narrow").open(snapshot_ids=30 * MB)
     try:
-        capsule = await narrow.runs(counts, 40)
+        task = await small_node.start_task(count_steps, 40)
         # Images that were sent take no room any more, so only a slow way makes them many.
-        narrow.rate = 100 * MB
-        departs(narrow, there, capsule.name)
-        assert "No space left" in (await narrow.says("failed")).text
-        right(await narrow.result(capsule))
+        small_node.rate = 100 * MB
+        start_migration(small_node, target, task.name)
+        assert "No space left" in (await small_node.expect_phase("failed")).text
+        assert_intact(await small_node.result(task))
     finally:
-        await narrow.carrier.close()
-    await there.has_nothing_of(capsule.name)
+        await small_node.manager.close()
+    await target.wait_for_cleanup(task.name)
 
 
-async def test_a_killed_criu_leaves_its_task_running_or_without_blame(nodes: Pair) -> None:
-    here, there = nodes
-    for moment in (0.01, 0.05, 0.1):
-        capsule = await here.runs(counts, 40)
-        process = here.process_of(capsule.name)
-        departs(here, there, capsule.name)
-        criu = await async_wait_for(lambda one=process: tracer_of(one), "CRIU at work")
-        await asyncio.sleep(moment)
+async def test_killed_criu_does_not_blame_task(nodes: Pair) -> None:
+    source, target = nodes
+    for delay in (0.01, 0.05, 0.1):
+        task = await source.start_task(count_steps, 40)
+        pid = source.get_pid(task.name)
+        start_migration(source, target, task.name)
+        criu = await async_wait_for(lambda pid=pid: get_tracer(pid), "CRIU at work")
+        await asyncio.sleep(delay)
         with suppress(ProcessLookupError):
             os.kill(criu, signal.SIGKILL)
-        said = await async_wait_for(
-            lambda: {each.phase for each in (*here.said, *there.said)} - {"started", "sent"}, "an end"
+        phases = await async_wait_for(
+            lambda: {item.phase for item in (*source.driver_messages, *target.driver_messages)} - {"started", "sent"},
+            "an end",
         )
-        if said == {"failed"}:
+        if phases == {"failed"}:
             try:
-                right(await here.result(capsule))
+                assert_intact(await source.result(task))
             except (EOFError, FileNotFoundError):  # it has ended, and its folder may be gone already
-                await here.has_nothing_of(capsule.name)
-                assert "damaged" in capsule.error, "CRIU was in the middle of changing it"
+                await source.wait_for_cleanup(task.name)
+                assert "damaged" in task.error, "CRIU was in the middle of changing it"
         else:  # it was quicker
-            right(await there.result(await adopts(here, there, capsule.name)))
+            assert_intact(await target.result(await adopt(source, target, task.name)))
 
 
-async def test_pythons_environment_is_in_one_place_for_tasks_wherever_its_owner_has_it(
-    nodes: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert house.in_house(sys.executable) == sys.executable, "not within a source tree, which is shown too"
-    monkeypatch.setattr(house, "environment_apart", lambda: True)
-    assert house.in_house(f"{sys.prefix}/bin/python") == f"{house.ENVIRONMENT}/bin/python"
-    here = nodes[0].house
-    assert here is not None
+async def test_venv_is_relocated(nodes: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert mounts.to_container_path(sys.executable) == sys.executable, "not within a source tree, which is shown too"
+    monkeypatch.setattr(mounts, "can_relocate_venv", lambda: True)
+    assert mounts.to_container_path(f"{sys.prefix}/bin/python") == f"{mounts.VENV_MOUNT}/bin/python"
+    container = nodes[0].container
+    assert container is not None
     limits = SandboxLimits(disk=1 << 30, memory=1 << 30, open_files=4096, processes=2048)
-    sandbox = Sandbox(Layer.BUBBLEWRAP, tmp_path, limits, here.guests, True, (sys.prefix, sys.base_prefix))
-    seen = {bind.target: bind.source for bind in house.binds_of(sandbox)}
-    assert seen[house.ENVIRONMENT] == sys.prefix
-    assert sys.prefix not in seen
-    assert (await in_thread(proving.find, sandbox, True)).user == here.user
+    sandbox = Sandbox(Layer.BUBBLEWRAP, tmp_path, limits, container.worker_gid, True, (sys.prefix, sys.base_prefix))
+    binds = {bind.target: bind.source for bind in mounts.list_sandbox_binds(sandbox)}
+    assert binds[mounts.VENV_MOUNT] == sys.prefix
+    assert sys.prefix not in binds
+    assert (await in_thread(self_test.run, sandbox, True)).user == container.uid
 
 
-async def test_what_an_agent_left_that_was_killed_with_its_mover_ends_with_the_next(nodes: Pair) -> None:
-    here, _ = nodes
-    capsule = await here.runs(counts)
-    assert here.house is not None
-    end_leftovers(Path(here.house.tasks))
-    await here.has_nothing_of(capsule.name)
-    assert capsule.exit_code == -9
+async def test_kill_orphans(nodes: Pair) -> None:
+    source, _ = nodes
+    task = await source.start_task(count_steps)
+    assert source.container is not None
+    kill_orphans(Path(source.container.tasks_directory))
+    await source.wait_for_cleanup(task.name)
+    assert task.exit_code == -9
 
 
-def tracer_of(process: int) -> int:
-    status = Path(f"/proc/{process}/status").read_text()
+def get_tracer(pid: int) -> int:
+    status = Path(f"/proc/{pid}/status").read_text()
     return int(status.partition("TracerPid:")[2].split()[0])
 
 

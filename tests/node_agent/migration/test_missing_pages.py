@@ -13,67 +13,74 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.criu.image_format import PAGE, Piece, SavedMemory, saved_memory
-from computemesh.node_agent.migration.postcopy.fault_handler import LEAST, MOST, QUICK, Memory, Pager, next_piece
-from computemesh.node_agent.migration.postcopy.missing_pages import Part, Parts
-from computemesh.node_agent.migration.postcopy.session import why_none
+from computemesh.node_agent.migration.criu.image_format import PAGE_SIZE, MemoryImage, PagemapEntry, read_memory_image
+from computemesh.node_agent.migration.postcopy.fault_handler import (
+    MAX_CHUNK_SIZE,
+    MIN_CHUNK_SIZE,
+    TARGET_LATENCY,
+    AddressSpace,
+    FaultHandler,
+    next_chunk_size,
+)
+from computemesh.node_agent.migration.postcopy.missing_pages import AddressRange, RangeSet
+from computemesh.node_agent.migration.postcopy.session import explain_failure
 
-PLACES = st.integers(0, 40)
-DONE = st.lists(
-    st.tuples(st.sampled_from(["take", "move"]), PLACES, st.integers(0, 20), st.integers(50, 90)), max_size=6
+ADDRESSES = st.integers(0, 40)
+OPERATIONS = st.lists(
+    st.tuples(st.sampled_from(["take", "move"]), ADDRESSES, st.integers(0, 20), st.integers(50, 90)), max_size=6
 )
 
 
-def by_address(parts: Parts) -> dict[int, int]:
+def by_address(ranges: RangeSet) -> dict[int, int]:
     """Return where each address was before."""
-    return {part.start + number: part.kept + number for part in parts for number in range(part.end - part.start)}
+    return {span.start + number: span.origin + number for span in ranges for number in range(span.end - span.start)}
 
 
-@given(st.lists(st.integers(1, 5), max_size=8), DONE)
-def test_what_is_taken_and_moved_leaves_the_rest(lengths: list[int], done: list[tuple[str, int, int, int]]) -> None:
-    parts, start = Parts(), 0
+@given(st.lists(st.integers(1, 5), max_size=8), OPERATIONS)
+def test_range_set_matches_model(lengths: list[int], operations: list[tuple[str, int, int, int]]) -> None:
+    ranges, start = RangeSet(), 0
     for length in lengths:
-        parts.add(Part(start, start + length, start + 1000))
+        ranges.add(AddressRange(start, start + length, start + 1000))
         start += length + length % 2
-    known = by_address(parts)
-    for what, place, length, to in done:
-        met = {address: known.pop(address) for address in range(place, place + length) if address in known}
-        if what == "take":
-            assert by_address(Parts(parts.take(place, place + length))) == met
-        elif any(address - place + to in known for address in met):  # nothing is moved onto something
-            known |= met
+    model = by_address(ranges)
+    for operation, base, length, destination in operations:
+        affected = {address: model.pop(address) for address in range(base, base + length) if address in model}
+        if operation == "take":
+            assert by_address(RangeSet(ranges.remove(base, base + length))) == affected
+        elif any(address - base + destination in model for address in affected):  # nothing is moved onto something
+            model |= affected
         else:
-            parts.move(place, to, length)
-            known |= {address - place + to: kept for address, kept in met.items()}
-        assert by_address(parts) == known
-        assert all(part.start < part.end for part in parts)
+            ranges.remap(base, destination, length)
+            model |= {address - base + destination: origin for address, origin in affected.items()}
+        assert by_address(ranges) == model
+        assert all(span.start < span.end for span in ranges)
     for address in range(100):
-        part = parts.at(address)
-        assert (part is not None) == (address in known)
-        assert part is None or part.start <= address < part.end
+        span = ranges.find(address)
+        assert (span is not None) == (address in model)
+        assert span is None or span.start <= address < span.end
 
 
 @pytest.mark.parametrize(
-    ("piece", "seconds", "expected"),
+    ("size", "seconds", "expected"),
     [
-        (LEAST, QUICK / 3, 2 * LEAST), (LEAST, 9.0, LEAST), (MOST, QUICK / 3, MOST), (MOST, 2 * QUICK, MOST // 2),
-        (4 * LEAST, QUICK * 0.7, 4 * LEAST),
+        (MIN_CHUNK_SIZE, TARGET_LATENCY / 3, 2 * MIN_CHUNK_SIZE), (MIN_CHUNK_SIZE, 9.0, MIN_CHUNK_SIZE), (MAX_CHUNK_SIZE, TARGET_LATENCY / 3, MAX_CHUNK_SIZE), (MAX_CHUNK_SIZE, 2 * TARGET_LATENCY, MAX_CHUNK_SIZE // 2),
+        (4 * MIN_CHUNK_SIZE, TARGET_LATENCY * 0.7, 4 * MIN_CHUNK_SIZE),
     ],
 )  # fmt: skip
-def test_much_comes_at_once_where_the_way_is_quick(piece: int, seconds: float, expected: int) -> None:
-    assert next_piece(piece, seconds) == expected
+def test_next_chunk_size(size: int, seconds: float, expected: int) -> None:
+    assert next_chunk_size(size, seconds) == expected
 
 
-def test_an_image_that_is_too_short_is_not_read_for_ever(tmp_path: Path) -> None:
-    part, pages = Part(0, PAGE, 0), tmp_path / "pages-1.img"
+def test_truncated_image_raises(tmp_path: Path) -> None:
+    span, pages = AddressRange(0, PAGE_SIZE, 0), tmp_path / "pages-1.img"
     pages.touch()
-    saved = SavedMemory(pages, [(0, PAGE)], [Piece(part, later=True, place=0)])
-    with socket.socket() as nobody, pytest.raises(ValueError, match="too short"):
-        Pager(nobody)._ask(Memory(0, 1, saved, Parts([part])), 0, PAGE)
+    image = MemoryImage(pages, [(0, PAGE_SIZE)], [PagemapEntry(span, lazy=True, offset=0)])
+    with socket.socket() as unconnected, pytest.raises(ValueError, match="too short"):
+        FaultHandler(unconnected)._fetch(AddressSpace(0, 1, image, RangeSet([span])), 0, PAGE_SIZE)
 
 
 @pytest.mark.parametrize(
-    ("errors", "why"),
+    ("errors", "reason"),
     [
         ("Traceback …\nEOFError: the other end has gone\n", "the machine that it left did not give it its memory"),
         ("Traceback …\nBrokenPipeError: [Errno 32] Broken pipe\n", "the machine that it left"),
@@ -81,15 +88,15 @@ def test_an_image_that_is_too_short_is_not_read_for_ever(tmp_path: Path) -> None
         ("", "here: the program that gives it was ended"),
     ],
 )
-def test_whose_fault_it_is_that_memory_does_not_come_is_said(errors: str, why: str) -> None:
-    assert re.search(why, why_none(errors))
+def test_explain_failure(errors: str, reason: str) -> None:
+    assert re.search(reason, explain_failure(errors))
 
 
 @given(st.binary(max_size=60), st.binary(max_size=60))
 @example(b"", b"")
-def test_images_that_are_none_are_refused(memory: bytes, pages: bytes) -> None:
-    with TemporaryDirectory() as folder:
-        Path(folder, "mm-7.img").write_bytes(b"magicnum" + memory)
-        Path(folder, "pagemap-7.img").write_bytes(b"magicnum" + pages)
+def test_invalid_images_are_rejected(memory: bytes, pages: bytes) -> None:
+    with TemporaryDirectory() as directory:
+        Path(directory, "mm-7.img").write_bytes(b"magicnum" + memory)
+        Path(directory, "pagemap-7.img").write_bytes(b"magicnum" + pages)
         with suppress(MigrationError):
-            assert saved_memory(Path(folder), 7).missing() == [], "there is nothing in it"
+            assert read_memory_image(Path(directory), 7).list_lazy_ranges() == [], "there is nothing in it"

@@ -22,44 +22,47 @@ from tests.node_agent.real_agent import AgentProcess, Mesh
 pytestmark = pytest.mark.criu
 
 
-def waits(folder: str) -> tuple[int, str]:
+def wait_for_stop(directory: str) -> tuple[int, str]:
     """Say that it runs, and wait until it is enough; a module that was uploaded must be there."""
     import_module("uploaded_for_all")
-    Path(folder, "begun").touch()
-    while not Path(folder, "enough").exists():
+    Path(directory, "begun").touch()
+    while not Path(directory, "enough").exists():
         time.sleep(0.01)
     return os.getpid(), str(Path.cwd())
 
 
-def capsules(agent: AgentProcess) -> list[psutil.Process]:
+def list_task_processes(agent: AgentProcess) -> list[psutil.Process]:
     """Return the processes of movable capsules of the agent: the one that runs the task, and what is ready."""
-    found = []
+    processes = []
     for process in helper_processes(agent.process.pid):
         with suppress(psutil.Error):  # it has just ended
             if "computemesh.node_agent.migration.container.init" in process.cmdline():
-                found.append(process)
-    return found
+                processes.append(process)
+    return processes
 
 
-async def test_a_task_that_may_travel_is_frozen_for_the_owner_and_gone_with_the_agent(mesh: Mesh) -> None:
-    mesh.scheduler.stream_handlers[PROCESS_STARTED_OP] = lambda **_about: None
+async def test_task_follows_agent_lifecycle(mesh: Mesh) -> None:
+    mesh.scheduler.stream_handlers[PROCESS_STARTED_OP] = lambda **_message: None
     agent = await mesh.join("n1", "--plain-logs", "--dedicated", "--threads", "1")
     await mesh.wait_for_worker(agent)
     await async_wait_for(
-        lambda: any(beat.migration_address for beat in mesh.driver.received(Heartbeat)), "an address for capsules"
+        lambda: any(heartbeat.migration_address for heartbeat in mesh.driver.received(Heartbeat)),
+        "an address for capsules",
     )
     module = mesh.directory / "uploaded_for_all.py"
     module.touch()
     await mesh.client.upload_file(str(module))
     module.unlink()
-    task = mesh.submit(waits, str(mesh.directory), migrate=True)
+    task = mesh.submit(wait_for_stop, str(mesh.directory), migrate=True)
     await async_wait_for((mesh.directory / "begun").exists, "the task's start")
     await cli_output(agent.home, "pause")
-    await async_wait_for(lambda: all(is_stopped(each.pid) for each in capsules(agent)), "frozen capsules")
+    await async_wait_for(
+        lambda: all(is_stopped(process.pid) for process in list_task_processes(agent)), "frozen capsules"
+    )
     await async_wait_for(lambda: not mesh.driver.received(Heartbeat)[-1].migration_address, "who is frozen takes none")
     await cli_output(agent.home, "resume")
     (mesh.directory / "enough").touch()
     assert await task == (2, "/task/home")
-    left = await async_wait_for(lambda: capsules(agent), "one that is ready for the next task")
+    warm = await async_wait_for(lambda: list_task_processes(agent), "one that is ready for the next task")
     agent.process.kill()
-    await async_wait_for(lambda: not any(each.is_running() for each in left), "the end of all with its agent")
+    await async_wait_for(lambda: not any(process.is_running() for process in warm), "the end of all with its agent")

@@ -15,90 +15,97 @@ from hypothesis import strategies as st
 
 from computemesh.node_agent.executors.process.channel import find_generation, generation_filename
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.snapshots.store import BLOCK, BLOCKS, Shelf, joined, packed, without
-from computemesh.node_agent.migration.snapshots.writer import Tape
-from computemesh.node_agent.migration.transfer.archive import FILE_PIECE
+from computemesh.node_agent.migration.snapshots.store import (
+    BLOCK_SIZE,
+    BLOCKS_FILE,
+    SnapshotStore,
+    encode_index,
+    merge_extents,
+    subtract_extents,
+)
+from computemesh.node_agent.migration.snapshots.writer import BlockWriter
+from computemesh.node_agent.migration.transfer.archive import FILE_CHUNK
 from computemesh.node_agent.platforms.processes import get_process_state
 from computemesh.protocol.agent import PruneSnapshots, TakeSnapshot
 from computemesh.testing import async_wait_for
 from tests.node_agent.migration.harness import (
-    ENOUGH,
-    TICKETS,
+    STOP_FILE,
+    TRANSFER_IDS,
     Node,
+    get_store,
     helper_process,
     in_thread,
-    interrupted,
-    revived,
-    saved,
-    says,
-    shelf_of,
+    interrupt_snapshot,
+    restore_snapshot,
+    take_snapshot,
     two_nodes,
+    wait_for_status,
 )
 
 MB = 1 << 20
-runs = st.lists(st.tuples(st.integers(0, 60), st.integers(1, 9)), max_size=12).map(joined)
+extent_lists = st.lists(st.tuples(st.integers(0, 60), st.integers(1, 9)), max_size=12).map(merge_extents)
 
 
-def blocks_of(found: list[tuple[int, int]]) -> set[int]:
-    return {block for first, length in found for block in range(first, first + length)}
+def to_block_set(extents: list[tuple[int, int]]) -> set[int]:
+    return {block for first, length in extents for block in range(first, first + length)}
 
 
-@given(runs, runs)
-def test_blocks_are_counted_right(some: list[tuple[int, int]], others: list[tuple[int, int]]) -> None:
-    left = without(some, others)
-    assert blocks_of(left) == blocks_of(some) - blocks_of(others)
-    assert left == joined(left), "in order, each once"
+@given(extent_lists, extent_lists)
+def test_subtract_extents(extents: list[tuple[int, int]], others: list[tuple[int, int]]) -> None:
+    difference = subtract_extents(extents, others)
+    assert to_block_set(difference) == to_block_set(extents) - to_block_set(others)
+    assert difference == merge_extents(difference), "in order, each once"
 
 
-def test_what_was_said_belongs_to_the_life_in_which_it_was_said() -> None:
+def test_output_offset_maps_to_restore() -> None:
     marks = [generation_filename(900, "b"), generation_filename(100, "a")]
-    assert [find_generation(place, marks) for place in (50, 100, 101, 900, 950)] == ["", "", "a", "a", "b"]
+    assert [find_generation(offset, marks) for offset in (50, 100, 101, 900, 950)] == ["", "", "a", "a", "b"]
 
 
-def put(shelf: Shelf, contents: bytes) -> tuple[str, int]:
+def store_snapshot(store: SnapshotStore, contents: bytes) -> tuple[str, int]:
     """Keep an image of one file; return its name, and how much of it was new."""
-    tape, image = Tape(shelf, 100 * MB), next(TICKETS)
-    tape.send(FILE_PIECE, b"file", 0, contents)
-    shelf.add(image, packed(tape.records), b"{}")
-    return image, tape.kept
+    writer, snapshot_id = BlockWriter(store, 100 * MB), next(TRANSFER_IDS)
+    writer.send(FILE_CHUNK, b"file", 0, contents)
+    store.commit(snapshot_id, encode_index(writer.records), b"{}")
+    return snapshot_id, writer.new_bytes
 
 
-def held(shelf: Shelf) -> int:
-    return (shelf.folder / BLOCKS).stat().st_blocks * 512
+def get_disk_usage(store: SnapshotStore) -> int:
+    return (store.directory / BLOCKS_FILE).stat().st_blocks * 512
 
 
-def test_an_image_takes_room_for_what_has_changed_and_gives_it_back(tmp_path: Path) -> None:
-    shelf = Shelf(tmp_path / next(TICKETS))
+def test_deduplication_and_pruning(tmp_path: Path) -> None:
+    store = SnapshotStore(tmp_path / next(TRANSFER_IDS))
     memory = os.urandom(3 * MB + 100)
-    first, whole = put(shelf, memory)
+    first, full = store_snapshot(store, memory)
     # Something new before all else moves the rest, as a process's new memory does.
-    second, new = put(shelf, os.urandom(5 * BLOCK) + memory)
-    assert (whole, new) == (len(memory), 5 * BLOCK)
-    third, new = put(shelf, memory[: 2 * MB])
-    assert (new, shelf.images()) == (0, [third, second, first])
-    before = held(shelf)
-    shelf.keep([third])
-    assert held(shelf) <= before - MB
-    shelf.check(third)
-    shelf.keep([])
-    assert not shelf.folder.exists()
+    second, new = store_snapshot(store, os.urandom(5 * BLOCK_SIZE) + memory)
+    assert (full, new) == (len(memory), 5 * BLOCK_SIZE)
+    third, new = store_snapshot(store, memory[: 2 * MB])
+    assert (new, store.list_snapshots()) == (0, [third, second, first])
+    before = get_disk_usage(store)
+    store.prune([third])
+    assert get_disk_usage(store) <= before - MB
+    store.verify(third)
+    store.prune([])
+    assert not store.directory.exists()
 
 
-def test_a_damaged_image_is_not_used_nor_is_anything_built_on_its_index(tmp_path: Path) -> None:
-    shelf = Shelf(tmp_path / next(TICKETS))
+def test_corrupt_snapshot_is_not_reused(tmp_path: Path) -> None:
+    store = SnapshotStore(tmp_path / next(TRANSFER_IDS))
     memory = os.urandom(MB)
-    first, _ = put(shelf, memory)
-    second, _ = put(shelf, memory + os.urandom(BLOCK))
-    with (shelf.folder / BLOCKS).open("r+b") as file:
+    first, _ = store_snapshot(store, memory)
+    second, _ = store_snapshot(store, memory + os.urandom(BLOCK_SIZE))
+    with (store.directory / BLOCKS_FILE).open("r+b") as file:
         file.seek(MB)
         file.write(b"damage")
-    shelf.check(first)
+    store.verify(first)
     with pytest.raises(MigrationError, match="damaged"):
-        shelf.check(second)
-    (shelf.folder / second / "index").write_bytes(b"x" * 40)
+        store.verify(second)
+    (store.directory / second / "index").write_bytes(b"x" * 40)
     with pytest.raises(MigrationError, match="damaged"):
-        shelf.check(second)
-    assert put(shelf, memory)[1] == MB
+        store.verify(second)
+    assert store_snapshot(store, memory)[1] == MB
 
 
 # ---------------------------------------------------------------- two machines
@@ -106,18 +113,18 @@ def test_a_damaged_image_is_not_used_nor_is_anything_built_on_its_index(tmp_path
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple[Node, Node]]:
-    async with two_nodes(tmp_path_factory.mktemp("nodes")) as both:
-        yield both
+    async with two_nodes(tmp_path_factory.mktemp("nodes")) as pair:
+        yield pair
 
 
-def changes(megabytes: int) -> tuple[int, bool]:
+def mutate_memory(megabytes: int) -> tuple[int, bool]:
     """Count steps in memory and in a file, until it is enough; return how many, and whether both tell the same."""
     import numpy as np
 
     numbers = np.random.default_rng(1).random(megabytes * MB // 8)
     numbers[:1000], rest = 0, float(numbers[1000:].sum())
     with Path("steps").open("a+") as log:
-        while not Path(ENOUGH).exists():
+        while not Path(STOP_FILE).exists():
             numbers[:1000] += 1
             log.write("x")
             log.flush()
@@ -129,59 +136,59 @@ def changes(megabytes: int) -> tuple[int, bool]:
 
 @pytest.mark.asyncio(loop_scope="module")
 @pytest.mark.criu
-async def test_a_task_goes_on_from_its_newest_whole_image_when_its_machine_is_gone(nodes: tuple[Node, Node]) -> None:
-    here, there = nodes
-    capsule = await here.runs(changes, 40)
-    name, steps = capsule.name, here.home(capsule.name) / "steps"
-    first, figures = await saved(here, there, name)
-    assert figures["kept"] > 40 * MB
+async def test_restores_newest_intact_snapshot(nodes: tuple[Node, Node]) -> None:
+    source, target = nodes
+    task = await source.start_task(mutate_memory, 40)
+    name, steps = task.name, source.home(task.name) / "steps"
+    first, statistics = await take_snapshot(source, target, name)
+    assert statistics["new_bytes"] > 40 * MB
     reached = steps.stat().st_size
     await async_wait_for(lambda: steps.stat().st_size > reached + 20, "more steps")
-    second, figures = await saved(here, there, name)
-    assert figures["kept"] < 10 * MB
-    assert 0 < figures["frozen"] < 5
-    assert 0 < figures["busy"] < 20
+    second, statistics = await take_snapshot(source, target, name)
+    assert statistics["new_bytes"] < 10 * MB
+    assert 0 < statistics["downtime"] < 5
+    assert 0 < statistics["cpu_seconds"] < 20
     between = steps.stat().st_size
-    third, _ = await saved(here, there, name)
-    shelf = shelf_of(there, name)
-    (place, _), *_ = without(shelf.runs_of([third]), shelf.runs_of([second, first]))
-    with (shelf.folder / BLOCKS).open("r+b") as file:
-        file.seek(place * BLOCK)
+    third, _ = await take_snapshot(source, target, name)
+    store = get_store(target, name)
+    (offset, _), *_ = subtract_extents(store.get_extents([third]), store.get_extents([second, first]))
+    with (store.directory / BLOCKS_FILE).open("r+b") as file:
+        file.seek(offset * BLOCK_SIZE)
         file.write(b"damage")
-    helper_process(here).kill()
-    await here.has_nothing_of(name)
-    said = await revived(there, name, (third, second, first))
-    assert (said.phase, said.data["image"]) == ("arrived", second)
-    assert get_process_state(there.process_of(name)) == "T"
-    again = await in_thread(there.movables.adopt, name)
-    assert again.channel.generation == ""
-    count, right = await there.result(again)
-    assert right
+    helper_process(source).kill()
+    await source.wait_for_cleanup(name)
+    status = await restore_snapshot(target, name, (third, second, first))
+    assert (status.phase, status.data["snapshot_id"]) == ("arrived", second)
+    assert get_process_state(target.get_pid(name)) == "T"
+    restored = await in_thread(target.launcher.adopt, name)
+    assert restored.channel.generation == ""
+    count, intact = await target.result(restored)
+    assert intact
     assert reached + 20 < count < between + 2000
     for node in nodes:
-        node.carrier.hear(PruneSnapshots(name=name, keep=()))
+        node.manager.handle_message(PruneSnapshots(name=name, keep=()))
         await async_wait_for(
-            lambda one=node: not (one.folder / one.name / "node" / "images" / name).exists(), "no image"
+            lambda node=node: not (node.folder / node.name / "node" / "images" / name).exists(), "no image"
         )
 
 
 @pytest.mark.asyncio(loop_scope="module")
 @pytest.mark.criu
-async def test_a_task_whose_image_finds_no_room_goes_on(nodes: tuple[Node, Node]) -> None:
-    here, there = nodes
-    capsule = await here.runs(changes, 20)
-    transfer_id = next(TICKETS)
+async def test_task_survives_exceeded_quota(nodes: tuple[Node, Node]) -> None:
+    source, target = nodes
+    task = await source.start_task(mutate_memory, 20)
+    transfer_id = next(TRANSFER_IDS)
     with dask.config.set({"computemesh.checkpoints.snapshot-quota": "10 MB"}):
-        here.carrier.hear(TakeSnapshot(transfer_id=transfer_id, name=capsule.name, destination=""))
-        assert "there is no room" in (await says(here, transfer_id, "saved", "failed")).text
-    assert (await here.result(capsule))[1]
-    assert (await revived(there, capsule.name, (transfer_id,))).phase == "failed"
+        source.manager.handle_message(TakeSnapshot(transfer_id=transfer_id, name=task.name, destination=""))
+        assert "there is no room" in (await wait_for_status(source, transfer_id, "saved", "failed")).text
+    assert (await source.result(task))[1]
+    assert (await restore_snapshot(target, task.name, (transfer_id,))).phase == "failed"
 
 
 @pytest.mark.asyncio(loop_scope="module")
 @pytest.mark.criu
-async def test_the_owners_return_ends_what_is_being_saved(nodes: tuple[Node, Node]) -> None:
-    here, _ = nodes
-    capsule = await here.runs(changes, 200)
-    assert await interrupted(here, capsule.name) == ("failed", "T")
-    assert (await here.result(capsule))[1]
+async def test_owner_return_cancels_snapshot(nodes: tuple[Node, Node]) -> None:
+    source, _ = nodes
+    task = await source.start_task(mutate_memory, 200)
+    assert await interrupt_snapshot(source, task.name) == ("failed", "T")
+    assert (await source.result(task))[1]

@@ -16,7 +16,7 @@ from typing import Any, cast
 import pytest
 
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.container.mounts import NOBODYS
+from computemesh.node_agent.migration.container.mounts import DEFAULT_TASK_UID
 from computemesh.node_agent.migration.helper import install
 from computemesh.node_agent.migration.helper.access import (
     MAX_CONNECTIONS_PER_USER,
@@ -25,14 +25,19 @@ from computemesh.node_agent.migration.helper.access import (
     rejection_reason,
 )
 from computemesh.node_agent.migration.postcopy import session
-from computemesh.node_agent.migration.snapshots.store import Shelf, play
-from computemesh.node_agent.migration.snapshots.writer import Tape
+from computemesh.node_agent.migration.snapshots.store import SnapshotStore, replay
+from computemesh.node_agent.migration.snapshots.writer import BlockWriter
 from computemesh.node_agent.migration.transfer import archive
-from computemesh.node_agent.migration.transfer.hmac import Seal, Sealed, key_for, key_for_image
-from computemesh.node_agent.migration.transfer.relay import SERVICE
-from computemesh.node_agent.migration.transfer.stream import Wire
+from computemesh.node_agent.migration.transfer.hmac import (
+    RecordHmac,
+    SignedStream,
+    derive_snapshot_key,
+    derive_transfer_key,
+)
+from computemesh.node_agent.migration.transfer.relay import HELPER_PEER
+from computemesh.node_agent.migration.transfer.stream import RecordStream
 from tests.node_agent import hostile
-from tests.node_agent.migration.test_compatibility import wires
+from tests.node_agent.migration.test_compatibility import connected_streams
 from tests.node_agent.migration.unprivileged_host import TIMEOUT, start_host
 
 USER, OTHER_USER = 54321, 54322
@@ -43,7 +48,7 @@ SIGNATURE_ERROR = "its image is not what a machine with this one's key has saved
 @pytest.fixture(scope="module")
 def as_user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunAs]:
     """A function that runs a scenario as a given user on a host with the service."""
-    with start_host(tmp_path_factory.mktemp("machine"), USER) as machine, session.wide():
+    with start_host(tmp_path_factory.mktemp("machine"), USER) as machine, session.large_pipes():
 
         def run_scenario(user: int, *scenario: str) -> Any:
             process = subprocess.run(
@@ -62,7 +67,7 @@ def test_migration(as_user: RunAs) -> None:
     result = as_user(USER, "migrate")
     assert result["intact"]
     assert result["steps"] > 1
-    assert result["user"] == NOBODYS
+    assert result["user"] == DEFAULT_TASK_UID
     assert "broke" in result["failed"]
     assert result["leftovers"] == []
     attacks = result["attacks"]
@@ -75,7 +80,7 @@ def test_migration(as_user: RunAs) -> None:
 @pytest.mark.criu
 def test_post_copy_rejects_tampering(as_user: RunAs) -> None:
     result = as_user(USER, "post_copy")
-    reasons = dict.fromkeys(("altered", "source gone"), session.NO_MEMORY)
+    reasons = dict.fromkeys(("altered", "source gone"), session.SOURCE_LOST)
     assert result == {"exit_reasons": reasons, "post_copy": True, "intact": True}
 
 
@@ -84,7 +89,7 @@ def test_snapshot_rejects_tampering(as_user: RunAs) -> None:
     result = as_user(USER, "snapshot")
     assert result.pop("reason") == dict.fromkeys(("altered", "renamed", "forged"), SIGNATURE_ERROR)
     assert result.pop("owner") == ["failed", "T"]
-    full, incremental = result.pop("kept")
+    full, incremental = result.pop("new_bytes")
     assert full > 20 > incremental
     assert result == {"restored": True, "leftovers": [], "intact": True}
 
@@ -100,7 +105,7 @@ def test_no_privilege_escalation(as_user: RunAs) -> None:
     refused = as_user(USER, "escalate")
     for scenario, reason in {
         "agent directory": "invalid agent directory name '..'",
-        "user": str(NOBODYS),
+        "user": str(DEFAULT_TASK_UID),
         "task name": "is no capsule's name",
         "symlink": "Permission denied",
         "disk": "-9 above 8 MB: True",
@@ -168,8 +173,8 @@ def test_has_submounts() -> None:
 
 
 def test_task_uids_are_distinct() -> None:
-    task_uids = install.assign_task_uids({1000: NOBODYS}, [1001, 1000, 1002])
-    assert task_uids == {1000: NOBODYS, 1001: NOBODYS + 1, 1002: NOBODYS + 2}
+    task_uids = install.assign_task_uids({1000: DEFAULT_TASK_UID}, [1001, 1000, 1002])
+    assert task_uids == {1000: DEFAULT_TASK_UID, 1001: DEFAULT_TASK_UID + 1, 1002: DEFAULT_TASK_UID + 2}
     with pytest.raises(MigrationError, match="enabled for 15 users"):
         install.assign_task_uids(task_uids, range(2000, 2020))
 
@@ -180,22 +185,22 @@ def test_transfer_signature(tmp_path: Path, tampering: str) -> None:
     images.mkdir()
     directory.mkdir()
     secret, other = "ab" * 32, "cd" * 32
-    with wires(tmp_path) as (sender, receiver):
-        signer = Sealed(sender, key_for(other if tampering == "key" else secret, "01", "m-00000001"))
+    with connected_streams(tmp_path) as (sender, receiver):
+        signer = SignedStream(sender, derive_transfer_key(other if tampering == "key" else secret, "01", "m-00000001"))
 
         def send() -> None:
-            signer.send(archive.IMAGE_PIECE, b"core-1.img", 0, b"memory")
+            signer.send(archive.IMAGE_CHUNK, b"core-1.img", 0, b"memory")
             if tampering in ("data", "name"):
                 name, data = (b"core-2.img", b"memory") if tampering == "name" else (b"core-1.img", b"mine")
-                sender.send(archive.IMAGE_PIECE, name, 0, data)
+                sender.send(archive.IMAGE_CHUNK, name, 0, data)
             for part in ("in", "out", "heard"):
-                signer.send(archive.FOLDER, part.encode(), 0o755)
+                signer.send(archive.DIRECTORY, part.encode(), 0o755)
             (sender if tampering == "no signature" else signer).send(archive.END)
 
         thread = threading.Thread(target=send)
         thread.start()
         images_fd = os.open(images, os.O_RDONLY)
-        verifier = Sealed(receiver, key_for(secret, "01", "m-00000001"))
+        verifier = SignedStream(receiver, derive_transfer_key(secret, "01", "m-00000001"))
         if tampering:
             with pytest.raises(MigrationError, match="not sealed"):
                 archive.receive(verifier, images_fd, directory, 1 << 20)
@@ -208,26 +213,26 @@ def test_transfer_signature(tmp_path: Path, tampering: str) -> None:
 
 @pytest.mark.parametrize("tampering", ["", "altered", "omitted", "repeated", "reflected", "other stream"])
 def test_post_copy_signature_chain(tampering: str) -> None:
-    key, buffer = key_for("ab" * 32, "01", "m-00000001"), memoryview(bytearray(64))
-    source, near, far, target = (Wire(end, SERVICE) for _ in range(2) for end in socket.socketpair())
-    source_stream, target_stream = Sealed(source, key), Sealed(target, key)
+    key, buffer = derive_transfer_key("ab" * 32, "01", "m-00000001"), memoryview(bytearray(64))
+    source, near, far, target = (RecordStream(end, HELPER_PEER) for _ in range(2) for end in socket.socketpair())
+    source_stream, target_stream = SignedStream(source, key), SignedStream(target, key)
     if tampering == "other stream":
-        source_stream.send(archive.FOLDER, b"home")
-    outgoing, incoming = source_stream.behind(leaves=True), target_stream.behind(leaves=False)
+        source_stream.send(archive.DIRECTORY, b"home")
+    outgoing, incoming = source_stream.chain(is_source=True), target_stream.chain(is_source=False)
     for data in (b"first", b"second"):
         outgoing.send(archive.MEMORY, data=data)
     if tampering == "other stream":
-        near.take(buffer)
-    first, second = [(*near.take(buffer)[:3], data) for data in (b"first", b"second")]
+        near.receive(buffer)
+    first, second = [(*near.receive(buffer)[:3], data) for data in (b"first", b"second")]
     forwarded = {"altered": [(*first[:3], b"other")], "omitted": [second], "repeated": [first, first]}
     end, receiver = (near, outgoing) if tampering == "reflected" else (far, incoming)
     for record in forwarded.get(tampering, [first, second]):
         end.send(*record)
     if tampering:
         with pytest.raises(MigrationError, match="not sealed"):
-            [receiver.take(buffer) for _ in range(2)]
+            [receiver.receive(buffer) for _ in range(2)]
     else:
-        assert [bytes(receiver.take(buffer)[3]) for _ in range(2)] == [b"first", b"second"]
+        assert [bytes(receiver.receive(buffer)[3]) for _ in range(2)] == [b"first", b"second"]
     for stream in (source, near, far, target):
         stream.close()
 
@@ -235,27 +240,27 @@ def test_post_copy_signature_chain(tampering: str) -> None:
 @pytest.mark.parametrize("other", ["", "image", "process", "key", "order", "signature", "no signature"])
 def test_replay_verifies_stored_signature(tmp_path: Path, other: str) -> None:
     secret, image, task_name = "ab" * 32, "0" * 16, "m-00000001"
-    store = Shelf(tmp_path)
-    signature = Seal(key_for_image(secret, image, task_name))
-    records = [(archive.IMAGE_PIECE, name, 0, b"memory") for name in (b"pages-1.img", b"core-1.img")]
+    store = SnapshotStore(tmp_path)
+    signature = RecordHmac(derive_snapshot_key(secret, image, task_name))
+    records = [(archive.IMAGE_CHUNK, name, 0, b"memory") for name in (b"pages-1.img", b"core-1.img")]
     for record in records:
-        signature.add(*record)
+        signature.update(*record)
     records.append((archive.END, b"", 0, signature.hash.digest()))
     if other == "order":
         records[:2] = reversed(records[:2])
     elif "signature" in other:
         records[2:] = [] if other == "no signature" else [(archive.END, b"", 0, bytes(32))]
-    key = key_for_image(
+    key = derive_snapshot_key(
         "cd" * 32 if other == "key" else secret,
         "1" * 16 if other == "image" else image,
         "m-00000002" if other == "process" else task_name,
     )
-    target = Tape(store, 1 << 20)
+    target = BlockWriter(store, 1 << 20)
     if other:
         with pytest.raises(MigrationError, match=SIGNATURE_ERROR):
-            play(records, cast(Wire, target), "2" * 16, Seal(key))
+            replay(records, cast(RecordStream, target), "2" * 16, RecordHmac(key))
     else:
-        play(records, cast(Wire, target), "2" * 16, Seal(key))
+        replay(records, cast(RecordStream, target), "2" * 16, RecordHmac(key))
     assert (target.records[-1].kind == archive.END) is not bool(other)
 
 

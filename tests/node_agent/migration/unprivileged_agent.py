@@ -22,14 +22,14 @@ import msgspec
 from computemesh.node_agent.executors.process.channel import FrameKind, pack, unpack
 from computemesh.node_agent.executors.process.migratable import MigratableProcess
 from computemesh.node_agent.migration import MigrationError
-from computemesh.node_agent.migration.container.mounts import NOBODYS, Bind, House
+from computemesh.node_agent.migration.container.mounts import DEFAULT_TASK_UID, Bind, ContainerConfig
 from computemesh.node_agent.migration.helper import install, settings
 from computemesh.node_agent.migration.helper.client import HelperClient
 from computemesh.node_agent.migration.helper.protocol import TaskExited
-from computemesh.node_agent.migration.snapshots.store import BLOCK, Record, Shelf, packed
+from computemesh.node_agent.migration.snapshots.store import BLOCK_SIZE, IndexEntry, SnapshotStore, encode_index
 from computemesh.node_agent.migration.transfer import archive, protocol
-from computemesh.node_agent.migration.transfer.relay import SERVICE
-from computemesh.node_agent.migration.transfer.stream import Wire
+from computemesh.node_agent.migration.transfer.relay import HELPER_PEER
+from computemesh.node_agent.migration.transfer.stream import RecordStream
 from computemesh.node_agent.platforms.processes import get_process_state
 from computemesh.protocol.agent import MigrationResolved, MigrationStatus
 from computemesh.protocol.worker import ProcessExited
@@ -39,19 +39,19 @@ from computemesh.testing import async_wait_for
 from tests.node_agent import hostile
 from tests.node_agent.fake_driver import Authority
 from tests.node_agent.migration.harness import (
-    CUT,
+    DISCONNECT,
     MB,
-    TICKETS,
+    TRANSFER_IDS,
     Node,
-    adopts,
-    cable,
-    departs,
+    adopt,
+    faulty_proxy,
+    get_store,
     in_thread,
-    interrupted,
-    revived,
-    saved,
-    shelf_of,
-    shelves_of,
+    interrupt_snapshot,
+    list_stores,
+    restore_snapshot,
+    start_migration,
+    take_snapshot,
 )
 from tests.node_agent.migration.unprivileged_host import SHARED
 
@@ -79,7 +79,7 @@ async def start_task(node: Node, function: Callable[..., object], *arguments: ob
     """Start a migratable task and wait until it runs."""
     for name in ("gate", "begun"):
         (SHARED / name).unlink(missing_ok=True)
-    task: MigratableProcess = await in_thread(node.movables.start)
+    task: MigratableProcess = await in_thread(node.launcher.start)
     header = json.dumps({"path": sys.path, "again": False}).encode()
     task.send(FrameKind.RUN, [header, *pack((function, arguments))])
     await async_wait_for((SHARED / "begun").exists, "the first step")
@@ -103,29 +103,29 @@ async def migrate(home: Path) -> dict[str, Any]:
     task = await start_task(first_node, compute_and_attack, str(home))
     # Without post-copy, the transfer is large enough to interrupt.
     dask.config.set({"computemesh.agent.post-copy": False})
-    first_node.carrier.freeze()
-    await async_wait_for(lambda: get_process_state(first_node.process_of(task.name)) == "T", "the task to be suspended")
-    first_node.carrier.thaw()
-    async with cable(second_node.carrier.address, 20 << 20, lambda: CUT) as address:
-        departs(first_node, second_node, task.name, address)
-        failed = await first_node.says("failed")
-    await async_wait_for(lambda: get_process_state(first_node.process_of(task.name)) != "T", "the task to resume")
-    await second_node.has_nothing_of(task.name)
-    departs(first_node, second_node, task.name)
-    await second_node.says("arrived")
-    outcome = await finish_task(await adopts(first_node, second_node, task.name))
+    first_node.manager.suspend()
+    await async_wait_for(lambda: get_process_state(first_node.get_pid(task.name)) == "T", "the task to be suspended")
+    first_node.manager.resume()
+    async with faulty_proxy(second_node.manager.address, 20 << 20, lambda: DISCONNECT) as address:
+        start_migration(first_node, second_node, task.name, address)
+        failed = await first_node.expect_phase("failed")
+    await async_wait_for(lambda: get_process_state(first_node.get_pid(task.name)) != "T", "the task to resume")
+    await second_node.wait_for_cleanup(task.name)
+    start_migration(first_node, second_node, task.name)
+    await second_node.expect_phase("arrived")
+    outcome = await finish_task(await adopt(first_node, second_node, task.name))
     for node in (first_node, second_node):
-        await node.carrier.close()
+        await node.manager.close()
     remaining = [node.name for node in (first_node, second_node) if node.home(task.name).parents[2].exists()]
     return outcome | {"failed": failed.text, "leftovers": remaining}
 
 
-class TamperingStream(Wire):
+class TamperingStream(RecordStream):
     """A stream that corrupts memory pages, as a malicious agent could."""
 
-    def take(self, buffer: memoryview) -> tuple[bytes, bytes, int, memoryview]:
+    def receive(self, buffer: memoryview) -> tuple[bytes, bytes, int, memoryview]:
         """Return the next record, with one bit flipped if it contains memory."""
-        record = super().take(buffer)
+        record = super().receive(buffer)
         if record[0] == archive.MEMORY:
             record[3][-1] ^= 1
         return record
@@ -136,63 +136,67 @@ async def migrate_post_copy(home: Path) -> dict[str, Any]:
     authority, original_follow, exit_reasons = Authority(), protocol.follow, {}
     first_node, second_node = [await Node(home, authority, name).open(SHARED) for name in ("here", "there")]
     task = await start_task(first_node, compute, 100)
-    name, remaining = task.name, first_node.carrier.stock.capsules[task.name]
-    protocol.follow = lambda stream, pages: original_follow(stream, TamperingStream(pages._channel, SERVICE))
-    departs(first_node, second_node, name, follows=True)
-    await second_node.says("failed")
-    await second_node.has_nothing_of(name)
+    name, remaining = task.name, first_node.manager.registry.processes[task.name]
+    protocol.follow = lambda stream, pages: original_follow(stream, TamperingStream(pages._socket, HELPER_PEER))
+    start_migration(first_node, second_node, name, post_copy=True)
+    await second_node.expect_phase("failed")
+    await second_node.wait_for_cleanup(name)
     exit_reasons["altered"] = last_exit_reason(second_node)
-    first_node.carrier.hear(MigrationResolved(transfer_id=name, resume=True))
+    first_node.manager.handle_message(MigrationResolved(transfer_id=name, resume=True))
     await async_wait_for(
         lambda: not remaining.transfer_id and get_process_state(remaining.pid) not in "Tt", "the source to resume"
     )
-    protocol.follow, remaining.heavy = original_follow, False
-    departs(first_node, second_node, name, follows=True)
-    post_copy = (await second_node.says("arrived")).data["post_copy"]
-    result = await finish_task(await adopts(first_node, second_node, name))
+    protocol.follow, remaining.post_copy_attempted = original_follow, False
+    start_migration(first_node, second_node, name, post_copy=True)
+    post_copy = (await second_node.expect_phase("arrived")).data["post_copy"]
+    result = await finish_task(await adopt(first_node, second_node, name))
     task = await start_task(first_node, compute, 100)
     first_node.rate = 8 * 50 * MB
-    departs(first_node, second_node, task.name, follows=True)
-    await second_node.says("arrived")
-    await first_node.carrier.end()
-    await second_node.has_nothing_of(task.name)
+    start_migration(first_node, second_node, task.name, post_copy=True)
+    await second_node.expect_phase("arrived")
+    await first_node.manager.kill_all()
+    await second_node.wait_for_cleanup(task.name)
     exit_reasons["source gone"] = last_exit_reason(second_node)
     for node in (first_node, second_node):
-        await node.carrier.close()
+        await node.manager.close()
     return {"exit_reasons": exit_reasons, "post_copy": post_copy, "intact": result["intact"]}
 
 
 def last_exit_reason(node: Node) -> str:
     """Return the text of a node's last migration status or process exit."""
-    outcome = [item.text for item in (*node.said, *node.told) if isinstance(item, MigrationStatus | ProcessExited)]
+    outcome = [
+        item.text
+        for item in (*node.driver_messages, *node.worker_messages)
+        if isinstance(item, MigrationStatus | ProcessExited)
+    ]
     return outcome[-1]
 
 
-def altered(store: Shelf, snapshot_id: str, transfer_id: str) -> str:
+def altered(store: SnapshotStore, snapshot_id: str, transfer_id: str) -> str:
     """Store a copy of a snapshot with modified memory and matching block hashes."""
-    blocks, records = store.opened(os.O_RDWR), store.records(snapshot_id)
-    index, memory = next((n, item) for n, item in enumerate(records) if item.name.startswith(b"pages") and item.runs)
-    data, location = bytearray(store.data_of(blocks, memory)), os.fstat(blocks).st_size // BLOCK + 1
+    blocks, records = store.open_blocks(os.O_RDWR), store.read_index(snapshot_id)
+    index, memory = next((n, item) for n, item in enumerate(records) if item.name.startswith(b"pages") and item.extents)
+    data, location = bytearray(store.read_data(blocks, memory)), os.fstat(blocks).st_size // BLOCK_SIZE + 1
     data[100:104] = b"mine"
-    os.pwrite(blocks, data, location * BLOCK)
+    os.pwrite(blocks, data, location * BLOCK_SIZE)
     os.close(blocks)
-    hash_block = store.hashing()
-    hashes = b"".join(hash_block(data[start : start + BLOCK]) for start in range(0, len(data), BLOCK))
-    records[index] = msgspec.structs.replace(memory, runs=[(location, -(-len(data) // BLOCK))], hashes=hashes)
-    store.add(transfer_id, packed(records), (store.folder / snapshot_id / archive.MANIFEST).read_bytes())
+    hash_block = store.create_hasher()
+    hashes = b"".join(hash_block(data[start : start + BLOCK_SIZE]) for start in range(0, len(data), BLOCK_SIZE))
+    records[index] = msgspec.structs.replace(memory, extents=[(location, -(-len(data) // BLOCK_SIZE))], hashes=hashes)
+    store.commit(transfer_id, encode_index(records), (store.directory / snapshot_id / archive.MANIFEST).read_bytes())
     return transfer_id
 
 
-def forged(store: Shelf, snapshot_id: str, transfer_id: str) -> str:
+def forged(store: SnapshotStore, snapshot_id: str, transfer_id: str) -> str:
     """Store a fabricated snapshot with an invalid signature."""
-    records = [Record(archive.FOLDER, b"home", 0o755, 0), Record(archive.END, b"", 0, 32, bytes(32))]
-    store.add(transfer_id, packed(records), (store.folder / snapshot_id / archive.MANIFEST).read_bytes())
+    records = [IndexEntry(archive.DIRECTORY, b"home", 0o755, 0), IndexEntry(archive.END, b"", 0, 32, bytes(32))]
+    store.commit(transfer_id, encode_index(records), (store.directory / snapshot_id / archive.MANIFEST).read_bytes())
     return transfer_id
 
 
-def renamed(store: Shelf, snapshot_id: str, transfer_id: str) -> str:
+def renamed(store: SnapshotStore, snapshot_id: str, transfer_id: str) -> str:
     """Store a copy of a snapshot under another ID."""
-    shutil.copytree(store.folder / snapshot_id, store.folder / transfer_id)
+    shutil.copytree(store.directory / snapshot_id, store.directory / transfer_id)
     return transfer_id
 
 
@@ -202,27 +206,27 @@ async def snapshot_and_restore(home: Path) -> dict[str, Any]:
     first_node, second_node = [await Node(home, authority, name).open(SHARED) for name in ("here", "there")]
     task = await start_task(first_node, compute)
     name = task.name
-    owner = await interrupted(first_node, name)
-    first, full = await saved(first_node, second_node, name)
-    second, incremental = await saved(first_node, second_node, name)
-    await first_node.carrier.end()
-    store, reasons = shelf_of(second_node, name), {}
+    owner = await interrupt_snapshot(first_node, name)
+    first, full = await take_snapshot(first_node, second_node, name)
+    second, incremental = await take_snapshot(first_node, second_node, name)
+    await first_node.manager.kill_all()
+    store, reasons = get_store(second_node, name), {}
     for change in (altered, renamed, forged):
-        outcome = await revived(second_node, name, (change(store, second, next(TICKETS)),))
+        outcome = await restore_snapshot(second_node, name, (change(store, second, next(TRANSFER_IDS)),))
         reasons[change.__name__] = outcome.text
-    outcome = await revived(second_node, name, (second, first))
-    result = await finish_task(await in_thread(second_node.movables.adopt, name))
+    outcome = await restore_snapshot(second_node, name, (second, first))
+    result = await finish_task(await in_thread(second_node.launcher.adopt, name))
     for node in (first_node, second_node):
-        await node.carrier.close()
+        await node.manager.close()
     remaining = [
-        node.name for node in (first_node, second_node) if (node.folder / node.name / "node" / "images").exists()
+        node.name for node in (first_node, second_node) if (node.directory / node.name / "node" / "images").exists()
     ]
-    stored_megabytes = [statistics["kept"] >> 20 for statistics in (full, incremental)]
+    stored_megabytes = [statistics["new_bytes"] >> 20 for statistics in (full, incremental)]
     return {
         "owner": owner,
         "reason": reasons,
-        "restored": outcome.data.get("image") == second,
-        "kept": stored_megabytes,
+        "restored": outcome.data.get("snapshot_id") == second,
+        "new_bytes": stored_megabytes,
         "leftovers": remaining,
         "intact": result["intact"],
     }
@@ -233,48 +237,48 @@ async def migrate_mixed(home: Path) -> dict[str, Any]:
     original_settings = settings.load_settings()
     settings.settings_path().write_bytes(
         msgspec.json.encode(
-            msgspec.structs.replace(original_settings, task_uids={0: NOBODYS, **original_settings.task_uids})
+            msgspec.structs.replace(original_settings, task_uids={0: DEFAULT_TASK_UID, **original_settings.task_uids})
         )
     )
     settings.user_directory(0).mkdir()
     authority, tasks = Authority(), settings.agent_tasks_directory(str(home))
     first_node = await Node(home, authority, "privileged").open(SHARED)
-    second_node = await Node(home, authority, "unprivileged").open(SHARED, tasks=tasks)
-    second_node.carrier.stock.privileged = False
+    second_node = await Node(home, authority, "unprivileged").open(SHARED, tasks_directory=tasks)
+    second_node.manager.registry.privileged = False
     task = await start_task(first_node, compute)
     name = task.name
-    root_snapshot, _ = await saved(first_node, second_node, name)
+    root_snapshot, _ = await take_snapshot(first_node, second_node, name)
     for source, target in ((first_node, second_node), (second_node, first_node), (first_node, second_node)):
-        departs(source, target, name)
-        await target.says("arrived")
-        task = await in_thread(target.movables.adopt, name)
+        start_migration(source, target, name)
+        await target.expect_phase("arrived")
+        task = await in_thread(target.launcher.adopt, name)
         await async_wait_for(lambda target=target: not target.said[-1].data["post_copy"], "all of its memory")
-        source.carrier.hear(MigrationResolved(transfer_id=name, resume=False))
-        await source.has_nothing_of(name)
-    user_snapshot, _ = await saved(second_node, first_node, name)
-    process = second_node.process_of(name)
-    os.kill(second_node.carrier.stock.helper().pid, signal.SIGKILL)
+        source.manager.handle_message(MigrationResolved(transfer_id=name, resume=False))
+        await source.wait_for_cleanup(name)
+    user_snapshot, _ = await take_snapshot(second_node, first_node, name)
+    process = second_node.get_pid(name)
+    os.kill(second_node.manager.registry.get_helper().pid, signal.SIGKILL)
     await async_wait_for(lambda: get_process_state(process) in "ZX", "the orphaned task to exit")
     await in_thread(task.exited.wait)
-    store = next(item for item in shelves_of(first_node, name) if user_snapshot in item.images())
-    refused = await revived(first_node, name, (altered(store, user_snapshot, next(TICKETS)),))
+    store = next(item for item in list_stores(first_node, name) if user_snapshot in item.list_snapshots())
+    refused = await restore_snapshot(first_node, name, (altered(store, user_snapshot, next(TRANSFER_IDS)),))
     outcome = {"reason": task.error, "refused": refused.text, "intact": []}
     for node, snapshot_id in ((first_node, user_snapshot), (second_node, root_snapshot)):
-        arrived = await revived(node, name, (snapshot_id,))
+        arrived = await restore_snapshot(node, name, (snapshot_id,))
         assert arrived.phase == "arrived", arrived
-        outcome["intact"].append((await finish_task(await in_thread(node.movables.adopt, name)))["intact"])
+        outcome["intact"].append((await finish_task(await in_thread(node.launcher.adopt, name)))["intact"])
     for node in (first_node, second_node):
-        await node.carrier.close()
+        await node.manager.close()
     settings.settings_path().write_bytes(msgspec.json.encode(original_settings))
     return outcome
 
 
-async def default_container(home: Path) -> House:
+async def default_container(home: Path) -> ContainerConfig:
     """Return the container configuration that an honest agent requests."""
     node = await Node(home, Authority(), "greedy").open(home)
-    await node.carrier.close()
-    assert node.house is not None
-    return node.house
+    await node.manager.close()
+    assert node.container is not None
+    return node.container
 
 
 # ---------------------------------------------------------------- Privilege escalation
@@ -288,12 +292,12 @@ def capture_error(function: Callable[[], object]) -> str:
         return str(error)
 
 
-def exceed_disk_limit(container: House) -> str:
+def exceed_disk_limit(container: ContainerConfig) -> str:
     """Exceed the disk limit with many small files, and describe how the task exited."""
     exits: Queue[TaskExited] = Queue()
     code = "n = 0\nwhile True: n += 1; open(str(n), 'wb').write(bytes(1 << 20))"
-    program = (container.program[0], "-I", "-S", "-c", code)
-    helper = HelperClient(replace(container, program=program, largest_file=8 << 20), on_task_exit=exits.put)
+    program = (container.command[0], "-I", "-S", "-c", code)
+    helper = HelperClient(replace(container, command=program, disk_limit=8 << 20), on_task_exit=exits.put)
     helper.launch("m-00000005")
     exited = exits.get(timeout=20)
     helper.close()
@@ -307,8 +311,8 @@ def restore_forged(helper: HelperClient, name: str) -> str:
     os.close(manifest_fd)
     helper.check(name)
     local_end, helper_end = socket.socketpair()
-    stream = Wire(local_end, SERVICE)
-    stream.send(archive.IMAGE_PIECE, b"core-1.img", 0, b"anything")
+    stream = RecordStream(local_end, HELPER_PEER)
+    stream.send(archive.IMAGE_CHUNK, b"core-1.img", 0, b"anything")
     stream.send(archive.END, data=bytes(32))
     receive_error = capture_error(lambda: helper.receive(name, post_copy=False, stream=helper_end.fileno()))
     return f"{receive_error}; {capture_error(lambda: helper.restore(name))}"
@@ -317,11 +321,24 @@ def restore_forged(helper: HelperClient, name: str) -> str:
 def escalate(home: Path) -> dict[str, str]:
     """Try to gain privileges through the helper, and return the outcome of each attempt."""
     container, name = asyncio.run(default_container(home)), "m-00000001"
-    helper = HelperClient(replace(container, user=0, place="/", tasks=container.tasks.replace("tasks", "x/../tasks")))
-    tasks = Path(container.tasks)
+    helper = HelperClient(
+        replace(
+            container,
+            uid=0,
+            runtime_directory="/",
+            tasks_directory=container.tasks_directory.replace("tasks", "x/../tasks"),
+        )
+    )
+    tasks = Path(container.tasks_directory)
     refused = {"agent directory": capture_error(lambda: helper.is_alive(name))}
     helper = HelperClient(
-        replace(container, user=0, place="/", guests=0, tasks=f"{tasks.parent.with_name('0' * 8)}/tasks")
+        replace(
+            container,
+            uid=0,
+            runtime_directory="/",
+            worker_gid=0,
+            tasks_directory=f"{tasks.parent.with_name('0' * 8)}/tasks",
+        )
     )
     helper.launch(name)
     _, manifest_fd = helper.inspect(name)

@@ -61,7 +61,7 @@ class Machine:
 def start_host(directory: Path, user: int, *key: str) -> Iterator[Machine]:
     """Start a host with migration enabled for `user`, or skip the test if that is impossible."""
     try:
-        reason = unavailable_reason() or (runner.find() and "")
+        reason = unavailable_reason() or (runner.find_executable() and "")
     except MigrationError as error:
         reason = str(error)
     if reason:

@@ -14,41 +14,43 @@ from collections.abc import Callable, Generator, Iterable
 from pathlib import Path
 from typing import Any
 
-ENOUGH = "enough"
+STOP_FILE = "enough"
 """A file that a task waits for."""
 MB = 1 << 20
-Turns = Generator[None, bool, bool]
+Workload = Generator[None, bool, bool]
 
-MOVING: dict[str, Callable[[], Turns]] = {}
-STAYING: dict[str, Callable[[], Turns]] = {}
+SUPPORTED: dict[str, Callable[[], Workload]] = {}
+UNSUPPORTED: dict[str, Callable[[], Workload]] = {}
 
 
-def named(words: str, by: dict[str, Callable[[], Turns]]) -> Callable[[Callable[[], Turns]], Callable[[], Turns]]:
+def workload(
+    title: str, registry: dict[str, Callable[[], Workload]]
+) -> Callable[[Callable[[], Workload]], Callable[[], Workload]]:
     """Name a workload."""
 
-    def name(function: Callable[[], Turns]) -> Callable[[], Turns]:
-        by[words] = function
+    def register(function: Callable[[], Workload]) -> Callable[[], Workload]:
+        registry[title] = function
         return function
 
-    return name
+    return register
 
 
-def take_turns(wanted: Iterable[str]) -> dict[str, bool]:
+def run_workloads(titles: Iterable[str]) -> dict[str, bool]:
     """Do all of these things in one task until there is `ENOUGH`; return of which all was right."""
-    working = {words: (MOVING | STAYING)[words]() for words in wanted}
-    for each in working.values():
-        next(each)
-    while not Path(ENOUGH).exists():
-        for each in working.values():
-            each.send(True)
+    generators = {title: (SUPPORTED | UNSUPPORTED)[title]() for title in titles}
+    for generator in generators.values():
+        next(generator)
+    while not Path(STOP_FILE).exists():
+        for generator in generators.values():
+            generator.send(True)
         Path("steps").write_text("begun")
         time.sleep(0.005)
-    return {words: _result(each) for words, each in working.items()}
+    return {title: _finish(generator) for title, generator in generators.items()}
 
 
-def _result(each: Turns) -> bool:
+def _finish(generator: Workload) -> bool:
     try:
-        each.send(False)
+        generator.send(False)
     except StopIteration as end:
         return bool(end.value)
     return False
@@ -57,151 +59,151 @@ def _result(each: Turns) -> bool:
 # Those with processes of their own come first: what is forked should not find threads of libraries.
 
 
-@named("A pool of processes (`multiprocessing`, `concurrent.futures`)", MOVING)
-def pool() -> Turns:
+@workload("A pool of processes (`multiprocessing`, `concurrent.futures`)", SUPPORTED)
+def pool() -> Workload:
     import multiprocessing
 
     with multiprocessing.get_context("fork").Pool(2) as workers:
-        right = True
+        correct = True
         while (yield):
-            right &= workers.map(abs, range(-9, 0)) == list(range(9, 0, -1))
-        return right and workers.map(abs, (-1, -2)) == [1, 2]
+            correct &= workers.map(abs, range(-9, 0)) == list(range(9, 0, -1))
+        return correct and workers.map(abs, (-1, -2)) == [1, 2]
 
 
-@named("Child processes and pipes", MOVING)
-def children() -> Turns:
+@workload("Child processes and pipes", SUPPORTED)
+def children() -> Workload:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as cat:
         assert cat.stdin is not None
         assert cat.stdout is not None
-        said = heard = b""
+        sent = received = b""
         while (yield):
             cat.stdin.write(b"once more\n")
             cat.stdin.flush()
-            said, heard = said + b"once more\n", heard + cat.stdout.readline()
+            sent, received = sent + b"once more\n", received + cat.stdout.readline()
         cat.stdin.close()
-        return said == heard and cat.wait() == 0
+        return sent == received and cat.wait() == 0
 
 
-@named("joblib's processes", MOVING)
-def joblib_processes() -> Turns:
+@workload("joblib's processes", SUPPORTED)
+def joblib_processes() -> Workload:
     import joblib
 
     with joblib.Parallel(n_jobs=2) as parallel:
-        right = True
+        correct = True
         while (yield):
-            right &= parallel(joblib.delayed(abs)(-each) for each in range(4)) == [0, 1, 2, 3]
-        return right
+            correct &= parallel(joblib.delayed(abs)(-number) for number in range(4)) == [0, 1, 2, 3]
+        return correct
 
 
-@named("asyncio, with a subprocess", MOVING)
-def asynchronous() -> Turns:
+@workload("asyncio, with a subprocess", SUPPORTED)
+def asynchronous() -> Workload:
     import asyncio
 
-    loop, heard = asyncio.new_event_loop(), []
+    loop, ticks = asyncio.new_event_loop(), []
 
-    async def beats() -> None:
+    async def tick() -> None:
         while True:
-            heard.append(time.monotonic())
+            ticks.append(time.monotonic())
             await asyncio.sleep(0.001)
 
     async def cat() -> Any:
         pipe = asyncio.subprocess.PIPE
         return await asyncio.create_subprocess_exec("cat", stdin=pipe, stdout=pipe)
 
-    task, process = loop.create_task(beats()), loop.run_until_complete(cat())
+    task, process = loop.create_task(tick()), loop.run_until_complete(cat())
     while (yield):
         loop.run_until_complete(asyncio.sleep(0.002))
-    known = len(heard)
+    ticks_before = len(ticks)
     out, _ = loop.run_until_complete(process.communicate(b"after"))
     loop.run_until_complete(asyncio.sleep(0.05))
     task.cancel()
-    return out == b"after" and len(heard) > known
+    return out == b"after" and len(ticks) > ticks_before
 
 
-@named("Threads, locks and queues", MOVING)
-def threads() -> Turns:
+@workload("Threads, locks and queues", SUPPORTED)
+def threads() -> Workload:
     import queue
     import threading
 
-    asked: queue.Queue[int | None] = queue.Queue()
-    answered: queue.Queue[int] = queue.Queue()
+    requests: queue.Queue[int | None] = queue.Queue()
+    responses: queue.Queue[int] = queue.Queue()
 
     def squares() -> None:
-        while (number := asked.get()) is not None:
-            answered.put(number * number)
+        while (number := requests.get()) is not None:
+            responses.put(number * number)
 
-    thread, number, right = threading.Thread(target=squares), 0, True
+    thread, number, correct = threading.Thread(target=squares), 0, True
     thread.start()
     while (yield):
         number += 1
-        asked.put(number)
-        right &= answered.get() == number * number
-    asked.put(None)
+        requests.put(number)
+        correct &= responses.get() == number * number
+    requests.put(None)
     thread.join()
-    return right
+    return correct
 
 
-@named("Plain Python", MOVING)
-def plain_python() -> Turns:
+@workload("Plain Python", SUPPORTED)
+def plain_python() -> Workload:
     from random import Random
 
     random, numbers = Random(1), []
     while (yield):
         numbers.append(random.random())
-    again = Random(1)
-    return numbers == [again.random() for _ in numbers]
+    reference = Random(1)
+    return numbers == [reference.random() for _ in numbers]
 
 
-@named("NumPy, with BLAS in several threads", MOVING)
-def numpy_with_threads() -> Turns:
+@workload("NumPy, with BLAS in several threads", SUPPORTED)
+def numpy_with_threads() -> Workload:
     import numpy as np
     from threadpoolctl import threadpool_limits
 
     matrix = np.random.default_rng(1).random((300, 300)) / 150
 
-    def further(power: Any) -> Any:
+    def multiply(power: Any) -> Any:
         with threadpool_limits(2):
             power = power @ matrix
         return power / power.max()
 
     power, steps = matrix, 0
     while (yield):
-        power, steps = further(power), steps + 1
-    again = matrix
+        power, steps = multiply(power), steps + 1
+    reference = matrix
     for _ in range(steps):
-        again = further(again)
-    return bool(np.allclose(power, again))
+        reference = multiply(reference)
+    return bool(np.allclose(power, reference))
 
 
-@named("pandas", MOVING)
-def pandas_table() -> Turns:
+@workload("pandas", SUPPORTED)
+def pandas_table() -> Workload:
     import pandas as pd
 
     table = pd.DataFrame({"group": [number % 7 for number in range(10_000)], "value": range(10_000)})
-    first, right = table.groupby("group")["value"].sum(), True
+    first, correct = table.groupby("group")["value"].sum(), True
     while (yield):
-        right &= table.groupby("group")["value"].sum().equals(first)
-    return right
+        correct &= table.groupby("group")["value"].sum().equals(first)
+    return correct
 
 
-@named("scikit-learn, with several threads", MOVING)
-def scikit_learn() -> Turns:
+@workload("scikit-learn, with several threads", SUPPORTED)
+def scikit_learn() -> Workload:
     import numpy as np
     from sklearn.ensemble import RandomForestClassifier
 
     points = np.random.default_rng(1).random((100, 4))
-    forest, sides = RandomForestClassifier(4, random_state=1, n_jobs=2), points[:, 0] > points[:, 1]
-    first, right = forest.fit(points, sides).predict_proba(points), True
+    forest, labels = RandomForestClassifier(4, random_state=1, n_jobs=2), points[:, 0] > points[:, 1]
+    first, correct = forest.fit(points, labels).predict_proba(points), True
     while (yield):
-        right &= bool((forest.fit(points, sides).predict_proba(points) == first).all())
-    return right
+        correct &= bool((forest.fit(points, labels).predict_proba(points) == first).all())
+    return correct
 
 
-@named("PyTorch on the CPU", MOVING)
-def pytorch() -> Turns:
+@workload("PyTorch on the CPU", SUPPORTED)
+def pytorch() -> Workload:
     import torch
 
-    def begun() -> Any:
+    def create_model() -> Any:
         torch.manual_seed(1)
         layers = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.ReLU(), torch.nn.Linear(32, 1))
         return layers, torch.optim.Adam(layers.parameters()), torch.rand(64, 8)
@@ -211,18 +213,20 @@ def pytorch() -> Turns:
         ((layers(points)[:, 0] - points.sum(1)) ** 2).mean().backward()
         optimizer.step()
 
-    known, steps = begun(), 0
+    state, steps = create_model(), 0
     while (yield):
-        train(*known)
+        train(*state)
         steps += 1
-    again = begun()
+    reference = create_model()
     for _ in range(steps):
-        train(*again)
-    return all(torch.equal(one, other) for one, other in zip(known[0].parameters(), again[0].parameters(), strict=True))
+        train(*reference)
+    return all(
+        torch.equal(one, other) for one, other in zip(state[0].parameters(), reference[0].parameters(), strict=True)
+    )
 
 
-@named("Files in its working directory, open and half written", MOVING)
-def own_files() -> Turns:
+@workload("Files in its working directory, open and half written", SUPPORTED)
+def task_files() -> Workload:
     with Path("log").open("w+") as log:
         steps = 0
         while (yield):
@@ -232,17 +236,17 @@ def own_files() -> Turns:
         return log.read() == "once more\n" * steps
 
 
-@named("A file of the system's or Python's, open; the other machine has the same", MOVING)
-def files_of_the_system() -> Turns:
+@workload("A file of the system's or Python's, open; the other machine has the same", SUPPORTED)
+def system_files() -> Workload:
     with Path(os.__file__).open() as source:
-        begin = source.read(100)
+        text = source.read(100)
         while (yield):
-            begin += source.read(1)
-        return begin + source.read() == Path(os.__file__).read_text("utf-8")
+            text += source.read(1)
+        return text + source.read() == Path(os.__file__).read_text("utf-8")
 
 
-@named("Temporary files that are deleted and still open", MOVING)
-def deleted_files() -> Turns:
+@workload("Temporary files that are deleted and still open", SUPPORTED)
+def deleted_files() -> Workload:
     import tempfile
 
     with tempfile.TemporaryFile() as file:
@@ -253,8 +257,8 @@ def deleted_files() -> Turns:
         return file.read() == b"x" * steps
 
 
-@named("Files in its memory (`mmap`, `numpy.memmap`)", MOVING)
-def mapped_files() -> Turns:
+@workload("Files in its memory (`mmap`, `numpy.memmap`)", SUPPORTED)
+def mapped_files() -> Workload:
     import numpy as np
 
     array, steps = np.memmap("array", np.int64, "w+", shape=(1000,)), 0
@@ -265,8 +269,8 @@ def mapped_files() -> Turns:
     return bool((np.fromfile("array", np.int64) == steps).all())
 
 
-@named("Shared memory and semaphores (`/dev/shm`)", MOVING)
-def shared_memory() -> Turns:
+@workload("Shared memory and semaphores (`/dev/shm`)", SUPPORTED)
+def shared_memory() -> Workload:
     import multiprocessing
     from multiprocessing.shared_memory import SharedMemory
 
@@ -276,32 +280,32 @@ def shared_memory() -> Turns:
             with lock:
                 steps += 1
                 memory.buf[0] = steps % 251
-        again = SharedMemory(memory.name)
-        same = again.buf[0] == steps % 251
-        again.close()
+        reference = SharedMemory(memory.name)
+        same = reference.buf[0] == steps % 251
+        reference.close()
         return same
     finally:
         memory.close()
         memory.unlink()
 
 
-@named("Timers, signals and clocks that only go forward", MOVING)
-def timers() -> Turns:
+@workload("Timers, signals and clocks that only go forward", SUPPORTED)
+def timers() -> Workload:
     import signal
 
-    rung, times = [], [time.monotonic()]
-    signal.signal(signal.SIGALRM, lambda *_: rung.append(1))
+    alarms, times = [], [time.monotonic()]
+    signal.signal(signal.SIGALRM, lambda *_: alarms.append(1))
     signal.setitimer(signal.ITIMER_REAL, 0.01, 0.01)
     while (yield):
         times.append(time.monotonic())
-    before = len(rung)
+    before = len(alarms)
     time.sleep(0.1)
     signal.setitimer(signal.ITIMER_REAL, 0)
-    return len(rung) > before and times == sorted(times)
+    return len(alarms) > before and times == sorted(times)
 
 
-@named("Logging to a file", MOVING)
-def logging_to_a_file() -> Turns:
+@workload("Logging to a file", SUPPORTED)
+def logging_to_a_file() -> Workload:
     import logging.handlers
 
     logger, steps = logging.getLogger("workload"), 0
@@ -316,24 +320,24 @@ def logging_to_a_file() -> Turns:
     return sorted(lines) == sorted(f"step {number + 1}" for number in range(steps))
 
 
-@named("SQLite with a write-ahead log, in the middle of a transaction", MOVING)
-def sqlite_wal() -> Turns:
+@workload("SQLite with a write-ahead log, in the middle of a transaction", SUPPORTED)
+def sqlite_wal() -> Workload:
     import sqlite3
 
-    with sqlite3.connect("wal.db") as base:
-        base.execute("pragma journal_mode=wal")
-        base.execute("create table steps (number)")
+    with sqlite3.connect("wal.db") as database:
+        database.execute("pragma journal_mode=wal")
+        database.execute("create table steps (number)")
         steps = 0
         while (yield):
-            base.execute("insert into steps values (1)")
+            database.execute("insert into steps values (1)")
             steps += 1
-        base.commit()
-    with sqlite3.connect("wal.db") as again:
-        return bool(again.execute("select count(*) from steps").fetchone() == (steps,))
+        database.commit()
+    with sqlite3.connect("wal.db") as reference:
+        return bool(reference.execute("select count(*) from steps").fetchone() == (steps,))
 
 
-@named("A network connection that it has closed", MOVING)
-def closed_connection() -> Turns:
+@workload("A network connection that it has closed", SUPPORTED)
+def closed_connection() -> Workload:
     import socket
 
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
@@ -343,8 +347,8 @@ def closed_connection() -> Turns:
     return True
 
 
-@named("Modules that are imported after the move", MOVING)
-def later_imports() -> Turns:
+@workload("Modules that are imported after the move", SUPPORTED)
+def later_imports() -> Workload:
     while (yield):
         pass
     import colorsys
@@ -352,22 +356,22 @@ def later_imports() -> Turns:
     return colorsys.rgb_to_hsv(1, 0, 0) == (0, 1, 1)
 
 
-@named("SQLite without a write-ahead log, while the database is open", STAYING)
-def sqlite_rollback() -> Turns:
+@workload("SQLite without a write-ahead log, while the database is open", UNSUPPORTED)
+def sqlite_rollback() -> Workload:
     import sqlite3
 
-    with sqlite3.connect("data.db") as base:
-        base.execute("create table steps (number)")
+    with sqlite3.connect("data.db") as database:
+        database.execute("create table steps (number)")
         steps = 0
         while (yield):
-            base.execute("insert into steps values (1)")
-            base.commit()
+            database.execute("insert into steps values (1)")
+            database.commit()
             steps += 1
-        return bool(base.execute("select count(*) from steps").fetchone() == (steps,))
+        return bool(database.execute("select count(*) from steps").fetchone() == (steps,))
 
 
-@named("An open network connection", STAYING)
-def open_connection() -> Turns:
+@workload("An open network connection", UNSUPPORTED)
+def open_connection() -> Workload:
     import socket
 
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
@@ -376,8 +380,8 @@ def open_connection() -> Turns:
     return True
 
 
-@named("A UDP socket that is connected", STAYING)
-def connected_udp() -> Turns:
+@workload("A UDP socket that is connected", UNSUPPORTED)
+def connected_udp() -> Workload:
     import socket
 
     with socket.socket(type=socket.SOCK_DGRAM) as sender:

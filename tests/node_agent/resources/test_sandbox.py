@@ -332,13 +332,13 @@ def test_mesh_homes_are_hidden(exposed_by: str, tmp_path: Path, monkeypatch: pyt
     monkeypatch.setenv("COMPUTEMESH_HOME", str(tree / "far/default"))
     if exposed_by == "system":
         monkeypatch.setattr(sandbox_module, "SYSTEM", (*sandbox_module.SYSTEM, str(tree)))
-        monkeypatch.setattr(mounts, "OWN_SYSTEM", [*mounts.OWN_SYSTEM, str(tree)])
+        monkeypatch.setattr(mounts, "SYSTEM_BINDS", [*mounts.SYSTEM_BINDS, str(tree)])
     elif exposed_by == "python":
         monkeypatch.setenv("PYTHONPATH", str(tree))
     with dask.config.set({"computemesh.agent.task-limits.read": [str(tree)] if exposed_by == "configuration" else []}):
         sandbox = select_sandbox(tree / "homes/n1", 1 << 30)
     assert sandbox.layer is available_sandboxes()[0]
-    for readable in (sandbox.confinement.readable, [bind.source for bind in mounts.binds_of(sandbox)]):
+    for readable in (sandbox.confinement.readable, [bind.source for bind in mounts.list_sandbox_binds(sandbox)]):
         assert [name for name in public + private if any(map((tree / name).is_relative_to, readable))] == public
 
 

@@ -315,7 +315,7 @@ async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
         wanted = carriers.wanted()
         assert (wanted.name, wanted.source, wanted.target) == ("m-1", "a", "b")
         assert m.plugin.recovery.duplicates.by_key == {}, "nothing runs twice meanwhile"
-        carriers.say("b", "arrived", frozen=0.25)
+        carriers.say("b", "arrived", downtime=0.25)
         await async_wait_for(lambda: carriers.settled(wanted.transfer_id))
         assert carriers.settled(wanted.transfer_id) == {"a": False}
         ((kind, text, data),) = [event for event in carriers.events if event[0].startswith("migration-")]
@@ -346,7 +346,7 @@ async def test_a_plain_task_on_a_node_that_wants_all_to_leave_does_and_holds_no_
         await async_wait_for(lambda: (row := m.plugin.diagnostics.running.describe(future.key)) and row["isolated"])
         m.plugin.set_nodes((carrying("b"), carrying("a", harvest=HarvestState.SUSPENDED)))
         await async_wait_for(carriers.wanted)
-        carriers.say("b", "arrived", frozen=0.25)
+        carriers.say("b", "arrived", downtime=0.25)
         await async_wait_for(lambda: carriers.settled(carriers.wanted().transfer_id))
         left.set()
         gate.set()
@@ -369,7 +369,7 @@ async def test_on_a_busy_mesh_it_takes_the_next_slot_of_short_tasks_and_waits_fo
         m.plugin.lifecycle.migration.reconcile()
         assert bool(carriers.wanted()) is goes
         if goes:
-            carriers.say("b", "arrived", frozen=0.25)
+            carriers.say("b", "arrived", downtime=0.25)
             busy.set()
             await async_wait_for(lambda: carriers.settled(carriers.wanted().transfer_id))
         for each in (busy, home, gate):

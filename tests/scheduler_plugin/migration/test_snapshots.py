@@ -96,7 +96,7 @@ async def taken(m: Mesh, carriers: Carriers, key: Any) -> str:
     images.look()
     wanted = last(carriers, SnapshotRequest)
     assert (wanted.name, wanted.source, wanted.target) == ("m-1", "a", "b")
-    for node, what, said in (("a", "saved", {"frozen": 0.2, "busy": 0.5}), ("b", "replicated", {})):
+    for node, what, said in (("a", "saved", {"downtime": 0.2, "cpu_seconds": 0.5}), ("b", "replicated", {})):
         m.plugin.lifecycle.migration.hear(
             MigrationStatusRelay(transfer_id=wanted.transfer_id, node=node, phase=what, data=said)
         )
@@ -120,7 +120,9 @@ async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
     gate = latch("home")
     async with both() as m:
         future, carriers, names, wanted = await lost_with_an_image(m)
-        said = MigrationStatusRelay(transfer_id=wanted.transfer_id, node="b", phase="arrived", data={"image": names[1]})
+        said = MigrationStatusRelay(
+            transfer_id=wanted.transfer_id, node="b", phase="arrived", data={"snapshot_id": names[1]}
+        )
         m.plugin.lifecycle.migration.hear(said)
         m.plugin.lifecycle.migration.hear(said)
         await async_wait_for(lambda: [text for kind, text, _ in carriers.events if kind == "checkpoint-restored"])
