@@ -29,7 +29,7 @@ from computemesh.protocol.worker import ProcessExited, ProcessStarted
 
 logger = logging.getLogger("computemesh.node_agent")
 
-T = TypeVar("Answer")
+T = TypeVar("T")
 MIGRATED = "migrated"
 """What the worker hears of a capsule that goes on elsewhere."""
 MAX_THREADS = 64

@@ -364,7 +364,7 @@ async def test_venv_is_relocated(nodes: Pair, tmp_path: Path, monkeypatch: pytes
     binds = {bind.target: bind.source for bind in mounts.list_sandbox_binds(sandbox)}
     assert binds[mounts.VENV_MOUNT] == sys.prefix
     assert sys.prefix not in binds
-    assert (await in_thread(self_test.run, sandbox, True)).user == container.uid
+    assert (await in_thread(self_test.run, sandbox, True)).task_uid == container.uid
 
 
 async def test_kill_orphans(nodes: Pair) -> None:

@@ -168,7 +168,7 @@ async def test_restores_newest_intact_snapshot(nodes: tuple[Node, Node]) -> None
     for node in nodes:
         node.manager.handle_message(PruneSnapshots(name=name, keep=()))
         await async_wait_for(
-            lambda node=node: not (node.folder / node.name / "node" / "images" / name).exists(), "no image"
+            lambda node=node: not (node.directory / node.name / "node" / "images" / name).exists(), "no image"
         )
 
 

@@ -252,7 +252,9 @@ async def migrate_mixed(home: Path) -> dict[str, Any]:
         start_migration(source, target, name)
         await target.expect_phase("arrived")
         task = await in_thread(target.launcher.adopt, name)
-        await async_wait_for(lambda target=target: not target.said[-1].data["post_copy"], "all of its memory")
+        await async_wait_for(
+            lambda target=target: not target.driver_messages[-1].data["post_copy"], "all of its memory"
+        )
         source.manager.handle_message(MigrationResolved(transfer_id=name, resume=False))
         await source.wait_for_cleanup(name)
     user_snapshot, _ = await take_snapshot(second_node, first_node, name)
