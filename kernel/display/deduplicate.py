@@ -1,4 +1,4 @@
-"""What the shadows of a cell's runs say: kept aside, and shown of the one that ended first, as far as it is new."""
+"""Drop repeated output of runs that are replicated, speculated or restored from a snapshot."""
 
 from __future__ import annotations
 
@@ -8,29 +8,33 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 MAX_BUFFERED_MESSAGES = 5_000
-"""Of one shadow; later ones are dropped, and the result tells how many there were."""
+"""Limit per duplicate attempt. Later messages are counted and dropped."""
 
 
 class DuplicateAttemptBuffer:
-    """The words of shadows, and how much of the same the official executions have said already."""
+    """Buffer for the output of duplicate (speculative or replica) attempts.
+
+    Only the primary attempt streams its output. If a duplicate finishes first, its output is shown afterwards, without
+    the prefix that the primary attempt has already printed.
+    """
 
     def __init__(self) -> None:
         self._messages: defaultdict[tuple[int, str], list[Mapping[str, Any]]] = defaultdict(list)
-        """Messages by run and node."""
+        """Buffered messages by (run index, node)."""
         self._count: defaultdict[tuple[int, str], int] = defaultdict(int)
-        self._shown_text: dict[tuple[int, str], tuple[int, Any]] = {}
-        """Length and hash of what was shown, by run and stream."""
+        self._shown_text: dict[tuple[int, str], tuple[int, hashlib.blake2b]] = {}
+        """Length and hash of the text shown so far, by (run index, stream)."""
         self._displays: defaultdict[int, int] = defaultdict(int)
 
     def add(self, message: Mapping[str, Any]) -> None:
-        """Take a shadow's message."""
+        """Buffer a message of a duplicate attempt."""
         key = message["index"], message["duplicate_node"]
         self._count[key] += 1
         if len(self._messages[key]) < MAX_BUFFERED_MESSAGES:
             self._messages[key].append(message)
 
     def record_shown(self, message: Mapping[str, Any]) -> None:
-        """Note what an official execution has said."""
+        """Record a message of the primary attempt as shown."""
         index = message["index"]
         if message["kind"] == "text":
             text = message["text"]
@@ -42,16 +46,16 @@ class DuplicateAttemptBuffer:
             self._displays[index] += 1
 
     def reset(self, index: int) -> None:
-        """An official execution of a run begins anew."""
+        """Forget the shown output of a run whose primary attempt restarts."""
         self._shown_text = {key: entry for key, entry in self._shown_text.items() if key[0] != index}
         self._displays.pop(index, None)
 
     def count_received(self, index: int, node: str) -> int | None:
-        """Return how many messages of a run's shadow on `node` have come; None: there is none."""
+        """Return the message count of the duplicate attempt on `node`, or None if there is no such attempt."""
         return self._count.get((index, node))
 
     def pop_unseen(self, index: int, node: str) -> Iterator[Mapping[str, Any]]:
-        """Yield what the shadow on `node`, whose result counts, has said beyond what was shown; forget the others."""
+        """Yield the unseen output of the attempt on `node`, and discard all buffers of the run."""
         messages = self._messages.get((index, node), [])
         self._messages = defaultdict(
             list, {key: buffered for key, buffered in self._messages.items() if key[0] != index}
@@ -76,7 +80,7 @@ class DuplicateAttemptBuffer:
                 yield message
 
     def _shown_prefix_length(self, index: int, stream: str, text: str) -> int:
-        """Return how many characters of `text` were shown already; none if something else was."""
+        """Return the length of the shown text if it is a prefix of `text`, otherwise 0."""
         length, hasher = self._shown_text.get((index, stream), (0, None))
         if hasher is None or length > len(text):
             return 0
@@ -84,22 +88,22 @@ class DuplicateAttemptBuffer:
         return length if same else 0
 
 
-# What a task says again that went on from an image of itself: known by where it stands among all that it says.  Its
-# process remembers how far it was when the image was taken, and says on from there; the notebook may have more of it.
-
-
 class OffsetDeduplicator:
-    """How much of the runs of one cell has been shown: characters of each stream, and displays."""
+    """Filter that drops repeated output by its stream offset.
+
+    A task that is restored from a snapshot repeats the output it produced after the snapshot. Offsets count characters
+    for text streams and messages for displays.
+    """
 
     def __init__(self) -> None:
         self._offsets: dict[tuple[int, str], int] = {}
 
     def reset(self, index: int) -> None:
-        """A run begins, perhaps anew."""
+        """Forget the offsets of a run that restarts from the beginning."""
         self._offsets = {key: shown for key, shown in self._offsets.items() if key[0] != index}
 
     def trim(self, message: Mapping[str, Any]) -> Mapping[str, Any] | None:
-        """Return a message without what has been shown of it; None if that is all."""
+        """Return the unseen part of `message`, or None if all of it has been shown."""
         offset = message.get("offset")
         if offset is None:
             return message

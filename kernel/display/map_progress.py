@@ -1,4 +1,4 @@
-"""``mesh.map(…, progress=True)``: a live bar of a map's tasks, in a notebook, on a terminal or in a log."""
+"""Progress display for ``mesh.map(..., progress=True)``."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from computemesh.kernel.remote.context import format_worker_name
 from computemesh.runtime.checkpoints import EXTENSION, format_progress
 
 POLL_INTERVAL = 0.3
-"""Seconds between two looks at the futures."""
+"""Seconds between progress updates."""
 LOG_INTERVAL = 10.0
-"""Seconds between two lines in a log."""
+"""Seconds between progress lines if stderr is not a terminal."""
 
 
 def show_progress(futures: Sequence[Any], title: str) -> None:
-    """Show how far `futures` are until all have ended; an interrupt stops the showing and leaves them running."""
-    renderer: Any = create_renderer()
+    """Display progress until all futures are done. An interrupt does not cancel them."""
+    renderer: Renderer | _LogRenderer = create_renderer()
     if isinstance(renderer, TerminalRenderer) and not sys.stderr.isatty():
         renderer = _LogRenderer()
     completed: SimpleQueue[int] = SimpleQueue()
@@ -46,24 +46,22 @@ def show_progress(futures: Sequence[Any], title: str) -> None:
 
 
 class _LogRenderer:
-    """Where lines stay: one every ten seconds, and the last word."""
+    """Progress renderer for log files, in which lines cannot be overwritten."""
 
     def __init__(self) -> None:
         self._last_logged = 0.0
 
     def progress(self, progress: Progress) -> None:
-        """Print how far it is, now and then."""
         if progress.seconds - self._last_logged >= LOG_INTERVAL:
             self._last_logged = progress.seconds
             print(format_progress_text(progress), file=sys.stderr, flush=True)
 
     def finished(self, text: str) -> None:
-        """Print the last word."""
         print(text, file=sys.stderr, flush=True)
 
 
 def format_map_summary(title: str, total: int, failed: int, seconds: float, per_node: Counter[str]) -> str:
-    """Return the last word, such as ``fit: 8 in 4.2 s: desktop 3, server 4; 1 failed``."""
+    """Format the final line, such as ``fit: 8 in 4.2 s: desktop 3, server 4; 1 failed``."""
     nodes = ", ".join(f"{node} {count}" for node, count in sorted(per_node.items()))
     text = f"{title}: {total} in {format_elapsed(seconds)}" + (f": {nodes}" if nodes else "")
     return f"{text}; {failed} failed" if failed else text
@@ -87,7 +85,7 @@ def _fetch_progress(futures: Sequence[Any], done: set[int], seconds: float) -> P
     bars: dict[int, str] = {}
     index_by_key = {future.key: index for index, future in enumerate(futures)}
     for worker, keys in processing.items():
-        # Dask also counts what a worker will run next; no more than its slots run.
+        # Dask also lists tasks that are queued on the worker as processing.
         for key in list(keys)[: slots.get(worker, 1)]:
             index = index_by_key.get(key)
             if index is not None and index not in done:

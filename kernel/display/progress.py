@@ -1,4 +1,4 @@
-"""What the notebook says about a running cell, as pure text."""
+"""Text and HTML formatting of a cell's progress."""
 
 from __future__ import annotations
 
@@ -9,34 +9,33 @@ from dataclasses import dataclass, field
 from html import escape
 
 MAX_BARS = 12
-"""Progress bars shown at once."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far the runs of one cell are."""
+    """Snapshot of the progress of a cell's runs."""
 
     total: int
     done: int
     failed: int
     running: Mapping[int, str]
-    """Node of each run that has started and not ended, by index."""
+    """Node of each active run, by run index."""
     seconds: float
     note: str = ""
-    """Why nothing runs yet, if that is so."""
+    """Reason why no run has started, if any."""
     bars: Mapping[int, str] = field(default_factory=dict)
-    """How far each run says that it is, or the line that it is rewriting now, such as a progress bar."""
+    """Reported progress or current progress bar line, by run index."""
     stage: str = ""
-    """What the runs' tasks are called among all work on the mesh."""
+    """Task prefix that identifies the runs in the JupyterLab panel."""
 
     @property
     def waiting(self) -> int:
-        """How many have not started."""
+        """Number of runs that have not started."""
         return self.total - self.done - len(self.running)
 
 
 def format_progress_text(progress: Progress) -> str:
-    """Return one line, such as ``3 of 8 done, 2 running (desktop, server 2), 3 waiting, 4 s``."""
+    """Format one line, such as ``3 of 8 done, 2 running on server ×2, 3 waiting, 4.0 s``."""
     parts = []
     if progress.total > 1:
         parts.append(f"{progress.done} of {progress.total} done")
@@ -57,7 +56,7 @@ def format_progress_text(progress: Progress) -> str:
 
 
 def format_progress_html(progress: Progress) -> str:
-    """Return the same with a bar; plain HTML, so that a saved notebook still shows it."""
+    """Format a progress bar as static HTML, which a saved notebook can still display."""
     bar = ""
     if progress.total > 1:
         bar = f"<progress max='{progress.total}' value='{progress.done}' style='width:16em'></progress> "
@@ -68,18 +67,18 @@ def format_progress_html(progress: Progress) -> str:
 
 
 def format_panel_link(stage: str) -> str:
-    """Return a button that shows a stage of work in JupyterLab's panel; without the panel's styles it is hidden."""
+    """Format a button that opens `stage` in the JupyterLab panel. Only the extension's CSS makes it visible."""
     if not stage:
         return ""
     arguments = escape(json.dumps({"stage": stage}), quote=True)
     return (
         f' <button hidden class="jp-Mesh-jump" data-commandlinker-command="computemesh:show" '
-        f'data-commandlinker-args="{arguments}">show in the mesh</button>'
+        f'data-commandlinker-args="{arguments}">Show in Mesh panel</button>'
     )
 
 
 def format_bars(progress: Progress) -> list[str]:
-    """Return one line for each of several runs that shows a bar, and no more than a screen has."""
+    """Format up to `MAX_BARS` per-run progress bars. A single run's bar is part of the status line instead."""
     if progress.total == 1:
         return []
     bars = sorted(progress.bars.items())
@@ -88,7 +87,7 @@ def format_bars(progress: Progress) -> list[str]:
 
 
 def format_summary(total: int, seconds: float, per_node: Mapping[str, int]) -> str:
-    """Return what stays when all is done, such as ``8 runs in 4.2 s: desktop 3, server 5``."""
+    """Format the final line, such as ``8 runs in 4.2 s: desktop 3, server 5``."""
     nodes = ", ".join(f"{node} {count}" for node, count in sorted(per_node.items()))
     if total == 1:
         return f"ran on {next(iter(per_node), 'a node')} in {format_elapsed(seconds)}"
@@ -96,7 +95,7 @@ def format_summary(total: int, seconds: float, per_node: Mapping[str, int]) -> s
 
 
 def format_elapsed(seconds: float) -> str:
-    """Return a duration as people say it."""
+    """Format a duration, such as ``4.2 s`` or ``3 min 05 s``."""
     if seconds < 10:
         return f"{seconds:.1f} s"
     if seconds < 100:
@@ -106,19 +105,19 @@ def format_elapsed(seconds: float) -> str:
 
 
 def format_interrupted(stopped: Sequence[int], killed: Sequence[int], cancelled: int, total: int) -> str:
-    """Say what an interrupt cost: runs that stopped by themselves, that had to be ended, and that had not begun."""
+    """Summarize an interrupted cell, given the runs that stopped, were killed, or were cancelled before starting."""
     if total == 1:
         if killed:
-            return "Interrupted; the run did not stop by itself and was ended: what it had bound is lost."
+            return "Interrupted. The cell did not stop in time and was killed. Its variables were discarded."
         if stopped:
-            return "Interrupted; what the cell had bound is lost."
-        return "Interrupted before it started."
+            return "Interrupted. The variables that the cell assigned were discarded."
+        return "Interrupted before the cell started."
     finished = total - len(stopped) - len(killed) - cancelled
     parts = []
     if stopped or killed:
-        parts.append(f"{len(stopped) + len(killed)} running were stopped")
+        parts.append(f"{len(stopped) + len(killed)} stopped while running")
     if cancelled:
-        parts.append(f"{cancelled} waiting were cancelled")
+        parts.append(f"{cancelled} cancelled before starting")
     if finished:
-        parts.append(f"{finished} had finished")
-    return f"Interrupted: {', '.join(parts)}; the results of all {total} runs are lost."
+        parts.append(f"{finished} already finished")
+    return f"Interrupted: {', '.join(parts)}. The results of all {total} runs were discarded."

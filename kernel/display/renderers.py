@@ -1,4 +1,8 @@
-"""Where a cell's output appears: a notebook's cell, or a terminal."""
+"""Implementations of `Renderer` for notebooks and terminals, and self-refreshing displays.
+
+Progress uses updatable HTML displays instead of widgets. JupyterLab does not save widget state by default, so a widget
+would leave an error message in the saved notebook.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +18,12 @@ from typing import Any, TypeVar
 from computemesh.kernel.display.progress import Progress, format_bars, format_progress_html, format_progress_text
 from computemesh.kernel.display.stream import Renderer
 
-# Shows widgets that live on nodes: says to the page, through this notebook's kernel, what they say there.
-
-
-_comms: dict[str, Any] = {}
-"""By their ids, for as long as the kernel runs: widgets outlive their cells."""
+_comms: dict[str, BaseComm] = {}
+"""Open comms by ID. They are global because widgets outlive their cells."""
 
 
 def forward_comm_message(message: Mapping[str, Any]) -> None:
-    """Pass one message of a widget on; see `node_widgets`."""
+    """Forward a remote widget's comm message to the frontend through the local kernel."""
     import comm
 
     comm_id, data = message["comm"], json.loads(message["data"])
@@ -38,50 +39,46 @@ def forward_comm_message(message: Mapping[str, Any]) -> None:
 
 
 class NotebookRenderer:
-    """Prints and displays in the running cell of a notebook.
-
-    Progress is an updated display rather than a widget: it survives saving, nbconvert and papermill.
-    """
+    """Renderer for the currently executing notebook cell."""
 
     def __init__(self) -> None:
         self._progress_id = ""
 
     def text(self, stream: str, text: str) -> None:
-        """Print."""
+        """Write text to stdout or stderr."""
         _print(stream, text)
 
     def display(
         self, data: Mapping[str, Any], metadata: Mapping[str, Any], display_id: str | None, update: bool
     ) -> None:
-        """Show a rich output."""
+        """Publish a MIME bundle."""
         from IPython.display import publish_display_data
 
         transient = {"display_id": display_id} if display_id else None
         publish_display_data(dict(data), dict(metadata), transient=transient, update=update)
 
     def widget(self, message: Mapping[str, Any]) -> None:
-        """Tell the page what a widget on a node says."""
+        """Forward a comm message to the frontend."""
         forward_comm_message(message)
 
     def clear(self, wait: bool) -> None:
-        """Clear the cell's output."""
+        """Clear the output area."""
         from IPython.display import clear_output
 
         clear_output(wait)
 
     def progress(self, progress: Progress) -> None:
-        """Show or renew the progress line."""
+        """Create or update the progress display."""
         plain = "\n".join([format_progress_text(progress), *format_bars(progress)])
         self._show({"text/html": format_progress_html(progress), "text/plain": plain})
 
     def finished(self, text: str) -> None:
-        """Replace the progress line by its last word."""
-        from html import escape
+        """Replace the progress display with a summary."""
 
         self._show({"text/html": f"<div role='status'><small>{escape(text)}</small></div>", "text/plain": text})
 
     def stopped(self, text: str) -> None:
-        """Say what an interrupt cost, in place of the progress line if there is one."""
+        """Report an interrupt, in the progress display if one exists."""
         if self._progress_id:
             self.finished(text)
         else:
@@ -95,44 +92,44 @@ class NotebookRenderer:
 
 
 class TerminalRenderer:
-    """Prints on a terminal or into a log; rich output shows as its text."""
+    """Renderer for a terminal or log file."""
 
     def __init__(self) -> None:
         self._progress_visible = False
 
     def text(self, stream: str, text: str) -> None:
-        """Print."""
+        """Write text to stdout or stderr."""
         self._erase_progress()
         _print(stream, text)
 
     def display(
         self, data: Mapping[str, Any], metadata: Mapping[str, Any], display_id: str | None, update: bool
     ) -> None:
-        """Print the text form."""
+        """Print the ``text/plain`` representation."""
         self.text("stdout", f"{data.get('text/plain', '<rich output>')}\n")
 
     def widget(self, message: Mapping[str, Any]) -> None:
-        """Do nothing: a terminal shows a widget's text."""
+        """Ignore the message: terminals have no widgets."""
 
     def clear(self, wait: bool) -> None:
-        """Do nothing: a log keeps what it has."""
+        """Ignore the request and keep earlier output."""
 
     def progress(self, progress: Progress) -> None:
-        """Rewrite one line, on a terminal only."""
+        """Overwrite the progress line if stderr is a terminal."""
         if sys.stderr.isatty():
             sys.stderr.write(f"\r\x1b[2K{format_progress_text(progress)}")
             sys.stderr.flush()
             self._progress_visible = True
 
     def finished(self, text: str) -> None:
-        """Print the last word."""
+        """Replace a visible progress line with a summary."""
         if self._progress_visible:
             sys.stderr.write(f"\r\x1b[2K{text}\n")
             sys.stderr.flush()
             self._progress_visible = False
 
     def stopped(self, text: str) -> None:
-        """Say what an interrupt cost."""
+        """Report an interrupt."""
         self.text("stderr", text + "\n")
 
     def _erase_progress(self) -> None:
@@ -148,17 +145,17 @@ def _print(stream: str, text: str) -> None:
 
 
 def create_renderer() -> Renderer:
-    """Return the screen of this process: the notebook's cell when there is a kernel, else the terminal."""
-    module = sys.modules.get("IPython")
-    shell = module.get_ipython() if module is not None else None
-    return NotebookRenderer() if shell is not None and hasattr(shell, "kernel") else TerminalRenderer()
+    """Create a renderer for the current notebook cell, or for the terminal outside a Jupyter kernel."""
+    return NotebookRenderer() if in_kernel() else TerminalRenderer()
 
 
-# The screen of a cell that no longer runs: what its job says appears under it, whatever other cells run meanwhile.
+def in_kernel() -> bool:
+    """Return whether this process is a Jupyter kernel."""
+    return hasattr(get_shell(), "kernel")
 
 
 class BackgroundNotebookRenderer:
-    """Sends a notebook's messages with the header of the cell that made it."""
+    """Renderer that keeps writing to the cell that created it, by reusing that cell's parent header."""
 
     def __init__(self, shell: Any) -> None:
         self._kernel = shell.kernel
@@ -166,13 +163,13 @@ class BackgroundNotebookRenderer:
         self.on_progress: Callable[[Progress | None], None] | None = None
 
     def text(self, stream: str, text: str) -> None:
-        """Print."""
+        """Send a stream message."""
         self._send("stream", {"name": stream, "text": text}, f"stream.{stream}")
 
     def display(
         self, data: Mapping[str, Any], metadata: Mapping[str, Any], display_id: str | None, update: bool
     ) -> None:
-        """Show a rich output."""
+        """Send a MIME bundle."""
         content = {
             "data": dict(data),
             "metadata": dict(metadata),
@@ -182,25 +179,25 @@ class BackgroundNotebookRenderer:
         self._send(kind, content, "display_data")
 
     def widget(self, message: Mapping[str, Any]) -> None:
-        """Tell the page what a widget on a node says."""
+        """Forward a comm message to the frontend."""
         forward_comm_message(message)
 
     def clear(self, wait: bool) -> None:
-        """Clear the cell's output."""
+        """Clear the output area."""
         self._send("clear_output", {"wait": wait}, "display_data")
 
     def progress(self, progress: Progress) -> None:
-        """Renew the handle, which shows it."""
+        """Notify the job handle, which displays the progress."""
         if self.on_progress is not None:
             self.on_progress(progress)
 
     def finished(self, text: str) -> None:
-        """Renew the handle."""
+        """Notify the job handle."""
         if self.on_progress is not None:
             self.on_progress(None)
 
     def stopped(self, text: str) -> None:
-        """Say what stopping cost."""
+        """Report a cancellation."""
         self.text("stderr", text + "\n")
 
     def _send(self, kind: str, content: dict[str, Any], topic: str) -> None:
@@ -209,52 +206,47 @@ class BackgroundNotebookRenderer:
 
 
 class BackgroundTerminalRenderer(TerminalRenderer):
-    """A terminal for a job behind other work: it prints what the runs say, and no progress."""
+    """Terminal renderer for a background job. It prints output but no progress."""
 
     on_progress: Callable[[Progress | None], None] | None = None
 
     def progress(self, progress: Progress) -> None:
-        """Say nothing: the handle tells."""
+        """Ignore the update: the job handle's repr includes the progress."""
 
 
 def create_background_renderer() -> BackgroundNotebookRenderer | BackgroundTerminalRenderer:
-    """Return the screen for a job that other cells run beside."""
-    module = sys.modules.get("IPython")
-    shell = module.get_ipython() if module is not None else None
-    return (
-        BackgroundNotebookRenderer(shell)
-        if shell is not None and hasattr(shell, "kernel")
-        else BackgroundTerminalRenderer()
-    )
-
-
-# Outputs that follow what they show: the nodes, a job, a future.  Each is HTML under an id, replaced while it
-# changes, so that a saved notebook shows the last of it. A widget would leave an error there: JupyterLab keeps no
-# widget's state unless it is told to (docs/decisions/0021).
+    """Create a renderer for output that arrives while other cells execute."""
+    return BackgroundNotebookRenderer(get_shell()) if in_kernel() else BackgroundTerminalRenderer()
 
 
 T = TypeVar("T")
 REFRESH_INTERVAL = 1.0
 _latest_display_ids: dict[str, str] = {}
-"""The id of the one output of each kind that is renewed."""
+"""ID of the most recent live display of each group."""
 
 
 def show_live(
     value: T, refresh: Callable[[], T], is_active: Callable[[T], bool], duration: float, group: str = ""
 ) -> None:
-    """Show `value` in the running cell of a notebook, and what `again` returns in its place, once a second at most.
+    """Display `value` in the current cell and keep it up to date. Used to implement ``_ipython_display_``.
 
-    Called as ``_ipython_display_``.
+    Parameters
+    ----------
+    value : object
+        Initial value. It must implement ``_repr_html_``.
+    refresh : callable
+        Returns the current value. Called from a background thread, at most once per second.
+    is_active : callable
+        Returns whether a value can still change. Updates stop after the first inactive value.
+    duration : float
+        Seconds after which updates stop.
+    group : str, optional
+        Only the most recent display of a group is updated.
 
-    Args:
-        value: shows itself by `repr` and ``_repr_html_``.
-        again: called in a thread of its own.
-        going: whether a value may still change; the last one is shown too.
-        seconds: after which the output stays as it is.
-        only: of all outputs that are called so the newest alone is renewed.
-
-    Raises:
-        NotImplementedError: there is no notebook; IPython then shows `value` as any other.
+    Raises
+    ------
+    NotImplementedError
+        Outside a Jupyter kernel. IPython then falls back to its normal formatters.
     """
     renderer = create_background_renderer()
     if not isinstance(renderer, BackgroundNotebookRenderer):
@@ -279,16 +271,17 @@ def show_live(
             start = time.monotonic()
             try:
                 latest = refresh()
-                # Asked before it is drawn: what ends between the two is drawn as ended.
+                # Check before rendering, so that the last update always shows the final state.
                 active, bundle = is_active(latest), _to_mime_bundle(latest)
-            except Exception:  # the mesh has gone, say: the output stays, and whoever asks anew hears why
+            except Exception:
+                logger.debug("Stopped refreshing a live display", exc_info=True)
                 return
             if bundle != shown:
                 renderer.display(bundle, {}, display_id, True)
                 shown = bundle
             if not active:
                 return
-            # A list of many jobs is many questions: no more than a tenth of the time goes into them.
+            # Spend at most 10% of the time refreshing. A long job list takes many requests.
             interval = max(REFRESH_INTERVAL, 9 * (time.monotonic() - start))
 
     threading.Thread(target=refresh_loop, name="computemesh-live", daemon=True).start()

@@ -1,4 +1,4 @@
-"""What ``mesh.nodes()`` returns: the nodes as a list that shows itself as a table, in text and in HTML."""
+"""Result objects of `mesh.nodes`, `mesh.executions` and `mesh.why`, with text and HTML representations."""
 
 from __future__ import annotations
 
@@ -16,36 +16,59 @@ from computemesh.utils.formatting import COLUMNS, format_attempt
 
 @dataclass(frozen=True, slots=True)
 class NodeRow:
-    """One node as a person sees it; None means that nobody knows."""
+    """Status and resources of one node.
+
+    Attributes
+    ----------
+    name : str
+        Node name.
+    state : str
+        ``"available"``, or the reasons why the node is unschedulable.
+    available : bool
+        Whether the node currently accepts tasks.
+    cores : float
+        Number of shared CPU cores.
+    ram : int
+        Shared memory in bytes, or 0 if unknown.
+    gpus : tuple of str
+        Model and memory size of each GPU.
+    load : float or None
+        CPU utilization in percent, if known.
+    score : float or None
+        Node score from 0 to 1, if known. Placement prefers higher scores.
+    site : str
+        Site that the node belongs to.
+    worker : str
+        Address of the node's Dask worker. Empty if no worker is running.
+    pools : tuple of str
+        Pools that the node belongs to.
+    vram : int
+        Memory of the largest GPU in bytes.
+    os : str
+        Operating system.
+    """
 
     name: str
     state: str
-    """In words: ``takes tasks``, or why it does not."""
     available: bool
     cores: float
     ram: int
-    """Bytes lent to the mesh."""
     gpus: tuple[str, ...] = ()
     load: float | None = None
-    """CPU in percent of the machine."""
     score: float | None = None
-    """NodeScore, 0…1."""
     site: str = ""
     worker: str = ""
-    """Address of its Dask worker; empty while it has none."""
     pools: tuple[str, ...] = ()
     vram: int = 0
-    """Bytes of memory of its largest GPU."""
     os: str = ""
 
 
 REFRESH_DURATION = 120.0
-"""For which the newest table of nodes in a notebook follows them."""
+"""Seconds for which a notebook keeps its latest node table up to date."""
 NODE_COLUMNS = ("node", "site", "state", "cores", "RAM", "GPU", "load", "score")
 
 
 def _format_node(row: NodeRow) -> tuple[str, ...]:
-    """Return `row` as the texts of a table."""
     return (
         row.name,
         row.site or "-",
@@ -59,17 +82,25 @@ def _format_node(row: NodeRow) -> tuple[str, ...]:
 
 
 class NodeList(tuple[NodeRow, ...]):
-    """Nodes, in order of their names; index it by number or by a node's name."""
+    """Tuple of `NodeRow` sorted by name, as returned by `mesh.nodes`.
+
+    It can be indexed by position or node name. A notebook displays it as a table that refreshes for two minutes.
+
+    Examples
+    --------
+    >>> mesh.nodes()["desktop"].cores  # doctest: +SKIP
+    8.0
+    """
 
     refresh: Callable[[], NodeList] | None = None
-    """Asks for them anew, for the output that shows them."""
+    """Callback that fetches the current list for the live display."""
 
-    def __new__(cls, rows: Iterable[NodeRow]) -> NodeList:  # noqa: D102 - what the class is, it makes
+    def __new__(cls, rows: Iterable[NodeRow]) -> NodeList:  # noqa: D102
         return super().__new__(cls, sorted(rows, key=lambda row: row.name))
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The nodes' names."""
+        """Names of all nodes."""
         return tuple(row.name for row in self)
 
     @overload
@@ -77,12 +108,11 @@ class NodeList(tuple[NodeRow, ...]):
     @overload
     def __getitem__(self, key: slice) -> tuple[NodeRow, ...]: ...
     def __getitem__(self, key: SupportsIndex | str | slice) -> NodeRow | tuple[NodeRow, ...]:
-        """Return one node by number or name, or several by a slice."""
         if isinstance(key, str):
             for row in self:
                 if row.name == key:
                     return row
-            raise KeyError(f"No node is called {key!r}: there are {', '.join(self.names) or 'none'}")
+            raise KeyError(f"Unknown node {key!r}. Known nodes: {', '.join(self.names) or 'none'}.")
         return super().__getitem__(key)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -98,20 +128,22 @@ class NodeList(tuple[NodeRow, ...]):
     def __repr__(self) -> str:
         if not self:
             return "No node has joined the mesh yet."
-        table = [NODE_COLUMNS, *(_format_node(row) for row in self)]
-        widths = [max(len(line[column]) for line in table) for column in range(len(NODE_COLUMNS))]
-        lines = ["  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)) for line in table]
-        return "\n".join(line.rstrip() for line in lines)
+        return _format_table([NODE_COLUMNS, *map(_format_node, self)])
 
     def _repr_html_(self) -> str:
         if not self:
             return "<p>No node has joined the mesh yet.</p>"
-        head = "".join(f"<th style='text-align:left'>{escape(title)}</th>" for title in NODE_COLUMNS)
-        return f"<table><thead><tr>{head}</tr></thead><tbody>{''.join(map(_format_node_html, self))}</tbody></table>"
+        head, body = _format_html_row("th", NODE_COLUMNS), "".join(map(_format_node_html, self))
+        return f"<table><thead>{head}</thead><tbody>{body}</tbody></table>"
+
+
+def _format_table(rows: Sequence[Sequence[str]]) -> str:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
 
 
 def _format_node_html(row: NodeRow) -> str:
-    # A dot beside words, not colour alone: the state must be readable without seeing colours.
+    # The state is also spelled out, so that it does not depend on color vision.
     color = "var(--jp-success-color1, #2e7d32)" if row.available else "var(--jp-warn-color1, #b26a00)"
     texts = [escape(text) for text in _format_node(row)]
     texts[2] = f"<span style='color:{color}'>●</span> {texts[2]}"
@@ -119,12 +151,12 @@ def _format_node_html(row: NodeRow) -> str:
 
 
 def rows_from_driver(nodes: Iterable[Mapping[str, Any]]) -> list[NodeRow]:
-    """Read what the driver answers: the fields of `Node`, with ``score`` and ``gates``."""
+    """Convert the node list of the driver's API."""
     return [_row_from_driver(node) for node in nodes]
 
 
 def fetch_nodes(identity: Identity) -> NodeList:
-    """Ask the driver for its nodes."""
+    """Fetch the node list from the driver."""
     from computemesh.net.api_client import DriverClient
 
     return NodeList(rows_from_driver(DriverClient(identity).nodes()))
@@ -153,7 +185,7 @@ def _row_from_driver(node: Mapping[str, Any]) -> NodeRow:
 
 
 def rows_from_plugin(workers: Iterable[Mapping[str, Any]], info: Mapping[str, Any]) -> list[NodeRow]:
-    """Read what the plugin answers, together with what Dask knows of the same workers."""
+    """Combine the scheduler plugin's worker list with ``Client.scheduler_info()``."""
     dask_rows = {row.worker: row for row in rows_from_dask(info)}
     rows = []
     for worker in workers:
@@ -173,7 +205,7 @@ def rows_from_plugin(workers: Iterable[Mapping[str, Any]], info: Mapping[str, An
 
 
 def rows_from_dask(info: Mapping[str, Any], local: bool = False) -> list[NodeRow]:
-    """Read Dask's own `scheduler_info`, where there is no plugin."""
+    """Convert ``Client.scheduler_info()`` of a cluster without the plugin."""
     return [
         NodeRow(
             name=(platform.node() or "this machine") if local else format_worker_name(worker.get("name", address)),
@@ -191,46 +223,76 @@ def rows_from_dask(info: Mapping[str, Any], local: bool = False) -> list[NodeRow
 _DASK_STATES = {"running": "takes tasks", "paused": "is paused", "closing_gracefully": "is leaving"}
 
 
-# What ``mesh.executions()`` returns: all executions of one task, as a list that shows itself as a table.
-
-
 @dataclass(frozen=True, slots=True)
 class Execution:
-    """One execution of a task. Times in seconds, moments since the epoch, memory in bytes; None: not measured."""
+    """One attempt to run a task.
+
+    Attributes
+    ----------
+    node : str
+        Node that ran the attempt.
+    start_time : float
+        Unix timestamp of the start.
+    seconds : float or None
+        Wall-clock duration, if measured.
+    cpu : float or None
+        CPU time in seconds. Measured only on the process executor.
+    peak_memory : int or None
+        Peak memory use in bytes. Measured only on the process executor.
+    outcome : str
+        One of succeeded, matched, mismatch, superseded, erred, migrated, cancelled, lost, running or assigned.
+    reason : str
+        Cause of the failure, if the attempt erred or was lost.
+    time_lost : float
+        Seconds of work that had to be repeated.
+    recovery_node : str
+        Node on which the task continued after this attempt was lost.
+    recovery_delay : float
+        Seconds until the task continued.
+    recovery : str
+        Description of how the task was recovered.
+    checkpoint : float or None
+        Unix timestamp of the checkpoint that the task resumed from.
+    """
 
     node: str
     start_time: float
     seconds: float | None
     cpu: float | None
-    """Of tasks in a process of their own."""
     peak_memory: int | None
-    """Likewise, most memory that it used."""
     outcome: str
-    """One of succeeded, matched, mismatch, superseded, erred, migrated, cancelled, lost, running or assigned."""
     reason: str
-    """The cause, where it raised or was lost."""
     time_lost: float
-    """Time lost: what had to be run again."""
     recovery_node: str
-    """Where the task went on after it was lost."""
     recovery_delay: float
     recovery: str
-    """How it went on, in words."""
     checkpoint: float | None
-    """When the checkpoint was saved that it went on from."""
 
 
 _EXECUTION_FIELDS = frozenset(field.name for field in fields(Execution))
 
 
 class Executions(tuple[Execution, ...]):
-    """The executions of one task, the oldest first."""
+    """Tuple of a task's attempts (`Execution`), oldest first, as returned by `mesh.executions`.
+
+    Attributes
+    ----------
+    key : str
+        Task key.
+    message : str
+        Summary of the task's current state.
+    time_lost : float
+        Total seconds of work that had to be repeated.
+
+    Examples
+    --------
+    >>> [attempt.outcome for attempt in mesh.executions(future)]  # doctest: +SKIP
+    ['lost', 'succeeded']
+    """
 
     key: str
     message: str
-    """Where the task is, in a sentence."""
     time_lost: float
-    """Time lost in all, in seconds."""
 
     def __new__(cls, rows: Iterable[Execution], key: str, message: str, time_lost: float = 0.0) -> Executions:  # noqa: D102
         self = super().__new__(cls, rows)
@@ -241,13 +303,11 @@ class Executions(tuple[Execution, ...]):
         return [format_attempt({name: getattr(entry, name) for name in _EXECUTION_FIELDS}) for entry in self]
 
     def _format_time_lost(self) -> str:
-        return f"{self.time_lost:.1f} s lost in all" if self.time_lost else ""
+        return f"{self.time_lost:.1f} s lost in total" if self.time_lost else ""
 
     def __repr__(self) -> str:
-        table = [COLUMNS, *self._format_rows()] if self else []
-        widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-        lines = ["  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)) for line in table]
-        return "\n".join(filter(None, (self.message, *(line.rstrip() for line in lines), self._format_time_lost())))
+        table = _format_table([COLUMNS, *self._format_rows()]) if self else ""
+        return "\n".join(filter(None, (self.message, table, self._format_time_lost())))
 
     def _repr_html_(self) -> str:
         html = f"<p>{escape(self.message)}</p>"
@@ -262,12 +322,9 @@ def _format_html_row(tag: str, texts: Iterable[str]) -> str:
 
 
 def parse_executions(response: Mapping[str, Any]) -> Executions:
-    """Read the plugin's answer; what a newer one says besides is passed over."""
+    """Convert the plugin's task report. Unknown fields from newer versions are ignored."""
     rows = [Execution(**{name: row[name] for name in _EXECUTION_FIELDS}) for row in response["attempts"]]
     return Executions(rows, str(response["key"]), str(response["message"]), float(response["time_lost"]))
-
-
-# What ``mesh.why()`` returns: why a task runs where it does, or why it does not run.
 
 
 SCORE_COMPONENTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")
@@ -275,26 +332,51 @@ SCORE_COMPONENTS = ("cpu", "memory", "gpu", "reliability", "network", "battery",
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A node that could have run the task."""
+    """A node that was eligible to run a task.
+
+    Attributes
+    ----------
+    node : str
+        Node name.
+    weighted_score : float
+        Value by which candidates are ranked: ``total * (0.8 + 0.1 * battery + 0.1 * idleness)``.
+    scores : mapping of str to float
+        Components of the node score and their ``total``, each from 0 to 1.
+    """
 
     node: str
     weighted_score: float
-    """What candidates are ordered by: NodeScore × (0.8 + 0.1 battery + 0.1 idleness)."""
     scores: Mapping[str, float] = field(default_factory=dict)
-    """The score's parts and their ``total``, the NodeScore; each in 0…1."""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Placement:
-    """The explanation of one task's placement; shows itself as text and as a table."""
+    """Explanation of a task's placement, as returned by `mesh.why`.
+
+    Attributes
+    ----------
+    key : str
+        Task key.
+    message : str
+        Summary of where the task runs, or why it is waiting.
+    chosen : str
+        Name of the selected node. Empty if the task is unassigned.
+    eligible : tuple of Candidate
+        Nodes that could run the task.
+    excluded : mapping of str to tuple of str
+        Reasons why each other node was excluded.
+
+    Examples
+    --------
+    >>> mesh.why(future).chosen  # doctest: +SKIP
+    'desktop'
+    """
 
     key: str
     message: str
     chosen: str = ""
-    """The node that got the task; empty while none has."""
     eligible: tuple[Candidate, ...] = ()
     excluded: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """The other nodes, and why they could not get it."""
 
     def __repr__(self) -> str:
         lines = [self.message]
@@ -311,7 +393,7 @@ class Placement:
     def _repr_html_(self) -> str:
         html = f"<p>{escape(self.message)}</p>"
         if self.eligible:
-            titles = ("", "node", "order", "score", *SCORE_COMPONENTS)
+            titles = ("", "node", "weighted score", "score", *SCORE_COMPONENTS)
             head = "".join(f"<th>{escape(title)}</th>" for title in titles)
             html += f"<table><tr>{head}</tr>{''.join(self._format_candidate(entry) for entry in self.eligible)}</table>"
         if self.excluded:
@@ -332,10 +414,10 @@ class Placement:
 
 
 def placement_from_plugin(key: str, response: Mapping[str, Any]) -> Placement:
-    """Read the plugin's answer."""
+    """Convert the plugin's placement explanation."""
     return Placement(
         key=key,
-        message=str(response.get("message") or f"Nothing is known about {key}"),
+        message=str(response.get("message") or f"No placement information for {key}"),
         chosen=str((response.get("chosen") or {}).get("node", "")),
         eligible=tuple(
             Candidate(str(entry["node"]), float(entry.get("weighted_score", 0.0)), dict(entry.get("scores") or {}))
@@ -346,10 +428,10 @@ def placement_from_plugin(key: str, response: Mapping[str, Any]) -> Placement:
 
 
 def placement_from_dask(key: str, holders: Sequence[str], info: Mapping[str, Any]) -> Placement:
-    """Say what plain Dask knows, where there is no plugin."""
+    """Describe a task's placement on a cluster without the plugin."""
     names = [format_worker_name(info["workers"].get(holder, {}).get("name", holder)) for holder in holders]
     if names:
-        message = f"{key} ran on {', '.join(names)}, chosen by Dask alone: this scheduler has no ComputeMesh plugin"
+        message = f"{key} ran on {', '.join(names)}. Dask placed it, because this scheduler has no ComputeMesh plugin."
     else:
-        message = f"{key} has no result yet or is unknown; this scheduler has no ComputeMesh plugin to explain it"
+        message = f"{key} is unfinished or unknown. Details are unavailable: this scheduler has no ComputeMesh plugin."
     return Placement(key, message, names[0] if names else "")

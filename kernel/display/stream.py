@@ -1,4 +1,8 @@
-"""Prints what the runs of a cell send, in the thread of the cell that waits for them."""
+"""Client-side handling of the output that a cell's runs stream as Dask events.
+
+`OutputRouter` queues the messages per cell. `LiveOutput` deduplicates, logs and renders them. `remote.sink` describes
+the message format.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +19,12 @@ from computemesh.kernel.display.deduplicate import DuplicateAttemptBuffer, Offse
 from computemesh.kernel.display.progress import Progress
 from computemesh.runtime.output import output_topic
 
-# All that the runs of a cell have printed, kept in the notebook's process, so that not showing it loses nothing.
-
-
 MAX_LOG_CHARACTERS = 20_000_000
-"""Kept of one cell; what comes later is counted and dropped."""
+"""Log size limit per cell. Later lines are counted and dropped."""
 
 
 class RunOutput(str):
-    """Printed text that shows itself as text."""
+    """String whose repr is its content, so that notebooks display it without quotes or escapes."""
 
     __slots__ = ()
 
@@ -32,7 +33,7 @@ class RunOutput(str):
 
 
 class OutputLog:
-    """Text by run; lines that were rewritten by carriage returns are kept in their last form."""
+    """Printed text of each run, including lines that were truncated in the display."""
 
     def __init__(self) -> None:
         self._lines: defaultdict[int, list[str]] = defaultdict(list)
@@ -41,7 +42,7 @@ class OutputLog:
         self.dropped = 0
 
     def add(self, index: int, stream: str, text: str) -> None:
-        """Take what a run printed."""
+        """Append text to the log of a run."""
         *lines, rest = (self._partial.get((index, stream), "") + text).split("\n")
         self._partial[index, stream] = rest.rsplit("\r", 1)[-1] if len(rest) > 10_000 else rest
         for line in lines:
@@ -53,21 +54,17 @@ class OutputLog:
             self._size += len(last) + 1
 
     def get_text(self, index: int | None, nodes: Mapping[int, str]) -> RunOutput:
-        """Return one run's text, or that of all with a heading each.
-
-        Raises:
-            IndexError: no run of that number has printed or started.
-        """
+        """Return the output of one run, or of all runs with headings if `index` is None."""
         if index is not None:
             if index not in nodes and index not in self._lines:
-                raise IndexError(f"run {index} has not started: runs are counted from 0")
+                raise IndexError(f"Run {index} has not started. Run indices start at 0.")
             return RunOutput("\n".join(self._get_lines(index)))
         indices = sorted({*nodes, *self._lines})
         if len(indices) == 1:
             return RunOutput("\n".join(self._get_lines(indices[0])))
         parts = [f"--- run {run} on {nodes.get(run, '?')}\n" + "\n".join(self._get_lines(run)) for run in indices]
         if self.dropped:
-            parts.append(f"--- {self.dropped} later lines were not kept")
+            parts.append(f"--- {self.dropped} more lines were dropped")
         return RunOutput("\n".join(parts))
 
     def _get_lines(self, index: int) -> list[str]:
@@ -78,43 +75,47 @@ class OutputLog:
 
 
 def apply_carriage_returns(line: str) -> str:
-    """Return what a terminal would show of a line that carriage returns have rewritten."""
+    """Return the final content of a line that was overwritten with carriage returns."""
     return line.rstrip("\r").rsplit("\r", 1)[-1]
 
 
 _NESTED_BAR = re.compile(r"\n([^\n]*)\x1b\[A")
-"""A nested progress bar: one line down, written, and up again."""
+"""Update of a nested tqdm bar: newline, text, cursor up."""
 
 
 class Renderer(Protocol):
-    """Where a cell's output appears."""
+    """Destination of a cell's output."""
 
     def text(self, stream: str, text: str) -> None:
-        """Print to ``stdout`` or ``stderr``."""
+        """Write text to ``stdout`` or ``stderr``."""
 
     def display(
         self, data: Mapping[str, Any], metadata: Mapping[str, Any], display_id: str | None, update: bool
     ) -> None:
-        """Show a rich output."""
+        """Display a MIME bundle, or update an existing display."""
 
     def widget(self, message: Mapping[str, Any]) -> None:
-        """Tell the page what a widget on a node says."""
+        """Forward a widget's comm message to the frontend."""
 
     def clear(self, wait: bool) -> None:
-        """Clear the cell's output."""
+        """Clear the output area."""
 
     def progress(self, progress: Progress) -> None:
-        """Show how far the cell is; called again and again."""
+        """Create or update the progress display."""
 
     def finished(self, text: str) -> None:
-        """Replace the progress by its last word."""
+        """Replace the progress display with a summary."""
 
     def stopped(self, text: str) -> None:
-        """Say what an interrupt cost."""
+        """Report an interrupt or cancellation."""
 
 
 class LiveOutput:
-    """Turns messages into output; with several runs each line says which node it came from, and each run has a cap."""
+    """Output state of one cell, which passes incoming messages to a `Renderer`.
+
+    Cells with several runs set `prefixed`. Each line then starts with its node name, and each run is truncated after
+    `max_lines` or `max_characters`. A negative `max_lines` disables both limits.
+    """
 
     def __init__(
         self,
@@ -139,28 +140,27 @@ class LiveOutput:
         self._deduplicator = OffsetDeduplicator()
         self.log = OutputLog()
         self.nodes: dict[int, str] = {}
-        """Where each run that has started runs."""
+        """Node of each started run, by run index."""
         self._migrated_to: dict[int, str] = {}
-        """Where those are that have moved since."""
         self.bars: dict[int, str] = {}
-        """How far a run says that it is, or the line that it is rewriting now, such as a progress bar."""
+        """Reported progress or current progress bar line, by run index."""
         self.truncated: set[int] = set()
         self.restarted: set[int] = set()
 
     def count_received(self, index: int, node: str) -> int:
-        """Return how many messages of a run's execution on `node` have come."""
+        """Return the number of messages received from a run's attempt on `node`."""
         buffered = self._duplicates.count_received(index, node) if node != self.nodes.get(index) else None
         return self._received[index] if buffered is None else buffered
 
     def accept_attempt(self, index: int, node: str) -> None:
-        """The execution on `node` counts: show what it alone has said, if it was a shadow."""
+        """Accept the attempt on `node` as the result. If it was a duplicate, show its buffered output."""
         if node != self.nodes.get(index) and self._duplicates.count_received(index, node) is not None:
             self.nodes[index] = node
             for message in self._duplicates.pop_unseen(index, node):
                 self._show(message)
 
     def show(self, message: Mapping[str, Any]) -> None:
-        """Take one message."""
+        """Handle one output message."""
         if "task_key" in message:
             self._show_note(message["text"])
             return
@@ -189,8 +189,9 @@ class LiveOutput:
         elif kind == "widget":
             self._renderer.widget(message)
         elif kind == "clear":
-            # The cell's output is that of all its runs; one of several cannot take the others' away.
-            self._renderer.clear(message["wait"]) if not self._prefixed else None
+            # All runs share one output area, so one of several runs must not clear it.
+            if not self._prefixed:
+                self._renderer.clear(message["wait"])
         elif kind == "progress":
             self.bars[index] = message["text"]
         elif kind == "warning":
@@ -204,31 +205,31 @@ class LiveOutput:
             self._renderer.text("stderr", f"{text}\n")
 
     def _count(self, message: Mapping[str, Any]) -> None:
-        """Note how many messages of a run have come; one that went on from an image counts on from there."""
+        # Prefer the sender's sequence number, which rewinds when a run is restored from a snapshot.
         index = message["index"]
         self._received[index] = message.get("number", self._received[index]) + 1
 
     def show_deferred(self, index: int, message: Mapping[str, Any]) -> None:
-        """Show what was too large to come before the result."""
+        """Show a message that was too large to stream and arrived with the result."""
         if message["kind"] == "widget":
             self._renderer.widget(message)
         else:
             self.display(index, message)
 
     def display(self, index: int, message: Mapping[str, Any]) -> None:
-        """Show one rich output of a run."""
+        """Show a display message."""
         self.flush(index)
         display_id = message.get("display_id")
         update = bool(message.get("update"))
         if self._prefixed:
-            # The same cell's runs use the same ids, each for a display of its own.
+            # Runs execute the same code and may use the same display ID.
             display_id = f"{display_id}-run-{index}-{id(self)}" if display_id else display_id
             if not update:
                 self._renderer.text("stdout", f"[{self._get_node(index)}]\n")
         self._renderer.display(message["data"], message["metadata"], display_id, update)
 
     def flush(self, index: int) -> None:
-        """Print what a run has left without an end of line."""
+        """Print a run's unterminated lines and remove its progress bar."""
         self.bars.pop(index, None)
         for (run, stream), text in list(self._partial.items()):
             if run == index and text:
@@ -241,13 +242,13 @@ class LiveOutput:
 
     def _handle_start(self, index: int, node: str) -> None:
         if index in self.nodes:
-            # What an earlier execution printed cannot be taken back; say that it starts over.
+            # The output of the previous attempt stays visible, so mark the restart.
             self.restarted.add(index)
             self._received[index] = 0
             self._duplicates.reset(index)
             self._deduplicator.reset(index)
             self.flush(index)
-            self._renderer.text("stderr", f"[{node}] run {index} starts again; it was on {self.nodes[index]}\n")
+            self._renderer.text("stderr", f"[{node}] Run {index} restarted (previously on {self.nodes[index]}).\n")
         self.nodes[index] = node
 
     def _show_text(self, index: int, stream: str, text: str) -> None:
@@ -259,7 +260,7 @@ class LiveOutput:
             combined = _NESTED_BAR.sub(r"\r\1", combined)
         *lines, rest = combined.split("\n")
         if "\r" in rest:
-            # Only the last form of a line that is rewritten again and again is of use.
+            # Treat a line that is being overwritten as a progress bar.
             self.bars[index] = apply_carriage_returns(rest)
             rest = f"\r{apply_carriage_returns(rest)}"
         elif lines:
@@ -269,7 +270,7 @@ class LiveOutput:
             self._show_lines(index, stream, lines)
 
     def _show_lines(self, index: int, stream: str, lines: list[str]) -> None:
-        """Print whole lines of a run, as far as its cap allows."""
+        """Print complete lines until the run reaches its output limit."""
         if index in self.truncated:
             return
         count, characters = self._shown.get(index, (0, 0))
@@ -288,8 +289,8 @@ class LiveOutput:
         if index in self.truncated:
             self._renderer.text(
                 "stderr",
-                f"{prefix}… more than {count} lines of run {index}: `{self._job_variable}.output({index})` has all, "
-                "`--show-all` shows all\n",
+                f"{prefix}Output of run {index} was truncated after {count} lines. "
+                f"Use `{self._job_variable}.output({index})` or `--show-all` to see all of it.\n",
             )
 
     def _show_warning(self, message: Mapping[str, Any]) -> None:
@@ -303,30 +304,26 @@ class LiveOutput:
         self._renderer.text("stderr", f"{location}: {message['category']}: {message['text']}{source}\n")
 
 
-# Brings the live output of cells from Dask's event stream to the cell that waits for it.
-
-
 class OutputRouter:
-    """Sorts one client's output messages by run.
+    """Dispatcher of a client's output events to one queue per cell execution.
 
-    There is one topic for each client, however many cells it runs: the scheduler keeps a bounded number of a topic's
-    events, but never forgets a topic. Messages are only queued here; the cell's own thread prints them, so that
-    nothing appears under another cell.
+    All cells of a client share one topic, because the scheduler never deletes topics. Messages are only queued here.
+    The thread that waits for a cell prints them, so they cannot appear under another cell.
     """
 
     def __init__(self) -> None:
         self._queues: dict[str, SimpleQueue[dict[str, Any]]] = {}
         self._positions: dict[str, dict[str, int]] = {}
-        """Up to where each run's capsules that may move were heard: after a move some of it comes again."""
+        """Last position received from each migratable process. Messages can repeat after a migration."""
         self._lock = threading.Lock()
 
     @contextmanager
     def subscribe(self, client: Any, run: str) -> Iterator[SimpleQueue[dict[str, Any]]]:
-        """Yield the queue that `run`'s messages come to."""
+        """Yield a queue that receives the messages with the ID `run`."""
         queue: SimpleQueue[dict[str, Any]] = SimpleQueue()
         with self._lock:
             self._queues[run], self._positions[run] = queue, {}
-        # Said anew for each run, since a restarted scheduler knows no subscriptions; it costs one small message.
+        # Subscribe every time, because a restarted scheduler has lost its subscriptions.
         dask_compat.remove_event_handler(client, get_output_topic(client))
         client.subscribe_topic(get_output_topic(client), self.receive)
         try:
@@ -337,11 +334,11 @@ class OutputRouter:
                 self._positions.pop(run, None)
 
     def receive(self, event: tuple[float, Any]) -> None:
-        """Take one event from Dask; called in its event loop."""
+        """Queue one Dask event. Called on the client's event loop."""
         message = event[1]
         run = message.get("run", "") if isinstance(message, dict) else ""
         if not run and "task_key" in message:
-            # The scheduler speaks of a task, whose key names the run.
+            # Notices from the scheduler have only a task key, which contains the run ID.
             run = next((run for run in list(self._queues) if run in message["task_key"]), "")
         queue, positions = self._queues.get(run), self._positions.get(run)
         if queue is None or positions is None:
@@ -355,5 +352,5 @@ class OutputRouter:
 
 
 def get_output_topic(client: Any) -> str:
-    """Return the topic of a client's output."""
+    """Return the Dask event topic that carries the output for `client`."""
     return output_topic(client.id)

@@ -1,8 +1,7 @@
-"""Finds which of the notebook's names a cell reads, binds and deletes.
+"""Static analysis of the notebook variables that a cell reads, assigns, deletes or mutates.
 
-It looks at the bytecode, where every way to bind or read a name has already been reduced to a few instructions. What
-only happens at run time (``globals()["x"] = 1``, ``exec``) cannot be seen here, and a value that is changed in place
-is not bound: such changes stay on the node.
+Name access is detected in bytecode, which reduces all syntax to a few instructions. Dynamic access, such as
+``globals()["x"] = 1`` or ``exec``, is not detected.
 """
 
 from __future__ import annotations
@@ -20,29 +19,26 @@ _LOADS = frozenset({"LOAD_NAME", "LOAD_GLOBAL", "LOAD_FROM_DICT_OR_GLOBALS"})
 _DELETES = frozenset({"DELETE_NAME", "DELETE_GLOBAL"})
 _STORES = frozenset({"STORE_NAME", "STORE_GLOBAL"})
 _IMPLICIT_NAMES = frozenset({"__annotations__", "__conditional_annotations__", "__doc__"})
-"""Names that Python itself sets for annotations and for a text in the first line."""
+"""Names that the compiler assigns for annotations and docstrings."""
 _CO_OPTIMIZED = 0x1
-"""The flag of a function's code; a class body lacks it."""
+"""Code flag that is set for functions but not for class bodies."""
 
 
 @dataclass(frozen=True, slots=True)
 class CellNames:
-    """The names of one cell, in the sense of the notebook's globals."""
+    """Global names that a cell reads, binds and deletes."""
 
     reads: frozenset[str] = frozenset()
     binds: frozenset[str] = frozenset()
     deletes: frozenset[str] = frozenset()
     has_star_import: bool = False
-    """The cell has a ``from … import *`` and so binds names that only running it shows."""
+    """If true, additional bound names are known only at run time."""
 
 
 def analyze_cell(source: str, target: str = "") -> CellNames:
-    """Return the globals that `source` may need from the notebook and those that it may bind or delete.
+    """Find the globals that `source` may read, bind or delete.
 
-    `target` is the target of ``%%mesh for TARGET in …``: bound before the cell starts.
-
-    Raises:
-        SyntaxError: `source` is no Python.
+    `target` is the loop target of ``%%mesh for TARGET in ...``, which is bound before the cell starts.
     """
     code = compile(source, "<cell>", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
     reads: set[str] = set()
@@ -55,13 +51,13 @@ def analyze_cell(source: str, target: str = "") -> CellNames:
     guarded = _first_guarded_offset(code)
     for instruction in dis.get_instructions(code):
         if instruction.offset >= guarded:
-            # Inside `try` and `with` an exception may pass over a binding.
+            # An exception inside `try` or `with` can skip an assignment.
             unconditional = False
         if instruction.is_jump_target or instruction.opname == "PUSH_EXC_INFO":
-            # Control may come here from elsewhere: what was bound just before need not be.
+            # A jump to this instruction can bypass the preceding assignments.
             bound_in_block.clear()
         if instruction.opcode in dis.hasjrel or instruction.opcode in dis.hasjabs:
-            # From here on a binding may not happen, so it no longer spares a later read.
+            # Assignments after a branch may not run, so later reads may still need the notebook's value.
             unconditional = False
         if instruction.opname in _STORES:
             binds.add(instruction.argval)
@@ -84,8 +80,8 @@ def analyze_cell(source: str, target: str = "") -> CellNames:
 
 
 def _first_guarded_offset(code: CodeType) -> float:
-    """Return where the first instruction stands whose exceptions are caught; infinity without one."""
-    # Every coroutine as a whole turns StopIteration into an error; that catches nothing.
+    """Return the offset of the first instruction with an exception handler, or infinity."""
+    # Ignore the implicit handler of coroutines, which only converts StopIteration to RuntimeError.
     implicit_handlers = {
         instruction.offset
         for instruction in dis.get_instructions(code)
@@ -96,31 +92,31 @@ def _first_guarded_offset(code: CodeType) -> float:
 
 
 def parse_target_names(target: str) -> tuple[str, ...]:
-    """Return the names that the target of a ``for`` binds, such as ``a`` and ``b`` of ``a, b``."""
+    """Return the names in a loop target such as ``a, b``."""
     tree = ast.parse(f"for {target} in (): pass")
     return tuple(node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
 
 
 def referenced_globals(code: CodeType) -> frozenset[str]:
-    """Return the globals that a function with this code may read or change, its inner functions' included."""
+    """Return the globals that `code` or its nested code reads, assigns or deletes."""
     names = _analyze_nested_code(code)
     return names.reads | names.binds | names.deletes
 
 
 def assigned_globals(code: CodeType) -> frozenset[str]:
-    """Return the globals that a function with this code, or one of its inner functions, may assign or delete."""
+    """Return the globals that `code` or its nested code assigns or deletes."""
     names = _analyze_nested_code(code)
     return names.binds | names.deletes
 
 
 @lru_cache(maxsize=1024)
 def _analyze_nested_code(outer: CodeType) -> CellNames:
-    """Return the globals of a function or class body and all that is defined in it."""
+    """Find the globals of a function or class body, including nested definitions."""
     reads: set[str] = set()
     binds: set[str] = set()
     deletes: set[str] = set()
     for code in _walk(outer):
-        # A class body binds its own names with STORE_NAME; only what it says `global` about is the notebook's.
+        # In a class body, STORE_NAME binds a class attribute rather than a global.
         local_names: set[str] = set()
         class_body = not code.co_flags & _CO_OPTIMIZED
         for instruction in dis.get_instructions(code):
@@ -151,11 +147,6 @@ def _is_star_import(instruction: dis.Instruction) -> bool:
     return instruction.opname == "CALL_INTRINSIC_1" and "IMPORT_STAR" in str(instruction.argrepr)
 
 
-# Finds names that a cell changes in place, where that can be seen: such changes stay on the node.  Only what is
-# certain is told: an item or attribute that is set, a method of Python's own containers whose only purpose is to
-# change them, ``inplace=True``. A name that the cell binds anywhere is its own affair and comes back.
-
-
 _MUTATING_METHODS: dict[type, frozenset[str]] = {
     list: frozenset({"append", "extend", "insert", "remove", "reverse", "sort", "clear", "pop"}),
     dict: frozenset({"update", "setdefault", "clear", "pop", "popitem"}),
@@ -171,13 +162,14 @@ _MUTATING_METHODS: dict[type, frozenset[str]] = {
 
 
 def find_mutated_names(text: str, namespace: Mapping[str, Any], exclude: frozenset[str]) -> tuple[str, ...]:
-    """Return the names of `home` that the cell visibly changes in place.
+    """Return the variables in `namespace`, other than `exclude`, that the cell modifies in place.
 
-    `elsewhere` are names that the cell binds, gets from its loop or brings back by ``--return``.
+    Such changes affect only the node's copy. To avoid false warnings, only item and attribute assignment, mutating
+    methods of standard containers, and ``inplace=True`` are detected.
     """
     mutated = {}
     tree = ast.parse(text)
-    # Also the variables of comprehensions, which bytecode does not count among the cell's names.
+    # Exclude comprehension variables too. The bytecode analysis does not report them as bound.
     local_names = exclude | {node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and _is_stored(node)}
     for name, method in _find_mutations(tree):
         if name in local_names or name not in namespace or isinstance(namespace[name], ModuleType):
@@ -191,17 +183,16 @@ def find_mutated_names(text: str, namespace: Mapping[str, Any], exclude: frozens
 
 
 def format_mutation_warning(names: tuple[str, ...]) -> str:
-    """Return the one warning for a cell."""
-    shown = " and ".join(f"`{name}`" for name in names)
-    verb, them = ("is", "it stays") if len(names) == 1 else ("are", "they stay")
+    """Format the warning about variables that are modified in place."""
+    subject = " and ".join(f"`{name}`" for name in names) + (" is" if len(names) == 1 else " are")
     return (
-        f"{shown} {verb} changed in place on the node, where a copy is: here {them} as before. "
-        f"To bring the change back, add `--return {' '.join(names)}` or bind a name to it\n"
+        f"{subject} modified in place, which changes only the copy on the node. "
+        f"To update the notebook, add `--return {' '.join(names)}` or assign the result to a variable.\n"
     )
 
 
 def _find_mutations(tree: ast.AST) -> Iterator[tuple[str, str]]:
-    """Yield (name, method) of each change; method is empty where an item or attribute is set or deleted."""
+    """Yield (variable, method) for each method call, and (variable, "") for each definite mutation."""
     for node in _walk_top_level(tree):
         if isinstance(node, ast.Subscript | ast.Attribute) and isinstance(node.ctx, ast.Store | ast.Del):
             yield _root_name(node), ""
@@ -213,7 +204,7 @@ def _find_mutations(tree: ast.AST) -> Iterator[tuple[str, str]]:
 
 
 def _walk_top_level(tree: ast.AST) -> Iterator[ast.AST]:
-    """Yield the nodes that run as part of the cell itself: a function's names are its own."""
+    """Walk the AST, skipping function and class bodies."""
     for child in ast.iter_child_nodes(tree):
         if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef | ast.Lambda):
             continue

@@ -1,4 +1,4 @@
-"""Reads the line of ``%%mesh``: a loop, options, or both."""
+"""Parsing of the ``%%mesh`` line: an optional loop, options, and ``--where`` expressions."""
 
 from __future__ import annotations
 
@@ -17,28 +17,24 @@ from computemesh.models.requirements import NO_REQUIREMENT, REQUIREMENT_FIELDS, 
 from computemesh.models.task_options import CheckpointOption, parse_task_options
 from computemesh.placement import expressions
 
-# ``--where "ram > 32 and site == 'berlin'"``: which nodes may run a cell, by a condition over their facts.
-
-
 WHERE_VARIABLES: dict[str, str] = {
-    "name": "the node's name",
-    "site": "where it stands",
-    "pools": "its pools, as in 'gpu' in pools",
+    "name": "node name",
+    "site": "site name",
+    "pools": "pool names, as in 'gpu' in pools",
     "os": "linux, windows or darwin",
-    "cores": "cores lent",
+    "cores": "shared CPU cores",
     "ram": "memory in GB",
     "gpus": "number of GPUs",
-    "vram": "memory of its largest GPU in GB",
-    "load": "CPU in percent",
-    "score": "NodeScore, 0 to 1",
-    "available": "whether it takes tasks now",
+    "vram": "largest GPU's memory in GB",
+    "load": "CPU utilization in percent",
+    "score": "node score from 0 to 1",
+    "available": "whether the node accepts tasks",
 }
 
-_EXAMPLE = "write it as --where \"ram > 32 and site == 'berlin'\""
+_EXAMPLE = "Example: --where \"ram > 32 and site == 'berlin'\""
 
 
 def _get_where_variables(row: NodeRow) -> dict[str, Any]:
-    """Return what `--where` may ask about a node, in the units that people write."""
     return {
         "name": row.name,
         "site": row.site,
@@ -55,24 +51,15 @@ def _get_where_variables(row: NodeRow) -> dict[str, Any]:
 
 
 def parse_where(text: str) -> ast.expr:
-    """Read a condition.
-
-    Raises:
-        InvalidCellError: it is no condition, or asks for something that is no fact, named.
-    """
+    """Parse a ``--where`` expression. Raise `InvalidCellError` for invalid syntax or unknown variables."""
     try:
         return expressions.parse(text, WHERE_VARIABLES)
     except expressions.ExpressionError as error:
-        raise InvalidCellError(f"%%mesh --where: {error}; {_EXAMPLE}") from None
+        raise InvalidCellError(f"%%mesh --where: {str(error).rstrip('.')}. {_EXAMPLE}") from None
 
 
 def select_workers(text: str, rows: Iterable[NodeRow]) -> list[str]:
-    """Return the workers of the nodes that meet the condition.
-
-    Raises:
-        InvalidCellError: it is no condition.
-        InvalidRequirementError: no node meets it; says what the nodes have.
-    """
+    """Return the addresses of the workers that match ``--where``. Raise `InvalidRequirementError` if none does."""
     condition, workers, descriptions = parse_where(text), [], []
     names = expressions.referenced_names(condition)
     for row in rows:
@@ -85,11 +72,9 @@ def select_workers(text: str, rows: Iterable[NodeRow]) -> list[str]:
             workers.append(row.worker)
         descriptions.append(f"{row.name} ({', '.join(f'{name} {_format_value(variables[name])}' for name in names)})")
     if not workers:
-        nodes = (
-            "; ".join(descriptions[:10]) + (f" and {len(descriptions) - 10} more" if len(descriptions) > 10 else "")
-            or "there is no node"
-        )
-        raise InvalidRequirementError(f'No node meets --where "{text}": {nodes}')
+        nodes = "; ".join(descriptions[:10]) or "the mesh has no nodes"
+        more = f" and {len(descriptions) - 10} more" if len(descriptions) > 10 else ""
+        raise InvalidRequirementError(f'No node matches --where "{text}": {nodes}{more}')
     return workers
 
 
@@ -104,12 +89,12 @@ _OPTION_START = re.compile(r"(?:^|\s)(?=--?[a-zA-Z])")
 
 @dataclass(frozen=True, slots=True)
 class CellArguments:
-    """What the line of ``%%mesh`` says."""
+    """Parsed ``%%mesh`` line. `create_parser` describes the options."""
 
     target: str = ""
-    """What ``for TARGET in ITEMS`` binds; empty without a loop."""
+    """Source of TARGET in ``for TARGET in ITEMS``. Empty if there is no loop."""
     items: str = ""
-    """The expression to go over."""
+    """Source of ITEMS."""
     each: bool = False
     output: str = ""
     requirement: Requirement = NO_REQUIREMENT
@@ -117,38 +102,30 @@ class CellArguments:
     replicas: int = 1
     timeout: float | None = None
     progress_after: float | None = None
-    """Seconds, None for the configured time, negative for never."""
+    """Delay in seconds. None uses the configuration, and a negative value disables progress."""
     no_wait: bool = False
     keep: bool = False
     where: str = ""
-    """A condition over the nodes' facts, checked by `where_expression`."""
     inputs: tuple[str, ...] | None = None
-    """The names that go in; None for those that the cell reads."""
+    """None sends the variables that the cell reads."""
     returns: tuple[str, ...] | None = None
-    """The names that come back; None for those that the cell binds."""
+    """None returns the variables that the cell assigns."""
     files: tuple[str, ...] = ()
     max_input_size: int | None = None
     max_output_lines: int | None = None
-    """Lines shown of each run when there are several; None for the configured number, -1 for all."""
+    """None uses the configuration, and -1 disables the limit."""
     checkpoint: CheckpointOption = False
-    """Each run goes on when its node leaves; as in `TaskSpec`."""
     migrate: bool = False
-    """Each run moves to another node when its own is to be left."""
     help: bool = False
 
     @property
     def single(self) -> bool:
-        """Whether the cell runs once: neither for items nor on each node."""
+        """Whether the cell has neither a loop nor ``--each``."""
         return not self.target and not self.each
 
 
 def parse_line(text: str) -> CellArguments:
-    """Read the line after ``%%mesh``.
-
-    Raises:
-        InvalidCellError: it cannot be understood.
-        InvalidRequirementError: a value makes no sense, named.
-    """
+    """Parse the text after ``%%mesh``. Raise `InvalidCellError` or `InvalidRequirementError` if it is invalid."""
     loop, options = split_loop(text.strip())
     try:
         tokens = shlex.split(options)
@@ -157,10 +134,10 @@ def parse_line(text: str) -> CellArguments:
     args = create_parser().parse_args(tokens)
     target, items = loop or ("", "")
     if loop and args.each:
-        raise InvalidCellError("%%mesh: a loop goes over items, --each over nodes; use one of them")
+        raise InvalidCellError("%%mesh: --each cannot be combined with a loop. Use one or the other.")
     requirements = {name: getattr(args, name) for name in REQUIREMENT_FIELDS if getattr(args, name, None) is not None}
     if args.output is not None and not args.output.isidentifier():
-        raise InvalidCellError(f"%%mesh -o {args.output}: give the name of a variable")
+        raise InvalidCellError(f"%%mesh -o {args.output}: expected a variable name.")
     if args.where is not None:
         parse_where(args.where)
     return CellArguments(
@@ -188,17 +165,13 @@ def parse_line(text: str) -> CellArguments:
 
 
 def split_loop(text: str) -> tuple[tuple[str, str] | None, str]:
-    """Split a line into its loop, if it has one, and its options, which may stand before or after it.
-
-    Raises:
-        InvalidCellError: there is text that is neither.
-    """
+    """Split a line into its optional (target, items) loop and the options before and after the loop."""
     before, has_loop, after = _partition_for(text)
     if not has_loop:
         return None, text
     ends = [match.start() for match in _OPTION_START.finditer(after)] + [len(after)]
     for end in ends:
-        # The first end that leaves a whole loop: an option cannot start inside an expression.
+        # A dash can also be a minus sign. Split at the first one that follows a syntactically complete loop.
         try:
             loop = parse_loop(after[:end].strip())
         except InvalidCellError:
@@ -216,83 +189,71 @@ def _partition_for(text: str) -> tuple[str, bool, str]:
 
 class _CellArgumentParser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
-        raise InvalidCellError(f"%%mesh: {message}; `%%mesh --help` lists what there is")
+        raise InvalidCellError(f"%%mesh: {message}. Run `%%mesh --help` to list the options.")
 
 
 def create_parser() -> argparse.ArgumentParser:
-    """Return the parser of the options."""
+    """Create the parser for the ``%%mesh`` options."""
     parser = _CellArgumentParser(
         prog="%%mesh",
         usage="%%%%mesh [for NAME in ITEMS] [options]",
-        # Not by the terminal's width, which a notebook does not have.
+        # Use a fixed width, because notebooks have no terminal size.
         formatter_class=lambda prog: argparse.RawDescriptionHelpFormatter(prog, max_help_position=30, width=110),
         add_help=False,
         allow_abbrev=False,
         description=(
-            "Run the cell on the mesh as though it ran here: names that it reads go in, names that it binds\n"
-            "come back, output streams live, figures and the last expression come back. Values that are changed\n"
-            "in place stay as they were here; bind a name, or use --return, to bring them back.\n\n"
-            "  %%mesh                        once, on one node\n"
-            "  %%mesh for seed in range(8)   once for each item; names and the last expression become lists\n"
-            "  %%mesh --each                 once on every node"
+            "Run the cell on the mesh. Variables that the cell reads are sent to the node, and variables that it\n"
+            "assigns are returned, along with the value of the last expression. Output and figures are streamed.\n"
+            "In-place changes affect only the node's copy, unless you reassign the variable or use --return.\n\n"
+            "  %%mesh                        run once\n"
+            "  %%mesh for seed in range(8)   run once per item; variables and the result become lists\n"
+            "  %%mesh --each                 run once per node"
         ),
-        epilog=("`_mesh` is the last job: _mesh.result(), .cancel(), .output(run). `%mesh help` lists the line magic."),
+        epilog="`_mesh` holds the latest job: _mesh.result(), _mesh.cancel(), _mesh.output(). See also `%mesh help`.",
     )
-    runs = parser.add_argument_group("how it runs").add_argument
-    runs("--each", action="store_true", help="run once on every node, at the same time")
-    runs("--no-wait", action="store_true", help="return a handle at once: .result(), .cancel(), .done(), .status")
-    runs("--retries", metavar="N", type=int, default=0, help="run again up to N times what raised")
-    runs("--timeout", metavar="TIME", help="stop a run after TIME, such as 30 or '5 min'")
-    runs("--replicas", metavar="N", default="1", help="run each on N machines at once; the first counts")
-    runs(
+    add = parser.add_argument_group("execution").add_argument
+    add("--each", action="store_true", help="run once on each available node, in parallel")
+    add("--no-wait", action="store_true", help="run in the background and return a job handle")
+    add("--retries", metavar="N", type=int, default=0, help="retry a run up to N times if it raises an exception")
+    add("--timeout", metavar="TIME", help="time limit per run, such as 30 (seconds) or 5min")
+    add("--replicas", metavar="N", default="1", help="start each run on N machines and use the first result")
+    add(
         "--checkpoint",
         nargs="?",
         const=True,
         metavar="TIME",
-        help="go on where it was when its node leaves: loop over mesh.resume(…) in the cell; or give a TIME, such as "
-        "5min, or auto, and its whole process is saved that often",
+        help="resume a mesh.resume(...) loop from its last checkpoint if the node is lost; with TIME (such as 5min, "
+        "or auto), snapshot the whole process at that interval",
     )
-    runs("--migrate", action="store_true", help="move to another node while it runs, when its own is to be left")
-    names = parser.add_argument_group("what goes in and comes back").add_argument
-    names("-o", "--output", metavar="NAME", help="put the result into NAME instead of showing it")
-    names("--keep", action="store_true", help="leave what it binds and its value on the mesh, as futures")
-    names("--input", metavar="NAME", nargs="+", help="send these names and no others; 'none' for none")
-    names(
-        "--return",
-        dest="returns",
-        metavar="NAME",
-        nargs="+",
-        help="bring back these names and no others; 'none' for none",
-    )
-    names("--file", metavar="PATH", nargs="+", help="send files and folders along; they lie there as they lie here")
-    names("--max-input-size", metavar="SIZE", help="most that the cell may send along, such as 2GB")
-    shows = parser.add_argument_group("what it shows").add_argument
-    shows("--progress-after", metavar="TIME", help="show progress after TIME; -1 for never")
-    shows(
-        "--max-output-lines",
-        metavar="LINES",
-        help="lines shown of each run when there are several; _mesh.output() has all",
-    )
-    shows("--show-all", action="store_true", help="show all lines of each run")
-    needs = parser.add_argument_group("what the node must have")
-    needs.add_argument("--cpu", metavar="N", help="cores")
-    needs.add_argument("--ram", metavar="SIZE", help="memory, such as 16GB")
-    needs.add_argument("--gpu", metavar="N", help="GPUs; 0.5 is a share of one")
-    needs.add_argument("--vram", metavar="SIZE", help="memory of one GPU")
-    needs.add_argument("--cuda", metavar="VERSION", help="oldest CUDA version")
-    needs.add_argument("--network", metavar="RATE", help="throughput, such as 1Gbps")
-    needs.add_argument("--battery", metavar="PERCENT", help="least charge when on battery")
-    needs.add_argument("--pool", metavar="NAME", help="a pool of nodes")
-    needs.add_argument("--packages", metavar="PACKAGE", nargs="+", help="Python packages, such as 'torch>=2.4'")
-    needs.add_argument(
-        "--where", metavar="EXPR", help="such as \"ram > 32 and site == 'berlin'\", decided when the cell is sent"
-    )
-    parser.add_argument("-h", "--help", action="store_true", help="show this")
+    add("--migrate", action="store_true", help="migrate the running process if its node is drained or reclaimed")
+    add = parser.add_argument_group("inputs and results").add_argument
+    add("-o", "--output", metavar="NAME", help="assign the result to NAME instead of displaying it")
+    add("--keep", action="store_true", help="keep the variables and the result on the mesh and return futures")
+    add("--input", metavar="NAME", nargs="+", help="send only these variables, or 'none'")
+    add("--return", dest="returns", metavar="NAME", nargs="+", help="return only these variables, or 'none'")
+    add("--file", metavar="PATH", nargs="+", help="upload files or directories, keeping their relative paths")
+    add("--max-input-size", metavar="SIZE", help="size limit for the cell's inputs, such as 2GB")
+    add = parser.add_argument_group("display").add_argument
+    add("--progress-after", metavar="TIME", help="delay before progress is shown; -1 disables it")
+    add("--max-output-lines", metavar="LINES", help="lines to show per run if the cell has several runs")
+    add("--show-all", action="store_true", help="do not truncate output")
+    add = parser.add_argument_group("node requirements").add_argument
+    add("--cpu", metavar="N", help="number of CPU cores")
+    add("--ram", metavar="SIZE", help="memory, such as 16GB")
+    add("--gpu", metavar="N", help="number of GPUs; a fraction such as 0.5 shares a GPU")
+    add("--vram", metavar="SIZE", help="memory per GPU")
+    add("--cuda", metavar="VERSION", help="minimum CUDA version")
+    add("--network", metavar="RATE", help="minimum throughput, such as 1Gbps")
+    add("--battery", metavar="PERCENT", help="minimum charge of nodes on battery power")
+    add("--pool", metavar="NAME", help="run only on nodes in this pool")
+    add("--packages", metavar="PACKAGE", nargs="+", help="required Python packages, such as 'torch>=2.4'")
+    add("--where", metavar="EXPR", help="node filter, evaluated at submission: \"ram > 32 and site == 'berlin'\"")
+    parser.add_argument("-h", "--help", action="store_true", help="show this help")
     return parser
 
 
 def list_options() -> dict[str, str]:
-    """Return every long option with its help, for completion."""
+    """Map each long option to its help text."""
     return {
         name: action.help or ""
         for action in create_parser()._actions
@@ -302,12 +263,12 @@ def list_options() -> dict[str, str]:
 
 
 def format_help() -> str:
-    """Return what ``%%mesh --help`` shows."""
+    """Format the output of ``%%mesh --help``."""
     return create_parser().format_help()
 
 
 def _parse_names(option: str, tokens: list[str] | None) -> tuple[str, ...] | None:
-    """Return the names of ``--input a b`` or ``--input a,b``; the word ``none`` alone gives none."""
+    """Parse variable names separated by spaces or commas. ``none`` means an empty tuple."""
     if tokens is None:
         return None
     names = tuple(name for token in tokens for name in token.split(",") if name)
@@ -315,7 +276,7 @@ def _parse_names(option: str, tokens: list[str] | None) -> tuple[str, ...] | Non
         return ()
     for name in names:
         if not name.isidentifier():
-            raise InvalidCellError(f"%%mesh {option} {name}: give names of variables, or 'none'")
+            raise InvalidCellError(f"%%mesh {option} {name}: expected variable names or 'none'.")
     return names
 
 
@@ -327,7 +288,7 @@ def _parse_max_lines(text: str | None) -> int | None:
     if text is None:
         return None
     if not text.isdecimal():
-        raise InvalidCellError(f"%%mesh --max-output-lines {text}: give a number of lines, or use --show-all")
+        raise InvalidCellError(f"%%mesh --max-output-lines {text}: expected a line count. Use --show-all for no limit.")
     return int(text)
 
 
@@ -338,7 +299,7 @@ def _parse_progress_after(text: str | None) -> float | None:
 
 
 def _parse_seconds(option: str, text: str) -> float:
-    return _parse_quantity(option, text, "parse_timedelta", "a time such as 30 or '5 min'")
+    return _parse_quantity(option, text, "parse_timedelta", "a duration such as 30 or 5min")
 
 
 def _parse_bytes(option: str, text: str) -> int:
@@ -349,10 +310,9 @@ def _parse_quantity(option: str, text: str, parser_name: str, expected: str) -> 
     import dask.utils
 
     try:
-        found: Any = getattr(dask.utils, parser_name)(text)
-        number = float(found)
+        number = float(getattr(dask.utils, parser_name)(text))
     except (TypeError, ValueError, KeyError):
         number = -1.0
     if number < 0:
-        raise InvalidCellError(f"%%mesh {option} {text}: give {expected}")
+        raise InvalidCellError(f"%%mesh {option} {text}: expected {expected}.")
     return number

@@ -1,4 +1,7 @@
-"""``%%mesh``: runs a cell on the mesh as though it had run here. Also ``mesh.run``, the same for a string of code."""
+"""Implementation of ``%%mesh`` and `mesh.run`: validate a cell, submit it, and apply its results.
+
+A *run* is one execution of the cell body. A cell has one run, one per loop item, or one per node with ``--each``.
+"""
 
 from __future__ import annotations
 
@@ -42,34 +45,31 @@ from computemesh.kernel.remote.cell import CellSpec, RunOutcome
 from computemesh.kernel.remote.source import VALUE_KEY, CellSource, CellSyntaxError, InvalidCellError, compile_cell
 from computemesh.kernel.serialization.pickler import Packed, unpack
 
-# What a cell's outcomes mean in the notebook: names that are bound, the value, or the error that is raised.
-
-
 KeptFutures = Mapping[int, Mapping[str, Any]]
-"""Futures of what stayed on the mesh, by run and name."""
+"""Futures created by ``--keep``, by run index and variable name."""
 
 _MISSING = object()
 
 
 @dataclass(frozen=True, slots=True)
 class CallerContext:
-    """Where a cell comes from and where its names and its output go."""
+    """Namespace and output destination of the notebook or module that submits a cell."""
 
     namespace: dict[str, Any]
-    """The globals that it reads and binds."""
+    """Globals that the cell reads and assigns."""
     renderer: Renderer
     format_filename: Callable[[str], str]
-    """What tracebacks call a file: ``Cell In[3]`` for a cell, else the file's name."""
+    """Maps a filename to its traceback label, such as ``Cell In[3]``."""
     local_variables: dict[str, Any] | None = None
-    """The local variables of the function that called; they are read before the globals, and nothing is bound."""
+    """Locals of the calling function, if any. They shadow the globals, and the cell's variables are not assigned."""
     interactive: bool = True
-    """Whether `home` is a notebook's, which has ``_mesh``."""
+    """Whether `namespace` belongs to an IPython shell and should receive ``_mesh``."""
 
     @contextmanager
     def expose_locals(self) -> Iterator[None]:
-        """Let the function's local variables be found among the globals while what goes in is packed.
+        """Temporarily copy the caller's locals into its globals.
 
-        Functions travel with the globals that they live in, so both must be one dictionary at that moment.
+        The serializer recognizes notebook functions by the identity of their globals, so a merged copy would not work.
         """
         shadowed = {name: self.namespace.get(name, _MISSING) for name in self.local_variables or ()}
         self.namespace.update(self.local_variables or {})
@@ -91,12 +91,9 @@ def apply_outcomes(
     kept: KeptFutures,
     bound: dict[str, Any] | None = None,
 ) -> Any:
-    """Bind the names that came back and return the value, or the list of values.
+    """Assign the returned variables and return the cell's value, or raise the cell's exception.
 
-    `bound` is told the names too.
-
-    Raises:
-        Exception: what the cell raised; `MultipleTasksFailedError` when several runs did.
+    The variables are also stored in `bound`.
     """
     bound = {} if bound is None else bound
     failed = [
@@ -107,12 +104,12 @@ def apply_outcomes(
     completed = [outcome for outcome in outcomes if isinstance(outcome, RunOutcome)]
     if failed:
         if args.single and completed:
-            # As here, what the cell had bound before it raised stays bound.
+            # As in a local cell, assignments made before the exception take effect.
             _bind(_load_variables(completed, caller, kept)[0], completed, args, caller, bound)
         raise build_exception(failed, len(outcomes), caller.format_filename, caller.namespace, args.timeout)
     by_run = _load_variables(completed, caller, kept)
     values = [_load_value(outcome, caller, kept) for outcome in completed]
-    # A last line such as print(...) gives None in every run, which is no result, as it is none here.
+    # A final statement such as print(...) should not produce a list of None.
     has_value = any(value is not None for value in values)
     result: Any
     if args.single:
@@ -129,20 +126,20 @@ def apply_outcomes(
 
 
 def _merge_runs(by_run: list[dict[str, Any]], outcomes: Sequence[RunOutcome], names: CellNames) -> dict[str, Any]:
-    """Return each name's values as a list in order of the items."""
+    """Combine each variable's values into a list in run order."""
     bound = sorted({name for variables in by_run for name in variables} if outcomes else names.binds)
     modules = {name for outcome in outcomes for name in outcome.modules}
     lists: dict[str, Any] = {
         name: [variables.get(name) for variables in by_run] for name in bound if name not in modules
     }
-    # Each run imports the same module; a list of it would help nobody.
+    # Imported modules are the same in all runs, so they are not turned into lists.
     return lists | {
         name: next(variables[name] for variables in by_run if name in variables) for name in modules & set(bound)
     }
 
 
 def _load_variables(outcomes: Sequence[RunOutcome], caller: CallerContext, kept: KeptFutures) -> list[dict[str, Any]]:
-    """Return what each run bound, and say what stayed behind: once for each name, however many runs."""
+    """Deserialize each run's variables, and warn once about each variable that could not be returned."""
     by_run, skipped = [], dict[str, tuple[str, str, int]]()
     for outcome in outcomes:
         variables, run_skipped = _load_run_variables(outcome, caller)
@@ -153,8 +150,8 @@ def _load_variables(outcomes: Sequence[RunOutcome], caller: CallerContext, kept:
             skipped[name] = node, first_reason, count + 1
     for name, (node, reason, count) in skipped.items():
         label = name if " " in name else f"`{name}`"
-        more = f" (and so in {count - 1} other run{'s' * (count > 2)})" if count > 1 else ""
-        caller.renderer.text("stderr", f"{label} stayed on node {node}{more}: {reason}\n")
+        more = f" (also in {count - 1} other run{'s' * (count > 2)})" if count > 1 else ""
+        caller.renderer.text("stderr", f"Could not return {label} from node {node}{more}: {reason}\n")
     return by_run
 
 
@@ -167,7 +164,7 @@ def _load_run_variables(outcome: RunOutcome, caller: CallerContext) -> tuple[dic
         except ImportError as error:
             skipped[name] = str(error)
     if caller.local_variables is None:
-        # Before the rest is unpacked: the cell's classes may use their modules while their objects are made.
+        # Bind modules first, because the cell's classes may use them during unpickling.
         caller.namespace.update(modules)
     variables: dict[str, Any] = {}
     if outcome.names:
@@ -175,8 +172,8 @@ def _load_run_variables(outcome: RunOutcome, caller: CallerContext) -> tuple[dic
             variables = unpack(outcome.names, caller.namespace)
         except Exception as error:
             raise MultipleTasksFailedError(
-                f"What the cell bound on node {outcome.node} cannot be read here: {type(error).__name__}: {error}. "
-                "Install here what is missing, or convert it on the node",
+                f"Cannot deserialize the variables from node {outcome.node}: {type(error).__name__}: {error}. "
+                "Install any missing package locally, or convert the values inside the cell.",
                 [error],
             ) from None
     return {**variables, **modules}, skipped
@@ -203,7 +200,7 @@ def _warn_missing_returns(
 ) -> None:
     for name in args.returns or ():
         if name not in variables and name not in outcome.skipped:
-            caller.renderer.text("stderr", f"`{name}` did not come back: the cell had no such name at its end\n")
+            caller.renderer.text("stderr", f"`{name}` was not returned: it is undefined at the end of the cell.\n")
 
 
 def _load_value(outcome: RunOutcome, caller: CallerContext, kept: KeptFutures) -> Any:
@@ -216,22 +213,16 @@ def _load_value(outcome: RunOutcome, caller: CallerContext, kept: KeptFutures) -
 
 
 def execute_cell(line: str, raw: str, source: CellSource, caller: CallerContext) -> Any:
-    """Run a cell on the mesh, bind what it binds, and return the value of its last expression.
+    """Run a cell on the mesh and return the value of its last expression, or a `MeshJob` with ``--no-wait``.
 
-    With ``--no-wait`` return the job's handle at once.
-
-    Raises:
-        InvalidCellError, InvalidRequirementError, SerializationError: it cannot run as it is; nothing has run.
-        Exception: what the cell raised, with the remote traceback; `MultipleTasksFailedError` when several runs did.
+    Validation and serialization errors are raised before any task is submitted.
     """
     args = parse_line(line)
     if args.help:
         caller.renderer.text("stdout", format_help())
         return None
     if not raw.strip():
-        raise InvalidCellError(
-            "%%mesh: the cell is empty; write the code below this line. `%%mesh --help` lists the options"
-        )
+        raise InvalidCellError("%%mesh: the cell is empty. Add code below this line, or run `%%mesh --help` for usage.")
     names = _validate_cell(args, raw, source, caller)
     with caller.expose_locals():
         items = _evaluate_items(args, caller)
@@ -307,10 +298,6 @@ def run(source: str, options: str = "") -> Any:
     >>> mesh.run("n ** 2", "for n in range(4)")  # doctest: +SKIP
     [0, 1, 4, 9]
     """
-    import textwrap
-
-    from computemesh.kernel.display.renderers import create_renderer
-
     frame = sys._getframe(1)
     namespace = frame.f_globals
     local_variables = None if frame.f_locals is namespace else dict(frame.f_locals)
@@ -318,25 +305,18 @@ def run(source: str, options: str = "") -> Any:
     text = textwrap.dedent(source)
     cell = CellSource(text, f"<mesh.run {source_id}>", text, first_line=1)
     cell.add_to_linecache()
-    caller = CallerContext(namespace, create_renderer(), str, local_variables, namespace is _notebook_home())
+    shell = get_shell()
+    caller = CallerContext(
+        namespace, create_renderer(), str, local_variables, shell is not None and namespace is shell.user_ns
+    )
     try:
         return execute_cell(options, text, cell, caller)
     except InvalidCellError as error:
         raise InvalidRequirementError(str(error)) from None
 
 
-def _notebook_home() -> dict[str, Any] | None:
-    module = sys.modules.get("IPython")
-    shell = module.get_ipython() if module is not None else None
-    namespace: dict[str, Any] | None = shell.user_ns if shell is not None else None
-    return namespace
-
-
-# ---------------------------------------------------------------- in
-
-
 def _validate_cell(args: CellArguments, raw: str, source: CellSource, caller: CallerContext) -> CellNames:
-    """Return what goes in and comes back, after all that can be refused or warned about from the text alone."""
+    """Check the cell's source, warn about mutations, and return the names to send and to return."""
     try:
         compile_cell(source)
     except SyntaxError as error:
@@ -347,7 +327,7 @@ def _validate_cell(args: CellArguments, raw: str, source: CellSource, caller: Ca
     if args.inputs is not None:
         for name in args.inputs:
             if name not in visible:
-                raise InvalidCellError(f"%%mesh --input {name}: the notebook has no `{name}`")
+                raise InvalidCellError(f"%%mesh --input {name}: `{name}` is not defined.")
         names = replace(names, reads=frozenset(args.inputs))
     loop_names = frozenset(parse_target_names(args.target)) if args.target else frozenset()
     inputs = {name: visible[name] for name in names.reads - loop_names if name in visible}
@@ -362,19 +342,19 @@ def _validate_cell(args: CellArguments, raw: str, source: CellSource, caller: Ca
 def _evaluate_items(args: CellArguments, caller: CallerContext) -> list[Any] | None:
     if not args.target:
         return None
-    iterable = eval(args.items, caller.namespace)  # noqa: S307 - the user's own expression, in the notebook
+    iterable = eval(args.items, caller.namespace)  # noqa: S307 - the user's expression, evaluated locally
     try:
         return list(iterable)
     except TypeError:
         raise InvalidCellError(
-            f"%%mesh for {args.target} in {args.items}: {type(iterable).__name__} cannot be gone over"
+            f"%%mesh for {args.target} in {args.items}: {type(iterable).__name__} is not iterable."
         ) from None
 
 
 def _serialize_inputs(
     args: CellArguments, names: CellNames, code: CodeType, items: Sequence[Any] | None, caller: CallerContext
 ) -> tuple[Packed, list[RunInput]]:
-    """Pack what goes in: the names that all runs share, and each run's item."""
+    """Serialize the variables that all runs share, and each run's loop item."""
     limit = config.get_bytes("notebook.max-input-size") if args.max_input_size is None else args.max_input_size
     check_inputs(names.reads, caller.namespace)
     try:
@@ -389,7 +369,7 @@ def _serialize_inputs(
 def _upload_inputs(
     mesh: Mesh, args: CellArguments, shared: Packed, items: list[RunInput]
 ) -> tuple[Packed, list[RunInput]]:
-    """Put futures in place of what is large, and files beside the names: each is sent to a node once."""
+    """Attach files, and replace large values with futures so that each node receives them once."""
     uploader = Uploader(mesh)
     shared = with_files(shared, collect_uploads(mesh, args.files, limit=args.max_input_size))
     return uploader.upload(shared), [
@@ -398,7 +378,7 @@ def _upload_inputs(
 
 
 def _installed_modules(names: Iterable[str], namespace: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
-    """Return the names of modules that every machine has or may have installed; the user's own travel by value."""
+    """Return (variable, module name) for standard and installed modules. Local modules are sent by value."""
     modules = []
     for name in sorted(names):
         module = namespace.get(name)
@@ -415,7 +395,7 @@ def _available_workers(mesh: Mesh, options: CellOptions) -> list[str]:
     if options.workers:
         workers = [worker for worker in workers if worker in options.workers]
     if not workers:
-        raise NotConnectedError("No node takes tasks at the moment: `mesh.nodes()` says why")
+        raise NotConnectedError("No node is accepting tasks. Run `mesh.nodes()` to see why.")
     return workers
 
 
@@ -430,7 +410,7 @@ def _build_options(args: CellArguments, mesh: Mesh) -> CellOptions:
         retries=args.retries,
         replicas=args.replicas,
         timeout=args.timeout,
-        # A handle shows progress from the beginning.
+        # A background job's handle displays progress immediately.
         progress_after=0.0 if args.no_wait else progress_after,
         workers=tuple(select_workers(args.where, mesh.nodes())) if args.where else (),
         max_output_lines=config.get("notebook.max-output-lines")

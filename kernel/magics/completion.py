@@ -1,7 +1,4 @@
-"""Completes the lines of ``%%mesh`` and ``%mesh``: options, pools, nodes, facts and the notebook's names.
-
-What the mesh has is asked for in the background and remembered; a Tab never waits for a driver that does not answer.
-"""
+"""Tab completion for ``%%mesh`` and ``%mesh``."""
 
 from __future__ import annotations
 
@@ -14,12 +11,12 @@ from typing import Any
 
 CACHE_TTL = 10.0
 FETCH_TIMEOUT = 0.25
-"""How long the first Tab waits for an answer that is on its way."""
+"""Seconds that a completion request waits for the cache to refresh."""
 
 
 @dataclass(frozen=True, slots=True)
 class MeshNames:
-    """What is known of the mesh."""
+    """Pool, node and site names of the mesh."""
 
     pools: tuple[str, ...] = ()
     nodes: tuple[str, ...] = ()
@@ -27,7 +24,7 @@ class MeshNames:
 
 
 class MeshNamesCache:
-    """The newest answer about pools and nodes, renewed in the background."""
+    """Cache that refreshes in the background, so that an unresponsive driver cannot block completion."""
 
     def __init__(self, fetch: Callable[[], MeshNames]) -> None:
         self._fetch = fetch
@@ -37,7 +34,7 @@ class MeshNamesCache:
         self._lock = threading.Lock()
 
     def get(self) -> MeshNames:
-        """Return what is known, after at most `PATIENCE_SECONDS`."""
+        """Return the cached names, waiting up to `FETCH_TIMEOUT` for a refresh."""
         with self._lock:
             if time.monotonic() - self._last_fetch > CACHE_TTL:
                 self._last_fetch = time.monotonic()
@@ -49,18 +46,15 @@ class MeshNamesCache:
     def _refresh(self) -> None:
         try:
             self._names = self._fetch()
-        except Exception:  # no mesh, or one that does not answer: there is nothing to complete
+        except Exception:
+            logger.debug("Could not fetch names for completion", exc_info=True)
             self._names = MeshNames()
         finally:
             self._fetched.set()
 
 
 def fetch_mesh_names() -> MeshNames:
-    """Ask the mesh that is connected, before the first cell the driver that is known here; connects nobody to Dask.
-
-    Raises:
-        ComputeMeshError: no mesh is known here, or it does not answer.
-    """
+    """Fetch names from the connected mesh, or else from the driver's API. Never opens a Dask connection."""
     connection = sys.modules.get("computemesh.kernel.client.connection")
     mesh = connection._current if connection is not None else None
     if mesh is None:
@@ -82,10 +76,7 @@ def fetch_mesh_names() -> MeshNames:
 def get_completions(
     text: str, token: str, namespace: Mapping[str, Any], get_mesh_names: Callable[[], MeshNames]
 ) -> Sequence[str] | None:
-    """Return what may stand where `token` is being typed; None when the line is not ours.
-
-    `text` is everything before the cursor, `names` are the notebook's.
-    """
+    """Return completions for `token`, or None to leave it to IPython. `text` is the input up to the cursor."""
     line = text.rsplit("\n", 1)[-1]
     start = line.lstrip()
     if not start.startswith(("%%mesh ", "%mesh ")):
@@ -95,7 +86,7 @@ def get_completions(
         return _complete_line_magic(words, token)
     before = words[-1] if words else ""
     if token.startswith("-"):
-        # Imported at the first Tab: a kernel loads this module at its start.
+        # Imported lazily to keep kernel startup fast.
         from computemesh.kernel.magics.arguments import list_options
 
         return _filter_by_prefix(list_options(), token)
@@ -117,7 +108,6 @@ def get_completions(
 
 
 def _last_option(words: Sequence[str]) -> str:
-    """Return the option that the next word belongs to; several words may follow one option."""
     return next((word for word in reversed(words) if word.startswith("--")), "")
 
 
@@ -138,14 +128,14 @@ def _filter_by_prefix(candidates: Sequence[str] | Mapping[str, Any], token: str)
 
 
 def create_matcher(shell: Any, cache: MeshNamesCache) -> Any:
-    """Return a matcher for IPython's completer."""
+    """Create a custom matcher for ``IPCompleter``."""
     from IPython.core.completer import SimpleCompletion, context_matcher
 
     @context_matcher(identifier="computemesh")
     def mesh_matcher(context: Any) -> dict[str, Any]:
         before = context.full_text[: _cursor_offset(context)]
         line = before.rsplit("\n", 1)[-1]
-        # IPython cuts tokens where Python does; ours end at spaces.
+        # IPython tokenizes Python syntax, but magic arguments are separated by spaces.
         token = "" if not line or line[-1].isspace() else line.split()[-1].rsplit(",", 1)[-1]
         candidates = get_completions(before, token, shell.user_ns, cache.get)
         if candidates is None:
@@ -154,7 +144,7 @@ def create_matcher(shell: Any, cache: MeshNamesCache) -> Any:
         return {
             "completions": [SimpleCompletion(text=candidate, type="mesh") for candidate in candidates],
             "matched_fragment": token,
-            # Beside our options Python's own names only confuse.
+            # Hide the results of other matchers.
             "suppress": bool(candidates),
         }
 

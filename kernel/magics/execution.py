@@ -1,4 +1,4 @@
-"""Sends a cell to the mesh, shows what it says, and waits for it: the notebook's end of `cell_run`."""
+"""Client side of a cell execution: submit the runs, stream their output, collect outcomes and handle interrupts."""
 
 from __future__ import annotations
 
@@ -26,22 +26,20 @@ from computemesh.kernel.remote.context import interrupt
 from computemesh.kernel.serialization.pickler import Packed
 
 PROGRESS_INTERVAL = 0.2
-BATCH_THRESHOLD, BATCH_DELAY = 10, 0.02
-"""With more open runs than that, ended ones are collected for so many seconds before they are fetched."""
+BATCH_THRESHOLD = 10
+BATCH_DELAY = 0.02
+"""Seconds to accumulate results before fetching them, if more than `BATCH_THRESHOLD` runs are unfinished."""
 MAX_BATCH_SIZE = 200
 EXPLAIN_INTERVAL = 2.0
-"""Between two questions to the scheduler why nothing has started."""
+"""Seconds between requests for the reason why no run has started."""
 
 
 class CellCancelledError(Exception):
-    """Somebody has cancelled the cell from elsewhere."""
+    """The execution was stopped by `CellExecution.cancel`."""
 
 
 class CellExecution:
-    """All runs of one cell, from sending to the last outcome.
-
-    `start` sends them; `outcomes` then shows and waits, in whichever thread the cell's output is to be printed from.
-    """
+    """Lifecycle of all runs of one cell. Call `start`, then call `wait` from the thread that should print output."""
 
     def __init__(
         self,
@@ -80,24 +78,24 @@ class CellExecution:
         self._start = time.monotonic()
         self._next_explain = self._start + PROGRESS_INTERVAL
         self.kept: dict[int, dict[str, Any]] = {}
-        """For ``--keep``: each run's futures by name."""
+        """Futures created by ``--keep``, by run index and variable name."""
 
     @property
     def keys(self) -> list[str]:
-        """The Dask keys of the runs."""
+        """Task key of each run."""
         return list(self._tasks.keys)
 
     @property
     def total(self) -> int:
-        """How many runs there are."""
+        """Number of runs."""
         return len(self._items)
 
     def start(self) -> None:
-        """Send the runs."""
+        """Subscribe to the output and submit the runs."""
         self._messages = self._subscription.enter_context(self._mesh.outputs.subscribe(self._client, self._cell.run))
         try:
             with warnings.catch_warnings():
-                # The size was weighed against notebook.max-input-size; Dask's advice is for other graphs.
+                # The size has already been checked against notebook.max-input-size.
                 warnings.filterwarnings("ignore", message="Sending large graph")
                 self._watch(self._tasks.submit())
             self._stage = key_split(self._tasks.keys[0])
@@ -112,15 +110,13 @@ class CellExecution:
             future.add_done_callback(self._completed.put)
 
     def cancel(self) -> None:
-        """Let the thread in `outcomes` stop all runs; may be called from any other."""
+        """Make `wait` stop all runs. Thread-safe."""
         self._cancelled.set()
 
     def wait(self) -> list[RunOutcome | BaseException]:
-        """Wait for all runs, show what they say, and return what each came to, in order of the items.
+        """Display output until all runs are done, and return their outcomes in order.
 
-        Raises:
-            KeyboardInterrupt: the user interrupted; the runs have been stopped.
-            Cancelled: `cancel` was called; the runs have been stopped.
+        On `KeyboardInterrupt` or `CellCancelledError`, the runs are stopped before the exception propagates.
         """
         with self._subscription:
             try:
@@ -129,9 +125,7 @@ class CellExecution:
                 try:
                     self._stop()
                 except KeyboardInterrupt:
-                    self._renderer.stopped(
-                        "Interrupted twice: all runs are cancelled, and what they had bound is lost."
-                    )
+                    self._renderer.stopped("Interrupted again. All runs were cancelled and their results discarded.")
                 raise
             finally:
                 if len(self._done) < self.total:
@@ -143,15 +137,13 @@ class CellExecution:
         return [self._done[index] for index in range(self.total)]
 
     def progress(self) -> Progress:
-        """Return how far the runs are."""
+        """Return a snapshot of the current progress."""
         done = dict(self._done)
         running = {index: node for index, node in dict(self.output.nodes).items() if index not in done}
         failed = sum(not isinstance(result, RunOutcome) or result.failure is not None for result in done.values())
         seconds = time.monotonic() - self._start
         bars = {index: bar for index, bar in dict(self.output.bars).items() if index in running}
         return Progress(self.total, len(done), failed, running, seconds, self._note, bars, self._stage)
-
-    # ------------------------------------------------------------ waiting
 
     def _wait(self) -> None:
         while len(self._done) < self.total:
@@ -163,7 +155,7 @@ class CellExecution:
             self._show_progress()
 
     def _next_completed(self) -> list[Any]:
-        """Return the futures that have ended since, after a moment: together they cost little more than one."""
+        """Wait briefly and return the futures that have completed, so that one request can fetch them all."""
         try:
             completed = [self._completed.get(timeout=0.02 if self.total == 1 else 0.05)]
         except Empty:
@@ -176,7 +168,7 @@ class CellExecution:
         return completed
 
     def _record_outcome(self, index: int, result: RunOutcome | BaseException) -> None:
-        """Note one ended run's outcome and print the last that it has to say."""
+        """Store a run's outcome and show its remaining output."""
         self._done[index] = result
         if isinstance(result, RunOutcome):
             self._drain(index, result)
@@ -189,12 +181,12 @@ class CellExecution:
         self.output.flush(index)
 
     def _fetch_outcomes(self, futures: Sequence[Any]) -> Iterator[tuple[int, RunOutcome | BaseException]]:
-        """Fetch the outcomes of ended tasks; those that ended well in one go."""
+        """Yield (run index, outcome) for completed tasks."""
         succeeded = [future for future in futures if future.status == "finished"]
         results_by_key: dict[Any, Any] = {}
         if len(succeeded) > 1:
-            # What is lost meanwhile is asked for again, one by one, and says why.
-            with suppress(Exception):
+            # If the batch fails, the results are fetched individually to attribute the error.
+            with log_and_suppress(Exception):
                 results = self._client.gather(succeeded)
                 results_by_key.update(zip((future.key for future in succeeded), results, strict=True))
         for future in futures:
@@ -203,7 +195,7 @@ class CellExecution:
             )
 
     def _split_result(self, future: Any, result: Any) -> Iterator[tuple[int, RunOutcome | BaseException]]:
-        """Yield the runs of one task with what they came to, and send anew what it has not run."""
+        """Yield (run index, outcome) for one task, and resubmit the part of a chunk that it did not run."""
         indices = self._tasks.indices[future.key]
         if isinstance(result, list):
             yield from ((outcome.index, outcome) for outcome in result)
@@ -212,10 +204,11 @@ class CellExecution:
                 self._watch(self._tasks.resubmit(remaining, len(result)))
             else:
                 yield from (
-                    (index, TaskInterruptedError("It had not begun when the cell was stopped")) for index in remaining
+                    (index, TaskInterruptedError("The cell was stopped before this run started."))
+                    for index in remaining
                 )
         elif len(indices) > 1 and isinstance(result, TaskDiedError | KilledWorker):
-            # One of them did it: alone, each answers for itself.
+            # Resubmit the runs separately to find the one that killed the process.
             self._watch(self._tasks.resubmit(indices, 1))
         else:
             yield from ((index, result) for index in indices)
@@ -225,11 +218,11 @@ class CellExecution:
             return future.result()
         except CellFailedError as failed:
             return failed.outcome
-        except Exception as error:  # whatever ended it is this run's error
+        except Exception as error:
             return scheduler_lost_error(error, self._mesh.disconnected_at) or error
 
     def _drain(self, index: int, outcome: RunOutcome) -> None:
-        """Wait for the messages that the result has overtaken; a bound, since a node may die between them."""
+        """Show output that arrives after the result. The wait is bounded, because the node may have died."""
         deadline = time.monotonic() + 2.0
         while self.output.count_received(index, outcome.node) < outcome.messages:
             try:
@@ -258,21 +251,20 @@ class CellExecution:
         self._renderer.progress(self.progress())
 
     def _explain_pending(self) -> str:
-        """Return why nothing has started, so that a request that cannot be met is not waited for in silence."""
+        """Ask the scheduler why the first run has not started."""
         try:
             response = self._mesh.call_plugin("mesh_why", key=self._tasks.keys[0])
         except (OSError, ComputeMeshError, ValueError, KeyError):
+            logger.debug("Could not fetch the placement explanation", exc_info=True)
             return ""
         return str(response.get("message", "")) if response else ""
 
-    # ------------------------------------------------------------ stopping
-
     def _stop(self) -> None:
-        """Cancel what waits, interrupt what runs, and end what does not stop within the grace period."""
+        """Cancel pending runs, interrupt active runs, and wait for them for the grace period."""
         unfinished = [index for index in range(self.total) if index not in self._done]
         started = [index for index in unfinished if index in self.output.nodes]
         waiting = [index for index in unfinished if index not in self.output.nodes]
-        # A task may hold runs that have begun and others that have not: it is interrupted, not cancelled.
+        # A chunk with both started and pending runs is interrupted rather than cancelled.
         busy = {self._tasks.keys[index] for index in started}
         idle = [self._tasks.runs[index] for index in waiting if self._tasks.keys[index] not in busy]
         if idle:
@@ -290,27 +282,27 @@ class CellExecution:
             result = self._fetch_result(future)
             for index in self._tasks.indices[future.key]:
                 outcome = _select_outcome(result, index)
-                # Of several runs in one task not each has said that it began.
+                # Short runs in a chunk can finish without sending a start message.
                 if index in remaining or (index not in self._done and isinstance(outcome, RunOutcome)):
                     remaining.discard(index)
                     self._record_outcome(index, outcome)
-        # A run that stopped by itself has an outcome; one that its node had to end has only an error.
+        # A run that handled the interrupt has an outcome. A killed run has only an exception.
         stopped = [index for index in started if isinstance(self._done.get(index), RunOutcome)]
         killed = [index for index in started if index not in stopped]
         not_started = [index for index in waiting if index not in self._done]
         self._renderer.stopped(format_interrupted(stopped, killed, len(not_started), self.total))
 
 
-def _select_outcome(result: Any, index: int) -> RunOutcome | BaseException:
-    """Return what one run came to, of what its task did."""
+def _select_outcome(result: TaskOutcome, index: int) -> RunOutcome | BaseException:
     if not isinstance(result, list):
-        outcome: RunOutcome | BaseException = result
-        return outcome
-    return next((outcome for outcome in result if outcome.index == index), TaskInterruptedError("It had not begun"))
+        return result
+    return next(
+        (outcome for outcome in result if outcome.index == index), TaskInterruptedError("The run did not start.")
+    )
 
 
 def interrupt_runs(mesh: Mesh, run: str, keys: list[str]) -> None:
-    """Interrupt tasks: the plugin signals their capsules; those in threads get an exception."""
+    """Interrupt tasks, with a signal on the process executor or an asynchronous exception in threads."""
     signaled = mesh.call_plugin("mesh_capsule_signal", keys=keys, how="interrupt") or ()
     if set(keys) - set(signaled):
         mesh.client.run(interrupt, run, on_error="ignore")

@@ -1,4 +1,7 @@
-"""``%load_ext computemesh``: the cell magic, and Dask collections that compute on the mesh."""
+"""IPython extension that registers the magics and makes the mesh Dask's default scheduler.
+
+Dask and the client are imported lazily, because kernels load this module at startup.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +19,17 @@ from computemesh.utils.import_hooks import when_imported
 
 
 class LazyMeshClient:
-    """Stands in Dask's configuration as the scheduler, and connects when something is first computed.
+    """Value for Dask's ``scheduler`` setting that connects on first use.
 
-    Dask asks a configured scheduler for its `get`; by giving the mesh client's own bound method, `persist` too finds
-    the cluster. Dask recognises clients by their class's name.
+    Dask recognizes a client by "Client" in its class name. `get` returns the real client's bound method, from which
+    ``persist`` finds the cluster.
     """
 
     asynchronous = False
 
     @property
     def get(self) -> Callable[..., Any]:
-        """The mesh's `get`, or local threads' where there is no mesh."""
+        """``Client.get`` of the mesh, or Dask's threaded scheduler if no mesh is configured."""
         from computemesh.kernel.client.connection import find_mesh
 
         mesh = find_mesh()
@@ -39,16 +42,18 @@ class LazyMeshClient:
         return mesh_get
 
     def __repr__(self) -> str:
-        return "<the mesh, connected on first use>"
+        return "<LazyMeshClient: connects on first use>"
 
 
 @magics_class
 class MeshMagics(Magics):
-    """The notebook's magics."""
+    """The ``%mesh`` and ``%%mesh`` magics."""
+
+    shell: InteractiveShell
 
     @line_magic("mesh")  # type: ignore[arg-type]
     def status(self, line: str) -> Any:
-        """Show the mesh: %mesh [status | nodes | connect ADDRESS | jobs | why KEY | cancel JOB | help]."""
+        """Inspect the mesh and manage jobs: %mesh [status | nodes | connect | jobs | why | task | cancel | help]."""
         from computemesh.kernel.magics.line import run_command
         from computemesh.kernel.remote.source import InvalidCellError
 
@@ -63,8 +68,7 @@ class MeshMagics(Magics):
     @output_can_be_silenced
     @cell_magic("mesh")  # type: ignore[arg-type]
     def mesh(self, line: str, cell: str) -> Any:
-        """Run the cell on the mesh as though it ran here. `%%mesh --help` lists the options."""
-        # Imported here: a kernel that loads the extension at its start should not wait for Dask's client.
+        """Run this cell on a node of the mesh. See `%%mesh --help` for usage."""
         from computemesh.kernel.display.renderers import create_renderer
         from computemesh.kernel.magics.cell import CallerContext, execute_cell
         from computemesh.kernel.remote.source import CellSource, CellSyntaxError, InvalidCellError
@@ -89,14 +93,14 @@ class MeshMagics(Magics):
         except ComputeMeshError as error:
             raise _hide_traceback(error) from None
         except KeyboardInterrupt:
-            # The frames are our waiting; what was lost has been printed.
+            # Hide the traceback, which would only show the wait loop.
             interrupt = KeyboardInterrupt("the mesh cell was interrupted")
             interrupt._render_traceback_ = RenderedTraceback([f"KeyboardInterrupt: {interrupt}"])  # type: ignore[attr-defined]
             raise interrupt from None
 
 
 def _hide_traceback(error: ComputeMeshError) -> ComputeMeshError:
-    """Let IPython show the message alone: the frames are ours."""
+    """Make IPython show only the message of `error`, without internal frames."""
     from computemesh.kernel.remote.tracebacks import RenderedTraceback
 
     if not hasattr(error, "_render_traceback_"):
@@ -105,7 +109,7 @@ def _hide_traceback(error: ComputeMeshError) -> ComputeMeshError:
 
 
 def _cell_number(shell: Any) -> int:
-    """Return the number of the cell that is running: IPython counts on before a cell or after it, by version."""
+    """Return the current cell's number. IPython versions differ in when they increment ``execution_count``."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         label = shell.compile.format_code_name(frame.f_code.co_filename)
@@ -117,10 +121,10 @@ def _cell_number(shell: Any) -> int:
 
 
 class DefaultSchedulerOverride:
-    """Has Dask compute on the mesh from its import on: most notebooks' first cell should not wait for Dask."""
+    """Hook that makes the mesh Dask's default scheduler as soon as Dask is imported."""
 
     def __init__(self) -> None:
-        self._setting: Any = None
+        self._setting: dask.config.set | None = None
         self._cancel_hook = when_imported("dask", self._set)
 
     def _set(self) -> None:
@@ -129,7 +133,7 @@ class DefaultSchedulerOverride:
         self._setting = dask.config.set(scheduler=LazyMeshClient())
 
     def undo(self) -> None:
-        """Put Dask's configuration back; where somebody has opened a client since, theirs stays."""
+        """Restore the previous scheduler, unless the setting has been changed since."""
         self._cancel_hook()
         if self._setting is None:
             return
@@ -139,12 +143,12 @@ class DefaultSchedulerOverride:
             self._setting.__exit__(None, None, None)
 
 
-_loaded: dict[int, Any] = {}
-"""For each shell by id, what puts Dask's configuration back."""
+_loaded: dict[int, tuple[DefaultSchedulerOverride, Matcher]] = {}
+"""State needed to unload the extension, by ``id(shell)``."""
 
 
 def load_ipython_extension(shell: Any) -> None:
-    """Register ``%%mesh`` and let Dask compute on the mesh; loading twice changes nothing."""
+    """Register the magics and make the mesh Dask's default scheduler. Called by ``%load_ext computemesh``."""
     if id(shell) in _loaded:
         return
     from computemesh.kernel.magics.completion import MeshNamesCache, create_matcher, fetch_mesh_names
@@ -157,7 +161,7 @@ def load_ipython_extension(shell: Any) -> None:
 
 
 def unload_ipython_extension(shell: Any) -> None:
-    """Take ``%%mesh`` away, close the connection that it opened, and put Dask's configuration back."""
+    """Remove the magics, disconnect, and restore Dask's scheduler. Called by ``%unload_ext computemesh``."""
     from computemesh.kernel.client.connection import disconnect
 
     if id(shell) not in _loaded:
@@ -173,15 +177,12 @@ def unload_ipython_extension(shell: Any) -> None:
     override.undo()
 
 
-# ``%%mesh --help`` alone in a cell, and ``%%mesh?``: IPython itself refuses a cell magic that has no body.
-
-
 _HELP_REQUEST = re.compile(r"^%%mesh\s*\?\??\s*$")
 _MAGIC = re.compile(r"^%%mesh(\s|$)")
 
 
 def add_empty_body(lines: list[str]) -> list[str]:
-    """Return a cell's lines so that an empty ``%%mesh`` cell reaches the magic, which knows what to say."""
+    """Add a blank body to a lone ``%%mesh`` line. IPython would otherwise reject cells such as ``%%mesh --help``."""
     first = next((number for number, line in enumerate(lines) if line.strip()), None)
     if first is None or any(line.strip() for line in lines[first + 1 :]):
         return lines
@@ -193,6 +194,6 @@ def add_empty_body(lines: list[str]) -> list[str]:
     return lines
 
 
-# IPython leaves such a transformer out when a console asks whether a cell is complete: else the cell would be run after
-# its first line, as though nothing more could follow.
+# This flag excludes the transformer from IPython's completeness check. Without it, a console would execute the cell
+# after its first line.
 add_empty_body.has_side_effects = True  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""Makes the exception that a failed cell raises in the notebook."""
+"""Conversion of failed runs into the exception that the cell raises."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from computemesh.kernel.remote.tracebacks import RenderedTraceback, format_trace
 from computemesh.kernel.serialization.pickler import unpack
 
 MAX_TRACEBACKS = 3
-"""Tracebacks shown when several runs failed."""
 
 
 def build_exception(
@@ -25,9 +24,9 @@ def build_exception(
     namespace: dict[str, Any],
     timeout: float | None,
 ) -> BaseException:
-    """Return what to raise: one failure's own exception, else a `MultipleTasksFailedError` that holds them all.
+    """Return the original exception for one failure, or a `MultipleTasksFailedError` for several.
 
-    `numbered` are the runs that failed, with their numbers.
+    `failures` holds (run index, outcome) pairs.
     """
     failed = [outcome for _, outcome in failures]
     errors = [_to_exception(outcome, namespace, timeout) for outcome in failed]
@@ -38,17 +37,18 @@ def build_exception(
         error = errors[0]
         lines = tracebacks[0]
         if total > 1:
-            lines = [*lines, f"1 of {total} runs failed{_which(failures[0][0])}."]
+            lines = [*lines, f"1 of {total} runs failed: run {failures[0][0]} (zero-based)."]
         return _attach_traceback(error, lines)
-    first, location = errors[0], _node(failed[0])
-    message = f"{len(failed)} of {total} runs failed; the first{location}: {type(first).__name__}: {first}"
+    first = errors[0]
+    location = f" (on node {failed[0].node})" if isinstance(failed[0], RunOutcome) else ""
+    message = f"{len(failed)} of {total} runs failed. First error{location}: {type(first).__name__}: {first}"
     report = [
         line
         for (index, _), text in zip(failures[:MAX_TRACEBACKS], tracebacks, strict=False)
-        for line in (f"Failed{_which(index)}:", *text, "")
+        for line in (f"Run {index} (zero-based) failed:", *text, "")
     ]
     if len(failed) > MAX_TRACEBACKS:
-        report.append(f"and {len(failed) - MAX_TRACEBACKS} more; all are in the exception's `.errors`")
+        report.append(f"... and {len(failed) - MAX_TRACEBACKS} more. See the exception's `errors` attribute.")
     return _attach_traceback(
         MultipleTasksFailedError(message, errors),
         [*report, f"MultipleTasksFailedError: {len(failed)} of {total} runs failed"],
@@ -62,20 +62,19 @@ def _to_exception(
         return _translate_dask_error(outcome)
     failure = outcome.failure
     if failure is None:
-        return TaskDiedError(f"A run on node {outcome.node} ended without a result")
+        return TaskDiedError(f"A run on node {outcome.node} returned no result.")
     if outcome.timed_out:
-        return TaskInterruptedError(f"A run on node {outcome.node} took longer than its {timeout:g} s and was stopped")
+        return TaskInterruptedError(f"A run on node {outcome.node} timed out after {timeout:g} s.")
     if outcome.interrupted:
-        return TaskInterruptedError(f"A run was interrupted on node {outcome.node}")
+        return TaskInterruptedError(f"A run was interrupted on node {outcome.node}.")
     if failure.exception:
-        try:
+        # The exception class may be missing locally, or its constructor may reject the pickled arguments.
+        with log_and_suppress(Exception):
             error = unpack(failure.exception, namespace)
-        except Exception:  # its class may not exist here, or refuse its own arguments
-            error = None
-        if isinstance(error, BaseException):
-            return error
+            if isinstance(error, BaseException):
+                return error
     return MultipleTasksFailedError(
-        f"{failure.type_name}: {failure.message} (on node {failure.node}; the exception cannot travel)", ()
+        f"{failure.type_name}: {failure.message} (on node {failure.node}; the exception is not serializable)", ()
     )
 
 
@@ -83,16 +82,16 @@ def _translate_dask_error(error: BaseException) -> BaseException:
     if isinstance(error, KilledWorker):
         return TaskDiedError(_describe_killed_worker(error))
     if isinstance(error, ModuleNotFoundError) and "computemesh" in str(error):
-        return TaskDiedError("The nodes of this cluster have no computemesh installed: install it there as here")
+        return TaskDiedError("The workers of this cluster cannot import computemesh. Install it on every worker.")
     return error
 
 
 def _describe_killed_worker(error: KilledWorker) -> str:
-    details = " ".join(getattr(error, "__notes__", ())) or f"The last one was on node {error.last_worker.name}."
-    memory = " Perhaps it needs more memory than they have." if "SIGKILL" in details or "SIG" not in details else ""
+    details = " ".join(getattr(error, "__notes__", ())) or f"The last worker was on node {error.last_worker.name}."
+    memory = " The task may have run out of memory." if "SIGKILL" in details or "SIG" not in details else ""
     return (
-        f"{error.task} ended each worker that ran it, {error.allowed_failures + 1} in a row. {details}{memory} "
-        f"`mesh task {error.task}` shows all that ran"
+        f"Every worker that ran {error.task} died, {error.allowed_failures + 1} in a row. {details}{memory} "
+        f"`mesh task {error.task}` lists the attempts."
     )
 
 
@@ -106,7 +105,7 @@ def _format_failure(
 
 
 def _missing_file_hint(error: BaseException, node: str) -> str:
-    """Return what to do about a file that is here and not on the node; empty for all other errors."""
+    """Return an upload hint if `error` is about a file that exists locally, otherwise an empty string."""
     if not isinstance(error, FileNotFoundError) or not isinstance(error.filename, str) or not error.filename:
         return ""
     try:
@@ -117,24 +116,14 @@ def _missing_file_hint(error: BaseException, node: str) -> str:
         return ""
     name = error.filename
     return (
-        f"{name} is on this machine and not on node {node}: send it along with `%%mesh --file {shlex.quote(name)}`, or "
-        f"once for all with `mesh.upload({name!r})`"
+        f"{name} exists locally but not on node {node}. Upload it with `%%mesh --file {shlex.quote(name)}`, "
+        f"or for all cells with `mesh.upload({name!r})`."
     )
 
 
-def _which(index: int) -> str:
-    return f": run {index}, counted from 0"
-
-
-def _node(outcome: RunOutcome | BaseException) -> str:
-    return f", on node {outcome.node}" if isinstance(outcome, RunOutcome) else ""
-
-
 def _attach_traceback(error: BaseException, lines: list[str]) -> BaseException:
-    try:
+    # Exceptions that reject new attributes keep their default traceback.
+    with log_and_suppress(AttributeError, TypeError):
         error._render_traceback_ = RenderedTraceback(lines)  # type: ignore[attr-defined]
-        error.add_note("\n".join(["On the mesh:", *lines]))
-    except (AttributeError, TypeError):
-        # An exception with slots is shown as Python shows it.
-        pass
+        error.add_note("\n".join(["Remote traceback:", *lines]))
     return error

@@ -1,4 +1,4 @@
-"""Turns the runs of a cell into Dask tasks: the ones that run it, and for ``--keep`` the ones that tell of them."""
+"""Submission of a cell's runs as Dask tasks."""
 
 from __future__ import annotations
 
@@ -22,52 +22,48 @@ from computemesh.models.task_options import CheckpointOption
 from computemesh.protocol.dask_extensions import REUSE_GROUP_ANNOTATION
 
 MIN_RUNS_TO_CHUNK = 32
-"""Fewer runs than that are each a task of their own."""
+"""Loops with fewer items use one task per item."""
 CHUNKS_PER_SLOT = 2
-"""Stretches of its size that each slot could still take when one is cut: so the last are short, and all slots end
-together (guided self-scheduling, Polychronopoulos and Kuck 1987)."""
-MAX_CHUNK_SIZE, MIN_CHUNK_SIZE = 50, 4
-"""Items; shorter ones only where each slot would not get one else. A stretch costs as much as an item of some
-milliseconds, and one that takes long is cut on its node and spread."""
+"""Chunks are sized so that the remaining items fill this many chunks per task slot."""
+MAX_CHUNK_SIZE = 50
+MIN_CHUNK_SIZE = 4
+"""Amortizes the task overhead of a few milliseconds. Chunks are smaller only if a slot would otherwise be idle."""
 
 
 @dataclass(frozen=True, slots=True)
 class CellOptions:
-    """How a cell is to run."""
+    """Execution options of a cell, with configuration defaults applied."""
 
     requirement: Requirement = field(default_factory=Requirement)
     retries: int = 0
     replicas: int = 1
-    """Machines that run each at once."""
     timeout: float | None = None
     progress_after: float = 2.0
-    """Seconds; negative for never."""
+    """Delay in seconds. A negative value disables progress."""
     priority: int = 0
     workers: tuple[str, ...] = ()
-    """The workers that may run it, by ``--where``; empty for all."""
+    """Addresses selected by ``--where``. Empty allows all workers."""
     max_output_lines: int = -1
-    """Lines shown of each run when there are several; negative for all."""
+    """A negative value disables truncation."""
     max_output_characters: int = 64_000
     checkpoint: CheckpointOption = False
-    """As in `TaskSpec`."""
     migrate: bool = False
-    """Each run may move to another node."""
     job_variable: str = "_mesh"
-    """How the user reaches the job, for what is not shown."""
+    """Name of the job handle to mention when output is truncated."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunInput:
-    """One run of a cell."""
+    """Input that is specific to one run."""
 
     packed: Packed | None = None
-    """The loop's item; None for a single run."""
+    """Serialized loop item, if the cell has a loop."""
     worker: str = ""
-    """The worker that it must run on, for ``--each``."""
+    """Address of the required worker, for ``--each``."""
 
 
 class CellGraph:
-    """The runs of one cell as Dask tasks; a task may run a stretch of several short ones."""
+    """The Dask tasks of one cell. A task executes one run or a chunk of runs."""
 
     def __init__(
         self, client: Any, cell: CellSpec, shared: Packed, items: Sequence[RunInput], options: CellOptions
@@ -75,22 +71,22 @@ class CellGraph:
         self._client, self._cell, self._shared = client, cell, shared
         self._items, self._options = items, options
         self._prefix = f"cell_{_short_hash(cell.source.text)}-{cell.run}"
-        self._data: Any = shared.data
+        self._data: bytes | Future[Any] = shared.data
         self._submissions = 0
         self._origin = current_job_label()
         self._reuse_group = uuid.uuid4().hex
-        """Not to be guessed: whoever knows it could have a task run in the same process."""
+        """Must be unguessable, because tasks of the same reuse group can share a process."""
         self.runs: list[Any] = [None] * len(items)
-        """The future of each run's task."""
+        """Future of the task that executes each run."""
         self.outcomes: list[Any] = [None] * len(items)
-        """The future of each run's `Outcome`; the same, unless its names are kept."""
+        """Future of each `RunOutcome`. Differs from `runs` only with ``--keep``."""
         self.keys: list[str] = []
-        """The key of each run's task; they stay when the futures have been let go."""
+        """Task key of each run. Still available after `release`."""
         self.indices: dict[Any, tuple[int, ...]] = {}
-        """The runs of each outcome's future, by its key."""
+        """Run indices by the key of their outcome future."""
 
     def submit(self) -> list[Any]:
-        """Send all runs; return the futures of their outcomes."""
+        """Submit all runs and return their outcome futures."""
         several = len(self._items) > 1
         with self._annotate():
             if several and len(self._data) > MIN_SHARED_SIZE:
@@ -115,13 +111,13 @@ class CellGraph:
         return self.outcomes
 
     def resubmit(self, indices: Sequence[int], size: int) -> list[Any]:
-        """Send some runs anew, in stretches of `size`; return the futures of their outcomes."""
+        """Submit runs again in chunks of `size`, and return their outcome futures."""
         with self._annotate():
             full_chunks, rest = divmod(len(indices), size)
             return self._submit_chunks(indices, [size] * full_chunks + [rest] * bool(rest))
 
     def release(self) -> None:
-        """Let go of all futures, and of what was sent."""
+        """Drop the references to all futures and inputs."""
         self.runs, self.outcomes = [], []
         self._data, self._items = b"", ()
 
@@ -132,7 +128,6 @@ class CellGraph:
             yield
 
     def _can_chunk(self) -> bool:
-        """Return whether a task may run several items."""
         options = self._options
         needs_own_task = options.retries or options.replicas > 1 or options.timeout is not None
         needs_own_task = needs_own_task or bool(options.checkpoint) or options.migrate
@@ -169,7 +164,10 @@ class CellGraph:
 
 
 def chunk_sizes(items: int, slots: int) -> list[int]:
-    """Return into stretches of how many items a loop is cut: long ones first."""
+    """Split a loop into chunks of decreasing size, so that all slots finish at about the same time.
+
+    This is guided self-scheduling (Polychronopoulos and Kuck, 1987).
+    """
     sizes: list[int] = []
     while items:
         fair_share = max(1, items // slots)
@@ -180,7 +178,7 @@ def chunk_sizes(items: int, slots: int) -> list[int]:
 
 
 def submit_kept_value(client: Any, run: Any, name: str) -> Any:
-    """Return a `MeshFuture` of a name that `run` has kept."""
+    """Return a future for one variable of a ``--keep`` run."""
     label = "value" if name == VALUE_KEY else name
     with dask.annotate(mesh={}):
         return as_mesh_future(client.submit(load_kept_value, run, name, key=f"{label}-of-{run.key}", pure=False))
@@ -196,7 +194,7 @@ def _map_runs(
         [data] * count,
         [item.packed.data if item.packed else None for item in items],
         range(count),
-        # Futures in the packed values are numbered; Dask fills these arguments with their results.
+        # The pickles refer to futures by index. Dask replaces these lists with the futures' results.
         [list(shared.futures)] * count,
         [list(item.packed.futures) if item.packed else [] for item in items],
         key=[f"{prefix}-{index}" for index in range(count)],
@@ -244,12 +242,10 @@ def _build_annotation(options: CellOptions) -> dict[str, Any]:
     if options.replicas > 1:
         annotation["replicas"] = options.replicas
     if options.timeout is not None:
-        # The cell interrupts itself in time and keeps what it has; this limit is for one that does not.
+        # The run enforces its own timeout and returns partial results. The executor's timeout is a fallback.
         annotation["timeout"] = options.timeout + 1.0
     return annotation
 
 
 def _short_hash(text: str) -> str:
-    import hashlib
-
     return hashlib.sha256(text.encode()).hexdigest()[:6]

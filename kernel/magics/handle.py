@@ -1,4 +1,4 @@
-"""The handle of a cell's runs: what ``--no-wait`` returns, and what ``_mesh`` is after every cell."""
+"""Job handles for ``%%mesh`` cells."""
 
 from __future__ import annotations
 
@@ -21,16 +21,28 @@ ApplyOutcomes = Callable[[Sequence[RunOutcome | BaseException]], Any]
 
 _jobs: weakref.WeakValueDictionary[int, MeshJob] = weakref.WeakValueDictionary()
 _running: dict[int, MeshJob] = {}
-"""Nobody else need hold a job that runs."""
+"""Strong references that keep running jobs alive."""
 
 
 class MeshJob:
-    """The runs of one cell.
+    """Handle of a ``%%mesh`` cell.
 
-    Attributes:
-        number: counts this notebook's jobs, those of `mesh.jobs` too; `%mesh cancel NUMBER` takes it.
-        title: the cell's line, or its first line of code.
-        names: the names that the cell bound, once `result` has been called.
+    ``%%mesh --no-wait`` returns a handle immediately. The notebook variable ``_mesh`` holds the latest cell's handle.
+
+    Attributes
+    ----------
+    number : int
+        Job number within this session, as accepted by ``%mesh cancel``.
+    title : str
+        Arguments of the magic, or the first line of code if there are none.
+    names : dict
+        Variables that the cell assigned. Empty until the result has been retrieved.
+
+    Examples
+    --------
+    >>> job = mesh.run("n * n", "for n in range(3) --no-wait")  # doctest: +SKIP
+    >>> job.result()  # doctest: +SKIP
+    [0, 1, 4]
     """
 
     def __init__(self, execution: CellExecution, apply: ApplyOutcomes, title: str) -> None:
@@ -50,10 +62,7 @@ class MeshJob:
         self._publish: Callable[[Mapping[str, Any], str], None] | None = None
         _jobs[self.number] = self
 
-    # ------------------------------------------------------------ running
-
     def _run_blocking(self) -> Any:
-        """Start, wait, and return the value: the waiting form of a cell."""
         self._execution.start()
         _running[self.number] = self
         try:
@@ -69,7 +78,7 @@ class MeshJob:
         return self.result()
 
     def _run_in_background(self, publish: Callable[[Mapping[str, Any], str], None] | None) -> None:
-        """Start, and wait in a thread; `publish` renews a display of the handle by its id."""
+        """Start the job and wait in a thread. ``publish(bundle, display_id)`` updates a display of this handle."""
         self._publish = publish
         self._execution.start()
         _running[self.number] = self
@@ -78,7 +87,7 @@ class MeshJob:
     def _watch(self) -> None:
         try:
             self._outcomes = self._execution.wait()
-        except BaseException as error:  # it is raised where the result is asked for
+        except BaseException as error:  # re-raised by result()
             self._wait_error = error
         finally:
             _running.pop(self.number, None)
@@ -86,32 +95,43 @@ class MeshJob:
             self._refresh()
 
     def _refresh(self, _progress: Progress | None = None) -> None:
-        """Renew the displays of this handle."""
         if self._publish is not None:
             for display_id in list(self._display_ids):
                 self._publish(self._to_mime_bundle(), display_id)
 
-    # ------------------------------------------------------------ what the user asks
-
     def result(self, timeout: float | None = None) -> Any:
-        """Wait for the runs, bind their names in the notebook, and return the value as a waiting cell would.
+        """Wait for the job, assign its variables in the notebook, and return its value.
 
-        Raises:
-            TimeoutError: they did not end within `timeout` seconds; they go on.
-            Interrupted: the job was cancelled.
-            Exception: what the cell raised; `MultipleTasksFailedError` when several runs did.
+        Parameters
+        ----------
+        timeout : float, optional
+            Maximum seconds to wait. By default, wait indefinitely.
+
+        Returns
+        -------
+        object
+            Value of the cell's last expression. With a loop or ``--each``, a list with one value per run.
+
+        Raises
+        ------
+        TimeoutError
+            If the timeout expires. The job keeps running.
+        TaskInterruptedError
+            If the job was cancelled.
+        MultipleTasksFailedError
+            If several runs failed. A single failed run raises its original exception.
         """
         if not self._done.wait(timeout):
-            raise TimeoutError(f"Job {self.number} has not ended within {timeout:g} s; it goes on: {self._describe()}")
+            raise TimeoutError(f"Job {self.number} is still in progress after {timeout:g} s: {self._describe()}")
         with self._lock:
             if not self._applied:
                 try:
                     if self._wait_error is not None:
-                        raise self._translate_wait_error()  # noqa: TRY301 - kept for the next who asks
+                        raise self._translate_wait_error()  # noqa: TRY301 - cached for later calls
                     self._value = self._apply(self._outcomes)
                 except Exception as error:
                     self._error = error
-                # Not when an interrupt has come between: then the next who asks settles it.
+                # A KeyboardInterrupt skips this, so the next call applies the outcomes again.
                 self._applied = True
                 self._outcomes = ()
                 if self._publish is not None:
@@ -121,17 +141,20 @@ class MeshJob:
             return self._value
 
     def cancel(self) -> None:
-        """Stop the runs: what waits does not start, what runs is interrupted, and ended if it does not stop."""
+        """Cancel the job without waiting for it to stop.
+
+        Pending runs never start. Active runs are interrupted, and their processes are killed after a grace period.
+        """
         if not self.done():
             self._execution.cancel()
 
     def done(self) -> bool:
-        """Return whether all runs have ended."""
+        """Return True if the job has finished, failed or been cancelled."""
         return self._done.is_set()
 
     @property
     def status(self) -> str:
-        """``waiting``, ``running``, ``finished``, ``failed`` or ``cancelled``."""
+        """Job state: ``"waiting"``, ``"running"``, ``"finished"``, ``"failed"`` or ``"cancelled"``."""
         if not self.done():
             return "running" if self._execution.output.nodes else "waiting"
         if self._wait_error is not None:
@@ -140,34 +163,46 @@ class MeshJob:
 
     @property
     def nodes(self) -> dict[int, str]:
-        """The node of each run that has started, by the run's number."""
+        """Node name of each started run, by run index."""
         return dict(self._execution.output.nodes)
 
     @property
     def keys(self) -> list[str]:
-        """The Dask keys of the runs, as `mesh.why` takes them."""
+        """Task key of each run, for use with `mesh.why`."""
         return self._execution.keys
 
     @property
     def key(self) -> str:
-        """The Dask key of the first run."""
+        """Task key of the first run."""
         return self._execution.keys[0]
 
     def output(self, run: int | None = None) -> RunOutput:
-        """Return all that a run has printed, or that all have: also what was not shown."""
+        """Return the printed output, including lines that were truncated in the notebook.
+
+        Parameters
+        ----------
+        run : int, optional
+            Zero-based run index. By default, return the output of all runs.
+
+        Returns
+        -------
+        str
+            Combined stdout and stderr. About 20 million characters are retained per job.
+
+        Raises
+        ------
+        IndexError
+            If the run has not started.
+        """
         return self._execution.output.log.get_text(run, self.nodes)
 
     def _translate_wait_error(self) -> BaseException:
         if isinstance(self._wait_error, KeyboardInterrupt | CellCancelledError):
-            from computemesh.kernel.remote.tracebacks import RenderedTraceback
-
-            error = TaskInterruptedError(f"Job {self.number} was cancelled, and what it had bound is lost")
+            error = TaskInterruptedError(f"Job {self.number} was cancelled. Its results were discarded.")
             error._render_traceback_ = RenderedTraceback([f"Interrupted: {error}"])  # type: ignore[attr-defined]
             return error
-        assert self._wait_error is not None  # noqa: S101 - for the type checker
+        assert self._wait_error is not None  # noqa: S101 - narrows the type
         return self._wait_error
-
-    # ------------------------------------------------------------ how it shows
 
     def _describe(self) -> str:
         progress = self._execution.progress()
@@ -176,7 +211,7 @@ class MeshJob:
         runs = f"{self._execution.total} runs" if self._execution.total > 1 else "1 run"
         nodes = ", ".join(sorted(set(self.nodes.values())))
         failed = f", {progress.failed} failed" if progress.failed else ""
-        hint = "" if self._applied or self._publish is None else "; .result() binds its names and returns its value"
+        hint = "" if self._applied or self._publish is None else "; call .result() to get its variables and value"
         return f"{runs}{f' on {nodes}' if nodes else ''}{failed}{hint}"
 
     def __repr__(self) -> str:
@@ -198,8 +233,7 @@ class MeshJob:
         return self._to_mime_bundle()
 
     def _ipython_display_(self) -> None:
-        """Show itself under an id, so that it can be renewed while it runs."""
-        if not _in_kernel():
+        if not in_kernel():
             print(repr(self))
             return
         from IPython.display import publish_display_data
@@ -212,8 +246,8 @@ class MeshJob:
 
 
 def _refresh_from_current_cell(job: MeshJob) -> None:
-    """Renew the displays from the cell that asked for the result: runners such as nbclient listen to that one only."""
-    if not _in_kernel():
+    """Update the job's displays from the current cell, because nbclient ignores messages for earlier cells."""
+    if not in_kernel():
         return
     from IPython.display import publish_display_data
 
@@ -221,17 +255,11 @@ def _refresh_from_current_cell(job: MeshJob) -> None:
         publish_display_data(job._to_mime_bundle(), {}, transient={"display_id": display_id}, update=True)
 
 
-def _in_kernel() -> bool:
-    module = sys.modules.get("IPython")
-    shell = module.get_ipython() if module is not None else None
-    return shell is not None and hasattr(shell, "kernel")
-
-
 def list_cell_jobs() -> list[MeshJob]:
-    """Return this notebook's jobs that run or that somebody still holds, oldest first."""
+    """Return the cell jobs that are running or still referenced, oldest first."""
     return [job for _, job in sorted({**dict(_jobs), **_running}.items())]
 
 
 def is_job(value: Any) -> bool:
-    """Return whether `value` stands for work as a whole: a cell's handle, or what `mesh.job` returns."""
+    """Return whether `value` is a `MeshJob` or a `Job`."""
     return isinstance(value, MeshJob | Job)

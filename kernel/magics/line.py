@@ -1,4 +1,4 @@
-"""``%mesh``: the line magic, which asks about the mesh and about this notebook's jobs."""
+"""Subcommands of the ``%mesh`` line magic."""
 
 from __future__ import annotations
 
@@ -10,23 +10,24 @@ from typing import TYPE_CHECKING, Any
 from computemesh.kernel.remote.source import InvalidCellError
 
 if TYPE_CHECKING:
-    # A kernel that loads the extension at its start should not wait for Dask's client.
+    # The client is imported lazily to keep completion and help fast.
     from computemesh.kernel.magics.handle import MeshJob
 
 COMMANDS = {
-    "status": "the mesh in use, as plain %mesh",
-    "nodes": "its nodes",
-    "connect": "connect [ADDRESS]: to the mesh known here, or to a Dask scheduler",
-    "jobs": "this notebook's cells on the mesh",
-    "why": "why [KEY, JOB or a future's name]: where it runs and why there, or why it does not; else the last cell",
-    "task": "task [KEY, JOB or a future's name]: all its executions, with what became of each; else the last cell",
-    "cancel": "cancel [JOB]: stop a job, by default the last that runs",
-    "help": "this, and the options of %%mesh",
+    "status": ("", "show the current connection (default)"),
+    "nodes": ("", "list the nodes"),
+    "connect": ("[ADDRESS]", "connect to the configured mesh, or to the Dask scheduler at ADDRESS"),
+    "jobs": ("", "list this notebook's cells and submitted jobs"),
+    "why": ("[KEY | JOB | VARIABLE]", "explain a task's placement (default: the latest cell)"),
+    "task": ("[KEY | JOB | VARIABLE]", "list a task's attempts (default: the latest cell)"),
+    "cancel": ("[JOB]", "cancel a cell job (default: the latest running job)"),
+    "help": ("", "show this help"),
 }
+"""Optional argument and help text of each subcommand."""
 
 
 class JobTable:
-    """A notebook's cells on the mesh, and what `mesh.jobs` knows; shows itself as text."""
+    """Output of ``%mesh jobs``: cell jobs, followed by the jobs of `mesh.jobs`."""
 
     def __init__(self, cells: Sequence[MeshJob], submitted: Sequence[Any]) -> None:
         self.cells = tuple(cells)
@@ -34,19 +35,14 @@ class JobTable:
 
     def __repr__(self) -> str:
         lines = [f"{job.number:>4}  {job.status:<9}  {job.title[:50]:<50}  {job._describe()}" for job in self.cells]
-        parts = ["\n".join(["Cells of this notebook:", *lines])] if lines else []
+        parts = ["\n".join(["Cell jobs:", *lines])] if lines else []
         if self.submitted:
             parts.append(f"Submitted with mesh.submit and mesh.map (`mesh.jobs()`):\n{self.submitted!r}")
-        return "\n\n".join(parts) or "Nothing of this notebook is on the mesh."
+        return "\n\n".join(parts) or "This notebook has no jobs."
 
 
 def run_command(line: str, namespace: Mapping[str, Any] = MappingProxyType({})) -> Any:
-    """Do what stands after ``%mesh`` and return what is to be shown; `names` are the notebook's.
-
-    Raises:
-        InvalidCellError: there is no such command, or its argument makes no sense.
-        ComputeMeshError: the mesh cannot answer.
-    """
+    """Run a subcommand and return the object to display. Raise `InvalidCellError` for usage errors."""
     try:
         command, *arguments = shlex.split(line) or ["status"]
     except ValueError as error:
@@ -56,8 +52,8 @@ def run_command(line: str, namespace: Mapping[str, Any] = MappingProxyType({})) 
         return None
     if command not in COMMANDS:
         raise InvalidCellError(
-            f"%mesh {line}: there is no `{command}`; there are {', '.join(COMMANDS)}. A cell that is to run on the "
-            "mesh begins with two percent signs: `%%mesh`"
+            f"%mesh {line}: unknown command `{command}`. Choose from {', '.join(COMMANDS)}. "
+            "To run a cell on the mesh, use two percent signs: `%%mesh`."
         )
     _check_argument_count(command, arguments)
     from computemesh.kernel.client.connection import connect, get_mesh
@@ -70,9 +66,9 @@ def run_command(line: str, namespace: Mapping[str, Any] = MappingProxyType({})) 
     if command == "connect":
         return connect(*arguments)
     if command == "jobs":
-        from computemesh.kernel.client.jobs import jobs as submitted
+        from computemesh.kernel.client.jobs import jobs
 
-        return JobTable(list_cell_jobs(), submitted())
+        return JobTable(list_cell_jobs(), jobs())
     if command == "why":
         return get_mesh().why(_resolve_task(command, arguments, namespace))
     if command == "task":
@@ -83,27 +79,27 @@ def run_command(line: str, namespace: Mapping[str, Any] = MappingProxyType({})) 
 
 
 def format_line_help() -> str:
-    """Return the help of both magics."""
+    """Format the output of ``%mesh help``, which covers both magics."""
     from computemesh.kernel.magics.arguments import format_help
 
-    width = max(map(len, COMMANDS))
-    lines = [f"  %mesh {name:<{width}}  {text}" for name, text in COMMANDS.items()]
-    return "\n".join(["The line magic:", *lines, "", "The cell magic:", format_help()])
+    lines = [f"  %mesh {name + ' ' + argument:<28} {text}" for name, (argument, text) in COMMANDS.items()]
+    return "\n".join(["Line magic:", *lines, "", "Cell magic:", format_help()])
 
 
 def _check_argument_count(command: str, arguments: Sequence[str]) -> None:
-    least, most = {"why": (0, 1), "task": (0, 1), "connect": (0, 1), "cancel": (0, 1)}.get(command, (0, 0))
-    if not least <= len(arguments) <= most:
-        raise InvalidCellError(f"%mesh {command}: {COMMANDS[command]}; {len(arguments)} arguments were given")
+    argument, _ = COMMANDS[command]
+    if len(arguments) > (1 if argument else 0):
+        usage = f"%mesh {command} {argument}".rstrip()
+        raise InvalidCellError(f"%mesh {command}: too many arguments ({len(arguments)}). Usage: {usage}")
 
 
 def _resolve_task(command: str, arguments: Sequence[str], namespace: Mapping[str, Any]) -> Any:
-    """Return what the mesh is to be asked about: a future or job by its variable, a job by its number, a key."""
+    """Resolve the argument as a variable name, a job number or a task key, in that order."""
     cells = _list_cell_jobs()
     if not arguments:
         if not cells:
             raise InvalidCellError(
-                f"%mesh {command}: no cell of this notebook has run on the mesh yet; give a future's name or key"
+                f"%mesh {command}: no cell has been submitted yet. Pass a task key or the name of a future."
             )
         return cells[-1]
     text = arguments[0]
@@ -132,8 +128,8 @@ def _resolve_job(text: str, namespace: Mapping[str, Any]) -> MeshJob:
     if not text.isdecimal() or int(text) not in jobs:
         numbers = ", ".join(map(str, jobs)) or "none"
         raise InvalidCellError(
-            f"%mesh: no cell of this notebook has job {text!r}; there are {numbers}: see `%mesh jobs`. What "
-            f"mesh.submit and mesh.map have sent ends with `mesh.job({text!r}).cancel()`"
+            f"%mesh: unknown cell job {text!r}. Known cell jobs: {numbers} (see `%mesh jobs`). "
+            f"To cancel a job from mesh.submit or mesh.map, use `mesh.job({text!r}).cancel()`."
         )
     return jobs[int(text)]
 
@@ -142,11 +138,11 @@ def _cancel_job(arguments: Sequence[str], namespace: Mapping[str, Any]) -> Any:
     if arguments:
         job = _resolve_job(arguments[0], namespace)
         if job.done():
-            raise InvalidCellError(f"%mesh cancel {job.number}: job {job.number} has ended already ({job.status})")
+            raise InvalidCellError(f"%mesh cancel: job {job.number} is no longer running ({job.status}).")
     else:
         running = [job for job in _list_cell_jobs() if not job.done()]
         if not running:
-            raise InvalidCellError("%mesh cancel: no cell of this notebook has a job that runs")
+            raise InvalidCellError("%mesh cancel: no cell job is running.")
         job = running[-1]
     job.cancel()
     print(f"Job {job.number} is being cancelled.")

@@ -1,4 +1,4 @@
-"""What a cell is refused for before anything runs, by name and with what to do instead."""
+"""Validation and serialization of a cell's inputs. Errors name the offending variable and suggest a fix."""
 
 from __future__ import annotations
 
@@ -24,15 +24,12 @@ from computemesh.kernel.serialization.pickler import Packed, Packer, Part, pack
 from computemesh.kernel.serialization.process_bound import is_database, is_lock
 from computemesh.placement.filters import format_size
 
-# Packs what a cell reads from the notebook, and refuses by name what cannot or should not travel.
-
-
 NOTEBOOK_ONLY = frozenset({"In", "Out", "exit", "quit", "get_ipython", "display", "_ih", "_oh", "_dh"})
-"""Names that every notebook has and that mean nothing on a node."""
+"""Names that IPython defines. They are never sent to a node."""
 
 
 def resolve_inputs(reads: Iterable[str], namespace: Mapping[str, Any]) -> frozenset[str]:
-    """Return the names that the cell needs from `home`, with those that its functions there use in turn."""
+    """Return the user variables in `reads`, plus the globals that notebook functions among them use."""
     names: set[str] = set()
     pending = set(reads)
     while pending:
@@ -47,16 +44,9 @@ def resolve_inputs(reads: Iterable[str], namespace: Mapping[str, Any]) -> frozen
 
 
 def pack_names(reads: Iterable[str], namespace: dict[str, Any], limit: int, code: CodeType | None = None) -> Packed:
-    """Pack the names that the cell reads, and what they use in turn.
+    """Serialize the variables in `reads`, their dependencies, and the local modules that `code` imports.
 
-    Args:
-        reads: the names.
-        home: the notebook's globals.
-        limit: bytes in all that may go.
-        code: the cell's own code; the local modules that it imports go along.
-
-    Raises:
-        SerializationError: a variable cannot travel or is too big, named.
+    Raise `SerializationError` if a variable is not serializable or the total size exceeds `limit` bytes.
     """
     names = resolve_inputs(reads, namespace)
     parts = _pack_in_order(sorted(names), namespace, limit)
@@ -64,8 +54,8 @@ def pack_names(reads: Iterable[str], namespace: dict[str, Any], limit: int, code
         (index for index, part in enumerate(parts[0]) if len(part.stream) < MIN_BLOB_SIZE), len(parts[0])
     )  # type: ignore[arg-type]
     if any(len(part.stream) >= MIN_BLOB_SIZE for part in parts[0][first_small:]):  # type: ignore[arg-type]
-        # A pickle refers back by number. With the large ones first, what is small may change and they stay the same,
-        # so that they need not be sent anew.
+        # Pickle memo indices depend on earlier values. Serializing large values first keeps their bytes, and thus their
+        # upload cache entries, stable when small values change.
         by_size = sorted(parts[0], key=lambda part: (len(part.stream) < MIN_BLOB_SIZE, part.name))  # type: ignore[arg-type]
         parts = _pack_in_order([part.name for part in by_size], namespace, limit)
     packed = replace(parts[1].finish(named=True), variables=True)
@@ -84,7 +74,7 @@ def _pack_in_order(names: Iterable[str], namespace: dict[str, Any], limit: int) 
             except Exception as error:  # pickling runs the user's own code
                 raise _serialization_error(name, namespace[name], error) from None
             _check_total_size(parts, limit)
-        # Methods and closures show what they use only when they are pickled.
+        # The globals of methods and closures are discovered only during pickling.
         packed_names = {part.name for part in parts}
         pending = sorted(resolve_inputs(packer.required_globals, namespace) - packed_names)
         _check_reported_sizes(pending, namespace, limit)
@@ -92,11 +82,7 @@ def _pack_in_order(names: Iterable[str], namespace: dict[str, Any], limit: int) 
 
 
 def pack_items(items: Iterable[Any], namespace: dict[str, Any]) -> list[Packed]:
-    """Pack the items of a loop, each by itself.
-
-    Raises:
-        SerializationError: one cannot travel; says which it is.
-    """
+    """Serialize each loop item separately."""
     with local_modules_by_value():
         return [_pack_item(item, namespace, index) for index, item in enumerate(items)]
 
@@ -111,12 +97,12 @@ def _pack_item(item: Any, namespace: dict[str, Any], index: int) -> Packed:
 def _is_user_variable(name: str, value: Any) -> bool:
     if name in NOTEBOOK_ONLY or (name.startswith("__") and name.endswith("__")):
         return False
-    # IPython puts its own `open` into the notebook.
+    # IPython shadows the builtin `open` in the user namespace.
     return not (hasattr(builtins, name) and str(getattr(value, "__module__", "")).startswith("IPython."))
 
 
 def _check_reported_sizes(names: Iterable[str], namespace: Mapping[str, Any], limit: int) -> None:
-    """Refuse before pickling what says of itself that it is too big: pickling it would take memory and time."""
+    """Reject oversized arrays before spending time and memory on pickling them."""
     for name in names:
         size = _reported_size(namespace[name])
         if size > limit:
@@ -124,10 +110,10 @@ def _check_reported_sizes(names: Iterable[str], namespace: Mapping[str, Any], li
 
 
 def _reported_size(value: Any) -> int:
-    """Return how many bytes a value says that it has; 0 for one that does not say, or whose data is elsewhere."""
+    """Return ``value.nbytes``, or 0 for Dask collections and objects without a usable size."""
     try:
         size = 0 if hasattr(value, "__dask_graph__") else value.nbytes
-    except Exception:  # Dask's frames have the attribute and refuse it, and a user's class may do anything
+    except Exception:  # the attribute may be missing, or a property may raise
         return 0
     return size if isinstance(size, int) else 0
 
@@ -141,42 +127,36 @@ def _check_total_size(parts: Iterable[Part], limit: int) -> None:
 
 
 def _size_error(name: str, size: int, total: int, limit: int) -> SerializationError:
-    whole = f" of {format_size(total)} in all" if total != size else ""
+    suffix = f" (all inputs: {format_size(total)})" if total != size else ""
     return SerializationError(
-        f"`{name}` is {format_size(size)}{whole}, more than the {format_size(limit)} that a cell may send: make or load it "
-        f"inside the mesh cell, send a smaller part, or allow it with `--max-input-size {format_size(total * 1.1)}`"
+        f"`{name}` is {format_size(size)}{suffix}, which exceeds the input limit of {format_size(limit)}. Load it "
+        f"inside the cell, send a subset, or raise the limit with `--max-input-size {format_size(total * 1.1)}`."
     )
 
 
 def _serialization_error(name: str, value: Any, error: Exception) -> SerializationError:
     return SerializationError(
-        f"Cannot send `{name}`, {_kind(value)}, to the mesh: {error}. Make it inside the mesh cell, or leave it out"
+        f"Cannot send `{name}`, {_describe_type(value)}, to the mesh: {error}. Create it inside the cell instead."
     )
-
-
-def _kind(value: Any) -> str:
-    kind = type(value)
-    return f"a {kind.__qualname__}" if kind.__module__ == "builtins" else f"a {kind.__module__}.{kind.__qualname__}"
 
 
 INTERACTIVE_BUILTINS = frozenset({"input", "breakpoint"})
 _INTERACTIVE_CALLS = frozenset({"getpass.getpass", "pdb.set_trace", "sys.stdin.readline", "sys.stdin.read"})
 
 _MAX_SEARCHED_VALUES = 1000
-"""Most values that the search for a culprit looks at, so that a huge structure does not hold up its own error."""
+"""Bounds the time that `locate_error` spends on a large object."""
 
 
 def check_source(raw: str, text: str, user_names: frozenset[str]) -> None:
-    """Refuse what has no meaning on a node; `raw` is the cell as typed, `text` is what IPython makes of it.
+    """Raise `InvalidCellError` if the cell uses magics, shell commands or keyboard input.
 
-    Raises:
-        InvalidCellError: a magic, a shell command or a question to the keyboard, named.
+    `raw` is the cell as typed, and `text` is the result of IPython's input transformation.
     """
     reads = analyze_cell(text).reads
     if "get_ipython" in reads:
         raise InvalidCellError(
-            f"{_offending_line(raw)}: magics and shell commands belong to the notebook and cannot run on a node. "
-            "Run them in a cell of their own, or use `subprocess.run([...])` inside the mesh cell"
+            f"{_offending_line(raw)}: magics and shell commands are not supported inside %%mesh. "
+            "Move them to a separate cell, or use `subprocess.run([...])`."
         )
     for name in sorted(INTERACTIVE_BUILTINS & reads - user_names):
         raise InvalidCellError(_interactive_message(f"{name}()"))
@@ -186,12 +166,7 @@ def check_source(raw: str, text: str, user_names: frozenset[str]) -> None:
 
 
 def check_inputs(reads: Iterable[str], namespace: Mapping[str, Any]) -> None:
-    """Refuse names of the notebook that cannot be on a node, before anything is pickled.
-
-    Raises:
-        InvalidCellError: a function among them waits for a keyboard.
-        SerializationError: a value belongs to this process, or to a GPU of this machine.
-    """
+    """Reject functions that read keyboard input, and values that are tied to this process or a local GPU."""
     for name in sorted(resolve_inputs(reads, namespace)):
         value = namespace[name]
         if isinstance(value, types.FunctionType):
@@ -199,16 +174,12 @@ def check_inputs(reads: Iterable[str], namespace: Mapping[str, Any]) -> None:
             if calls and value.__globals__ is namespace:
                 raise InvalidCellError(f"`{name}` calls {min(calls)}(). {_interactive_message(f'{min(calls)}()')}")
             continue
-        names = _explain_process_bound(value)
-        if names:
-            raise SerializationError(f"Cannot send `{name}`, {_describe_type(value)}, to the mesh: {names}")
-        on_gpu = _explain_gpu_bound(value)
-        if on_gpu:
-            raise SerializationError(f"Cannot send `{name}`, {_describe_type(value)}, to the mesh: {on_gpu}")
+        if reason := _explain_process_bound(value) or _explain_gpu_bound(value):
+            raise SerializationError(f"Cannot send `{name}`, {_describe_type(value)}, to the mesh: {reason}")
 
 
 def locate_error(error: SerializationError, namespace: Mapping[str, Any]) -> SerializationError:
-    """Return `error` with the place inside the variable that is to blame, where it can be found."""
+    """Return an error that names the unserializable member of the variable, or `error` if none is found."""
     match = re.match(r"Cannot send `(\w+)`", str(error))
     value = namespace.get(match[1]) if match else None
     if match is None or value is None:
@@ -217,45 +188,44 @@ def locate_error(error: SerializationError, namespace: Mapping[str, Any]) -> Ser
         reason = _explain_process_bound(inner)
         if reason and path != match[1]:
             return SerializationError(
-                f"Cannot send `{match[1]}`, {_describe_type(value)}, to the mesh: `{path}` is in it; {reason}"
+                f"Cannot send `{match[1]}`, {_describe_type(value)}, to the mesh: it contains `{path}`, and {reason}"
             )
     return error
 
 
 def _explain_process_bound(value: Any) -> str:
-    """Return why a value of this kind can be in this process only, and what to do; empty for all others."""
+    """Return why `value` cannot leave this process, or an empty string if it can."""
     if is_lock(value):
-        return "a lock or thread belongs to its process. Make it inside the mesh cell, or leave it out"
+        return "locks and threads are not serializable. Create it inside the cell."
     if isinstance(value, io.IOBase) and not isinstance(value, io.StringIO | io.BytesIO):
         name = getattr(value, "name", None)
         suffix = f" ({name})" if isinstance(name, str) else ""
-        return f"an open file{suffix} belongs to its process. Open it inside the mesh cell, or send what is in it"
+        return f"an open file{suffix} is not serializable. Open it inside the cell, or send its contents."
     if isinstance(value, socket.socket):
-        return "a socket belongs to its process. Connect inside the mesh cell"
+        return "sockets are not serializable. Connect inside the cell."
     if isinstance(value, types.GeneratorType | types.AsyncGeneratorType):
-        return "a generator cannot travel. Send list(...) of it, or make it inside the mesh cell"
+        return "generators are not serializable. Convert it to a list, or create it inside the cell."
     if isinstance(value, types.CoroutineType):
-        return "a coroutine cannot travel. Await it here, or call its function inside the mesh cell"
+        return "coroutines are not serializable. Await it first, or create it inside the cell."
     if isinstance(value, MeshJob):
-        return "it is a handle of this notebook. Use what its .result() returns"
+        return "job handles are not serializable. Send the value of .result() instead."
     if is_database(value):
-        return "a database connection belongs to its process. Connect inside the mesh cell, or send the rows"
+        return "database connections are not serializable. Connect inside the cell, or send the query results."
     return ""
 
 
 def _describe_type(value: Any) -> str:
-    """Return what `value` is, for a sentence."""
     kind = type(value)
     return f"a {kind.__qualname__}" if kind.__module__ == "builtins" else f"a {kind.__module__}.{kind.__qualname__}"
 
 
 def _explain_gpu_bound(value: Any) -> str:
-    """Return why a value in a GPU's memory cannot travel as it is; looks into lists, dicts and torch modules."""
+    """Return a hint if `value` or one of its direct members is in GPU memory, otherwise an empty string."""
     for member in _walk_shallow(value):
         if _safe_hasattr(member, "is_cuda") and member.is_cuda is True:
-            return "it is in the memory of this machine's GPU. Send `.cpu()` of it, and move it back on the node"
+            return "it is in local GPU memory. Call `.cpu()` first, and move it to the GPU inside the cell."
         if _safe_hasattr(member, "__cuda_array_interface__"):
-            return "it is in the memory of this machine's GPU. Send `cupy.asnumpy(...)` of it"
+            return "it is in local GPU memory. Convert it with `cupy.asnumpy(...)` first."
     return ""
 
 
@@ -273,12 +243,13 @@ def _walk_shallow(value: Any) -> Iterator[Any]:
 def _safe_hasattr(value: Any, attribute: str) -> bool:
     try:
         return not isinstance(value, type) and hasattr(value, attribute)
-    except Exception:  # a user's __getattr__ may raise anything
+    except Exception:
+        logger.debug("Could not look up attribute %s", attribute, exc_info=True)
         return False
 
 
 def _walk_members(name: str, value: Any) -> Iterator[tuple[str, Any]]:
-    """Yield what `value` is made of, with how one would write it, breadth first and bounded."""
+    """Yield (access expression, member) for `value` and its nested members, breadth first."""
     pending: list[tuple[str, Any]] = [(name, value)]
     seen: set[int] = set()
     for _ in range(_MAX_SEARCHED_VALUES):
@@ -300,7 +271,7 @@ def _walk_members(name: str, value: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _find_interactive_call(tree: ast.AST) -> str:
-    """Return a call that waits for the keyboard, as it is written; empty without one."""
+    """Return the name of the first called function that reads keyboard input, or an empty string."""
     imported: dict[str, str] = {}
     for node in ast.walk(tree):
         if isinstance(node, ast.ImportFrom) and node.module:
@@ -316,7 +287,7 @@ def _find_interactive_call(tree: ast.AST) -> str:
 
 
 def _interactive_message(call: str) -> str:
-    return f"{call} cannot ask on a node: ask in a cell of its own, and use the answer in the mesh cell"
+    return f"{call} cannot read input on a node. Call it in a separate cell without %%mesh."
 
 
 def _offending_line(raw: str) -> str:

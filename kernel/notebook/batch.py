@@ -1,4 +1,4 @@
-"""``mesh batch *.ipynb --out DIR``: runs many notebooks on the mesh, each by papermill, and says how each went."""
+"""Implementation of ``mesh batch``, which runs many notebooks through papermill and reports their status."""
 
 from __future__ import annotations
 
@@ -29,44 +29,44 @@ if TYPE_CHECKING:
 SUMMARY_FILE = "summary.json"
 REPORT_FILE = "index.html"
 DEFAULT_CONCURRENCY = 64
-"""Notebooks that are handed to the mesh at a time unless said otherwise; the mesh queues what it has no room for."""
+"""Notebooks submitted at a time. The scheduler queues those that exceed the mesh's capacity."""
 POLL_INTERVAL = 0.25
-"""Seconds between looks at what has changed."""
+"""Seconds between display updates."""
 
 
 @dataclass(frozen=True, slots=True)
 class BatchItem:
-    """One notebook to run."""
+    """Input and output paths of one notebook."""
 
     source: Path
     target: Path
     digest: str
-    """Of its text and its parameters: by this a resumed batch knows that it is the same."""
+    """Hash of the content and parameters. A resumed batch uses it to detect changes."""
 
     @property
     def name(self) -> str:
-        """What it is called in the table."""
+        """File name of the input notebook."""
         return self.source.name
 
 
 @dataclass(frozen=True, slots=True)
 class BatchOptions:
-    """How all of them are run."""
+    """Options that apply to every notebook of a batch."""
 
     parameters: Mapping[str, Any] = field(default_factory=dict)
     kernel: str | None = None
     timeout: int | None = None
-    """Seconds for each cell."""
+    """Time limit per cell in seconds."""
     concurrency: int = DEFAULT_CONCURRENCY
     retries: int = 0
     checkpoint: bool = False
     files: Sequence[str] | None = None
-    """Files and folders that go along with each; None for those that are configured."""
+    """Files and directories to upload. None uses the ``notebook.files`` setting."""
 
 
 @dataclass(slots=True)
 class NotebookStatus:
-    """How one notebook goes; `state` is waiting, running, done, failed or stopped."""
+    """One row of the batch report. `state` is waiting, running, done, failed or stopped."""
 
     name: str
     output: str
@@ -74,49 +74,47 @@ class NotebookStatus:
     cell: int = 0
     cells: int = 0
     nodes: list[str] = field(default_factory=list)
-    """Where it ran, in order."""
+    """Node of each start, in order."""
     started: float = 0.0
-    """Monotonic seconds."""
+    """Value of `time.monotonic` at submission."""
     seconds: float = 0.0
     attempts: int = 0
     error: str = ""
     skipped: bool = False
-    """It was done by an earlier batch."""
+    """Whether a previous batch already completed the notebook."""
     digest: str = ""
 
 
 def plan_batch(notebooks: Sequence[Path], out: Path, parameters: Mapping[str, Any]) -> list[BatchItem]:
-    """Return what is to be run.
-
-    Raises:
-        ConfigurationError: a notebook cannot be read, two would write the same output, or one would overwrite itself.
-    """
+    """Assign output paths. Raise `ConfigurationError` for unreadable notebooks or conflicting paths."""
     items: dict[Path, BatchItem] = {}
     for source in notebooks:
         target = out / source.name
         if target in items:
             raise ConfigurationError(
-                f"{items[target].source} and {source} would both be written to {target}: run them with different --out"
+                f"{items[target].source} and {source} would both be written to {target}. "
+                "Run them separately with different --out directories."
             )
         if target.resolve() == source.resolve():
-            raise ConfigurationError(f"{source} would be overwritten by its own output: choose another --out")
+            raise ConfigurationError(f"{source} would be overwritten by its own output. Use another --out directory.")
         try:
             text = source.read_bytes()
             json.loads(text)["cells"]
         except OSError as error:
-            raise ConfigurationError(f"{source} cannot be read: {error.strerror}") from None
+            raise ConfigurationError(f"Cannot read {source}: {error.strerror}.") from None
         except (ValueError, KeyError, TypeError):
-            raise ConfigurationError(f"{source} is no notebook") from None
+            raise ConfigurationError(f"{source} is not a valid Jupyter notebook.") from None
         encoded_parameters = json.dumps(parameters, sort_keys=True, default=str).encode()
         items[target] = BatchItem(source, target, hashlib.sha256(text + encoded_parameters).hexdigest()[:32])
     return list(items.values())
 
 
 def load_completed(out: Path, items: Sequence[BatchItem]) -> dict[Path, NotebookStatus]:
-    """Return by output what an earlier batch in `out` has done of the same notebooks with the same parameters."""
+    """Return the unchanged notebooks that a previous batch in `out` completed, by output path."""
     try:
         rows = [NotebookStatus(**entry) for entry in json.loads((out / SUMMARY_FILE).read_text("utf-8"))["notebooks"]]
     except (OSError, ValueError, KeyError, TypeError):
+        logger.debug("No usable batch summary in %s", out, exc_info=True)
         return {}
     by_digest = {(row.output, row.digest): row for row in rows if row.state == "done"}
     matches = {item.target: by_digest.get((item.target.name, item.digest)) for item in items if item.target.exists()}
@@ -124,7 +122,7 @@ def load_completed(out: Path, items: Sequence[BatchItem]) -> dict[Path, Notebook
 
 
 class NotebookBatch:
-    """Runs plans; `watch` is called with all rows whenever something has changed, in the thread of `run`."""
+    """Concurrent execution of notebooks. `on_update` is called periodically in the thread that calls `run`."""
 
     def __init__(
         self,
@@ -141,11 +139,7 @@ class NotebookBatch:
         self.stop = threading.Event()
 
     def run(self) -> None:
-        """Run all that is not done. Rows, outputs and the summary are whole at any moment.
-
-        Raises:
-            KeyboardInterrupt: all notebooks were stopped and saved.
-        """
+        """Run the incomplete notebooks. On an interrupt, stop them and save the summary before re-raising."""
         self._out.mkdir(parents=True, exist_ok=True)
         logging.getLogger("papermill").setLevel(logging.ERROR)
         todo = [(item, row) for item, row in zip(self._items, self.rows, strict=True) if not row.skipped]
@@ -183,7 +177,7 @@ class NotebookBatch:
                 self._execute(item, row)
             except NotebookInterrupt:
                 row.state = "stopped"
-            except Exception as error:  # whatever it was, it is this notebook's
+            except Exception as error:  # one failure must not stop the other notebooks
                 row.state, row.error = "failed", format_error(error)
             else:
                 row.state = "done"
@@ -228,7 +222,7 @@ class NotebookBatch:
 
 
 def format_error(error: BaseException) -> str:
-    """Return one line for the table: what the notebook's own code raised, or what stopped it."""
+    """Format a notebook's error as one line."""
     name = getattr(error, "ename", "")
     if name:
         message = str(getattr(error, "evalue", ""))
@@ -241,9 +235,6 @@ def format_error(error: BaseException) -> str:
 
 def _initial_status(item: BatchItem) -> NotebookStatus:
     return NotebookStatus(item.name, item.target.name, digest=item.digest)
-
-
-# The summary of a batch: a page for people, plain data for programs.
 
 
 _PAGE_TEMPLATE = """<!doctype html>
@@ -274,7 +265,7 @@ _ROW_TEMPLATE = (
 
 
 def format_counts(rows: Sequence[NotebookStatus]) -> str:
-    """Return how many notebooks are in which state, such as ``6 notebooks: 5 done, 1 failed``."""
+    """Format the counts by state, such as ``6 notebooks: 5 done, 1 failed``."""
     counts = Counter(row.state for row in rows)
     order = ("done", "failed", "stopped", "running", "waiting")
     parts = ", ".join(f"{counts[state]} {state}" for state in order if counts[state])
@@ -282,7 +273,7 @@ def format_counts(rows: Sequence[NotebookStatus]) -> str:
 
 
 def render_report(rows: Sequence[NotebookStatus]) -> str:
-    """Return the summary as a page that needs nothing else."""
+    """Render the report as a self-contained HTML page."""
     lines = (
         _ROW_TEMPLATE.format(
             link=html.escape(quote(row.output)),
@@ -301,35 +292,26 @@ def render_report(rows: Sequence[NotebookStatus]) -> str:
 
 
 def rows_to_dicts(rows: Sequence[NotebookStatus]) -> list[dict[str, Any]]:
-    """Return the rows as plain data; a time of this process's clock means nothing to others and is left out."""
+    """Convert rows for JSON. `started` is zeroed, because monotonic time is meaningless to other processes."""
     return [{**asdict(row), "started": 0.0} for row in rows]
-
-
-# Shows a running batch: a live table in a terminal, a line for each change elsewhere.
 
 
 _STYLES = {"done": "green", "failed": "red", "running": "bold", "waiting": "dim", "stopped": "yellow"}
 
 
 def render_table(rows: Sequence[NotebookStatus], now: float) -> Table:
-    """Return the table of all rows; `now` in monotonic seconds."""
+    """Render the status table. `now` is a `time.monotonic` value."""
     from rich.table import Table
     from rich.text import Text
 
     table = Table(title=format_counts(rows), title_justify="left", box=None, pad_edge=False)
-    for title, justify in (
-        ("Notebook", "left"),
-        ("State", "left"),
-        ("Cells", "right"),
-        ("Time", "right"),
-        ("Node", "left"),
-    ):
-        table.add_column(title, justify=justify)  # type: ignore[arg-type]
+    for title in ("Notebook", "State", "Cells", "Time", "Node"):
+        table.add_column(title, justify="right" if title in ("Cells", "Time") else "left")
     table.add_column("", overflow="ellipsis", no_wrap=True, ratio=1)
     for row in rows:
         attempt = f" (attempt {row.attempts})" if row.attempts > 1 else ""
         seconds = now - row.started if row.state == "running" else row.seconds
-        message = "done before" if row.skipped else f"{row.state}{attempt}"
+        message = "already done" if row.skipped else f"{row.state}{attempt}"
         table.add_row(
             Text(row.name), Text(message, _STYLES[row.state]), f"{row.cell}/{row.cells}" if row.cells else "",
             f"{seconds:.0f} s" if row.attempts else "", Text(row.nodes[-1] if row.nodes else ""),
@@ -339,7 +321,7 @@ def render_table(rows: Sequence[NotebookStatus], now: float) -> Table:
 
 
 def format_status(row: NotebookStatus) -> str:
-    """Return what one row has come to, for a log."""
+    """Format one notebook's status as a log line."""
     node = f" on {row.nodes[-1]}" if row.nodes else ""
     elapsed = f" after {row.seconds:.1f} s" if row.state in ("done", "failed", "stopped") else ""
     return f"{row.name}: {row.state}{node}{elapsed}" + (f": {row.error}" if row.error else "")
@@ -347,7 +329,7 @@ def format_status(row: NotebookStatus) -> str:
 
 @contextmanager
 def progress_display(rows: Callable[[], Sequence[NotebookStatus]], console: Any) -> Iterator[Callable[[], None]]:
-    """Yield what is to be called whenever something may have changed."""
+    """Yield a callback that updates a live table on a terminal, and logs state changes otherwise."""
     if not console.is_terminal:
         logged: dict[str, str] = {}
 
@@ -365,16 +347,8 @@ def progress_display(rows: Callable[[], Sequence[NotebookStatus]], console: Any)
         yield lambda: live.update(render_table(rows(), time.monotonic()))
 
 
-# The command ``mesh batch``: from what was typed to the exit code.
-
-
 def parse_parameters(pairs: Sequence[tuple[str, str]], file: Path | None) -> dict[str, Any]:
-    """Return the parameters of ``-p`` and ``--parameters``, read as papermill reads its own; the former count over
-    the latter.
-
-    Raises:
-        ConfigurationError: the file holds no mapping.
-    """
+    """Merge ``-p`` pairs over the ``--parameters`` YAML file, converting values as papermill does."""
     import yaml
 
     parameters: dict[str, Any] = {}
@@ -382,9 +356,9 @@ def parse_parameters(pairs: Sequence[tuple[str, str]], file: Path | None) -> dic
         try:
             content = yaml.safe_load(file.read_text("utf-8"))
         except (OSError, ValueError, yaml.YAMLError) as error:
-            raise ConfigurationError(f"The parameters in {file} cannot be read: {error}") from None
+            raise ConfigurationError(f"Cannot read the parameters file {file}: {error}") from None
         if not isinstance(content, dict):
-            raise ConfigurationError(f"{file} holds no parameters: write one `name: value` a line")
+            raise ConfigurationError(f"{file} is not a YAML mapping. Write one `name: value` pair per line.")
         parameters.update(content)
     parameters.update({name: _parse_value(value) for name, value in pairs})
     return parameters
@@ -403,12 +377,7 @@ def _parse_value(text: str) -> Any:
 
 
 def run_batch(notebooks: Sequence[Path], out: Path, options: BatchOptions, resume: bool) -> int:
-    """Run notebooks and show how they go; return the exit code.
-
-    Raises:
-        ConfigurationError: something that was typed cannot be used; nothing has run.
-        DriverError: the mesh cannot be reached.
-    """
+    """Validate and run the notebooks, display their progress, and return the exit code."""
     from rich.console import Console
 
     from computemesh.kernel.client.connection import get_mesh
@@ -431,22 +400,22 @@ def run_batch(notebooks: Sequence[Path], out: Path, options: BatchOptions, resum
 
 
 def _import_nbformat() -> None:
-    """Import it without a grammar of URIs, which jsonschema would import first and which takes two seconds to build.
+    """Import nbformat without jsonschema's optional IRI grammar, which takes two seconds to load.
 
-    No schema of notebooks has such a URI, and nobody else's code runs in this process.
+    Notebook schemas do not use IRIs, and no user code runs in this process.
     """
     grammar = "rfc3987_syntax"
     if "jsonschema" in sys.modules or grammar in sys.modules:
         return
     sys.modules[grammar] = None  # type: ignore[assignment]
     try:
-        import nbformat  # noqa: F401 - the import is what counts
+        import nbformat  # noqa: F401
     finally:
         del sys.modules[grammar]
 
 
 class _SigtermInterrupt(KeyboardInterrupt):
-    """SIGTERM stops a batch as Ctrl-C does."""
+    """Raised on SIGTERM, to stop the batch in the same way as Ctrl-C."""
 
 
 def _handle_sigterm(signum: int, frame: Any) -> None:

@@ -1,7 +1,6 @@
-"""What a whole notebook needs from the folder that it is run in, for ``papermill --engine mesh`` and ``mesh batch``.
+"""Input files of notebooks that run through ``papermill --engine mesh`` or ``mesh batch``.
 
-The user's own modules go along by themselves, since a notebook that imports one beside it works everywhere else. Data
-files go along when they are named; where one is missing on the node, the notebook's error says how.
+Imported local modules are uploaded automatically. Data files must be listed explicitly.
 """
 
 from __future__ import annotations
@@ -24,20 +23,13 @@ _MISSING = re.compile(r"No such file or directory: '(.+)'$")
 
 
 def pack_files(mesh: Any, notebook: Any, paths: Iterable[str], cwd: Path) -> bytes:
-    """Return what goes along with `notebook`, packed; empty when it needs nothing.
+    """Serialize `paths`, the files from `mesh.upload`, and the local modules that `notebook` imports.
 
-    Args:
-        mesh: the mesh, whose uploads go along too.
-        notebook: as nbformat reads it.
-        paths: files and folders that were named, relative to the current folder.
-        here: the folder that the notebook is run in.
-
-    Raises:
-        SerializationError: a file cannot go along, or all are too big; names it.
+    Return empty bytes if there are no files. Raise `SerializationError` if a file is unreadable or too large.
     """
     uploads = collect_uploads(mesh, tuple(paths))
     sources = bundle_modules(find_imports(notebook), _module_search_path(notebook, cwd))
-    # What was named counts over what was found.
+    # Explicit files take precedence over discovered modules.
     files = {path: InputFile(path, content) for path, content in (sources.files if sources else ())}
     files.update({file.path: file for file in uploads.files})
     return pickle.dumps(RunFiles(tuple(files.values()), uploads.directories)) if files or uploads.directories else b""
@@ -49,16 +41,16 @@ def configured_files() -> tuple[str, ...]:
 
 
 def to_task_argument(client: Any, files: bytes) -> Any:
-    """Return `files` as an argument for a task; large ones as a future, which notebooks with the same files share."""
+    """Return small payloads unchanged, and large ones as a future that is shared by content hash."""
     return (
         files if len(files) < MIN_SHARED_SIZE else submit_shared(client, files, f"notebook_files-{hash_content(files)}")
     )
 
 
 def find_imports(notebook: Any) -> frozenset[str]:
-    """Return the top-level modules that a notebook's cells import.
+    """Return the top-level module names that the notebook imports.
 
-    Line by line: cells with magics are no Python, and a module too many does no harm.
+    This uses a regular expression, because cells with magics are not valid Python. False positives are harmless.
     """
     modules: set[str] = set()
     for cell in notebook.cells:
@@ -71,7 +63,7 @@ def find_imports(notebook: Any) -> frozenset[str]:
 
 
 def missing_file_hint(error_name: str, message: str, cwd: Path) -> str:
-    """Return what to do about a file that a notebook missed on its node and that is here; empty for all else."""
+    """Return an upload hint if a remote error is about a file that exists locally, otherwise an empty string."""
     match = _MISSING.search(message) if error_name == "FileNotFoundError" else None
     if match is None:
         return ""
@@ -82,12 +74,12 @@ def missing_file_hint(error_name: str, message: str, cwd: Path) -> str:
     except OSError:
         return ""
     return (
-        f"{name} is on this machine and not on the node: send it along with `mesh batch --file {shlex.quote(name)}`, "
-        f"for papermill with DASK_COMPUTEMESH__NOTEBOOK__FILES={shlex.quote(name)}"
+        f"{name} exists locally but not on the node. Upload it with `mesh batch --file {shlex.quote(name)}`, "
+        f"or set DASK_COMPUTEMESH__NOTEBOOK__FILES={shlex.quote(name)} for papermill."
     )
 
 
 def _module_search_path(notebook: Any, cwd: Path) -> list[Path]:
-    """Return where the notebook's own modules may be: where it is run, as for papermill, and beside it, as in Lab."""
+    """Return the working directory (as in papermill) and the notebook's directory (as in JupyterLab)."""
     source = str(notebook.metadata.get("papermill", {}).get("input_path") or "")
     return [cwd] if not source or "://" in source else [cwd, (cwd / source).resolve().parent]

@@ -1,7 +1,6 @@
-"""What is asked of a node that runs a notebook, and what it answers.
+"""Data types and file-based handshakes shared by `monitor` on the client and `runner` on the node.
 
-The node's worker imports this module alone, which is light; all that runs a notebook is imported in the task's own
-process.
+Workers import this module, so it must not import the Jupyter libraries.
 """
 
 from __future__ import annotations
@@ -15,34 +14,34 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from computemesh.kernel.remote.context import node_name
+from computemesh.kernel.remote.context import RunFiles, write_files
 
-GRANTED, DENIED = "go", "do not"
-INPUT_MANIFEST = "came-along.json"
+GRANTED, DENIED = "granted", "denied"
+INPUT_MANIFEST = "inputs.json"
 
 
 @dataclass(frozen=True, slots=True)
 class NotebookJob:
-    """A notebook and how to run it."""
+    """Request to execute a notebook."""
 
     notebook: str
-    """As JSON."""
+    """Notebook document as JSON."""
     run: str
     topic: str
     kernel_name: str
     live_text: bool = False
-    """Send what cells print as it comes, for ``--log-output``."""
+    """Whether to stream printed output, as for ``--log-output``."""
     options: Mapping[str, Any] = field(default_factory=dict)
-    """nbclient's own: ``timeout``, ``startup_timeout`` and so on."""
+    """Keyword arguments for ``nbclient.NotebookClient``."""
     first_cell: int = 0
-    """The first cell to run; those before it have run, and the kernel is brought to where they left it."""
+    """Index of the cell at which to resume from a saved kernel state."""
     max_state_size: int = 0
-    """Save the kernel's state after cells, up to so many bytes; 0: not at all."""
+    """Size limit of a saved kernel state in bytes. 0 disables checkpoints."""
 
 
 @dataclass(frozen=True, slots=True)
 class NotebookOutcome:
-    """The notebook with its outputs, as JSON, and whether it was stopped."""
+    """Result of a `NotebookJob`. `notebook` is the executed document as JSON."""
 
     notebook: str
     node: str
@@ -50,55 +49,33 @@ class NotebookOutcome:
     interrupted: bool = False
 
 
-def run_notebook(job: NotebookJob, state: bytes | None = None, files: bytes = b"") -> NotebookOutcome:
-    """Run a notebook in a kernel on this node and return it with its outputs.
-
-    A failing cell ends the run and is in the outputs, as with papermill. With `state` the kernel is brought there
-    first; `job.first` says which cell comes next. `files` are put into its folder before, as `notebook_files` packs
-    them.
-    """
-    if missing := [name for name in ("nbclient", "ipykernel") if find_spec(name) is None]:
-        raise ModuleNotFoundError(
-            f"Node {node_name()} cannot run notebooks without {' and '.join(missing)}. "
-            f"Run `pip install {' '.join(missing)}` in the environment of its agent."
-        )
-    from computemesh.kernel.notebook.runner import execute
-
-    return execute(job, state, files)
-
-
 def write_inputs(files: bytes, directory: Path, state_directory: Path) -> None:
-    """Put the files that came along into the notebook's folder, and note in the folder of its states that they did."""
+    """Write the uploaded files to `directory`, and record them in a manifest in `state_directory`."""
     if not files:
         return
-    from computemesh.kernel.remote.context import RunFiles, write_files
-
-    inputs: RunFiles = pickle.loads(files)  # noqa: S301 - sent by the notebook's own user
+    inputs: RunFiles = pickle.loads(files)  # noqa: S301 - comes from the user who submitted the task
     write_files(inputs, directory)
     mtimes = {file.path: (directory / file.path).stat().st_mtime_ns for file in inputs.files}
     (state_directory / INPUT_MANIFEST).write_text(json.dumps(mtimes), "utf-8")
 
 
 def read_input_manifest(state_directory: Path) -> dict[str, int]:
-    """Return the files that came along by their paths, with the times (ns) at which they were written here."""
+    """Return the initial modification time in nanoseconds of each uploaded file, by relative path."""
     manifest = state_directory / INPUT_MANIFEST
     mtimes: dict[str, int] = json.loads(manifest.read_text("utf-8")) if manifest.exists() else {}
     return mtimes
 
 
 def write_start_permit(permit: str, granted: bool) -> None:
-    """Let a notebook on this node begin, or end it before it begins; called by its owner."""
+    """Allow or deny the start of a waiting notebook. Called through ``Client.run``."""
     temporary = Path(f"{permit}.part")
-    with contextlib.suppress(FileNotFoundError):  # it has ended meanwhile
+    with contextlib.suppress(FileNotFoundError):  # the task has already exited
         temporary.write_text(GRANTED if granted else DENIED)
         temporary.replace(permit)
 
 
 def read_chunk(file: str, offset: int, size: int) -> bytes:
-    """Return a part of a file on this node; the notebook's owner fetches states with it.
-
-    The last part leaves a mark beside the file.
-    """
+    """Read part of a file, and mark the file as fetched at its end. Called through ``Client.run``."""
     with Path(file).open("rb") as stream:
         stream.seek(offset)
         chunk = stream.read(size)
@@ -108,5 +85,5 @@ def read_chunk(file: str, offset: int, size: int) -> bytes:
 
 
 def fetched_marker(file: Path) -> Path:
-    """Return where it shows that a file has been fetched."""
+    """Return the path of the marker that exists once the client has fetched `file`."""
     return file.with_name(f"{file.name}.read")

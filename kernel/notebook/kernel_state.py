@@ -1,9 +1,8 @@
-"""Saves and restores what a notebook's kernel holds, so that the notebook can go on in another one.
+"""Save and restore the state of a notebook kernel. This module runs inside the kernel on a node.
 
-This runs inside the kernel, on a node. What is saved: the notebook's names with the functions and classes defined in
-it, the states of Python's, NumPy's and PyTorch's random numbers, and the files of the working folder. What is not:
-threads, open files and connections, memory of a GPU, and what extensions keep for themselves. A state with one name
-that cannot travel is no state: it is not written, and the names are told.
+The state includes variables, functions and classes, the random generators of Python, NumPy and PyTorch, and the files
+in the working directory. It excludes threads, open files, connections, GPU memory and extension state. If any variable
+is not serializable, nothing is saved.
 """
 
 from __future__ import annotations
@@ -22,24 +21,21 @@ from computemesh.kernel.notebook.job import read_input_manifest
 from computemesh.kernel.serialization.pickler import module_names, pack, unpack
 
 _HISTORY = re.compile(r"_+|_i+|_[iod]h|_i?\d+|In|Out|__warningregistry__")
-"""Names by which IPython keeps what was typed and shown."""
+"""IPython's input and output history variables."""
 VARIABLES_ENTRY, RANDOM_ENTRY, FILES_PREFIX = "names", "random", "files/"
 
 
 def preload() -> None:
-    """Be imported: what that takes is no part of saving a state."""
+    """Do nothing. Calling this imports the module early, so that the import does not count as checkpoint time."""
 
 
 def save(file: str, directory: str, limit: int) -> dict[str, Any]:
-    """Write this kernel's state to `file`, whole or not at all.
+    """Atomically write the kernel state, including the files in `directory`, unless it exceeds `limit` bytes.
 
-    Args:
-        file: where to write.
-        folder: the notebook's working folder, whose files go along.
-        limit: most bytes of a state.
-
-    Returns:
-        `bytes`, the size of what was written (0: nothing was), and `unsaved`, by name why not.
+    Returns
+    -------
+    dict
+        ``bytes`` is the size of `file`, or 0 if nothing was saved. ``unsaved`` maps variable names to error messages.
     """
     shell = _get_shell()
     names = _user_variables(shell)
@@ -53,8 +49,8 @@ def save(file: str, directory: str, limit: int) -> dict[str, Any]:
     files = _changed_files(Path(directory), read_input_manifest(Path(file).parent))
     size = len(data) + sum(path.stat().st_size for path in files)
     if not unsaved and size > limit:
-        reason = f"{size:,} bytes are more than the {limit:,} of computemesh.notebook.max-checkpoint-size"
-        unsaved = {"(everything)": reason}
+        reason = f"{size:,} bytes exceed computemesh.notebook.max-checkpoint-size ({limit:,} bytes)"
+        unsaved = {"(kernel state)": reason}
     if unsaved:
         return {"bytes": 0, "unsaved": unsaved}
     temporary = Path(f"{file}.part")
@@ -68,7 +64,7 @@ def save(file: str, directory: str, limit: int) -> dict[str, Any]:
 
 
 def restore(file: str, directory: str) -> None:
-    """Bring this kernel to the state in `file`; its files go to `folder`."""
+    """Load the kernel state from `file`, and extract its files to `directory`."""
     shell = _get_shell()
     with zipfile.ZipFile(file) as archive:
         for entry in archive.namelist():
@@ -80,7 +76,7 @@ def restore(file: str, directory: str) -> None:
         for name, module in modules.items():
             shell.user_ns[name] = importlib.import_module(module)
         shell.user_ns.update(values)
-        _set_random_states(pickle.loads(archive.read(RANDOM_ENTRY)))  # noqa: S301 - this kernel's own state
+        _set_random_states(pickle.loads(archive.read(RANDOM_ENTRY)))  # noqa: S301 - written by save()
 
 
 def _get_shell() -> Any:
@@ -105,11 +101,11 @@ def _find_unserializable(values: dict[str, Any], namespace: dict[str, Any]) -> d
             pack(value, namespace)
         except Exception as error:  # pickling runs the user's own code
             errors[name] = f"{type(value).__name__}: {error}".splitlines()[0]
-    return errors or {"(everything)": "the names cannot be saved together"}
+    return errors or {"(kernel state)": "the variables cannot be serialized together"}
 
 
 def _changed_files(directory: Path, input_mtimes: Mapping[str, int]) -> list[Path]:
-    """Return the notebook's files, but for those that came along and are as they came: they come along again."""
+    """List the files to save. Unmodified inputs are skipped, because they are uploaded again on resume."""
     paths = sorted(path for path in directory.rglob("*") if path.is_file() and not path.is_symlink())
     return [
         path for path in paths if input_mtimes.get(path.relative_to(directory).as_posix()) != path.stat().st_mtime_ns

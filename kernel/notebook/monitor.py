@@ -1,6 +1,4 @@
-"""Follows a notebook that runs on a node: replays what the node reports, keeps the kernel's state, and starts the
-notebook again after its last finished cell when its node or its kernel dies.
-"""
+"""Client side of a remote notebook: relay progress to papermill, store checkpoints, and resume after failures."""
 
 from __future__ import annotations
 
@@ -28,37 +26,33 @@ from computemesh.kernel.remote.context import format_worker_name
 
 logger = logging.getLogger("papermill")
 
-# Keeps a running notebook's state beside its output, so that it goes on after its last finished cell.  The file holds
-# the notebook with its outputs so far, the number of the next cell, and the kernel's state as its node saved it. It
-# is the user's own, and counts only for the notebook that it was made of: the same cells in the same order.
-
 
 @dataclass(frozen=True, slots=True)
 class NotebookCheckpoint:
-    """Where a notebook stood."""
+    """State of a notebook between two cells. It is valid only for the same cell sources and Python version."""
 
     cell: int
-    """The next cell to run."""
+    """Index of the cell at which to resume."""
     text: str
-    """The notebook with its outputs, as JSON."""
+    """Notebook document with the outputs so far, as JSON."""
     state: bytes
 
     @classmethod
     def from_notebook(cls, notebook: Any, cell: int, state: bytes) -> NotebookCheckpoint:
-        """Return where `notebook` stands before `cell`."""
+        """Create a checkpoint that resumes `notebook` at `cell`."""
         import nbformat
 
         return cls(cell, nbformat.writes(notebook), state)
 
     def parse_notebook(self) -> Any:
-        """Return the notebook."""
+        """Parse the stored notebook document."""
         import nbformat
 
         return nbformat.reads(self.text, as_version=4)
 
 
 def write_checkpoint(checkpoint: NotebookCheckpoint, file: Path) -> None:
-    """Write `kept` to `file`, whole or not at all."""
+    """Write a checkpoint atomically, readable only by the current user."""
     temporary = file.with_name(f"{file.name}.part")
     metadata = {
         "cell": checkpoint.cell,
@@ -74,11 +68,7 @@ def write_checkpoint(checkpoint: NotebookCheckpoint, file: Path) -> None:
 
 
 def read_checkpoint(file: Path, notebook: Any) -> NotebookCheckpoint | None:
-    """Return what was kept in `file` of `notebook`; None when there is no such file.
-
-    Raises:
-        ConfigurationError: the file is damaged, or was made of other cells or with another Python.
-    """
+    """Read a checkpoint if `file` exists. Raise `ConfigurationError` if it is corrupt or does not fit `notebook`."""
     try:
         with zipfile.ZipFile(file) as archive:
             metadata = json.loads(archive.read("about.json"))
@@ -88,13 +78,16 @@ def read_checkpoint(file: Path, notebook: Any) -> NotebookCheckpoint | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, zipfile.BadZipFile) as error:
-        raise ConfigurationError(f"The kept state {file} cannot be read ({error}): delete it to start anew") from None
+        raise ConfigurationError(f"Checkpoint {file} cannot be read ({error}). Delete it to start over.") from None
     if metadata.get("python") != _python_version():
         raise ConfigurationError(
-            f"The kept state {file} is of Python {metadata.get('python')}, this is {_python_version()}"
+            f"Checkpoint {file} requires Python {metadata.get('python')}, but this is Python {_python_version()}. "
+            "Use that version, or delete the checkpoint to start over."
         )
     if metadata.get("cells") != _fingerprint(notebook):
-        raise ConfigurationError(f"The notebook or its parameters are not those of the kept state {file}: delete it")
+        raise ConfigurationError(
+            f"The notebook or its parameters have changed since checkpoint {file} was saved. Delete it to start over."
+        )
     return checkpoint
 
 
@@ -108,39 +101,38 @@ def _python_version() -> str:
 
 
 CHUNK_SIZE = 16 * 2**20
-"""Bytes of a kernel's state that are fetched at a time."""
+"""Bytes per request when fetching a file from the node."""
 SHUTDOWN_TIMEOUT = 8.0
-"""Seconds beyond the grace period in which a stopped notebook's kernel ends and what it had shown comes here."""
+"""Seconds to wait for an interrupted notebook's partial output, in addition to the grace period."""
 MAX_NODE_RESTARTS = 5
-"""How often a notebook goes on from the same state because its node was lost."""
+"""Limit on restarts from the same checkpoint after a node is lost."""
 MAX_KERNEL_RESTARTS = 2
-"""How often a notebook goes on after its kernel died in the same cell; a third time is the cell's own doing."""
+"""Limit on restarts from the same checkpoint after the kernel dies. Repeated crashes are likely caused by the cell."""
 
 
 class NotebookNodeLostError(Exception):
-    """The node that ran the notebook is gone, and Dask has begun it anew on another."""
+    """The notebook's node was lost, and the notebook must be resubmitted from its checkpoint."""
 
 
 class NotebookInterrupt(BaseException):
-    """The notebook is to be stopped."""
+    """Request to stop the notebook. Like `KeyboardInterrupt`, it is not an error."""
 
 
 class NotebookTermination(NotebookInterrupt):
-    """By SIGTERM."""
+    """Stop request caused by SIGTERM."""
 
 
 @dataclass(slots=True)
 class PapermillRelay:
-    """papermill's side of a running notebook: its manager, its log and its files."""
+    """Adapter from the node's messages to papermill's execution manager, log and output files."""
 
     manager: Any
     log_output: bool = False
     files: Mapping[str, Any] = field(default_factory=dict)
     on_message: Callable[[Mapping[str, Any]], None] = lambda message: None
-    """Called with each message from the node."""
 
     def handle_message(self, message: Mapping[str, Any]) -> None:
-        """Show one message of the node."""
+        """Apply one message from the node, then pass it to `on_message`."""
         kind = message["kind"]
         if kind == "cell-start":
             self.manager.cell_start(self.manager.nb.cells[message["cell"]], message["cell"])
@@ -170,7 +162,7 @@ class PapermillRelay:
             file.flush()
 
     def apply_outcome(self, outcome: NotebookOutcome) -> None:
-        """Copy a notebook's results to papermill's."""
+        """Copy the outputs of the executed notebook into papermill's notebook."""
         import nbformat
 
         executed = nbformat.reads(outcome.notebook, as_version=4)
@@ -184,7 +176,7 @@ class PapermillRelay:
 
 
 def copy_results(source: Any, cell: Any) -> None:
-    """Take a cell's results over; papermill's own metadata on it stays."""
+    """Copy the outputs of `source` to `cell`, preserving papermill's metadata."""
     if source.cell_type != "code":
         return
     cell.outputs = [_add_missing_file_hint(output) for output in source.outputs]
@@ -194,7 +186,6 @@ def copy_results(source: Any, cell: Any) -> None:
 
 
 def _add_missing_file_hint(output: Any) -> Any:
-    """Add to the error of a file that is missing on the node what to do about it."""
     if output.output_type == "error":
         hint = missing_file_hint(output.ename, output.evalue, Path.cwd())
         if hint and hint not in output.traceback:
@@ -203,15 +194,22 @@ def _add_missing_file_hint(output: Any) -> Any:
 
 
 class NotebookMonitor:
-    """Runs one notebook on the mesh and sees it through.
+    """Supervisor of one notebook's execution on the mesh.
 
-    Args:
-        mesh: the mesh.
-        replayed: papermill's side.
-        state_file: where the kernel's state is kept; None: it is not.
-        kept: a state to start from.
-        stop: set by whoever wants the notebook stopped.
-        files: what goes along, as `notebook_files` packs it.
+    Parameters
+    ----------
+    mesh : Mesh
+        Connection to submit the notebook on.
+    relay : PapermillRelay
+        Receiver of progress and outputs.
+    state_file : Path, optional
+        Checkpoint file. By default, no checkpoints are taken.
+    checkpoint : NotebookCheckpoint, optional
+        Checkpoint to resume from.
+    stop : threading.Event, optional
+        Stops the notebook when set.
+    files : bytes, optional
+        Result of `pack_files`.
     """
 
     def __init__(
@@ -232,16 +230,18 @@ class NotebookMonitor:
         self._warned: set[str] = set()
 
     def run(self, job: NotebookJob) -> NotebookOutcome:
-        """Run `job`, replay its messages, and return how it ended.
+        """Run `job` to completion, resuming from the latest checkpoint if its node or kernel dies.
 
-        Raises:
-            Interrupted: it was cancelled, or its scheduler is gone.
-            Stopped, KeyboardInterrupt: it was stopped here; what its last cell had printed is in papermill's notebook.
-            DeadKernelError: its kernel died, and there is no state to go on from.
+        Raises
+        ------
+        TaskInterruptedError
+            If the task was cancelled, or the scheduler or too many nodes were lost.
+        NotebookInterrupt, KeyboardInterrupt
+            If the notebook was stopped locally. Its partial output is passed to papermill first.
+        DeadKernelError
+            If the kernel died repeatedly or without a checkpoint.
         """
         from nbclient.exceptions import DeadKernelError
-
-        from computemesh.exceptions import TaskInterruptedError
 
         if self._state_file is not None:
             job = replace(job, max_state_size=config.get_bytes("notebook.max-checkpoint-size"))
@@ -257,18 +257,18 @@ class NotebookMonitor:
                     node_restarts[cell] = node_restarts.get(cell, 0) + 1
                     if node_restarts[cell] > MAX_NODE_RESTARTS:
                         raise TaskInterruptedError(
-                            f"The notebook lost its node {MAX_NODE_RESTARTS} times after cell {cell}"
+                            f"Giving up after {MAX_NODE_RESTARTS} restarts: the node was lost again after cell {cell}."
                         ) from None
-                    logger.warning("The notebook goes on after cell %d", cell)
+                    logger.warning("Resuming the notebook after cell %d", cell)
                 except DeadKernelError as error:
                     cell = self._checkpoint.cell if self._checkpoint else -1
                     kernel_restarts[cell] = kernel_restarts.get(cell, 0) + 1
                     if self._checkpoint is None or kernel_restarts[cell] > MAX_KERNEL_RESTARTS:
                         raise
-                    logger.warning("The kernel died (%s); the notebook goes on after cell %d", error, cell)
+                    logger.warning("The kernel died (%s). Resuming the notebook after cell %d", error, cell)
 
     def _prepare_attempt(self, job: NotebookJob) -> NotebookJob:
-        """Return `job` as it is to start: after the last finished cell whose state is kept."""
+        """Reset the per-attempt state, and adjust `job` to start from the latest checkpoint."""
         import nbformat
 
         self._node, self._received = "", 0
@@ -287,7 +287,6 @@ class NotebookMonitor:
         import dask
         from distributed import CancelledError
 
-        from computemesh.exceptions import TaskInterruptedError
         from computemesh.kernel.client.futures import scheduler_lost_error
 
         client = self._mesh.client
@@ -310,7 +309,7 @@ class NotebookMonitor:
             except CancelledError as error:
                 connection_error = scheduler_lost_error(error, self._mesh.disconnected_at)
                 if connection_error is None and self._checkpoint is not None:
-                    # The node that held the state has died with the one copy that Dask had of it; here is another.
+                    # The only scattered copy of the state was lost with its node. Resubmit with the local copy.
                     raise NotebookNodeLostError from None
                 raise connection_error or TaskInterruptedError("The notebook was cancelled") from None
             while self._received < outcome.messages:
@@ -320,8 +319,6 @@ class NotebookMonitor:
             raise TaskInterruptedError(f"The notebook was interrupted on node {outcome.node}")
         self._relay.apply_outcome(outcome)
         return outcome
-
-    # ------------------------------------------------------------ what the node reports
 
     def _receive(self, messages: SimpleQueue[dict[str, Any]], timeout: float) -> bool:
         try:
@@ -340,9 +337,9 @@ class NotebookMonitor:
 
     def _handle_start(self, node: str, permit: str) -> None:
         if self._node:
-            logger.warning("The notebook starts again, on node %s; it was on %s", node, self._node)
+            logger.warning("The notebook restarted on node %s (previously on %s)", node, self._node)
         else:
-            logger.info("The notebook runs on node %s", node)
+            logger.info("Running the notebook on node %s", node)
         should_resume = bool(self._node) and self._checkpoint is not None
         self._node, self._received = node, 1
         if permit:
@@ -353,34 +350,33 @@ class NotebookMonitor:
             raise NotebookNodeLostError
 
     def _fetch_checkpoint(self, message: Mapping[str, Any]) -> None:
-        """Fetch the state that the node has saved; when that fails, the one before it stays."""
+        """Fetch and store a saved kernel state. On failure, keep the previous checkpoint."""
         for name, reason in message["unsaved"].items():
             if name not in self._warned:
                 self._warned.add(name)
-                logger.warning("The notebook's state is not kept while it has `%s`: %s", name, reason)
+                logger.warning("Skipping checkpoints while `%s` cannot be saved: %s", name, reason)
         if not message["bytes"] or self._state_file is None:
             return
         try:
             state = self._fetch_file(message["file"])
             if len(state) != message["bytes"]:
-                raise OSError(f"{len(state)} of {message['bytes']} bytes came")  # noqa: TRY301 - as any other failure
-        except Exception as error:  # whatever it was, the notebook goes on without this state
-            logger.info("The state after cell %d could not be fetched: %s", message["cell"], error)
+                raise OSError(f"Received {len(state)} of {message['bytes']} bytes")  # noqa: TRY301
+        except Exception as error:  # a failed checkpoint must not fail the notebook
+            logger.info("Could not fetch the checkpoint after cell %d: %s", message["cell"], error)
             return
         self._checkpoint = NotebookCheckpoint.from_notebook(self._relay.manager.nb, message["cell"], state)
         write_checkpoint(self._checkpoint, self._state_file)
 
     def _fetch_large_cell(self, file: str) -> str:
-        """Fetch a finished cell that was too large for a message; without it no state from here on is whole."""
+        """Fetch a cell that exceeded the message size. Without it, later checkpoints would lack its output."""
         try:
             return self._fetch_file(file).decode()
-        except Exception as error:  # the node may be gone, or the file
-            logger.info("A large output could not be fetched, so the notebook's state is not kept further: %s", error)
+        except Exception as error:
+            logger.info("Disabling checkpoints, because a large cell output could not be fetched: %s", error)
             self._state_file = None
             return ""
 
     def _fetch_file(self, file: str) -> bytes:
-        """Return a file of the node's, part by part; a part that is not full is the last."""
         address, chunks = self._worker_address(), list[bytes]()
         while not chunks or len(chunks[-1]) == CHUNK_SIZE:
             start = CHUNK_SIZE * len(chunks)
@@ -388,26 +384,23 @@ class NotebookMonitor:
         return b"".join(chunks)
 
     def _worker_address(self) -> str:
-        """Return the address of the node's worker."""
         workers = self._mesh.client.scheduler_info(n_workers=-1)["workers"]
         return next(
             (address for address, metadata in workers.items() if format_worker_name(metadata["name"]) == self._node), ""
         )
-
-    # ------------------------------------------------------------ stopping
 
     def _check_stop(self) -> None:
         if self._stop.is_set():
             raise NotebookInterrupt
 
     def _interrupt(self, job: NotebookJob, future: Any, messages: SimpleQueue[dict[str, Any]]) -> None:
-        """Interrupt the running cell and take over what it had shown, within the grace period."""
+        """Interrupt the current cell, and collect its partial output if it stops within the grace period."""
         from computemesh.kernel.magics.execution import interrupt_runs
 
         if threading.current_thread() is threading.main_thread():
-            print("Interrupted: stopping the notebook on its node", file=sys.stderr)
+            print("Interrupted: stopping the remote notebook", file=sys.stderr)
         deadline = time.monotonic() + config.get_seconds("notebook.interrupt-grace") + SHUTDOWN_TIMEOUT
-        with contextlib.suppress(Exception):  # the mesh may be gone, which stops nobody from stopping
+        with log_and_suppress(Exception):  # stopping must succeed even if the mesh is unreachable
             interrupt_runs(self._mesh, job.run, [future.key])
             while not future.done() and time.monotonic() < deadline:
                 self._receive(messages, 0.1)
@@ -418,7 +411,7 @@ class NotebookMonitor:
 
 @contextlib.contextmanager
 def _stop_on_sigterm() -> Iterator[None]:
-    """Let SIGTERM stop the notebook as Ctrl-C does, where signals come to this thread."""
+    """Handle SIGTERM like Ctrl-C, then exit. Has no effect outside the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return

@@ -1,5 +1,6 @@
-"""Runs a whole notebook on a node, for ``papermill --engine mesh``. This module must never import papermill:
-papermill loads its engines while it is itself being imported, and a node that came first would break it.
+"""Node side of a remote notebook: execute it with nbclient, report progress and save kernel states.
+
+Do not import papermill here. It loads its engines during import, which causes a circular import on the node.
 """
 
 from __future__ import annotations
@@ -34,22 +35,17 @@ from computemesh.runtime.output import current_emitter
 from computemesh.security.credentials import HOME_VARIABLE
 from computemesh.security.delegation import delegated_identity, in_task, request_delegated_identity
 
-logger = logging.getLogger("computemesh.kernel")
-
-# Starts a notebook's kernel on a node by a fork, where the process that would start it has its modules already.  A
-# fresh interpreter needs most of a second of CPU to import IPython's kernel; a fork needs a few milliseconds. What
-# the forking process is beside that (a task in a capsule) must not reach the kernel: the child gives up its
-# descriptors, and the modules that hold such state are forgotten there and imported anew when they are wanted.
+logger = logging.getLogger(__name__)
 
 
 PYTHON_COMMAND = re.compile(r"python(3(\.\d+)?)?")
-"""What a kernelspec may call the interpreter that runs it."""
+"""Kernelspec commands that refer to the current interpreter."""
 TASK_STATE_PACKAGES = frozenset({"computemesh", "dask", "distributed"})
-"""Packages whose modules know of the task that forks."""
+"""Packages that hold state of the parent task. The kernel imports them afresh."""
 
 
 def parse_kernel_command(command: Sequence[str]) -> list[str] | None:
-    """Return the arguments of an IPython kernel that `command` starts with this interpreter; None for any other."""
+    """Return the kernel arguments if `command` starts ipykernel in this interpreter, otherwise None."""
     if not command:
         return None
     same_interpreter = command[0] == sys.executable or PYTHON_COMMAND.fullmatch(command[0])
@@ -61,10 +57,10 @@ def parse_kernel_command(command: Sequence[str]) -> list[str] | None:
 
 
 class ForkProvisioner(LocalProvisioner):
-    """Starts kernels like jupyter_client's own provisioner, by a fork where it can."""
+    """Provisioner that forks IPython kernels and starts other kernels as subprocesses."""
 
     async def launch_kernel(self, cmd: list[str], **kwargs: Any) -> Any:
-        """Start the kernel; called by jupyter_client."""
+        """Start the kernel and return its connection info."""
         arguments = parse_kernel_command(cmd) if hasattr(os, "fork") else None
         if arguments is None:
             return await super().launch_kernel(cmd, **kwargs)
@@ -75,7 +71,7 @@ class ForkProvisioner(LocalProvisioner):
 
 
 class ForkedKernelProcess:
-    """A forked child, with what jupyter_client asks of a `subprocess.Popen`."""
+    """Forked kernel with the subset of the `subprocess.Popen` interface that jupyter_client uses."""
 
     stdin = stdout = stderr = None
 
@@ -85,7 +81,7 @@ class ForkedKernelProcess:
 
     @classmethod
     def start(cls, arguments: Sequence[str], environment: Mapping[str, str], directory: str) -> ForkedKernelProcess:
-        """Fork a kernel that works in `folder`."""
+        """Fork a kernel with `directory` as its working directory."""
         # The kernel would otherwise write the task's buffered output a second time.
         sys.stdout.flush()
         sys.stderr.flush()
@@ -95,7 +91,7 @@ class ForkedKernelProcess:
         return cls(pid)
 
     def poll(self) -> int | None:
-        """Return the exit code once it has ended."""
+        """Return the exit code, or None if the process is running."""
         if self.returncode is None:
             with contextlib.suppress(ChildProcessError):
                 pid, status = os.waitpid(self.pid, os.WNOHANG)
@@ -104,11 +100,7 @@ class ForkedKernelProcess:
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait for its end and return the exit code.
-
-        Raises:
-            subprocess.TimeoutExpired: it has not ended after `timeout` seconds.
-        """
+        """Wait for the exit code. Raise `subprocess.TimeoutExpired` after `timeout` seconds."""
         deadline = None if timeout is None else time.monotonic() + timeout
         while (code := self.poll()) is None:
             if deadline is not None and time.monotonic() > deadline:
@@ -117,16 +109,16 @@ class ForkedKernelProcess:
         return code
 
     def send_signal(self, signum: int) -> None:
-        """Send it a signal, if it is still there."""
+        """Send a signal unless the process has exited."""
         if self.poll() is None:
             os.kill(self.pid, signum)
 
     def terminate(self) -> None:
-        """Ask it to end."""
+        """Send SIGTERM."""
         self.send_signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """End it."""
+        """Send SIGKILL."""
         self.send_signal(signal.SIGKILL)
 
 
@@ -143,14 +135,14 @@ def _kernel_main(arguments: Sequence[str], environment: Mapping[str, str], direc
         sys.argv = ["ipykernel_launcher", *arguments]
         from ipykernel.kernelapp import IPKernelApp
 
-        # By this the kernel notices the end of its parent.
+        # parent_handle makes the kernel exit when its parent dies.
         app = IPKernelApp.instance(parent_handle=parent)
         app.initialize(list(arguments))
         app.start()
         code = 0
     except SystemExit as error:
         code = error.code if isinstance(error.code, int) else int(error.code is not None)
-    except BaseException:  # nothing may unwind into the frames of the task
+    except BaseException:  # the child must never return into the parent task's code
         sys.excepthook(*sys.exc_info())
     finally:
         with contextlib.suppress(BaseException):
@@ -159,16 +151,15 @@ def _kernel_main(arguments: Sequence[str], environment: Mapping[str, str], direc
 
 
 def _detach_descriptors() -> None:
-    """Let all but the standard streams lead nowhere.
+    """Redirect all file descriptors except stdout and stderr to /dev/null.
 
-    They are not closed: their numbers would be given out anew, and closed by objects of the task that believe them
-    theirs.
+    Closing them would be unsafe: their numbers would be reused, and inherited objects could close them again.
     """
     devnull = os.open(os.devnull, os.O_RDWR)
     os.dup2(devnull, 0)
     for descriptor in [int(entry.name) for entry in Path("/dev/fd").iterdir()]:
         if descriptor > 2:
-            with contextlib.suppress(OSError):  # the listing's own is closed by now
+            with contextlib.suppress(OSError):  # the descriptor used to list /dev/fd is already closed
                 os.fstat(descriptor)
                 os.dup2(devnull, descriptor, inheritable=False)
 
@@ -185,24 +176,24 @@ def _reset_process_state() -> None:
         if name.partition(".")[0] in TASK_STATE_PACKAGES:
             del sys.modules[name]
     if "numpy.random" in sys.modules:
-        # A fork inherits the generator's state; two kernels of one task would draw the same numbers.
+        # Reseed, or all kernels forked from one task would generate the same numbers.
         sys.modules["numpy.random"].seed()
 
 
 MAX_MESSAGE_BYTES = 256_000
-"""A finished cell with larger outputs is reported without them; they come with the notebook."""
-SAVE_BUDGET_SECONDS, SAVE_BUDGET_FRACTION = 5.0, 1 / 3
-"""What keeping a notebook's state may take of its time: some seconds at once, and a share of what has passed."""
+"""Larger cells are reported without their outputs, which arrive with the final notebook."""
+SAVE_BUDGET_SECONDS = 5.0
+SAVE_BUDGET_FRACTION = 1 / 3
+"""Checkpoints may take `SAVE_BUDGET_SECONDS` plus this fraction of the elapsed time."""
 FETCH_TIMEOUT = 10.0
-"""How long a cell waits at most for its owner to have the state before it. A large one takes longer; what was waited
-counts as time that saving took."""
+"""Seconds that the next cell waits for the client to fetch a state. The wait counts toward the budget."""
 START_PERMIT_TIMEOUT = 30.0
 SETUP_MAGICS = ("load_ext", "matplotlib", "config", "autoreload", "aimport", "env", "set_env", "precision")
-"""Line magics that set something up in the kernel which its state does not hold: run again on resuming."""
+"""Line magics that are replayed on resume, because their effects are not part of the saved state."""
 
 
 class _ReportingClient(NotebookClient):
-    """Executes like nbclient and reports each cell."""
+    """Notebook client that reports each cell and saves the kernel state between cells."""
 
     def __init__(self, job: NotebookJob, directory: Path, environment: dict[str, str], **options: Any) -> None:
         import nbformat
@@ -215,12 +206,12 @@ class _ReportingClient(NotebookClient):
         self.sent = 0
 
     def report(self, **message: Any) -> None:
-        """Send one message to the notebook's owner."""
+        """Send a message to the `NotebookMonitor`."""
         self._emit(self._job.topic, {"run": self._job.run, "number": self.sent, **message})
         self.sent += 1
 
     def run_cells(self, state: bytes | None) -> None:
-        """Execute the cells in order, until one fails, as papermill does."""
+        """Restore `state` if given, then execute cells up to the first failure."""
         self.reset_execution_trackers()
         self._prepare_kernel()
         with self.setup_kernel(env=self._environment):
@@ -247,10 +238,9 @@ class _ReportingClient(NotebookClient):
             self.set_widgets_metadata()
 
     def _prepare_kernel(self) -> None:
-        """Start the kernel fast, and reach it through sockets in a folder of its own, where there are such.
+        """Use a forked kernel and Unix sockets where possible.
 
-        Kernels that start at the same moment on one machine would take each other's ports, and a port is open to
-        everybody there.
+        With TCP, kernels that start concurrently race for ports, and every local user can connect.
         """
         self.create_kernel_manager()
         if in_own_process():
@@ -265,13 +255,11 @@ class _ReportingClient(NotebookClient):
         text = json.dumps(self.nb.cells[index])
         content_file = ""
         if len(text) > MAX_MESSAGE_BYTES and self._job.max_state_size:
-            # A notebook that goes on elsewhere needs it there.
+            # The client must fetch this output now, to include it in checkpoints.
             content_file = str(self._states.cell_file(index))
             Path(content_file).write_text(text, "utf-8")
         content = text if len(text) <= MAX_MESSAGE_BYTES else ""
         self.report(kind="cell-end", cell=index, error=error, content=content, content_file=content_file)
-
-    # ------------------------------------------------------------ the kernel's state
 
     def _save_state(self, index: int) -> None:
         if not self._states.is_due(time.monotonic()):
@@ -297,26 +285,22 @@ class _ReportingClient(NotebookClient):
         return str(self.resources["metadata"]["path"])
 
     def _call_in_kernel(self, call: str) -> dict[str, Any]:
-        """Call a function of `notebook_state` in the kernel and return what it returns.
-
-        Raises:
-            RuntimeError: it raised, or the kernel has no ComputeMesh.
-        """
+        """Evaluate a call to a `kernel_state` function inside the kernel, and return its result."""
         expression = f"__import__('computemesh.kernel.notebook.kernel_state', fromlist=['save']).{call}"
         message_id = self.kc.execute("", silent=True, store_history=False, user_expressions={"result": expression})
         reply = self.wait_for_reply(message_id)["content"].get("user_expressions", {}).get("result", {})
         if reply.get("status") != "ok":
             raise RuntimeError(
-                f"The kernel's state cannot be kept: {reply.get('ename', 'no answer')}: {reply.get('evalue', '')}"
+                f"Cannot save or restore the kernel state: {reply.get('ename', 'no reply')}: {reply.get('evalue', '')}"
             )
         return dict(ast.literal_eval(reply["data"]["text/plain"]) or {})
 
     def process_message(self, msg: Any, cell: Any, cell_index: int) -> Any:
-        """Take one message of the kernel; pass printed text on when it is wanted live."""
+        """Process a kernel message, and stream its text if the job requests it."""
         output = super().process_message(msg, cell, cell_index)
         if output and self._job.live_text:
             if output.output_type == "stream":
-                # A later message extends the same output, so the text is the message's own.
+                # Take the text from the message, because an output can accumulate several messages.
                 self.report(kind="text", stream=output.name, text=msg["content"]["text"])
             elif "data" in output and "text/plain" in output.data:
                 self.report(kind="text", stream="display", text=str(output.data["text/plain"]))
@@ -324,7 +308,7 @@ class _ReportingClient(NotebookClient):
 
 
 class _StateFiles:
-    """The files of saved states, of which the newest two are kept, and when it is time for another."""
+    """Rotation and time budget of saved kernel states."""
 
     def __init__(self, directory: Path, limit: int) -> None:
         self._directory, self._limit = directory, limit
@@ -339,7 +323,7 @@ class _StateFiles:
         self._spent += seconds
 
     def wait_until_read(self, file: Path) -> None:
-        """Wait for the owner to have the state, so that not even the next cell's crash loses it."""
+        """Wait until the client has fetched `file`, so that a crash in the next cell cannot lose it."""
         deadline = time.monotonic() + FETCH_TIMEOUT
         while not fetched_marker(file).exists() and time.monotonic() < deadline:
             time.sleep(0.005)
@@ -353,7 +337,7 @@ class _StateFiles:
 
     def next_file(self) -> Path:
         self._count += 1
-        # The newest may just be read from elsewhere.
+        # Keep the previous state, which the client may still be reading.
         (self._directory / f"state-{self._count - 2}").unlink(missing_ok=True)
         return self._directory / f"state-{self._count}"
 
@@ -366,7 +350,11 @@ def _find_setup_magics(cell: Any) -> list[str]:
 
 
 def execute(job: NotebookJob, state: bytes | None, files: bytes) -> NotebookOutcome:
-    """Do what `notebook_job.run_notebook` says."""
+    """Run a notebook in a new kernel, in a temporary directory that contains `files`.
+
+    The kernel is first restored to `state`, if given. As in papermill, a failing cell stops the notebook and its error
+    is recorded in the outputs.
+    """
     node = node_name()
     scope = InterruptScope(job.run)
     with (
@@ -380,7 +368,7 @@ def execute(job: NotebookJob, state: bytes | None, files: bytes) -> NotebookOutc
             _kernel_environment(Path(state_directory)),
             kernel_name=_resolve_kernel_name(job.kernel_name),
             resources={"metadata": {"path": directory}},
-            # Not asked to save anything: a stopped notebook must leave no kernel behind.
+            # Skip the graceful shutdown, so that an interrupted notebook cannot leak its kernel.
             shutdown_kernel="immediate",
             **job.options,
         )
@@ -403,9 +391,9 @@ def execute(job: NotebookJob, state: bytes | None, files: bytes) -> NotebookOutc
 
 
 def _kernel_environment(directory: Path) -> dict[str, str]:
-    """Return the kernel's environment, in which it uses the mesh as the user that it runs for.
+    """Return an environment in which the kernel connects to the mesh as the submitting user.
 
-    Where that is refused it finds no mesh at all, never the identity of this machine's owner.
+    If delegation is denied, the kernel gets no credentials. It must never use those of the node's owner.
     """
     if not in_task():
         return dict(os.environ)
@@ -413,7 +401,7 @@ def _kernel_environment(directory: Path) -> dict[str, str]:
     try:
         identity = delegated_identity()
     except RequestRejectedError as error:
-        logger.warning("The notebook cannot use the mesh itself: %s", error)
+        logger.warning("The notebook will not be able to submit tasks: %s", error)
     else:
         home = identity.directory.parent
         CertificateRenewer(identity, request_delegated_identity).start()
@@ -421,22 +409,22 @@ def _kernel_environment(directory: Path) -> dict[str, str]:
 
 
 def _wait_for_permit(permit: Path) -> None:
-    """Wait until the notebook's owner lets it begin.
+    """Wait for the client's permission to start.
 
-    When a node dies Dask runs the task again from its top, where the owner may have a state to go on from: then it
-    cancels this run and starts another. Nothing must have run by then.
+    After a node failure, Dask reruns the original task. A client with a checkpoint denies that attempt and submits a
+    new one, so that completed cells do not run twice.
     """
     deadline = time.monotonic() + START_PERMIT_TIMEOUT
     while not permit.exists():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"Whoever started this notebook did not answer within {START_PERMIT_TIMEOUT:g} s")
+            raise TimeoutError(f"The client did not confirm the notebook's start within {START_PERMIT_TIMEOUT:g} s.")
         time.sleep(0.01)
     if permit.read_text() == DENIED:
-        raise RuntimeError("The notebook goes on in another run")
+        raise RuntimeError("This attempt was superseded by one that resumes from a checkpoint.")
 
 
 def _resolve_kernel_name(name: str) -> str:
-    """Return the kernel of that name, or Python's own where the node has none of that name."""
+    """Return `name` if that kernel is installed on this node, otherwise ``python3``."""
     from jupyter_client.kernelspec import KernelSpecManager
 
     return name if name in KernelSpecManager().find_kernel_specs() else "python3"

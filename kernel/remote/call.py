@@ -1,6 +1,6 @@
-"""Runs one call on a node: what `mesh.submit`, `mesh.map`, the executor and joblib's backend send there.
+"""Serialization and remote execution of function calls, for `mesh.submit`, `mesh.map` and the integrations.
 
-Function and arguments come as opaque bytes, so that a scheduler that lacks the notebook's modules never reads them.
+Calls are sent as opaque bytes, because the scheduler may lack the modules needed to unpickle them.
 """
 
 from __future__ import annotations
@@ -18,18 +18,15 @@ from computemesh.kernel.remote.tracebacks import first_line
 from computemesh.kernel.serialization.pickler import Packed, Packer, unpack
 
 FUNCTION_KEY = "__mesh_function__"
-"""The name under which the function travels among the keywords of its call."""
+"""Key of the function in the serialized keyword arguments."""
 _ARGUMENTS_KEY = "__mesh_arguments__"
 
 
 def run_call(function: bytes, values: Sequence[Any], arguments: bytes, argument_values: Sequence[Any]) -> Any:
-    """Unpack a call and run it: coroutines are awaited, a generator's items become a list.
+    """Deserialize and run a call.
 
-    Args:
-        function: the packed function, the keywords that all its calls share, and its files.
-        values: what the futures in `function` came to.
-        arguments: this call's packed arguments, possibly with their own copy of the function and keywords.
-        argument_values: what the futures in `arguments` came to.
+    `function` and `arguments` come from `pack_function` and `pack_arguments`. `values` and `argument_values` are the
+    results of the futures that they contain.
     """
     keywords = unpack(function, {"__name__": "__main__"}, values)
     keywords |= unpack(arguments, {"__name__": "__main__"}, argument_values)
@@ -40,9 +37,9 @@ def run_call(function: bytes, values: Sequence[Any], arguments: bytes, argument_
 
 
 def resolve_result(result: Any) -> Any:
-    """Return what a call came to, once a coroutine has been awaited and a generator run to its end."""
+    """Await a coroutine or collect a generator into a list. Return other values unchanged."""
     if inspect.iscoroutine(result):
-        # A loop of its own, so that it does not hold up the worker's.
+        # Use a new event loop, so that user code cannot block the worker's loop.
         return asyncio.run(result)
     if inspect.isgenerator(result):
         return list(result)
@@ -52,15 +49,10 @@ def resolve_result(result: Any) -> Any:
 def pack_function(
     function: Callable[..., Any], keywords: Mapping[str, Any], uploader: Uploader, uploads: Uploads
 ) -> Packed:
-    """Pack what all calls of one submission share.
-
-    Raises:
-        InvalidRequirementError: the function cannot run as a task.
-        SerializationError: it, or a keyword, cannot travel; named.
-    """
+    """Serialize the function, keyword arguments and files that are common to all calls of a submission."""
     if inspect.isasyncgenfunction(function):
         raise InvalidRequirementError(
-            f"{get_function_name(function)} is an async generator, which cannot run as a task: return a list"
+            f"{get_function_name(function)} is an async generator and cannot be a task. Return a list instead."
         )
     return uploader.upload(with_files(_create_packer(function, keywords).finish(named=True), uploads))
 
@@ -72,27 +64,10 @@ def pack_arguments(
     shared_keywords: Mapping[str, Any],
     shared: Packed,
 ) -> Packed:
-    """Serialize the arguments of one call.
+    """Serialize the arguments of one call. `shared` is the result of `pack_function`.
 
-    Parameters
-    ----------
-    function, args, kwargs
-        The call.
-    shared_keywords
-        Keyword arguments of all calls in the submission.
-    shared
-        The result of `packed_function` for `function` and `shared_keywords`.
-
-    Returns
-    -------
-    Packed
-        The arguments. If they share a global variable with `shared`, the function and `shared_keywords` are included,
-        because separate pickles would get separate copies of that variable.
-
-    Raises
-    ------
-    SerializationError
-        An argument cannot be serialized.
+    If the arguments share a global variable with `shared`, the function and `shared_keywords` are included, because
+    separate pickles would get separate copies of that variable.
     """
     packed = _add_arguments(Packer({}, local_modules=True), function, args, kwargs)
     if packed.mutable_globals & shared.copied_globals or shared.mutable_globals & packed.copied_globals:
@@ -119,7 +94,7 @@ def _add_arguments(
 
 
 def get_function_name(target: Any) -> str:
-    """Return what a function is called, for a sentence."""
+    """Return a callable's name for error messages, unwrapping partials."""
     while hasattr(target, "func"):
         target = target.func
     return getattr(target, "__qualname__", None) or repr(target)
@@ -141,8 +116,8 @@ def _argument_error(
         except Exception as argument_error:  # pickling runs the user's own code
             kind = type(value).__qualname__
             return SerializationError(
-                f"Cannot send argument {name} of `{get_function_name(function)}`, a {kind}, to the mesh: {first_line(argument_error)}. Make "
-                "it inside the function, or send what it is made from"
+                f"Cannot send argument {name} of `{get_function_name(function)}`, a {kind}, to the mesh: "
+                f"{first_line(argument_error)}. Create it inside the function instead."
             )
     return SerializationError(
         f"Cannot send the arguments of `{get_function_name(function)}` to the mesh: {first_line(error)}"
@@ -150,11 +125,7 @@ def _argument_error(
 
 
 def run_locally(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Run a call in this process as a node would: on copies, and with a copy of the result.
-
-    Raises:
-        SerializationError: the function, an argument or the result cannot travel.
-    """
+    """Run a call in this process, serializing its function, arguments and result as a remote call would."""
     namespace: dict[str, Any] = {"__name__": "__main__"}
     packed = _add_arguments(_create_packer(function, {}), function, args, kwargs)
     call = unpack(packed.data, namespace, [future.result() for future in packed.futures])

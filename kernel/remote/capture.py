@@ -1,4 +1,4 @@
-"""Catches what a cell prints and displays on a node, and sends it to the notebook in small batches."""
+"""Redirection of stdout, stderr and rich output to a run's `OutputSink`."""
 
 from __future__ import annotations
 
@@ -29,26 +29,18 @@ from computemesh.kernel.remote.mime import WIDGET_MIME_TYPE, format_mime
 from computemesh.runtime.checkpoints import format_progress
 from computemesh.utils.import_hooks import when_imported
 
-# Lets code that imports IPython's ``display`` on a node reach the notebook.  Without a shell IPython's ``display``
-# only prints. Its functions are replaced, once IPython is there, by ones that ask whether a cell is running in this
-# thread; outside cells they do what they always did.
-
-
 _DISPLAY_MODULE = "IPython.core.display_functions"
 
 
 @functools.cache
 def patch_ipython() -> None:
-    """Replace IPython's display functions in this process now, or as soon as somebody imports them."""
+    """Patch IPython's display functions on import. Without a shell, the originals only print text."""
     when_imported(_DISPLAY_MODULE, _replace_display_functions)
 
 
 @functools.cache
 def patch_tqdm() -> None:
-    """Let ``tqdm.notebook`` draw its bars as text in this process: its widgets would need a kernel beside them.
-
-    The notebook shows such bars live. Not for the notebook's own process, where widgets work.
-    """
+    """Make ``tqdm.notebook`` use text bars, because its widgets need a local kernel."""
     when_imported("tqdm.notebook", _use_text_bars)
 
 
@@ -100,16 +92,12 @@ def _dispatch_on_sink(original: Callable[..., Any], replacement: Callable[..., A
     return wrapper
 
 
-# Catches what a capsule's process writes past Python: C libraries and subprocesses, on descriptors 1 and 2.  Only for
-# a process that has one task: the descriptors belong to the whole process.
-
-
 _READ_SIZE = 65_536
 _LINE_BUFFERED = 1
 
 
 class DescriptorCapture:
-    """Passes what is written to descriptors 1 and 2 to `text`, as (``stdout`` or ``stderr``, text)."""
+    """Capture of file descriptors 1 and 2 that calls ``on_text(stream_name, text)``."""
 
     def __init__(self, on_text: Callable[[str, str], None]) -> None:
         self._on_text = on_text
@@ -121,7 +109,7 @@ class DescriptorCapture:
         self._reader = threading.Thread(target=self._read, name="cell-descriptors", daemon=True)
 
     def start(self) -> None:
-        """Take both descriptors over."""
+        """Redirect both descriptors to pipes and start reading."""
         for descriptor, stream in ((1, "stdout"), (2, "stderr")):
             self._saved[descriptor] = os.dup(descriptor)
             read, write = os.pipe()
@@ -134,19 +122,19 @@ class DescriptorCapture:
         self._reader.start()
 
     def drain(self) -> None:
-        """Pass on what has been written so far; called before Python's own text, so that the order stays."""
+        """Forward pending output synchronously. Call this before writing Python output to preserve the order."""
         with self._lock:
             for pipe, stream in self._pipes.items():
                 while data := _read_available(pipe):
                     self._on_text(stream, self._decoders[stream].decode(data))
 
     def flush(self) -> None:
-        """Pass on all that has been written, C's own buffers too."""
+        """Flush the C stdio buffers and forward pending output."""
         _flush_c()
         self.drain()
 
     def stop(self) -> None:
-        """Give the descriptors back and pass on the rest."""
+        """Restore the descriptors and forward the remaining output."""
         _flush_c()
         for descriptor, saved in self._saved.items():
             os.dup2(saved, descriptor)
@@ -154,7 +142,7 @@ class DescriptorCapture:
         os.write(self._wake[1], b".")
         self._reader.join(5.0)
         self.drain()
-        # A process that the cell has left running may still hold the other ends; it ends with the capsule.
+        # Do not wait for EOF: a leftover subprocess may hold the write ends until the task process exits.
         for pipe in (*self._pipes, *self._wake):
             os.close(pipe)
         self._pipes = {}
@@ -175,7 +163,7 @@ def _read_available(pipe: int) -> bytes:
 
 
 def _line_buffer_c() -> None:
-    """Let C's printf arrive line by line, as on a terminal; into a pipe it would wait for 4 KB."""
+    """Make C's stdout line-buffered. It is block-buffered by default when writing to a pipe."""
     with suppress(OSError, AttributeError, ValueError):
         _libc().setvbuf(ctypes.c_void_p.in_dll(_libc(), "stdout"), None, _LINE_BUFFERED, 1024)
 
@@ -190,11 +178,8 @@ def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None)
 
 
-# Sends Python's warnings from a cell to the notebook as such, so that it can show each once however many runs.
-
-
 def patch_warnings() -> None:
-    """Replace `warnings.showwarning` once for this process; outside cells it does what it always did."""
+    """Send warnings as structured messages, so that the client can deduplicate them across runs."""
     original: Any = warnings.showwarning
     if getattr(original, "of_mesh", False):
         return
@@ -228,15 +213,12 @@ def patch_warnings() -> None:
     warnings.showwarning = show
 
 
-# Lets Jupyter widgets that are made on a node be seen in the notebook.  A widget speaks with its model in the page
-# through a comm: messages ``comm_open``, ``comm_msg`` and ``comm_close`` of Jupyter's messaging protocol. A node has
-# no kernel to send them, so they travel with the run's output, and the notebook's own kernel says them to the page
-# (`page_widgets`). One way only: the node hears nothing of what somebody does with the widget.
-
-
 @functools.cache
 def patch_widgets() -> None:
-    """Do so in this process, once widgets are imported. Not for the notebook's own, where they have a kernel."""
+    """Send the comm messages of Jupyter widgets with the run's output.
+
+    The client's kernel forwards them to the frontend. User interaction is not sent back to the node.
+    """
     when_imported("comm", _replace_comms)
 
 
@@ -246,7 +228,7 @@ def _replace_comms() -> None:
     original = comm.create_comm
 
     class NodeComm(comm.BaseComm):
-        """A comm whose messages go with the output of the run that says them."""
+        """Comm that publishes to the current sink."""
 
         def publish_msg(
             self, msg_type: str, data: Any = None, metadata: Any = None, buffers: Any = None, **keys: Any
@@ -273,9 +255,9 @@ def _replace_comms() -> None:
 
 BATCH_SECONDS = 0.05
 BATCH_CHARACTERS = 16_000
-"""A live message is at most about this long, since the scheduler keeps the last thousand of a topic."""
+"""Maximum text per message. It bounds scheduler memory, which holds the last 1000 events of a topic."""
 MAX_MESSAGE_BYTES = 64_000
-"""A larger display travels with the result instead."""
+"""Larger displays are deferred and returned with the result."""
 
 _sink: ContextVar[OutputSink | None] = ContextVar("computemesh_sink", default=None)
 _process_sink: OutputSink | None = None
@@ -283,7 +265,7 @@ _process_descriptors: DescriptorCapture | None = None
 
 
 class OutputSink:
-    """Where the output of one run goes."""
+    """Thread-safe buffer that sends the output of one run to the client in batches."""
 
     def __init__(
         self, emit: Callable[[str, Mapping[str, Any]], None], topic: str, run: str, index: int, node: str
@@ -302,26 +284,26 @@ class OutputSink:
         self._figures_before: frozenset[int] = _open_figures()
         self.sent = 0
         self._offsets: Counter[str] = Counter()
-        """Characters of each stream, and displays: by that it is known what comes twice (`said_again`)."""
+        """Characters sent per stream, and number of displays. The client deduplicates by these offsets."""
         self.deferred: list[dict[str, Any]] = []
         self._widget_updates: dict[str, dict[str, Any]] = {}
-        """The newest states of widgets that were not sent yet, by comm."""
+        """Pending state updates by comm ID."""
         self._defer_widgets = False
-        """A widget was too large to be sent live: what follows it comes after it."""
+        """Set once a widget message is deferred. Later ones are deferred too, to preserve their order."""
 
     def start(self) -> None:
-        """Say that the run has begun, unless that is known."""
+        """Send the start message, unless it has been sent already."""
         with self._lock:
             self._send_start()
 
     def send(self, message: dict[str, Any]) -> None:
-        """Send one message now, after what was printed before it."""
+        """Flush buffered output, then send `message`."""
         with self._lock:
             self._flush()
             self._put(message)
 
     def text(self, stream: str, text: str) -> None:
-        """Take printed text; it leaves within a twentieth of a second."""
+        """Buffer text for at most `BATCH_SECONDS`."""
         with self._lock:
             self._pending.append((stream, text))
             self._characters += len(text)
@@ -332,14 +314,14 @@ class OutputSink:
                 self._flush_soon()
 
     def flush(self) -> None:
-        """Send what waits."""
+        """Send all buffered output."""
         with self._lock:
             self._flush()
 
     def display(
         self, data: dict[str, Any], metadata: dict[str, Any], display_id: str | None = None, update: bool = False
     ) -> None:
-        """Send a rich display; a large one waits for the result."""
+        """Send a MIME bundle, or defer it if it is too large."""
         message: dict[str, Any] = {"kind": "display", "data": data, "metadata": metadata}
         if display_id:
             message |= {"display_id": display_id, "update": update}
@@ -351,7 +333,7 @@ class OutputSink:
             self._offsets["display"] += 1
 
     def widget(self, message: dict[str, Any]) -> None:
-        """Send what a widget says; of states that follow each other quickly, the newest."""
+        """Send a comm message, merging state updates that occur in quick succession."""
         with self._lock:
             data = message["data"]
             if message["msg_type"] != "comm_msg" or data.get("method") != "update" or message["buffers"]:
@@ -374,19 +356,19 @@ class OutputSink:
             self._put(encoded)
 
     def clear(self, wait: bool) -> None:
-        """Clear the cell's output."""
+        """Ask the client to clear the output area."""
         self.send({"kind": "clear", "wait": wait})
 
     def note(self, text: str) -> None:
-        """Say something that the notebook shows once, however many runs say it."""
+        """Send a notice that the client shows once per cell."""
         self.send({"kind": "note", "text": text})
 
     def progress(self, done: float, total: float) -> None:
-        """Tell how far the run is."""
+        """Report the run's progress."""
         self.send({"kind": "progress", "text": format_progress(done, total)})
 
     def show_figures(self) -> None:
-        """Display and close the matplotlib figures that the cell has left open."""
+        """Display and close the open matplotlib figures that this run created."""
         pyplot = sys.modules.get("matplotlib.pyplot")
         if pyplot is None:
             return
@@ -394,10 +376,6 @@ class OutputSink:
             figure = pyplot.figure(number)
             self.display(*format_mime(figure))
             pyplot.close(figure)
-
-    def close(self) -> None:
-        """Send the rest."""
-        self.flush()
 
     def _flush_soon(self) -> None:
         if self._timer is None:
@@ -435,7 +413,6 @@ class OutputSink:
 
 
 def _merge_adjacent(pending: list[tuple[str, str]]) -> list[tuple[str, str]]:
-    """Join neighbouring pieces of the same stream."""
     merged: list[tuple[str, list[str]]] = []
     for stream, text in pending:
         if merged and merged[-1][0] == stream:
@@ -454,11 +431,8 @@ def _open_figures() -> frozenset[int]:
     return frozenset(pyplot.get_fignums()) if pyplot is not None else frozenset()
 
 
-# ---------------------------------------------------------------- streams
-
-
 class _SinkStream(io.TextIOBase):
-    """Stands for ``sys.stdout`` or ``sys.stderr``: a task's text goes to its sink, all else where it went before."""
+    """Replacement for ``sys.stdout`` or ``sys.stderr`` that writes to the current sink, if there is one."""
 
     def __init__(self, name: str, original: Any) -> None:
         self._name = name
@@ -482,7 +456,7 @@ class _SinkStream(io.TextIOBase):
             self.original.flush()
 
     def _write_original(self, text: str) -> None:
-        """Write outside a cell, or in a process that a cell has forked: there whole lines, as others write too."""
+        """Write to the original stream. Forked children share the capture pipe, so they write whole lines."""
         if _process_descriptors is None:
             self.original.write(text)
             return
@@ -515,23 +489,38 @@ _captures_lock = threading.Lock()
 
 
 def current_sink() -> OutputSink | None:
-    """Return the sink of the run that this thread belongs to.
+    """Return the sink of the current run, if any.
 
-    A process that the cell has forked has none: its copy would write into the middle of the parent's messages. What
-    it prints goes to its descriptors, which the parent reads.
+    Forked children get None, because their messages would corrupt the parent's connection. The parent captures their
+    output from the file descriptors.
     """
     sink = _sink.get() or _process_sink
     return sink if sink is None or sink.pid == os.getpid() else None
 
 
 @contextmanager
+def use_sink(sink: OutputSink, all_threads: bool) -> Iterator[None]:
+    """Make `sink` the current sink of this thread, or of the whole process."""
+    global _process_sink
+    token = _sink.set(sink)
+    if all_threads:
+        _process_sink = sink
+    try:
+        yield
+    finally:
+        if all_threads:
+            _process_sink = None
+        _sink.reset(token)
+
+
+@contextmanager
 def shared_capture() -> Iterator[None]:
-    """Let the runs within the block take the process's descriptors over once, not each for itself."""
-    global _process_descriptors  # as in `capturing`
+    """Capture the file descriptors once for all runs of a chunk."""
+    global _process_descriptors
     if not in_own_process():
         yield
         return
-    # Before anybody notes the environment, or each run would seem to have changed it.
+    # Set the variables before the process state is saved, or every run would appear to change the environment.
     _configure_plotting(own_process=True)
     _process_descriptors = DescriptorCapture(_write_to_process_sink)
     _process_descriptors.start()
@@ -546,67 +535,62 @@ def shared_capture() -> Iterator[None]:
 
 
 def _report_starts(stop: threading.Event) -> None:
-    """Say of the run that is going on that it has begun; most have ended before the notebook would care."""
+    """Periodically report the current run as started. Most runs of a chunk are too short to need the message."""
     while not stop.wait(BATCH_SECONDS):
-        sink = _process_sink
+        sink = current_sink()
         if sink is not None:
             sink.start()
 
 
 def _write_to_process_sink(stream: str, text: str) -> None:
-    sink = _process_sink
+    sink = current_sink()
     if sink is not None:
         sink.text(stream, text)
 
 
 @contextmanager
 def capture_output(sink: OutputSink) -> Iterator[None]:
-    """Send what is printed and displayed within the block to `sink`.
+    """Redirect printed and displayed output to `sink`.
 
-    In a process of its own, all threads' output counts, and that of C libraries and subprocesses; in a shared one,
-    only this thread's.
+    A task process captures all threads, C libraries and subprocesses. A worker thread captures only its own output.
     """
-    global _process_sink, _process_descriptors  # one process, one task: that is what a capsule is
+    global _process_descriptors
     own_process = in_own_process()
-    token = _sink.set(sink)
     shared = _process_descriptors
-    if own_process:
-        _process_sink = sink
-        if shared is None:
+    with use_sink(sink, all_threads=own_process):
+        if own_process and shared is None:
             _process_descriptors = DescriptorCapture(sink.text)
             _process_descriptors.start()
-    _replace_streams()
-    _configure_plotting(own_process)
-    patch_ipython()
-    if not _in_a_notebook():
-        patch_tqdm()
-        patch_widgets()
-    patch_warnings()
-    try:
-        yield
-    finally:
-        if _process_descriptors is not None and own_process:
-            _flush_original_streams()
-            if shared is None:
-                _process_descriptors.stop()
-                _process_descriptors = None
-            else:
-                _process_descriptors.flush()
-        _restore_streams()
-        if own_process:
-            _process_sink = None
-        _sink.reset(token)
+        _replace_streams()
+        _configure_plotting(own_process)
+        patch_ipython()
+        # Without a mesh, cells run in the notebook's own process, where widgets already work.
+        if get_shell() is None:
+            patch_tqdm()
+            patch_widgets()
+        patch_warnings()
+        try:
+            yield
+        finally:
+            if _process_descriptors is not None and own_process:
+                _flush_original_streams()
+                if shared is None:
+                    _process_descriptors.stop()
+                    _process_descriptors = None
+                else:
+                    _process_descriptors.flush()
+            _restore_streams()
 
 
 def _flush_original_streams() -> None:
-    """Send what went past us into Python's own streams, such as ``sys.stdout.buffer``."""
+    """Flush output that bypassed `_SinkStream`, such as writes to ``sys.stdout.buffer``."""
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError, AttributeError):
             (stream.original if isinstance(stream, _SinkStream) else stream).flush()
 
 
 def _replace_streams() -> None:
-    global _captures  # counted for the process: the streams are its own
+    global _captures  # concurrent runs share sys.stdout and sys.stderr
     with _captures_lock:
         _captures += 1
         if _captures == 1:
@@ -625,40 +609,31 @@ def _restore_streams() -> None:
                 sys.stderr = sys.stderr.original
 
 
-def _in_a_notebook() -> bool:
-    """Return whether this process is a notebook's own, as where there is no mesh; others may have IPython imported."""
-    module = sys.modules.get("IPython")
-    return module is not None and module.get_ipython() is not None
-
-
 def _configure_plotting(own_process: bool) -> None:
-    """Let matplotlib draw for the notebook, unless this process has chosen its backend already."""
-    if own_process or ("matplotlib.pyplot" not in sys.modules and not _in_a_notebook()):
+    """Select plotting backends that display in the notebook, unless a shared process already has one."""
+    if own_process or ("matplotlib.pyplot" not in sys.modules and get_shell() is None):
         os.environ["MPLBACKEND"] = "module://computemesh.kernel.remote.mpl_backend"
     if "plotly" not in sys.modules:
-        # Else `fig.show()` would look for a browser on the node.
+        # By default, `fig.show()` would try to open a browser on the node.
         os.environ.setdefault("PLOTLY_RENDERER", "plotly_mimetype")
-
-
-# IPython's ``display`` for code that runs on a node.
 
 
 def display(
     *values: Any,
-    include: Any = None,
-    exclude: Any = None,
+    include: Container[str] | None = None,
+    exclude: Container[str] | None = None,
     metadata: dict[str, Any] | None = None,
     transient: dict[str, Any] | None = None,
-    display_id: Any = None,
+    display_id: str | bool | None = None,
     raw: bool = False,
     clear: bool = False,
     update: bool = False,
     **_: Any,
-) -> Any:
-    """IPython's ``display`` for code that runs on a node: what it shows appears in the notebook."""
+) -> DisplayHandle | None:
+    """Display objects in the client's notebook. The parameters are those of ``IPython.display.display``."""
     sink = current_sink()
     if sink is None:
-        # In a process that the cell has forked: its prints come home, its pictures do not.
+        # A forked child can send only text.
         print(*values)
         return None
     if clear:
@@ -679,28 +654,28 @@ def display(
 
 
 class DisplayHandle:
-    """What ``display(…, display_id=True)`` returns."""
+    """Counterpart of ``IPython.display.DisplayHandle`` on a node."""
 
     def __init__(self, display_id: str) -> None:
         self.display_id = display_id
 
     def display(self, value: Any, **kwargs: Any) -> None:
-        """Show `value` anew under the same id."""
+        """Create another display with this ID."""
         display(value, display_id=self.display_id, **kwargs)
 
     def update(self, value: Any, **kwargs: Any) -> None:
-        """Show `value` in place of what was shown."""
+        """Update the displays with this ID."""
         display(value, display_id=self.display_id, update=True, **kwargs)
 
 
 def create_cell_builtins() -> dict[str, Any]:
-    """Return the builtins that a cell sees: Python's, `display` as in a notebook, and nothing that waits for keys."""
+    """Return the builtins for a cell, with `display` added and interactive functions disabled."""
     return {**vars(builtins), "display": display, "input": _no_input, "breakpoint": _no_breakpoint}
 
 
 def _no_input(*_: Any) -> str:
-    raise RuntimeError("input() cannot ask on a node: ask in a cell of its own, and use the answer in the mesh cell")
+    raise RuntimeError("input() cannot read input on a node. Call it in a separate cell without %%mesh.")
 
 
 def _no_breakpoint(*_: Any, **__: Any) -> None:
-    raise RuntimeError("breakpoint() cannot stop on a node: run the cell without %%mesh to step through it")
+    raise RuntimeError("breakpoint() is not supported on a node. Remove %%mesh to debug the cell locally.")

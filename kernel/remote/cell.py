@@ -1,7 +1,7 @@
-"""Runs one cell on a node. This module is what the nodes import: nothing of IPython, nothing heavy.
+"""Dask tasks that execute a ``%%mesh`` cell on a node.
 
-The cell runs in a capsule's main thread, or in a thread of a plain Dask worker; either way in a namespace of its own,
-with what it prints and displays sent live to the notebook.
+Each run gets a fresh namespace. It executes in the main thread of a task process, or in a thread of a plain Dask
+worker, and streams its output to the client.
 """
 
 from __future__ import annotations
@@ -34,61 +34,58 @@ CHUNK_TIME_LIMIT = 0.6
 
 @dataclass(frozen=True, slots=True)
 class CellSpec:
-    """What all runs of one cell have in common."""
+    """Code and settings shared by all runs of a cell."""
 
     source: CellSource
     names: CellNames
     run: str
-    """Tells this run of the cell from all others."""
+    """Unique ID of this cell execution."""
     topic: str
-    """Where output goes."""
+    """Dask event topic for output."""
     target: str = ""
-    """What ``for TARGET in …`` binds; empty for a single run."""
+    """Source of the loop target. Empty if there is no loop."""
     timeout: float | None = None
-    """Seconds after which a run is interrupted."""
+    """Time limit per run in seconds."""
     keep: bool = False
-    """Leave what it binds on the node; see `kept_values`."""
+    """Whether the results stay on the mesh. See `KeptRun`."""
     modules: tuple[tuple[str, str], ...] = ()
-    """Names of installed modules that it reads, with the modules' full names."""
+    """(variable, module name) for the installed modules that the cell reads."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunOutcome:
-    """What one run of a cell came to."""
+    """Result of one run of a cell."""
 
     index: int
     node: str
     names: bytes = b""
-    """The names it bound, packed."""
+    """Serialized variables that the run assigned."""
     modules: dict[str, str] = field(default_factory=dict)
-    """The names that it bound to modules, by the modules' full names."""
+    """Module name of each variable that refers to a module."""
     deleted: tuple[str, ...] = ()
     value: bytes | None = None
-    """The value of the last expression, packed; None without one."""
+    """Serialized value of the last expression, if any."""
     value_display: dict[str, Any] | None = None
-    """How the value shows where it cannot travel."""
+    """MIME bundle of the value, if it is not serializable."""
     skipped: dict[str, str] = field(default_factory=dict)
-    """Names that stayed on the node, and why."""
+    """Error message for each variable that could not be returned."""
     kept: dict[str, Packed | None] = field(default_factory=dict)
-    """What is kept on the node, by ``--keep``, under its name; the value of the last expression as `VALUE`.
-
-    The notebook learns the names alone.
-    """
+    """Variables for ``--keep``, with the last expression under `VALUE_KEY`. The client receives only the keys."""
     deferred: tuple[dict[str, Any], ...] = ()
-    """Displays too large to be sent live."""
+    """Output messages that were too large to stream."""
     messages: int = 0
-    """How many messages were sent live; they may arrive after this."""
+    """Number of streamed messages. Some may reach the client after this outcome."""
     failure: RemoteFailure | None = None
     interrupted: bool = False
     timed_out: bool = False
 
 
 class CellFailedError(Exception):
-    """A run of a cell raised; carries the outcome through Dask, so that Dask counts it as failed and can retry."""
+    """Carrier of a failed run's outcome. Raising it lets Dask mark the task as erred and retry it."""
 
     @property
     def outcome(self) -> RunOutcome:
-        """What the run came to."""
+        """Outcome of the failed run."""
         outcome: RunOutcome = self.args[0]
         return outcome
 
@@ -97,9 +94,9 @@ class CellFailedError(Exception):
         return f"{failure.type_name}: {failure.message}" if failure else "a cell failed"
 
     def __repr__(self) -> str:
-        # Dask writes this into the worker's log, where the cell's values have no business.
+        # Dask logs this repr on the worker, so it must not contain the cell's variables.
         failure = self.outcome.failure
-        return f"{failure.type_name}({failure.message!r})" if failure else "CellFailed()"
+        return f"{failure.type_name}({failure.message!r})" if failure else "CellFailedError()"
 
 
 def run_cell(
@@ -111,19 +108,10 @@ def run_cell(
     item_values: Sequence[Any] = (),
     defer_start: bool = False,
 ) -> RunOutcome:
-    """Run `cell` in this process and return what it came to.
+    """Execute one run of `cell`. Raise `CellFailedError` if it fails.
 
-    Args:
-        cell: what to run.
-        shared: the packed names that the cell reads.
-        item: the packed item of the loop, if it is one.
-        index: which run of the cell this is.
-        shared_values: what the Dask futures in `shared` came to.
-        item_values: what those in `item` came to.
-        quietly: say that it has begun only when it has something to say.
-
-    Raises:
-        CellFailed: the cell raised.
+    `shared` and `item` are the serialized input variables and loop item. `shared_values` and `item_values` are the
+    results of the futures that they contain. With `defer_start`, the start message waits for the first output.
     """
     node = node_name()
     start_run(index)
@@ -150,16 +138,16 @@ def run_cell(
                         _execute(compile_cell(cell.source), namespace)
                 finally:
                     sink.show_figures()
-        except BaseException as error:  # sys.exit() and an interrupt end a cell, not the process
+        except BaseException as error:  # SystemExit and KeyboardInterrupt must not terminate the process
             failure = error
         finally:
             scope.finish()
         outcome = _collect_results(outcome, cell, namespace, input_names, keep=cell.keep and failure is None)
     except KeyboardInterrupt as interrupt:
-        # The interrupt came while results were being packed: they are lost.
+        # Interrupted during serialization. The results are discarded.
         scope.finish()
         failure = failure or interrupt
-    sink.close()
+    sink.flush()
     outcome = replace(
         outcome,
         deferred=tuple(sink.deferred),
@@ -171,7 +159,7 @@ def run_cell(
         return outcome
     outcome = replace(outcome, failure=capture_failure(failure, cell.source, node, namespace))
     if outcome.interrupted:
-        # Not raised: Dask would retry what the user has just stopped.
+        # Return instead of raising, or Dask would retry the interrupted run.
         return outcome
     raise CellFailedError(outcome)
 
@@ -179,11 +167,10 @@ def run_cell(
 def run_chunk(
     cell: CellSpec, shared: bytes, items: Sequence[bytes], indices: Sequence[int], shared_values: Sequence[Any] = ()
 ) -> list[RunOutcome]:
-    """Run several items one after another and return what they came to.
+    """Run several loop items in one task, to amortize the task overhead.
 
-    Short runs cost their own time so, and not that of a task each. When `STRETCH_SECONDS` are over it returns what it
-    has, and the notebook sends the rest anew: long runs are spread as though each had been sent alone. So it does when
-    a run has left a thread or a child process behind, which the next must not meet.
+    The chunk stops early after `CHUNK_TIME_LIMIT` seconds, so that slow items are spread across nodes. It also stops if
+    a run leaks a thread or child process. The client resubmits the remaining items.
     """
     start = time.monotonic()
     outcomes: list[RunOutcome] = []
@@ -212,16 +199,16 @@ def _create_namespace() -> dict[str, Any]:
 
 
 def _import_modules(modules: Sequence[tuple[str, str]], namespace: dict[str, Any]) -> None:
-    """Import before the names are unpacked: their classes may use the modules while their objects are made."""
+    """Bind modules before the inputs are unpickled, because the notebook's classes may use them at that point."""
     for name, module in modules:
-        # What is missing here fails with its own words when it is unpacked.
+        # A missing module is reported when the inputs are unpickled. Logging here would leak into the cell's output.
         with suppress(Exception):
             namespace[name] = import_module(module)
 
 
 def _bind_target(target: str, item: Any, namespace: dict[str, Any]) -> None:
     namespace["__mesh_item__"] = item
-    exec(_compile_binding(target), namespace)  # noqa: S102 - the user's own loop target
+    exec(_compile_binding(target), namespace)  # noqa: S102
     del namespace["__mesh_item__"]
 
 
@@ -231,7 +218,7 @@ def _compile_binding(target: str) -> types.CodeType:
 
 
 def _execute(code: types.CodeType, namespace: dict[str, Any]) -> None:
-    result = eval(code, namespace)  # noqa: S307 - running the user's code is what a node is for
+    result = eval(code, namespace)  # noqa: S307 - executes the user's cell
     if inspect.iscoroutine(result):
         asyncio.run(result)
 
@@ -239,7 +226,7 @@ def _execute(code: types.CodeType, namespace: dict[str, Any]) -> None:
 def _collect_results(
     outcome: RunOutcome, cell: CellSpec, namespace: dict[str, Any], input_names: frozenset[str], *, keep: bool
 ) -> RunOutcome:
-    """Pack what the cell bound and the value of its last expression, or `keep` each by itself."""
+    """Add the assigned variables and the value of the last expression to `outcome`."""
     names = cell.names.binds
     if cell.names.has_star_import:
         names = names | {name for name in namespace if name not in input_names and not name.startswith("_")}
@@ -267,7 +254,7 @@ def _collect_results(
 
 
 def _pack_together(variables: dict[str, Any], namespace: dict[str, Any]) -> tuple[bytes, dict[str, str]]:
-    """Pack names together, so that what they share stays shared; leave out those that cannot travel."""
+    """Serialize variables in one pickle to preserve shared references. Also return errors for skipped ones."""
     skipped: dict[str, str] = {}
     for name in [name for name, value in variables.items() if is_widget(value)]:
         skipped[name] = WIDGET_ERROR
@@ -289,13 +276,13 @@ def _pack_together(variables: dict[str, Any], namespace: dict[str, Any]) -> tupl
 def _pack_separately(
     variables: dict[str, Any], namespace: dict[str, Any]
 ) -> tuple[dict[str, Packed | None], dict[str, str]]:
-    """Pack each name by itself, since each may be wanted elsewhere."""
+    """Serialize each variable for independent loading. Also return errors for skipped ones."""
     kept: dict[str, Packed | None] = {}
     skipped: dict[str, str] = {}
     for name, value in variables.items():
         try:
             if is_widget(value):
-                raise TypeError(WIDGET_ERROR)  # noqa: TRY301 - told as what cannot be pickled is
+                raise TypeError(WIDGET_ERROR)  # noqa: TRY301 - reported like a pickling error
             kept[name] = pack(value, namespace)
         except Exception as error:  # pickling runs the user's own code
             skipped["the last expression's value" if name == VALUE_KEY else name] = first_line(error)
@@ -310,13 +297,13 @@ def _pack_value(value: Any, namespace: dict[str, Any]) -> bytes:
 
 @contextmanager
 def _as_main_module(namespace: dict[str, Any]) -> Iterator[None]:
-    """In a process of its own, let ``__main__`` be the cell, so that pickle finds the classes it defines."""
+    """In a task process, expose the namespace as ``__main__``, so that pickle can find the cell's classes."""
     if not in_own_process():
         yield
         return
     original = sys.modules["__main__"]
     main = types.ModuleType("__main__")
-    # A module's dictionary cannot be replaced; one that looks names up in the cell's serves as well.
+    # A module's __dict__ is read-only, so delegate attribute lookups instead.
     main.__class__ = _CellMain
     main.__dict__["_cell"] = namespace
     sys.modules["__main__"] = main
@@ -334,39 +321,33 @@ class _CellMain(types.ModuleType):
             raise AttributeError(name) from None
 
 
-# ``--keep``: what a cell binds stays on the mesh, and the notebook holds futures of it.  A run's task then has the
-# names as its result, each packed by itself. Small tasks hang from it: one tells the notebook how the run went, and
-# one for each name is that name's value wherever it is needed. As all of them are Dask's own, what dies with a node
-# is made anew.
-
-
 @dataclass(frozen=True)
 class KeptRun:
-    """The result of a run whose names are kept."""
+    """Task result of a ``--keep`` run, which stays on the mesh.
+
+    Dependent tasks extract the outcome (`get_outcome`) and each variable (`load_kept_value`). They are ordinary Dask
+    tasks, so lost results are recomputed.
+    """
 
     outcome: RunOutcome
     names: dict[str, bytes]
     needs: dict[str, frozenset[str]]
-    """For each name the globals that functions in its value use."""
+    """Globals that the functions in each variable depend on."""
 
     def __sizeof__(self) -> int:
-        # Dask weighs a worker's memory by this.
+        # Used for Dask's memory accounting.
         return 1000 + sum(map(len, self.names.values()))
 
 
 def run_and_keep(
     cell: CellSpec,
-    shared: Any,
+    shared: bytes,
     item: bytes | None,
     index: int,
     shared_values: Sequence[Any] = (),
     item_values: Sequence[Any] = (),
 ) -> KeptRun:
-    """Run a cell as `run_cell` does, and keep what it bound.
-
-    Raises:
-        CellFailed: the cell raised; then nothing is kept.
-    """
+    """Call `run_cell` and separate the variables from the outcome."""
     outcome = run_cell(cell, shared, item, index, shared_values, item_values)
     packed = {name: value for name, value in outcome.kept.items() if value is not None}
     return KeptRun(
@@ -377,12 +358,12 @@ def run_and_keep(
 
 
 def get_outcome(kept: KeptRun) -> RunOutcome:
-    """Return how the run went, without what it bound."""
+    """Extract the outcome, which contains no variable data."""
     return kept.outcome
 
 
 def load_kept_value(kept: KeptRun, name: str) -> Any:
-    """Return the value of one name; functions find the names beside them that they use."""
+    """Deserialize one variable, together with the globals that its functions use."""
     namespace: dict[str, Any] = {"__name__": "__main__"}
     for variable, module in kept.outcome.modules.items():
         namespace[variable] = import_module(module)

@@ -1,4 +1,4 @@
-"""Files that came with a run: on the node they lie under the same relative paths in the run's working directory."""
+"""Execution context of a task on a node: interrupt handling, working directory and node name."""
 
 from __future__ import annotations
 
@@ -17,16 +17,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-# Stops a run from outside: by a signal where it has the process for itself, else by an exception in its thread.
-
 
 class TaskInterrupt(KeyboardInterrupt):
-    """Raised inside a run's thread from outside; for the code there it is an ordinary KeyboardInterrupt."""
+    """`KeyboardInterrupt` that is raised asynchronously in a task's thread."""
 
 
 def in_own_process() -> bool:
-    """Return whether this task has the process for itself, as in a capsule."""
+    """Return whether the current task has a dedicated process, as opposed to a worker thread."""
     return threading.current_thread() is threading.main_thread()
+
+
+def get_shell() -> InteractiveShell | None:
+    """Return the IPython shell of this process, if any, without importing IPython."""
+    module = sys.modules.get("IPython")
+    return module.get_ipython() if module is not None else None
 
 
 _scopes: dict[str, set[InterruptScope]] = {}
@@ -34,7 +38,7 @@ _scopes_lock = threading.Lock()
 
 
 class InterruptScope:
-    """One run that can be interrupted from another thread."""
+    """Registration that lets other threads interrupt the current thread, from `activate` until `finish`."""
 
     def __init__(self, run: str) -> None:
         self.run = run
@@ -44,7 +48,7 @@ class InterruptScope:
 
     @contextmanager
     def activate(self, timeout: float | None) -> Iterator[None]:
-        """Let `interrupt`, and the end of `timeout` seconds, stop what runs in the block."""
+        """Accept interrupts, and interrupt the block after `timeout` seconds."""
         timer = None
         if timeout is not None:
             timer = threading.Timer(timeout, self._time_out)
@@ -60,7 +64,7 @@ class InterruptScope:
                 timer.cancel()
 
     def finish(self) -> None:
-        """From here on no interrupt reaches the thread; it may already run something else."""
+        """Unregister and clear any pending interrupt, so that it cannot hit the thread's next task."""
         with _scopes_lock:
             scopes = _scopes.get(self.run)
             if scopes is None or self not in scopes:
@@ -72,9 +76,9 @@ class InterruptScope:
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self.thread), None)
 
     def interrupt(self) -> None:
-        """Stop it now."""
+        """Raise `KeyboardInterrupt` in the thread."""
         if self.is_main_thread and hasattr(signal, "pthread_kill"):
-            # A signal, unlike an asynchronous exception, also ends a blocking system call.
+            # Prefer a signal, because it also interrupts blocking system calls.
             signal.pthread_kill(self.thread, signal.SIGINT)
         else:
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self.thread), ctypes.py_object(TaskInterrupt))
@@ -87,9 +91,9 @@ class InterruptScope:
 
 
 def interrupt(run: str) -> int:
-    """Interrupt all runs of a cell in this process; return how many there were.
+    """Interrupt this process's runs with the ID `run`, and return their number.
 
-    The notebook calls it through Dask on clusters without capsules. A blocking call into C ends first.
+    Called through ``Client.run`` for tasks in worker threads. A blocking C call delays the interrupt until it returns.
     """
     with _scopes_lock:
         scopes = tuple(_scopes.get(run, ()))
@@ -99,26 +103,26 @@ def interrupt(run: str) -> int:
 
 
 FILES_KEY = "__mesh_files__"
-"""The name under which files travel among a cell's names."""
+"""Key of the `RunFiles` in a task's serialized inputs."""
 
 
 @dataclass(frozen=True, slots=True)
 class InputFile:
-    """One file: where it belongs, its content and whether it may be executed."""
+    """A file that is uploaded with a task."""
 
     path: str
-    """Relative, with forward slashes."""
+    """Relative POSIX path."""
     content: Any
     executable: bool = False
 
-    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
         content = pickle.PickleBuffer(self.content) if int(protocol) >= 5 else bytes(self.content)
         return InputFile, (self.path, content, self.executable)
 
 
 @dataclass(frozen=True, slots=True)
 class RunFiles:
-    """All files of one run, and folders that are empty."""
+    """Files and empty directories to create in a task's working directory."""
 
     files: tuple[InputFile, ...] = ()
     directories: tuple[str, ...] = ()
@@ -127,11 +131,10 @@ class RunFiles:
 
 @contextmanager
 def in_working_directory(files: RunFiles | None) -> Iterator[None]:
-    """Let the current directory hold `files` within the block; None changes nothing.
+    """Run the block in a temporary directory that contains `files`. Do nothing if `files` is None.
 
-    A run in a process of its own gets a fresh folder, removed at its end with what the run wrote there. Runs in
-    threads of one worker share their process's current directory: those with the same files share a folder, and one
-    with others waits until they have ended.
+    The directory is deleted afterwards, including any new files. Worker threads share one working directory, so tasks
+    with the same files run concurrently and tasks with different files wait.
     """
     if files is None:
         yield
@@ -144,11 +147,7 @@ def in_working_directory(files: RunFiles | None) -> Iterator[None]:
 
 
 def write_files(files: RunFiles, directory: Path) -> None:
-    """Write `files` below `folder`.
-
-    Raises:
-        ValueError: a path would lead out of the folder; whoever sent it is not our own notebook.
-    """
+    """Write `files` to `directory`. Raise `ValueError` if a path would escape it."""
     for name in files.directories:
         _safe_join(directory, name).mkdir(parents=True, exist_ok=True)
     for file in files.files:
@@ -162,7 +161,7 @@ def write_files(files: RunFiles, directory: Path) -> None:
 def _safe_join(directory: Path, name: str) -> Path:
     parts = Path(name).parts
     if not parts or Path(name).is_absolute() or ".." in parts or "\\" in name or ":" in parts[0]:
-        raise ValueError(f"A file cannot be put at {name!r}: paths are relative and without '..'")
+        raise ValueError(f"Invalid upload path {name!r}. Paths must be relative and must not contain '..'.")
     return directory.joinpath(*parts)
 
 
@@ -180,7 +179,7 @@ def _temporary_directory(files: RunFiles) -> Iterator[Path]:
 def _change_directory(directory: Path) -> Iterator[None]:
     previous = Path.cwd()
     os.chdir(directory)
-    # A script finds modules beside it; so does a run.
+    # Make uploaded modules importable.
     sys.path.insert(0, str(directory))
     try:
         yield
@@ -190,13 +189,13 @@ def _change_directory(directory: Path) -> Iterator[None]:
 
 
 class _SharedDirectory:
-    """The working directory of all threads of this process, for one set of files at a time."""
+    """Reference-counted working directory for worker threads. It holds one set of files at a time."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._digest = ""
         self._users = 0
-        self._cleanup: Any = None
+        self._cleanup = ExitStack()
 
     @contextmanager
     def use(self, files: RunFiles) -> Iterator[None]:
@@ -216,9 +215,7 @@ class _SharedDirectory:
                     self._changed.notify_all()
 
 
-def _enter_directory(files: RunFiles) -> Any:
-    from contextlib import ExitStack
-
+def _enter_directory(files: RunFiles) -> ExitStack:
     with ExitStack() as stack:
         stack.enter_context(_change_directory(stack.enter_context(_temporary_directory(files))))
         return stack.pop_all()
@@ -227,26 +224,22 @@ def _enter_directory(files: RunFiles) -> Any:
 _shared_directory = _SharedDirectory()
 
 
-# What a node is called, where its tasks ask and where a person reads it.
-
-
 NODE_VARIABLE = "COMPUTEMESH_NODE"
-"""The agent names its node here for the worker and its capsules."""
+"""Environment variable in which the agent passes the node name to the worker and task processes."""
 
 
 def node_name() -> str:
-    """Return what this machine is called in the mesh."""
+    """Return the name of this node, falling back to the Dask worker name and then the hostname."""
     name = os.environ.get(NODE_VARIABLE)
     if name:
         return name
     distributed = sys.modules.get("distributed")
     if distributed is not None:
-        # In a capsule there is no worker, and asking for it raises an error of the agent's own.
-        with suppress(Exception):
+        with suppress(Exception):  # get_worker() raises outside a worker thread
             return format_worker_name(distributed.get_worker().name)
     return platform.node() or "this machine"
 
 
 def format_worker_name(name: Any) -> str:
-    """Return a worker's name for people: a plain Dask cluster numbers its workers."""
+    """Format a worker name for display. Plain Dask clusters use integers as names."""
     return name if isinstance(name, str) else f"worker {name}"

@@ -1,4 +1,4 @@
-"""How a value shows itself, by MIME type; needs no IPython, whose import would cost a cell a third of a second."""
+"""MIME bundles for rich display. This avoids IPython's formatters, which take about 0.3 s to import."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ import sys
 from typing import Any
 
 WIDGET_MIME_TYPE = "application/vnd.jupyter.widget-view+json"
-WIDGET_ERROR = (
-    "Widgets live in the process that makes them: one that the notebook is to hold is made there, of data from here"
-)
+WIDGET_ERROR = "Widgets are not serializable. Return the data and create the widget in a local cell."
 
 _REPR_METHODS = (
     ("_repr_html_", "text/html"),
@@ -25,7 +23,7 @@ _REPR_METHODS = (
 
 
 def format_mime(value: Any) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return how `value` shows, as data and metadata by MIME type; needs no IPython."""
+    """Return the display data and metadata of `value`, both keyed by MIME type."""
     data: dict[str, Any] = {}
     metadata: dict[str, Any] = {}
     repr_bundle = getattr(value, "_repr_mimebundle_", None)
@@ -53,20 +51,20 @@ def _call_repr(value: Any, method: str) -> Any:
     try:
         function = getattr(value, method, None)
         return function() if callable(function) else None
-    except Exception:  # as IPython does: a broken repr leaves the others
+    except Exception:  # as in IPython, fall back to the other representations
         return None
 
 
 def safe_mime_bundle(value: Any) -> dict[str, Any]:
-    """Return the data of `mime_of`, or a plain note when `value` cannot even be shown."""
+    """Return the display data of `value`, or a placeholder if formatting fails."""
     try:
         return format_mime(value)[0]
-    except Exception as error:  # a user's repr may raise anything
+    except Exception as error:
         return {"text/plain": f"<{type(value).__name__} whose repr failed: {error}>"}
 
 
 def is_widget(value: Any) -> bool:
-    """Return whether `value` is a Jupyter widget, which lives in the process that made it."""
+    """Return whether `value` is an ipywidgets object, without importing ipywidgets."""
     return any(base.__module__.startswith("ipywidgets.") for base in type(value).__mro__)
 
 
@@ -76,7 +74,7 @@ def _is_figure(value: Any) -> bool:
 
 
 def _figure_png(figure: Any) -> str:
-    # savefig goes through a canvas of its own kind whatever backend is chosen.
+    # savefig picks a canvas by format, so it works with any backend.
     file = io.BytesIO()
     figure.savefig(file, format="png", bbox_inches="tight")
     return base64.b64encode(file.getvalue()).decode()

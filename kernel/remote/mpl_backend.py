@@ -1,4 +1,4 @@
-"""A matplotlib backend for cells on nodes: draws with Agg, and ``plt.show()`` shows in the notebook."""
+"""Matplotlib backend that renders with Agg and displays figures in the client's notebook."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from typing import Any
 from matplotlib.backend_bases import FigureManagerBase
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
-from computemesh.kernel.remote.capture import current_sink
+from computemesh.kernel.remote.sink import current_sink
 
 
 class FigureManager(FigureManagerBase):
-    """Shows all open figures at ``plt.show()``."""
+    """Figure manager that implements ``plt.show()``."""
 
     @classmethod
     def pyplot_show(cls, *, block: bool | None = None) -> None:
-        """Display the open figures and close them."""
+        """Send the open figures to the current sink."""
         sink = current_sink()
         if sink is not None:
             sink.show_figures()
 
 
 class FigureCanvas(FigureCanvasAgg):
-    """Agg's canvas with our manager."""
+    """Agg canvas that uses `FigureManager`."""
 
-    manager_class: Any = FigureManager
+    manager_class = FigureManager

@@ -1,4 +1,4 @@
-"""What a cell is as text: its parts and its compiled form."""
+"""Parsing and compilation of cell source code."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from typing import Any
 from computemesh.kernel.magics.analysis import parse_target_names
 
 VALUE_KEY = "__mesh_value__"
-"""Under this name the value of a cell's last expression waits to be fetched."""
+"""Variable to which a compiled cell assigns the value of its last expression."""
 
 _FLAGS = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
 _FOR = re.compile(r"^for\s")
 
 
 class InvalidCellError(Exception):
-    """A cell cannot run on the mesh as it is written; the message says why and what to do."""
+    """The arguments or the code of a magic are invalid."""
 
 
 class CellSyntaxError(InvalidCellError):
-    """A cell is no Python; shows as Python's own message, without the frames that found it."""
+    """Syntax error in a cell. IPython displays it without internal frames."""
 
     def __init__(self, error: SyntaxError, title: str) -> None:
         lines = "".join(traceback.format_exception_only(error)).splitlines()
@@ -39,34 +39,30 @@ class CellSyntaxError(InvalidCellError):
 
 @dataclass(frozen=True, slots=True)
 class CellSource:
-    """A cell's Python and where a traceback should say that it stands."""
+    """Source code of a cell, with the location information for tracebacks."""
 
     text: str
-    """The body, plain Python."""
+    """Cell body after IPython's input transformation."""
     filename: str
-    """What tracebacks call it, the same on node and notebook."""
+    """Pseudo-filename, identical on the client and the node."""
     full_text: str
-    """The cell as the user sees it, magic line included."""
+    """Cell as typed, including the magic line."""
     first_line: int = 2
-    """The line of `shown` at which the body starts."""
+    """Line number of the body within `full_text`."""
 
     def lines(self) -> list[str]:
-        """Return the lines as `linecache` wants them."""
+        """Return the newline-terminated lines of `full_text`."""
         return [line + "\n" for line in self.full_text.splitlines()]
 
     def add_to_linecache(self) -> None:
-        """Let tracebacks in this process show the cell's lines."""
-        # A modification time of None keeps linecache from looking for a file.
+        """Make the source available to tracebacks in this process."""
+        # linecache does not check entries against the file system if their mtime is None.
         linecache.cache[self.filename] = (len(self.full_text), None, self.lines(), self.filename)
 
 
 @lru_cache(maxsize=8)
 def compile_cell(source: CellSource) -> CodeType:
-    """Return the body's code, which leaves the value of a last expression under `VALUE`.
-
-    Raises:
-        SyntaxError: with the place in the cell as the user sees it.
-    """
+    """Compile the body with the cell's line numbers. A final expression is assigned to `VALUE_KEY`."""
     padded = "\n" * (source.first_line - 1) + source.text
     tree = ast.parse(padded, source.filename)
     if tree.body and isinstance(tree.body[-1], ast.Expr):
@@ -78,20 +74,16 @@ def compile_cell(source: CellSource) -> CodeType:
 
 
 def parse_loop(line: str) -> tuple[str, str] | None:
-    """Split ``for NAME in EXPR`` into its two parts; None when `line` is no loop.
-
-    Raises:
-        InvalidCellError: it starts like a loop and is none.
-    """
+    """Parse ``for TARGET in ITEMS`` into (target, items). Return None if `line` does not start with ``for``."""
     if not _FOR.match(line):
         return None
     text = line.strip().removesuffix(":")
     try:
-        loop: Any = ast.parse(f"{text}: pass").body[0]
+        loop = cast(ast.For, ast.parse(f"{text}: pass").body[0])
         target, items = ast.unparse(loop.target), ast.unparse(loop.iter)
         names = parse_target_names(target)
     except SyntaxError:
-        raise InvalidCellError(f"%%mesh {line}: this is no loop; write it as `%%mesh for seed in range(8)`") from None
+        raise InvalidCellError(f"%%mesh {line}: invalid loop. Example: `%%mesh for seed in range(8)`") from None
     if not names:
-        raise InvalidCellError(f"%%mesh {line}: the loop must bind a name, as in `%%mesh for seed in range(8)`")
+        raise InvalidCellError(f"%%mesh {line}: the loop needs a variable. Example: `%%mesh for seed in range(8)`")
     return target, items

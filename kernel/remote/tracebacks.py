@@ -1,4 +1,4 @@
-"""The traceback of a cell that failed on a node, as text that shows the cell's own lines."""
+"""Capture exceptions on a node, and format them as IPython-style tracebacks on the client."""
 
 from __future__ import annotations
 
@@ -13,46 +13,50 @@ from computemesh.kernel.remote.source import CellSource
 from computemesh.kernel.serialization.pickler import pack
 
 CONTEXT_LINES = 2
-"""Lines shown before and after the one that raised."""
+"""Source lines on each side of the failing line."""
 MAX_FRAMES = 12
-"""Frames shown; of a deeper recursion the middle is left out."""
+"""Longer tracebacks omit their middle frames."""
 
 
 @dataclass(frozen=True, slots=True)
 class TracebackFrame:
-    """One step of a traceback."""
+    """Serializable stack frame."""
 
     file: str
     line: int
     function: str
     source: tuple[tuple[int, str], ...]
-    """Numbered lines around the one that was running."""
+    """(line number, text) of the surrounding source lines."""
 
 
 @dataclass(frozen=True, slots=True)
 class RemoteFailure:
-    """An exception from a node: itself where it can travel, and how it looked there."""
+    """Serializable description of an exception that was raised on a node."""
 
     type_name: str
     message: str
     node: str
     exception: bytes
-    """The packed exception; empty when it cannot travel."""
+    """Pickled exception. Empty if it is not serializable."""
     frames: tuple[TracebackFrame, ...]
     notes: tuple[str, ...] = ()
     cause: RemoteFailure | None = None
-    """The exception that this one was raised from, or while handling."""
+    """The ``__cause__`` or ``__context__`` of the exception."""
     chain_message: str = ""
-    """How this one led to the next."""
+    """For a cause, the sentence that introduces the next exception in the chain."""
 
 
 def capture_failure(error: BaseException, source: CellSource, node: str, namespace: dict[str, Any]) -> RemoteFailure:
-    """Return `error` ready to travel; frames before the cell's first are ours and left out."""
+    """Describe `error`, omitting the internal frames above the cell."""
     frames = _extract_frames(error.__traceback__, source)
     cause = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
     chained = None
     if cause is not None:
-        chain_message = "The above exception was the direct cause of" if error.__cause__ else "During its handling came"
+        chain_message = (
+            "The above exception was the direct cause of the following exception:"
+            if error.__cause__
+            else "During handling of the above exception, another exception occurred:"
+        )
         chained = RemoteFailure(
             type(cause).__name__,
             _format_message(cause),
@@ -79,8 +83,8 @@ def _format_message(error: BaseException) -> str:
         if isinstance(error, SyntaxError):
             return traceback.format_exception_only(error)[-1].partition(": ")[2].strip()
         return str(error)
-    except Exception:  # a user's __str__ may raise anything
-        return "<its message could not be made>"
+    except Exception:
+        return "<exception str() failed>"
 
 
 def _pack_exception(error: BaseException, namespace: dict[str, Any]) -> bytes:
@@ -88,7 +92,7 @@ def _pack_exception(error: BaseException, namespace: dict[str, Any]) -> bytes:
     bare.__cause__ = bare.__context__ = None
     try:
         return pack(bare, namespace).data
-    except Exception:  # an exception may hold anything
+    except Exception:  # the client reports the exception as not serializable
         return b""
 
 
@@ -96,7 +100,7 @@ def _extract_frames(tb: TracebackType | None, source: CellSource) -> tuple[Trace
     summary = list(traceback.StackSummary.extract(traceback.walk_tb(tb), lookup_lines=False))
     first = next((n for n, frame in enumerate(summary) if frame.filename == source.filename), None)
     if first is None:
-        # It failed before the cell's first line, or in its syntax: none of the frames is the user's.
+        # The error occurred before the cell started, so all frames are internal.
         return ()
     frames = summary[first:]
     if len(frames) > MAX_FRAMES:
@@ -114,21 +118,16 @@ def _context_lines(file: str, line: int) -> tuple[tuple[int, str], ...]:
 
 
 def format_traceback(failure: RemoteFailure, format_filename: Callable[[str], str]) -> list[str]:
-    """Return the lines of a traceback; `title_of` says what a file is called, such as ``Cell In[3]``."""
+    """Format a traceback as lines. `format_filename` maps filenames to labels such as ``Cell In[3]``."""
     lines: list[str] = []
     if failure.cause is not None:
-        lines = [
-            *format_traceback(failure.cause, format_filename),
-            "",
-            f"{failure.cause.chain_message} the following exception:",
-            "",
-        ]
+        lines = [*format_traceback(failure.cause, format_filename), "", failure.cause.chain_message, ""]
     lines += ["-" * 75, f"{failure.type_name:<42}Traceback (most recent call last)"]
     for frame in failure.frames:
         title = format_filename(frame.file)
         location = f"File {title}:{frame.line}" if title == frame.file else f"{title}, line {frame.line}"
         lines.append(location if frame.function == "<module>" else f"{location}, in {frame.function}")
-        # The lines of another cell are known here only.
+        # Only the client has the source of other cells.
         lines.extend(_number_lines(frame.source or _context_lines(frame.file, frame.line), frame.line))
         lines.append("")
     message = failure.message
@@ -148,16 +147,16 @@ def _number_lines(source: Sequence[tuple[int, str]], current: int) -> list[str]:
 
 
 class RenderedTraceback:
-    """What IPython calls to show an exception that came from a node; as an instance of a class it can be pickled."""
+    """Picklable implementation of IPython's ``_render_traceback_`` hook."""
 
     def __init__(self, lines: Sequence[str]) -> None:
         self.lines = list(lines)
 
     def __call__(self) -> list[str]:
-        """Return the traceback's lines, as IPython wants them."""
+        """Return the preformatted lines."""
         return list(self.lines)
 
 
 def first_line(error: Exception) -> str:
-    """Return what an error says first; its kind when it says nothing."""
+    """Return the first line of an error's message, or its type name if the message is empty."""
     return str(error).splitlines()[0] if str(error) else type(error).__name__

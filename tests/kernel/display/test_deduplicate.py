@@ -1,4 +1,4 @@
-"""What a cell prints on two machines at once is shown once, and whole."""
+"""Output of duplicate attempts is shown exactly once."""
 
 from __future__ import annotations
 
@@ -13,32 +13,32 @@ from computemesh.kernel.display.stream import LiveOutput
 from tests.kernel.remote.test_cell_output import Page
 
 
-def said(text: str, shadow: str = "", stream: str = "stdout") -> dict[str, Any]:
-    about = {"duplicate_node": shadow} if shadow else {}
-    return {"index": 0, "kind": "text", "stream": stream, "text": text, **about}
+def text_message(text: str, duplicate: str = "", stream: str = "stdout") -> dict[str, Any]:
+    extra = {"duplicate_node": duplicate} if duplicate else {}
+    return {"index": 0, "kind": "text", "stream": stream, "text": text, **extra}
 
 
-def begun(node: str, shadow: bool = False) -> dict[str, Any]:
-    return {"index": 0, "kind": "start", "node": node, **({"duplicate_node": node} if shadow else {})}
+def start_message(node: str, duplicate: bool = False) -> dict[str, Any]:
+    return {"index": 0, "kind": "start", "node": node, **({"duplicate_node": node} if duplicate else {})}
 
 
-def shown(official: list[str], shadow: list[str], winner: str) -> str:
-    page = Page()
-    output = LiveOutput(page, False)
-    for message in (begun("a"), begun("b", shadow=True)):
+def render(primary: list[str], duplicate: list[str], winner: str) -> str:
+    renderer = Page()
+    output = LiveOutput(renderer, False)
+    for message in (start_message("a"), start_message("b", duplicate=True)):
         output.show(message)
-    for text in official:
-        output.show(said(text))
-    for text in shadow:
-        output.show(said(text, "b"))
-    assert output.count_received(0, "a") == 1 + len(official)
-    assert output.count_received(0, "b") == 1 + len(shadow)
+    for text in primary:
+        output.show(text_message(text))
+    for text in duplicate:
+        output.show(text_message(text, "b"))
+    assert output.count_received(0, "a") == 1 + len(primary)
+    assert output.count_received(0, "b") == 1 + len(duplicate)
     output.accept_attempt(0, winner)
-    return page.out
+    return renderer.out
 
 
 @pytest.mark.parametrize(
-    ("official", "shadow", "winner", "expected"),
+    ("primary", "duplicate", "winner", "expected"),
     [
         (["one\n", "two\n"], ["one\n"], "a", "one\ntwo\n"),
         (["one\n"], ["one\ntwo\n", "three\n"], "b", "one\ntwo\nthree\n"),
@@ -46,12 +46,12 @@ def shown(official: list[str], shadow: list[str], winner: str) -> str:
         (["on a\n"], ["on b\n"], "b", "on a\non b\n"),
     ],
 )
-def test_the_winner_adds_only_what_is_new(official, shadow, winner, expected):
-    assert shown(official, shadow, winner) == expected
+def test_winner_adds_only_unseen_output(primary, duplicate, winner, expected):
+    assert render(primary, duplicate, winner) == expected
 
 
 @given(st.text(max_size=30), st.integers(0, 30), st.lists(st.integers(0, 30), max_size=4))
-def test_a_text_that_both_say_is_shown_once_however_it_is_cut(text, until, cuts):
+def test_any_split_is_shown_once(text, until, cuts):
     edges = [0, *sorted(min(cut, len(text)) for cut in cuts), len(text)]
     pieces = [text[start:end] for start, end in itertools.pairwise(edges)]
-    assert shown([text[:until]], pieces, "b") == text
+    assert render([text[:until]], pieces, "b") == text

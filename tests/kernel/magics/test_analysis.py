@@ -1,4 +1,4 @@
-"""Names that a cell reads go in, names that it binds come out: the table of Python's ways to do either."""
+"""Detection of the names that a cell reads, binds and deletes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.kernel.magics import analysis as cell_names_module
+from computemesh.kernel.magics import analysis
 from computemesh.kernel.magics.analysis import analyze_cell, parse_target_names
 
 CONSTRUCTS = {
@@ -18,10 +18,10 @@ CONSTRUCTS = {
     "assignment": ("x = a", "a", "x", ""),
     "bound before it is read": ("x = 1\ny = x", "", "x y", ""),
     "read before it is bound": ("y = x\nx = 1", "x", "x y", ""),
-    "bound only perhaps": ("if a:\n    x = 1\nx", "a x", "x", ""),
+    "conditional assignment": ("if a:\n    x = 1\nx", "a x", "x", ""),
     "augmented assignment": ("total += 1", "total", "total", ""),
     "delete": ("del x", "x", "", "x"),
-    "delete what the cell bound": ("x = 1\ndel x", "", "x", "x"),
+    "delete after assignment": ("x = 1\ndel x", "", "x", "x"),
     "unpacking": ("a, (b, *c) = d", "d", "a b c", ""),
     "chained assignment": ("a = b = c", "c", "a b", ""),
     "item assignment": ("d['k'] = v", "d v", "", ""),
@@ -61,7 +61,7 @@ CONSTRUCTS = {
     "dict comprehension": ("{k: v for k, v in d.items()}", "d", "", ""),
     "comprehension over a bound name": ("vs = a\n[v for v in vs]", "a", "vs", ""),
     "comprehension variable of the same name": ("v = a\ns = [v for v in vs]\nv", "a vs", "v s", ""),
-    "comprehension with a condition of its own": ("[v for v in vs if ok(v) and go]", "go ok vs", "", ""),
+    "comprehension with a condition": ("[v for v in vs if ok(v) and go]", "go ok vs", "", ""),
     "lambda in a comprehension": ("[(lambda: v + k) for v in vs]", "k vs", "", ""),
     "async comprehension": ("x = [v async for v in s]", "s", "x", ""),
     "await in a comprehension": ("x = [await f(v) for v in vs]", "f vs", "x", ""),
@@ -117,12 +117,12 @@ CONSTRUCTS = {
     "ellipsis and slices": ("x[..., a:b:c]", "a b c x", "", ""),
     "relative names in an import": ("from a.b import c as d, e", "", "d e", ""),
     "import in a function": ("def f():\n    import m\n    return m.x(k)", "k", "f", ""),
-    "perhaps bound in a try": ("try:\n    x = f()\nexcept E:\n    pass\nuse(x)", "E f use x", "x", ""),
+    "assignment in a try": ("try:\n    x = f()\nexcept E:\n    pass\nuse(x)", "E f use x", "x", ""),
     "bound in both branches": ("if a:\n    x = 1\nelse:\n    x = 2\nx", "a x", "x", ""),
     "mutual recursion": ("def f(n):\n    return g(n)\ndef g(n):\n    return f(n)", "g", "f g", ""),
-    "exec of a text": ("exec(code)", "code exec", "", ""),
-    "only a text": ("'just a text'", "", "", ""),
-    "boolean short cut": ("x = a and b or c", "a b c", "x", ""),
+    "exec of a string": ("exec(code)", "code exec", "", ""),
+    "docstring": ("'just a text'", "", "", ""),
+    "boolean short circuit": ("x = a and b or c", "a b c", "x", ""),
 }
 
 
@@ -134,72 +134,74 @@ MAY_READ = {
     "while with a walrus": {"n"},
     "bound in both branches": {"x"},
 }
-"""What straight-line code cannot decide may be read too much, never too little."""
+"""Names that the conservative analysis may additionally report as read."""
 
 
-def wrong_names(found: dict[str, list[list[str]]]) -> list[str]:
-    """Return the constructs whose names were found otherwise than the table says."""
-    wrong = []
+def find_mismatches(results: dict[str, list[list[str]]]) -> list[str]:
+    """Return the constructs whose analysis differs from `CONSTRUCTS`."""
+    mismatches = []
     for name, (_, *expected) in CONSTRUCTS.items():
         reads, binds, deletes = (set(words.split()) for words in expected)
         optional = MAY_READ.get(name, set())
-        # Builtins that no source names: they are sorted out later.
-        got = set(found[name][0]) - {"AssertionError", "__build_class__"}
-        if got | optional != reads | optional or found[name][1:] != [sorted(binds), sorted(deletes)]:
-            wrong.append(f"{name}: {found[name]}")
-    return wrong
+        # The compiler loads these builtins implicitly.
+        actual = set(results[name][0]) - {"AssertionError", "__build_class__"}
+        if actual | optional != reads | optional or results[name][1:] != [sorted(binds), sorted(deletes)]:
+            mismatches.append(f"{name}: {results[name]}")
+    return mismatches
 
 
-def names_here() -> dict[str, list[list[str]]]:
-    found = {name: analyze_cell(source) for name, (source, *_) in CONSTRUCTS.items()}
-    return {name: [sorted(each.reads), sorted(each.binds), sorted(each.deletes)] for name, each in found.items()}
+def analyze_constructs() -> dict[str, list[list[str]]]:
+    results = {name: analyze_cell(source) for name, (source, *_) in CONSTRUCTS.items()}
+    return {
+        name: [sorted(result.reads), sorted(result.binds), sorted(result.deletes)] for name, result in results.items()
+    }
 
 
 @pytest.mark.parametrize("name", CONSTRUCTS)
-def test_names_of_a_construct(name):
-    assert not [wrong for wrong in wrong_names(names_here()) if wrong.startswith(f"{name}:")]
+def test_construct(name):
+    assert not [line for line in find_mismatches(analyze_constructs()) if line.startswith(f"{name}:")]
 
 
-def other_pythons() -> list[str]:
-    """Return the interpreters of other versions that this machine has."""
-    found = {}
+def find_other_pythons() -> list[str]:
+    """Return the installed interpreters of other Python versions."""
+    results = {}
     for minor in range(11, 20):
-        places = [shutil.which(f"python3.{minor}"), *Path.home().glob(f".pyenv/versions/3.{minor}.*/bin/python")]
-        for place in places:
-            if place and minor != sys.version_info.minor and _runs(str(place)):
-                found[minor] = str(place)
-    return list(found.values())
+        paths = [shutil.which(f"python3.{minor}"), *Path.home().glob(f".pyenv/versions/3.{minor}.*/bin/python")]
+        for path in paths:
+            if path and minor != sys.version_info.minor and _is_runnable(str(path)):
+                results[minor] = str(path)
+    return list(results.values())
 
 
-def _runs(python: str) -> bool:
-    # pyenv's shims are there for versions that are not chosen, and fail.
+def _is_runnable(python: str) -> bool:
+    # pyenv shims of inactive versions exist but fail.
     return subprocess.run([python, "-c", ""], capture_output=True, check=False).returncode == 0
 
 
-@pytest.mark.parametrize("python", [sys.executable, *other_pythons()])
-def test_every_other_python_here_finds_the_same(python):
-    source = Path(cell_names_module.__file__).read_text("utf-8")
+@pytest.mark.parametrize("python", [sys.executable, *find_other_pythons()])
+def test_other_python_versions(python):
+    source = Path(analysis.__file__).read_text("utf-8")
     script = (
         "import json, sys, types\nmodule = types.ModuleType('cell_names'); sys.modules['cell_names'] = module\n"
         "text, sources = json.load(sys.stdin)\nexec(text, vars(module))\n"
         "found = {name: module.analyze_cell(source) for name, source in sources.items()}\n"
         "print(json.dumps({n: [sorted(f.reads), sorted(f.binds), sorted(f.deletes)] for n, f in found.items()}))"
     )
-    given = json.dumps([source, {name: text for name, (text, *_) in CONSTRUCTS.items()}])
-    done = subprocess.run([python, "-c", script], input=given, capture_output=True, text=True, check=True)
-    assert wrong_names(json.loads(done.stdout)) == []
+    payload = json.dumps([source, {name: text for name, (text, *_) in CONSTRUCTS.items()}])
+    process = subprocess.run([python, "-c", script], input=payload, capture_output=True, text=True, check=True)
+    assert find_mismatches(json.loads(process.stdout)) == []
 
 
-def test_the_table_is_long_enough():
+def test_construct_count():
     assert len(CONSTRUCTS) >= 60
 
 
-def test_star_import_is_known_to_bind_unknown_names():
+def test_star_import():
     assert analyze_cell("from math import *").has_star_import
     assert not analyze_cell("import math").has_star_import
 
 
-def test_the_loop_target_is_no_read():
+def test_loop_target_is_not_read():
     assert analyze_cell("x + k", "x").reads == {"k"}
 
 

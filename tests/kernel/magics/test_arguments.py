@@ -1,4 +1,4 @@
-"""The line of %%mesh is understood, or refused with what is wrong."""
+"""Parsing of the %%mesh line."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ from computemesh.kernel.remote.source import InvalidCellError
     ],
 )
 def test_loops(line, target, items):
-    found = parse_line(line)
-    assert (found.target, found.items) == (target, items)
+    args = parse_line(line)
+    assert (args.target, args.items) == (target, items)
 
 
 def test_options():
-    found = parse_line("for x in y -o out --retries 2 --timeout '5 min' --ram 8GB --packages torch>=2 xgboost")
-    assert (found.output, found.retries, found.timeout) == ("out", 2, 300)
-    assert found.requirement.ram == 8_000_000_000
-    assert found.requirement.packages == ("torch>=2", "xgboost")
+    args = parse_line("for x in y -o out --retries 2 --timeout '5 min' --ram 8GB --packages torch>=2 xgboost")
+    assert (args.output, args.retries, args.timeout) == ("out", 2, 300)
+    assert args.requirement.ram == 8_000_000_000
+    assert args.requirement.packages == ("torch>=2", "xgboost")
     assert parse_line("--progress-after -1").progress_after == -1
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ("--bogus", "--bogus"),
         ("for x", "for x"),
@@ -54,25 +54,25 @@ def test_options():
         ("--where memory>3", "memory"),
     ],
 )
-def test_a_bad_line_names_what_is_wrong(line, said):
-    with pytest.raises(InvalidCellError, match=said.replace("[", r"\[").replace("(", r"\(").replace(")", r"\)")):
+def test_invalid_line(line, message):
+    with pytest.raises(InvalidCellError, match=message.replace("[", r"\[").replace("(", r"\(").replace(")", r"\)")):
         parse_line(line)
 
 
-def test_more_options():
-    found = parse_line(
+def test_input_and_output_options():
+    args = parse_line(
         "--no-wait --keep --where 'ram > 32' --input a b,c --return none --max-output-lines 5 --file x.csv data"
     )
-    assert (found.no_wait, found.keep, found.where) == (True, True, "ram > 32")
-    assert (found.inputs, found.returns, found.max_output_lines) == (("a", "b", "c"), (), 5)
-    assert found.files == ("x.csv", "data")
+    assert (args.no_wait, args.keep, args.where) == (True, True, "ram > 32")
+    assert (args.inputs, args.returns, args.max_output_lines) == (("a", "b", "c"), (), 5)
+    assert args.files == ("x.csv", "data")
     assert parse_line("--show-all").max_output_lines == -1
-    plain = parse_line("")
-    assert (plain.inputs, plain.returns, plain.max_output_lines) == (None, None, None)
+    defaults = parse_line("")
+    assert (defaults.inputs, defaults.returns, defaults.max_output_lines) == (None, None, None)
     assert parse_line("for x in y --where \"ram > 32 and site == 'berlin'\"").where == "ram > 32 and site == 'berlin'"
 
 
-def test_checkpoints_are_asked_for_without_a_value_and_images_with_a_time():
+def test_checkpoint_option():
     assert parse_line("--checkpoint for x in items").checkpoint is True
     assert parse_line("for x in items --checkpoint --cpu 2").checkpoint is True
     assert not parse_line("for x in items").checkpoint
@@ -82,13 +82,13 @@ def test_checkpoints_are_asked_for_without_a_value_and_images_with_a_time():
         parse_line("--checkpoint soon")
 
 
-def test_replicas_are_a_number_of_machines():
+def test_replicas_option():
     assert parse_line("--replicas 3").replicas == 3
     with pytest.raises(InvalidRequirementError, match="replicas='many'"):
         parse_line("--replicas many")
 
 
-def test_a_bad_requirement_names_the_value():
+def test_invalid_requirement():
     with pytest.raises(InvalidRequirementError, match="cpu='lots'"):
         parse_line("--cpu lots")
     with pytest.raises(InvalidRequirementError, match="timeout='soon'"):
@@ -97,7 +97,7 @@ def test_a_bad_requirement_names_the_value():
         parse_line("--retries -1")
 
 
-def test_help_reads_well():
+def test_help():
     text = format_help()
     assert text.startswith("usage: %%mesh [for NAME in ITEMS] [options]")
     assert "%%mesh for seed in range(8)" in text

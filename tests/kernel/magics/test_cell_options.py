@@ -1,4 +1,4 @@
-"""What the line of %%mesh may ask for, and what cells may hold, on real workers."""
+"""Options of %%mesh, the %mesh line magic, and supported language features."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ import pytest
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
-def test_ship_sends_these_names_and_no_others(notebook):
+def test_input_option(notebook):
     notebook.value("a, b = 1, 2\ncode = 'a + b'")
-    assert isinstance(notebook.cell("%%mesh\neval(code)").error, NameError), "what only exec reads cannot be seen"
+    assert isinstance(notebook.cell("%%mesh\neval(code)").error, NameError), "dynamic reads are not detected"
     assert notebook.value("%%mesh --input a b code\neval(code)") == 3
     assert isinstance(notebook.cell("%%mesh --input none\na").error, NameError)
-    ran = notebook.cell("%%mesh --input a nothing\n1")
-    assert "--input nothing: the notebook has no `nothing`" in ran.err
+    reply = notebook.cell("%%mesh --input a nothing\n1")
+    assert "--input nothing: `nothing` is not defined" in reply.err
 
 
-def test_ship_takes_along_what_its_functions_use(notebook):
+def test_input_includes_function_globals(notebook):
     notebook.value("k = 4\ndef f(x): return x * k")
     assert notebook.value("%%mesh --input f\nf(2)") == 8
 
 
-def test_return_brings_back_these_names_and_no_others(notebook):
+def test_return_option(notebook):
     notebook.value("%%mesh --return y\nx = 1\ny = 2")
     assert notebook.value("y") == 2
     assert "x" not in notebook.names
@@ -30,26 +30,26 @@ def test_return_brings_back_these_names_and_no_others(notebook):
     assert notebook.value("hidden") == 5
     notebook.value("%%mesh --return none\nq = 1")
     assert "q" not in notebook.names
-    assert "`gone` did not come back" in notebook.cell("%%mesh --return gone\n1").err
+    assert "`gone` was not returned" in notebook.cell("%%mesh --return gone\n1").err
 
 
-def test_where_chooses_nodes(notebook, mesh):
+def test_where_option(notebook, mesh):
     first, second = mesh.nodes().names
     for name in (first, second):
         runs = notebook.value(f"%%mesh for i in range(4) --where \"name == '{name}'\"\nimport os\nos.getpid()")
         assert len(set(runs)) == 1
     assert len(notebook.value("%%mesh --each --where \"name == 'worker 0'\"\n1")) == 1
-    ran = notebook.cell("%%mesh --where \"site == 'oslo'\"\n1")
-    assert "No node meets --where \"site == 'oslo'\": worker 0 (site -)" in ran.err
+    reply = notebook.cell("%%mesh --where \"site == 'oslo'\"\n1")
+    assert "No node matches --where \"site == 'oslo'\": worker 0 (site -)" in reply.err
 
 
-def test_nonsense_is_refused_by_name(notebook):
-    ran = notebook.cell("%%mesh --checkpoint soon\n1")
-    assert "Invalid value checkpoint='soon'" in ran.err
+def test_invalid_option_value(notebook):
+    reply = notebook.cell("%%mesh --checkpoint soon\n1")
+    assert "Invalid value checkpoint='soon'" in reply.err
 
 
 @pytest.mark.parametrize(
-    ("text", "found"),
+    ("text", "expected"),
     [
         ("%%mesh", "incomplete"),
         ("%%mesh for n in range(3)\n", "incomplete"),
@@ -57,34 +57,34 @@ def test_nonsense_is_refused_by_name(notebook):
         ("%%mesh for n in range(3)\nn * n\n\n", "complete"),
     ],
 )
-def test_a_console_waits_for_the_cells_body(local, text, found):
-    """`jupyter console` asks after each line whether the cell is complete; a blank line ends it."""
-    assert local.shell.check_complete(text)[0] == found
+def test_console_waits_for_body(local, text, expected):
+    """`jupyter console` checks for completeness after each line. A blank line ends the cell."""
+    assert local.shell.check_complete(text)[0] == expected
 
 
 @pytest.mark.parametrize(
     "text", ["%%mesh --help", "%%mesh?", "%%mesh --help\n", "\n%%mesh -h\n\n", "%%mesh --help\n1/0"]
 )
 def test_help_needs_no_body(notebook, text):
-    ran = notebook.cell(text)
-    assert ran.error is None
-    assert "--no-wait" in ran.out
-    assert "usage: %%mesh" in ran.out
+    reply = notebook.cell(text)
+    assert reply.error is None
+    assert "--no-wait" in reply.out
+    assert "usage: %%mesh" in reply.out
 
 
-def test_an_empty_cell_says_what_to_do(notebook):
-    ran = notebook.cell("%%mesh for i in range(3)")
-    assert "the cell is empty" in ran.err
+def test_empty_cell(notebook):
+    reply = notebook.cell("%%mesh for i in range(3)")
+    assert "the cell is empty" in reply.err
 
 
-def test_other_empty_magics_are_ipythons(notebook):
+def test_other_empty_magics_unchanged(notebook):
     assert "is a cell magic, but the cell body is empty" in notebook.cell("%%timeit").err
 
 
-# ---------------------------------------------------------------- the line magic
+# Line magic
 
 
-def test_the_line_magic(notebook):
+def test_line_magic(notebook):
     assert "2 nodes" in repr(notebook.value("%mesh"))
     assert len(notebook.value("%mesh nodes")) == 2
     assert "this notebook's cells" in notebook.cell("%mesh help").out
@@ -98,38 +98,35 @@ def test_the_line_magic(notebook):
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
-        ("%mesh nonsense", "there is no `nonsense`; there are status, nodes"),
-        ("%mesh cancel", "no cell of this notebook has a job that runs"),
-        ("%mesh cancel 999999", "no cell of this notebook has job '999999'"),
-        (
-            "%mesh why one two",
-            "a future's name]: where it runs and why there, or why it does not; else the last cell; 2",
-        ),
-        ("%mesh nodes now", "1 arguments were given"),
+        ("%mesh nonsense", "unknown command `nonsense`. Choose from status, nodes"),
+        ("%mesh cancel", "no cell job is running"),
+        ("%mesh cancel 999999", "unknown cell job '999999'"),
+        ("%mesh why one two", "too many arguments (2). Usage: %mesh why [KEY | JOB | VARIABLE]"),
+        ("%mesh nodes now", "too many arguments (1)"),
         ("%mesh for x in y", "two percent signs"),
     ],
 )
-def test_a_bad_line_says_what_there_is(notebook, line, said):
+def test_line_magic_usage_errors(notebook, line, message):
     notebook.names.pop("_mesh", None)
-    ran = notebook.cell(line)
-    assert said in ran.err + ran.out
-    assert "Traceback" not in ran.out + ran.err
+    reply = notebook.cell(line)
+    assert message in reply.err + reply.out
+    assert "Traceback" not in reply.out + reply.err
 
 
-def test_why_takes_what_one_would_write(notebook):
+def test_why_arguments(notebook):
     notebook.value("import computemesh as mesh\nfutures = mesh.map(abs, [-1, -2])\nfuture = futures[0]")
     notebook.value("%%mesh\n1 + 1")
     cell = notebook.names["_mesh"]
     assert notebook.value("%mesh why").key == cell.key
     assert notebook.value("%mesh why _mesh").key == cell.key
     assert notebook.value("%mesh why future").key == notebook.names["future"].key
-    assert notebook.value("mesh.why(mesh.jobs()[0])").key in {each.key for each in notebook.names["futures"]}
+    assert notebook.value("mesh.why(mesh.jobs()[0])").key in {future.key for future in notebook.names["futures"]}
     assert "a list of 2: give one, such as x[0]" in notebook.cell("%mesh why futures").out
 
 
-def test_jobs_are_gathered_and_cancelled_like_futures(notebook):
+def test_gather_and_cancel_job(notebook):
     notebook.value("import computemesh as mesh")
     notebook.value("%%mesh for n in range(3) --no-wait -o job\nn * n")
     assert notebook.value("mesh.gather(job)") == [0, 1, 4]
@@ -139,11 +136,11 @@ def test_jobs_are_gathered_and_cancelled_like_futures(notebook):
     assert notebook.names["job"].status == "cancelled"
 
 
-def test_connect_to_nobody_is_one_sentence(notebook):
+def test_connect_error_has_no_traceback(notebook):
     with dask.config.set({"computemesh.notebook.connect-timeout": "0.2 s"}):
-        ran = notebook.cell("%mesh connect tcp://127.0.0.1:1")
-    assert "No Dask scheduler answers at tcp://127.0.0.1:1" in ran.out
-    assert "line_magic" not in ran.out
+        reply = notebook.cell("%mesh connect tcp://127.0.0.1:1")
+    assert "No Dask scheduler answers at tcp://127.0.0.1:1" in reply.out
+    assert "line_magic" not in reply.out
 
 
 def test_cancel_by_number(notebook):
@@ -151,10 +148,10 @@ def test_cancel_by_number(notebook):
     assert "is being cancelled" in notebook.cell(f"%mesh cancel {job.number}").out
     assert job._done.wait(DEFAULT_TIMEOUT)
     assert job.status == "cancelled"
-    assert "has ended already" in notebook.cell(f"%mesh cancel {job.number}").err
+    assert "is no longer running" in notebook.cell(f"%mesh cancel {job.number}").err
 
 
-# ---------------------------------------------------------------- what cells may hold
+# Language features
 
 
 def test_dataclasses_generators_and_methods(notebook):
@@ -170,7 +167,7 @@ def test_dataclasses_generators_and_methods(notebook):
     assert notebook.value("ps == [P(0), P(1)]")
 
 
-def test_classes_made_in_the_cell_live_on_here(notebook):
+def test_classes_defined_in_cell(notebook):
     notebook.value("rate = 2")
     notebook.value(
         "%%mesh\nfrom enum import Enum\nclass Colour(Enum):\n    RED = 1\nclass Base:\n    def m(self): return rate\n"
@@ -179,14 +176,14 @@ def test_classes_made_in_the_cell_live_on_here(notebook):
     assert notebook.value("c.m(), isinstance(c, Base), red is Colour.RED") == (3, True, True)
 
 
-def test_augmented_assignment_del_and_comprehensions(notebook):
+def test_assignment_del_and_comprehensions(notebook):
     notebook.value("total, d = 1, {'a': 1}")
     assert notebook.value("%%mesh\ntotal += 5\nsquares = {k: v for k, v in zip('ab', range(2))}\ndel d\ntotal") == 6
     assert notebook.value("total, squares") == (6, {"a": 0, "b": 1})
     assert "d" not in notebook.names
 
 
-def test_await_over_a_loop_of_items(notebook):
+def test_await_in_loop(notebook):
     notebook.value("import asyncio\nasync def f(x):\n    await asyncio.sleep(0.01)\n    return x + 1")
     assert notebook.value("%%mesh for x in range(3)\nasync with asyncio.timeout(5):\n    y = await f(x)\ny") == [
         1,
@@ -195,7 +192,7 @@ def test_await_over_a_loop_of_items(notebook):
     ]
 
 
-def test_dask_collections_and_delayed_go_in(notebook):
+def test_dask_collections(notebook):
     notebook.value(
         "import dask, dask.array as da, dask.bag as db\nx = da.ones((4, 4), chunks=2)\nd = dask.delayed(sum)([1, 2])"
     )
@@ -211,7 +208,7 @@ def test_dask_collections_and_delayed_go_in(notebook):
     assert notebook.value("int(half.a.sum().compute())") == 35
 
 
-def test_loops_and_functions_of_the_notebook_may_call_the_magic(notebook):
+def test_magic_in_local_loop(notebook):
     notebook.value("import computemesh as mesh\nfrom IPython import get_ipython")
     notebook.value("got = []\nfor i in range(3):\n    got.append(mesh.run('i * 10'))")
     assert notebook.value("got") == [0, 10, 20]
@@ -219,23 +216,23 @@ def test_loops_and_functions_of_the_notebook_may_call_the_magic(notebook):
     assert notebook.value("last") == 1
 
 
-def test_pandas_comes_back_as_pandas(notebook):
+def test_pandas_round_trip(notebook):
     notebook.value("import pandas as pd\ndf = pd.DataFrame({'a': [1, 2]})")
-    ran = notebook.cell("%%mesh\ndf2 = df.assign(b=df.a * 2)\ndf2")
-    assert list(ran.result.b) == [2, 4]
+    reply = notebook.cell("%%mesh\ndf2 = df.assign(b=df.a * 2)\ndf2")
+    assert list(reply.result.b) == [2, 4]
     assert notebook.value("df2.shape") == (2, 2)
 
 
-# ---------------------------------------------------------------- files
+# Files
 
 
-def test_files_go_along_and_lie_there_as_here(notebook, tmp_path, monkeypatch):
+def test_file_option(notebook, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "x.csv").write_text("1,2")
     (tmp_path / "y.txt").write_text("y")
     assert notebook.value("%%mesh --file data y.txt\nopen('data/x.csv').read() + open('y.txt').read()") == "1,2y"
     assert notebook.value("%%mesh for i in range(3) --file y.txt\nopen('y.txt').read() * i") == ["", "y", "yy"]
-    ran = notebook.cell("%%mesh --file nowhere\n1")
-    assert "nowhere" in ran.out + ran.err
-    assert isinstance(notebook.cell("%%mesh\nopen('y.txt')").error, FileNotFoundError), "only where they were asked for"
+    reply = notebook.cell("%%mesh --file nowhere\n1")
+    assert "nowhere" in reply.out + reply.err
+    assert isinstance(notebook.cell("%%mesh\nopen('y.txt')").error, FileNotFoundError), "--file applies to one cell"

@@ -1,4 +1,4 @@
-"""Tab completes options, pools, nodes and names, and never waits for a mesh."""
+"""Tab completion of the magics."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from computemesh.kernel.magics.completion import MeshNames, MeshNamesCache, get_
 from computemesh.testing import wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
-KNOWN = MeshNames(("big", "gpu"), ("anna", "bert"), ("berlin",))
+NAMES = MeshNames(("big", "gpu"), ("anna", "bert"), ("berlin",))
 
 
 def complete(text: str) -> list[str]:
     token = "" if text[-1:].isspace() else text.split()[-1]
-    return list(get_completions(text, token, {"data": 1, "_hidden": 2}, lambda: KNOWN) or ())
+    return list(get_completions(text, token, {"data": 1, "_hidden": 2}, lambda: NAMES) or ())
 
 
 def test_options():
@@ -23,7 +23,7 @@ def test_options():
     assert "--no-wait" in complete("%%mesh for x in y --n")
 
 
-def test_pools_nodes_names_and_commands():
+def test_option_values_and_commands():
     assert complete("%%mesh --pool ") == ["big", "gpu"]
     assert complete("%%mesh --pool g") == ["gpu"]
     assert complete("%%mesh --input d") == ["data"]
@@ -32,44 +32,44 @@ def test_pools_nodes_names_and_commands():
     assert complete("%mesh ca") == ["cancel"]
 
 
-def test_other_lines_are_left_alone():
-    assert get_completions("x = --p", "--p", {}, lambda: KNOWN) is None
-    assert get_completions("%%mesh --p\nx = y.fo", "y.fo", {}, lambda: KNOWN) is None
-    assert get_completions("%%mesh for x in da", "da", {}, lambda: KNOWN) is None
+def test_other_lines_are_ignored():
+    assert get_completions("x = --p", "--p", {}, lambda: NAMES) is None
+    assert get_completions("%%mesh --p\nx = y.fo", "y.fo", {}, lambda: NAMES) is None
+    assert get_completions("%%mesh for x in da", "da", {}, lambda: NAMES) is None
 
 
-def test_ipython_asks_us(notebook):
-    _, found = notebook.shell.complete("--p", "%%mesh --p", 10)
-    assert {"--pool", "--packages"} <= set(found)
-    _, found = notebook.shell.complete("da", "data.to_cs", 10)
-    assert not any(each.startswith("--") for each in found)
+def test_matcher_is_registered(notebook):
+    _, matches = notebook.shell.complete("--p", "%%mesh --p", 10)
+    assert {"--pool", "--packages"} <= set(matches)
+    _, matches = notebook.shell.complete("da", "data.to_cs", 10)
+    assert not any(match.startswith("--") for match in matches)
 
 
-def test_a_mesh_that_does_not_answer_holds_nobody_up():
-    answer = threading.Event()
+def test_slow_mesh_does_not_block():
+    respond = threading.Event()
 
-    def ask() -> MeshNames:
-        answer.wait(DEFAULT_TIMEOUT)
-        return KNOWN
+    def fetch() -> MeshNames:
+        respond.wait(DEFAULT_TIMEOUT)
+        return NAMES
 
-    words = MeshNamesCache(ask)
-    assert words.get() == MeshNames()
-    answer.set()
-    wait_for(lambda: words.get() == KNOWN, "the answer")
-
-
-def test_no_mesh_means_no_words():
-    def ask() -> MeshNames:
-        raise OSError("nobody")
-
-    assert MeshNamesCache(ask).get() == MeshNames()
+    cache = MeshNamesCache(fetch)
+    assert cache.get() == MeshNames()
+    respond.set()
+    wait_for(lambda: cache.get() == NAMES, "the answer")
 
 
-def test_loading_the_extension_does_not_load_dasks_client():
+def test_fetch_error_gives_no_names():
+    def fetch() -> MeshNames:
+        raise OSError("unreachable")
+
+    assert MeshNamesCache(fetch).get() == MeshNames()
+
+
+def test_extension_imports_lazily():
     script = (
         "import sys\nfrom IPython.core.interactiveshell import InteractiveShell\nshell = InteractiveShell.instance()\n"
         "shell.run_line_magic('load_ext', 'computemesh')\nshell.run_cell('x = 1')\n"
         "print(sorted({'distributed', 'numpy', 'tornado'} & set(sys.modules)))"
     )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
-    assert done.stdout.strip().endswith("[]")
+    process = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert process.stdout.strip().endswith("[]")

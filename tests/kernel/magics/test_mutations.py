@@ -1,4 +1,4 @@
-"""What a cell changes in place stays on the node; where that can be seen, it is said, and never falsely."""
+"""Warnings about variables that a cell modifies in place."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ import pytest
 from computemesh.kernel.magics.analysis import analyze_cell, find_mutated_names
 
 
-class Thing:
+class CustomContainer:
     def append(self, x):
         pass
 
 
-HOME = {
+NAMESPACE = {
     "data": [1],
     "d": {"k": [1]},
     "s": {1},
     "q": collections.deque(),
     "c": collections.Counter(),
-    "thing": Thing(),
+    "thing": CustomContainer(),
     "module": types,
     "x": 1,
 }
@@ -49,8 +49,8 @@ HOME = {
         ("(d['a'], thing.b) = 1, 2", "d thing"),
     ],
 )
-def test_seen(text, names):
-    assert find_mutated_names(text, HOME, analyze_cell(text).binds) == tuple(names.split())
+def test_mutation_detected(text, names):
+    assert find_mutated_names(text, NAMESPACE, analyze_cell(text).binds) == tuple(names.split())
 
 
 @pytest.mark.parametrize(
@@ -74,22 +74,22 @@ def test_seen(text, names):
         "x.append",
     ],
 )
-def test_no_false_alarm(text):
-    assert find_mutated_names(text, HOME, analyze_cell(text).binds) == ()
+def test_no_false_positive(text):
+    assert find_mutated_names(text, NAMESPACE, analyze_cell(text).binds) == ()
 
 
-def test_the_cell_says_so_once_and_what_to_do(notebook):
+def test_warns_once(notebook):
     notebook.value("data = [1]")
-    ran = notebook.cell("%%mesh for i in range(3)\ndata.append(i)\nlen(data)")
-    assert ran.result == [2, 2, 2]
-    assert ran.err.count("`data` is changed in place") == 1
-    assert "--return data" in ran.err
+    reply = notebook.cell("%%mesh for i in range(3)\ndata.append(i)\nlen(data)")
+    assert reply.result == [2, 2, 2]
+    assert reply.err.count("`data` is modified in place") == 1
+    assert "--return data" in reply.err
     assert notebook.value("data") == [1]
 
 
-def test_return_brings_the_change_back(notebook):
+def test_return_option_applies_mutation(notebook):
     notebook.value("data = [1]")
-    ran = notebook.cell("%%mesh --return data\ndata.append(2)\nother = 1")
-    assert ran.err == ""
+    reply = notebook.cell("%%mesh --return data\ndata.append(2)\nother = 1")
+    assert reply.err == ""
     assert notebook.value("data") == [1, 2]
     assert "other" not in notebook.names

@@ -1,4 +1,4 @@
-"""What cannot be on a node is refused by name and with what to do, before anything runs."""
+"""Rejection of unserializable inputs and interactive code before submission."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ def _generator():
     yield 1
 
 
-class OnGpu:
+class FakeCudaTensor:
     is_cuda = True
 
 
-class Cupy:
+class FakeCupyArray:
     __cuda_array_interface__ = {"shape": (1,)}  # noqa: RUF012
 
 
@@ -37,7 +37,7 @@ async def _coroutine():
 
 
 @pytest.mark.parametrize(
-    ("make", "said"),
+    ("factory", "message"),
     [
         (threading.Lock, "lock"),
         (threading.RLock, "lock"),
@@ -47,10 +47,10 @@ async def _coroutine():
         (socket.socket, "socket"),
         (_generator, "list"),
         (lambda: sqlite3.connect(":memory:"), "database connection"),
-        (OnGpu, r"\.cpu\(\)"),
-        (lambda: [1, OnGpu()], r"\.cpu\(\)"),
-        (Cupy, "cupy.asnumpy"),
-        (lambda: {"a": Cupy()}, "cupy.asnumpy"),
+        (FakeCudaTensor, r"\.cpu\(\)"),
+        (lambda: [1, FakeCudaTensor()], r"\.cpu\(\)"),
+        (FakeCupyArray, "cupy.asnumpy"),
+        (lambda: {"a": FakeCupyArray()}, "cupy.asnumpy"),
     ],
     ids=[
         "lock",
@@ -67,10 +67,10 @@ async def _coroutine():
         "in dict",
     ],
 )
-def test_values_that_belong_to_this_process_or_its_gpu(make, said):
-    value = make()
+def test_process_and_gpu_bound_values(factory, message):
+    value = factory()
     try:
-        with pytest.raises(SerializationError, match=f"Cannot send `it`.*{said}"):
+        with pytest.raises(SerializationError, match=f"Cannot send `it`.*{message}"):
             check_inputs({"it"}, {"it": value})
     finally:
         if hasattr(value, "close"):
@@ -81,12 +81,13 @@ def test_ordinary_values_pass():
     import io
 
     check_inputs(
-        {"a", "b", "c", "e"}, {"a": [1], "b": io.StringIO("x"), "c": lambda: 1, "d": threading.Lock(), "e": OnGpu}
+        {"a", "b", "c", "e"},
+        {"a": [1], "b": io.StringIO("x"), "c": lambda: 1, "d": threading.Lock(), "e": FakeCudaTensor},
     )
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("input('?')", r"input\(\)"),
         ("def f():\n    return input()\nf()", r"input\(\)"),
@@ -98,35 +99,35 @@ def test_ordinary_values_pass():
         ("import sys\nsys.stdin.readline()", r"sys.stdin.readline\(\)"),
     ],
 )
-def test_questions_to_the_keyboard(text, said):
-    with pytest.raises(InvalidCellError, match=f"^{said} cannot ask on a node"):
+def test_interactive_calls_rejected(text, message):
+    with pytest.raises(InvalidCellError, match=f"^{message} cannot read input on a node"):
         check_source(text, text, frozenset())
 
 
-def test_what_only_looks_like_a_question_passes():
+def test_similar_names_pass():
     for text in ("import getpass\ngetpass.getuser()", "getpass()", "form.input()", "'input()'"):
         check_source(text, text, frozenset())
     check_source("input(1)", "input(1)", frozenset({"input"}))
 
 
-def test_a_notebook_function_that_asks_is_named():
-    home: dict[str, object] = {}
-    exec("def ask():\n    return input('?')", home)
+def test_interactive_function_rejected():
+    namespace: dict[str, object] = {}
+    exec("def ask():\n    return input('?')", namespace)
     with pytest.raises(InvalidCellError, match=r"`ask` calls input\(\)"):
-        check_inputs({"ask"}, home)
+        check_inputs({"ask"}, namespace)
 
 
-def test_the_place_inside_a_variable_is_named(notebook):
+def test_error_names_nested_member(notebook):
     notebook.value(
         "import threading\nclass Model:\n    def __init__(self): self.cache = {'lock': [threading.Lock()]}\n"
         "model = Model()"
     )
-    ran = notebook.cell("%%mesh\nmodel.cache")
-    assert isinstance(ran.error, SerializationError)
-    assert "`model.cache['lock'][0]` is in it" in ran.out
+    reply = notebook.cell("%%mesh\nmodel.cache")
+    assert isinstance(reply.error, SerializationError)
+    assert "it contains `model.cache['lock'][0]`" in reply.out
 
 
-def test_a_class_that_knows_how_to_travel_with_its_lock_travels(notebook):
+def test_custom_reduce_is_respected(notebook):
     notebook.value(
         "class Safe:\n    def __init__(self):\n        import threading\n        self.lock = threading.Lock()\n"
         "    def __reduce__(self): return Safe, ()\nsafe = Safe()"
@@ -134,21 +135,21 @@ def test_a_class_that_knows_how_to_travel_with_its_lock_travels(notebook):
     assert notebook.value("%%mesh\nsafe.lock.locked()") is False
 
 
-def test_nothing_has_run_when_a_cell_is_refused(notebook, tmp_path):
+def test_rejected_cell_does_not_run(notebook, tmp_path):
     notebook.value(f"flag = {str(tmp_path / 'flag')!r}\nimport threading\nlock = threading.Lock()")
     for code in ("lock", "input()", "breakpoint()"):
         assert notebook.cell(f"%%mesh\nopen(flag, 'w').close()\n{code}").error is not None
     assert not (tmp_path / "flag").exists()
 
 
-def test_a_question_in_disguise_fails_with_the_same_words(notebook):
-    ran = notebook.cell("%%mesh\nexec('input()')")
-    assert "input() cannot ask on a node" in str(ran.error)
+def test_dynamic_input_fails_on_node(notebook):
+    reply = notebook.cell("%%mesh\nexec('input()')")
+    assert "input() cannot read input on a node" in str(reply.error)
 
 
-def test_a_generator_is_named(notebook):
+def test_generator_rejected(notebook):
     notebook.value("g = (i for i in range(3))")
-    ran = notebook.cell("%%mesh\nsum(g)")
-    assert isinstance(ran.error, SerializationError)
-    assert "`g`, a generator" in ran.out
+    reply = notebook.cell("%%mesh\nsum(g)")
+    assert isinstance(reply.error, SerializationError)
+    assert "`g`, a generator" in reply.out
     assert isinstance(notebook.names["g"], types.GeneratorType)

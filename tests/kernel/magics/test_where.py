@@ -1,4 +1,4 @@
-"""--where chooses nodes by a condition that is read safely and decided when the cell is sent."""
+"""Node selection with --where."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from computemesh.kernel.magics.arguments import parse_where, select_workers
 from computemesh.kernel.remote.source import InvalidCellError
 
 ROWS = [
-    NodeRow("anna", "takes tasks", True, 8, 16_000_000_000, (), 20.0, 0.5, "berlin/floor1", "tcp://a", ("cpu",)),
+    NodeRow("anna", "available", True, 8, 16_000_000_000, (), 20.0, 0.5, "berlin/floor1", "tcp://a", ("cpu",)),
     NodeRow(
-        "bert", "takes tasks", True, 32, 64_000_000_000, ("A6000 (48 GB)",), None, 0.9, "berlin", "tcp://b",
+        "bert", "available", True, 32, 64_000_000_000, ("A6000 (48 GB)",), None, 0.9, "berlin", "tcp://b",
         ("gpu", "big"), 48_000_000_000, "Linux",
     ),
     NodeRow("cleo", "has no worker yet", False, 64, 0, (), 5.0, None, "london", ""),
-    NodeRow("dora", "takes tasks", True, 4, 8_000_000_000, (), 90.0, 0.1, "london", "tcp://d"),
+    NodeRow("dora", "available", True, 4, 8_000_000_000, (), 90.0, 0.1, "london", "tcp://d"),
 ]  # fmt: skip
 
 
@@ -46,7 +46,7 @@ def test_conditions(text, workers):
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("ram >", "not a valid expression"),
         ("memory > 3", "memory"),
@@ -63,18 +63,18 @@ def test_conditions(text, workers):
         ("", "not a valid expression"),
     ],
 )
-def test_anything_else_is_refused_by_name(text, said):
-    with pytest.raises(InvalidCellError, match=said):
+def test_invalid_expression(text, message):
+    with pytest.raises(InvalidCellError, match=message):
         parse_where(text)
 
 
-def test_a_text_is_not_compared_with_a_number():
+def test_string_compared_with_number():
     with pytest.raises(InvalidCellError, match="numbers in GB"):
         select_workers("ram > '32GB'", ROWS)
 
 
-def test_no_match_says_what_the_nodes_have():
+def test_no_match_lists_node_values():
     with pytest.raises(
-        InvalidRequirementError, match=r"No node meets .*anna \(ram 16, site berlin/floor1\).*cleo \(ram unknown"
+        InvalidRequirementError, match=r"No node matches .*anna \(ram 16, site berlin/floor1\).*cleo \(ram unknown"
     ):
         select_workers("ram > 500 and site == 'oslo'", ROWS)

@@ -1,4 +1,4 @@
-"""A notebook's kernel on a node is forked from the task that runs it, and knows nothing of that task."""
+"""Forked notebook kernels and their isolation from the parent task."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from computemesh.kernel.notebook.runner import ForkedKernelProcess, parse_kernel_command
+from computemesh.kernel.notebook.provisioner import ForkedKernelProcess, parse_kernel_command
 
 TASK = """
 import json, os, sys
@@ -21,7 +21,7 @@ class Channel:
     def emit(self, topic, message):
         pass
 
-secret_of_the_task = open({file!r})
+task_file = open({file!r})
 computemesh.runtime.output.install(Channel().emit)
 np.random.seed(1)
 print("task", np.random.random())
@@ -38,23 +38,23 @@ except ChildProcessError:
 """
 
 
-def told(cells: list[str], tmp_path) -> list[str]:
+def run_cells(cells: list[str], tmp_path) -> list[str]:
     file = tmp_path / "task's own"
     file.write_text("", "utf-8")
     script = TASK.format(cells=cells, file=str(file))
     # -E ignores PYTHONUNBUFFERED, which would hide duplicated output.
-    ran = subprocess.run([sys.executable, "-E", "-c", script], capture_output=True, text=True, timeout=120)
-    assert ran.returncode == 0, ran.stderr
-    return ran.stdout.splitlines()
+    process = subprocess.run([sys.executable, "-E", "-c", script], capture_output=True, text=True, timeout=120)
+    assert process.returncode == 0, process.stderr
+    return process.stdout.splitlines()
 
 
-def test_it_runs_cells_in_order_and_ends_with_its_notebook(tmp_path):
-    lines = told(["a = 1", "a += 1\nprint(a)", "a * 21"], tmp_path)
+def test_runs_cells_and_exits(tmp_path):
+    lines = run_cells(["a = 1", "a += 1\nprint(a)", "a * 21"], tmp_path)
     assert lines[1:] == ["2", "42no child is left"]
 
 
-def test_it_is_a_fork_and_yet_has_nothing_of_the_task(tmp_path):
-    lines = told(
+def test_isolated_from_parent_task(tmp_path):
+    lines = run_cells(
         [
             "import sys\nprint('nbclient' in sys.modules)",
             "import computemesh.runtime.output\nprint(computemesh.runtime.output._process_emitter)",
@@ -75,9 +75,9 @@ def test_it_is_a_fork_and_yet_has_nothing_of_the_task(tmp_path):
     assert rest == ["True __main__ ipykernel_launcher", "5 False", "awaited", "child", "", "no child is left"]
 
 
-def test_a_kernel_that_exits_ends_the_notebook_with_that(tmp_path):
+def test_kernel_exit_fails_notebook(tmp_path):
     with pytest.raises(AssertionError, match="DeadKernelError"):
-        told(["import os; os._exit(7)"], tmp_path)
+        run_cells(["import os; os._exit(7)"], tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -95,11 +95,11 @@ def test_a_kernel_that_exits_ends_the_notebook_with_that(tmp_path):
         ([], None),
     ],
 )
-def test_only_this_interpreters_own_kernel_is_forked(command, arguments):
+def test_parse_kernel_command(command, arguments):
     assert parse_kernel_command(command) == arguments
 
 
-def test_a_forked_process_is_waited_for_like_any_other():
+def test_wait_and_poll():
     import os
 
     pid = os.fork()
@@ -108,4 +108,4 @@ def test_a_forked_process_is_waited_for_like_any_other():
     process = ForkedKernelProcess(pid)
     assert process.wait(timeout=30) == 3
     assert process.poll() == 3
-    process.kill()  # it has ended: no error
+    process.kill()  # must not raise after exit

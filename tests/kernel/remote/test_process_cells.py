@@ -1,4 +1,4 @@
-"""Cells in capsules, as on a real mesh: what C and subprocesses print comes home, and anything can be interrupted."""
+"""Cells on the process executor: low-level output capture, interrupts and checkpoints."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ from computemesh.kernel.client import connection
 from computemesh.testing import wait_for
 
 
-def test_it_runs_in_a_process_of_its_own(process_notebook):
+def test_process_per_cell(process_notebook):
     pids = [process_notebook.value("%%mesh\nimport os\nos.getpid()") for _ in range(2)]
     assert len({*pids, os.getpid()}) == 3
 
 
-def test_subprocesses_print_into_the_notebook_in_order(process_notebook):
-    ran = process_notebook.cell(
+def test_subprocess_output_order(process_notebook):
+    reply = process_notebook.cell(
         "%%mesh\nimport subprocess, sys, os\nprint('one')\nsubprocess.run(['echo', 'two'])\nprint('three')\n"
         "subprocess.run('echo four >&2', shell=True)\nos.write(1, b'five\\n')\nsys.stdout.buffer.write(b'six\\n')\n"
         "sys.stdout.buffer.flush()\nprint('seven');"
     )
-    assert ran.error is None
-    assert ran.out == "one\ntwo\nthree\nfive\nsix\nseven\n"
-    assert ran.err == "four\n"
+    assert reply.error is None
+    assert reply.out == "one\ntwo\nthree\nfive\nsix\nseven\n"
+    assert reply.err == "four\n"
 
 
-def test_c_code_prints_into_the_notebook(process_notebook):
-    ran = process_notebook.cell(
+def test_c_output(process_notebook):
+    reply = process_notebook.cell(
         "%%mesh\nimport ctypes\nlibc = ctypes.CDLL(None)\nlibc.printf(b'from %d C\\n', 1)\ndel libc;"
     )
-    assert ran.error is None
-    assert ran.out == "from 1 C\n"
+    assert reply.error is None
+    assert reply.out == "from 1 C\n"
 
 
-def test_much_output_past_python_arrives_whole(process_notebook):
-    ran = process_notebook.cell("%%mesh\nimport subprocess\nsubprocess.run(['seq', '50000']);")
-    assert ran.out == "".join(f"{n}\n" for n in range(1, 50_001))
+def test_large_subprocess_output(process_notebook):
+    reply = process_notebook.cell("%%mesh\nimport subprocess\nsubprocess.run(['seq', '50000']);")
+    assert reply.out == "".join(f"{n}\n" for n in range(1, 50_001))
 
 
-def test_a_process_left_behind_does_not_hold_the_cell(process_notebook):
+def test_leaked_process_does_not_block(process_notebook):
     assert process_notebook.value("%%mesh\nimport subprocess\np = subprocess.Popen(['sleep', '3600'])\np.pid > 0")
 
 
@@ -57,16 +57,16 @@ def test_a_process_left_behind_does_not_hold_the_cell(process_notebook):
     ],
     ids=["sleep", "python loop", "C call", "matmul", "subprocess"],
 )
-def test_interrupt_stops_whatever_runs(process_notebook, interrupt_when, code, tmp_path):
+def test_interrupt(process_notebook, interrupt_when, code, tmp_path):
     started = process_notebook.names["started"] = tmp_path / "started"
     interrupt_when(lambda: started.exists() and process_notebook.running())
-    ran = process_notebook.cell(f"%%mesh\n{code}")
-    assert isinstance(ran.error, KeyboardInterrupt)
-    assert "Interrupted" in ran.err
+    reply = process_notebook.cell(f"%%mesh\n{code}")
+    assert isinstance(reply.error, KeyboardInterrupt)
+    assert "Interrupted" in reply.err
     assert process_notebook.value("%%mesh\n6 * 7") == 42
 
 
-def test_an_interrupt_does_not_disturb_another_notebook(process_notebook, plugin_cluster, interrupt_when, gate):
+def test_interrupt_spares_other_clients(process_notebook, plugin_cluster, interrupt_when, gate):
     started = gate.with_name("started")
 
     def other_task() -> str:
@@ -75,33 +75,33 @@ def test_an_interrupt_does_not_disturb_another_notebook(process_notebook, plugin
         return "whole"
 
     with Client(plugin_cluster, set_as_default=False) as other:
-        theirs = other.submit(other_task, pure=False)
+        future = other.submit(other_task, pure=False)
         interrupt_when(lambda: started.exists() and process_notebook.running())
-        ran = process_notebook.cell("%%mesh\nimport time\ntime.sleep(3600)")
-        assert isinstance(ran.error, KeyboardInterrupt)
+        reply = process_notebook.cell("%%mesh\nimport time\ntime.sleep(3600)")
+        assert isinstance(reply.error, KeyboardInterrupt)
         gate.touch()
-        assert theirs.result(timeout=60) == "whole"
+        assert future.result(timeout=60) == "whole"
 
 
-def test_a_timeout_ends_a_blocking_call(process_notebook):
+def test_timeout_interrupts_blocking_call(process_notebook):
     from computemesh.exceptions import ComputeMeshError
 
-    ran = process_notebook.cell("%%mesh --timeout 0.5\nimport time\ntime.sleep(3600)")
-    assert isinstance(ran.error, ComputeMeshError)
+    reply = process_notebook.cell("%%mesh --timeout 0.5\nimport time\ntime.sleep(3600)")
+    assert isinstance(reply.error, ComputeMeshError)
 
 
-def test_warnings_and_logging_in_a_capsule(process_notebook):
-    ran = process_notebook.cell(
+def test_warnings_and_logging(process_notebook):
+    reply = process_notebook.cell(
         "%%mesh for i in range(4)\nimport warnings, logging\nlogging.basicConfig(level=logging.INFO, force=True)\n"
         "warnings.warn('careful')\nlogging.getLogger('mine').info('step %d', i)"
     )
-    assert ran.error is None
-    assert ran.err.count("careful") == 2, "once as a warning, once as its source line"
-    assert f"Cell In[{process_notebook.shell.execution_count - 1}], line 4: UserWarning: careful" in ran.err
-    assert sorted(line[-1] for line in ran.err.splitlines() if "INFO:mine:step" in line) == list("0123")
+    assert reply.error is None
+    assert reply.err.count("careful") == 2, "once as a warning, once as its source line"
+    assert f"Cell In[{process_notebook.shell.execution_count - 1}], line 4: UserWarning: careful" in reply.err
+    assert sorted(line[-1] for line in reply.err.splitlines() if "INFO:mine:step" in line) == list("0123")
 
 
-def test_kept_values_are_made_in_capsules_and_stay_on_the_mesh(process_notebook):
+def test_keep(process_notebook):
     process_notebook.value("import computemesh as mesh\nk = 3")
     process_notebook.value("%%mesh --keep\nimport os\nbig = list(range(1000))\ndef f(x): return x * k + len(big)\nf(1)")
     assert "MeshFuture" in type(process_notebook.names["big"]).__name__
@@ -110,30 +110,30 @@ def test_kept_values_are_made_in_capsules_and_stay_on_the_mesh(process_notebook)
     assert process_notebook.value("mesh.submit(len, big).result()") == 1000
 
 
-def test_what_is_persisted_is_on_several_machines(process_notebook):
+def test_persist_replicates(process_notebook):
     process_notebook.value(
         "import computemesh as mesh, dask.bag\nbag = mesh.persist(dask.bag.range(10, npartitions=3))"
     )
     client, bag = connection.get_mesh().client, process_notebook.names["bag"]
-    wait_for(lambda: {len(where) for where in client.who_has(bag).values()} == {2}, "two copies of each partition")
+    wait_for(lambda: {len(holders) for holders in client.who_has(bag).values()} == {2}, "two copies of each partition")
     assert process_notebook.value("bag.sum().compute()") == 45
     assert isinstance(process_notebook.cell("mesh.persist(bag, copies=0)").error, InvalidRequirementError)
 
 
-def test_processes_that_the_cell_forks_print_into_the_notebook(process_notebook):
-    ran = process_notebook.cell(
+def test_forked_child_output(process_notebook):
+    reply = process_notebook.cell(
         "%%mesh\nimport multiprocessing, os\ndef work(n):\n    print('child', n)\n    display(n)\n    return n * 2\n"
         "with multiprocessing.get_context('fork').Pool(2) as pool:\n    doubled = pool.map(work, range(6))\n"
         "print('parent')"
     )
-    assert ran.error is None
+    assert reply.error is None
     assert process_notebook.names["doubled"] == [0, 2, 4, 6, 8, 10]
-    lines = ran.out.splitlines()
+    lines = reply.out.splitlines()
     assert sorted(line for line in lines if line.startswith("child")) == [f"child {n}" for n in range(6)]
     assert lines[-1] == "parent"
 
 
-def test_objects_whose_class_uses_a_module_while_it_is_made_come_back(process_notebook):
+def test_result_setstate_uses_module(process_notebook):
     process_notebook.value(
         "%%mesh\nimport threading as t\nclass Safe:\n    def __init__(self): self.lock = t.Lock()\n"
         "    def __getstate__(self): return {}\n    def __setstate__(self, state): self.lock = t.Lock()\na = Safe()"
@@ -141,7 +141,7 @@ def test_objects_whose_class_uses_a_module_while_it_is_made_come_back(process_no
     assert process_notebook.value("a.lock.locked()") is False
 
 
-def test_objects_whose_class_uses_a_module_while_it_is_made_go_in(process_notebook):
+def test_input_setstate_uses_module(process_notebook):
     process_notebook.value(
         "import threading\nclass Safe:\n    def __init__(self): self.lock = threading.Lock()\n"
         "    def __getstate__(self): return {}\n    def __setstate__(self, state): self.lock = threading.Lock()\n"
@@ -151,21 +151,21 @@ def test_objects_whose_class_uses_a_module_while_it_is_made_go_in(process_notebo
     assert process_notebook.value("%%mesh\nuse()") is False
 
 
-def test_where_holds_with_the_meshs_plugin_too(process_notebook):
+def test_where_with_plugin(process_notebook):
     names = process_notebook.value("import computemesh as mesh\n[row.name for row in mesh.nodes()]")
     workers = []
     for name in names:
-        # A capsule's parent is the worker's zygote, and that one's the worker.
-        found = process_notebook.value(
+        # The parent of a task process is the fork server, whose parent is the worker.
+        results = process_notebook.value(
             f"%%mesh for i in range(4) --where \"name == '{name}'\"\nimport os, psutil\n"
             "psutil.Process(os.getppid()).ppid()"
         )
-        assert len(set(found)) == 1
-        workers += found
+        assert len(set(results)) == 1
+        workers += results
     assert len(set(workers)) == 2
 
 
-CONTINUED = """%%mesh{line}
+RESUMABLE_CELL = """%%mesh{line}
 import os, psutil, time
 import computemesh as mesh
 total, processes = 0, []
@@ -176,56 +176,56 @@ for i in mesh.resume(range(10), every="0.1 s"):
         waits.touch()
         while not copied.exists():
             time.sleep(0.01)
-        psutil.Process().parent().parent().kill()  # the worker, and so this process too
+        psutil.Process().parent().parent().kill()  # kills the worker and its tasks
     total += i
 [total, len(processes), len(set(processes))]"""
 
 
 @pytest.fixture
-def when_copied(process_notebook, plugin_cluster, tmp_path):
-    """Let the cell above know when its newest checkpoint is on both nodes."""
+def signal_replicated(process_notebook, plugin_cluster, tmp_path):
+    """Signal `RESUMABLE_CELL` once its latest checkpoint is on both nodes."""
     waits, copied = tmp_path / "waits", tmp_path / "copied"
     process_notebook.names.update(waits=waits, copied=copied)
-    ended = threading.Event()
+    stop = threading.Event()
 
     def watch() -> None:
         with Client(plugin_cluster, set_as_default=False) as client:
-            wait_for(lambda: ended.is_set() or (waits.exists() and client.run_on_scheduler(_on_both)))
+            wait_for(lambda: stop.is_set() or (waits.exists() and client.run_on_scheduler(_is_replicated)))
             copied.touch()
 
-    watching = threading.Thread(target=watch)
-    watching.start()
+    watcher = threading.Thread(target=watch)
+    watcher.start()
     yield
-    ended.set()
-    watching.join()
+    stop.set()
+    watcher.join()
 
 
-def _on_both(dask_scheduler=None) -> bool:
-    books = dask_scheduler.plugins["computemesh"].recovery.checkpoints.by_key.values()
-    return bool(books) and all(book.records and len(book.records[0].holders) == 2 for book in books)
+def _is_replicated(dask_scheduler=None) -> bool:
+    records = dask_scheduler.plugins["computemesh"].recovery.checkpoints.by_key.values()
+    return bool(records) and all(record.records and len(record.records[0].holders) == 2 for record in records)
 
 
-def test_a_cell_whose_worker_dies_goes_on_where_it_was(process_notebook, when_copied):
-    assert process_notebook.value(CONTINUED.format(line=" --checkpoint")) == [45, 10, 2]
+def test_resume_after_worker_death(process_notebook, signal_replicated):
+    assert process_notebook.value(RESUMABLE_CELL.format(line=" --checkpoint")) == [45, 10, 2]
     assert (process_notebook.names["total"], len(process_notebook.names["processes"])) == (45, 10)
 
 
-def test_each_run_of_a_cell_goes_on_by_itself(process_notebook, when_copied):
-    """Short runs share a task, and so what it keeps."""
-    body = CONTINUED.partition("\n")[2].replace("range(10)", "range(10 if n == 3 else 1)")
-    found = process_notebook.value(f"%%mesh for n in range(33)\n{body}")
-    assert found[3] == [45, 10, 2]
-    assert found[:3] + found[4:] == [[0, 1, 1]] * 32
+def test_runs_resume_independently(process_notebook, signal_replicated):
+    """Runs of one chunk share a task key, but must not share checkpoints."""
+    body = RESUMABLE_CELL.partition("\n")[2].replace("range(10)", "range(10 if n == 3 else 1)")
+    results = process_notebook.value(f"%%mesh for n in range(33)\n{body}")
+    assert results[3] == [45, 10, 2]
+    assert results[:3] + results[4:] == [[0, 1, 1]] * 32
 
 
-def test_how_far_a_run_is_shows_in_its_progress():
+def test_reported_progress_is_shown():
     from computemesh.kernel.display.progress import Progress, format_progress_html, format_progress_text
     from computemesh.kernel.display.stream import LiveOutput
 
     output = LiveOutput(renderer=None, prefixed=False)
     output.show({"index": 0, "kind": "start", "node": "desk"})
     output.show({"index": 0, "kind": "progress", "text": "65 of 100 (65 %)"})
-    shown = Progress(1, 0, 0, output.nodes, 4.0, bars=output.bars)
-    assert format_progress_text(shown) == "running on desk, 65 of 100 (65 %), 4.0 s"
-    several = format_progress_html(Progress(2, 0, 0, output.nodes, 4.0, bars=output.bars))
-    assert "[desk] 65 of 100 (65 %)" in several
+    progress = Progress(1, 0, 0, output.nodes, 4.0, bars=output.bars)
+    assert format_progress_text(progress) == "running on desk, 65 of 100 (65 %), 4.0 s"
+    html = format_progress_html(Progress(2, 0, 0, output.nodes, 4.0, bars=output.bars))
+    assert "[desk] 65 of 100 (65 %)" in html
