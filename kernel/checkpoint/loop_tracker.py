@@ -365,7 +365,7 @@ class LoopTracker:
             return
         self._told = now + TELL_SECONDS
         self._keeper.progress(done, total)
-        from computemesh.kernel.remote.capture import current_sink
+        from computemesh.kernel.remote.sink import current_sink
 
         sink = current_sink()
         if sink is not None:

@@ -10,9 +10,11 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from dask.utils import key_split
+from distributed import Client, Future
 
 from computemesh.kernel.display.progress import Progress, format_elapsed, format_progress_text
 from computemesh.kernel.display.renderers import TerminalRenderer, create_renderer
+from computemesh.kernel.display.stream import Renderer
 from computemesh.kernel.remote.context import format_worker_name
 from computemesh.runtime.checkpoints import EXTENSION, format_progress
 
@@ -22,7 +24,7 @@ LOG_INTERVAL = 10.0
 """Seconds between progress lines if stderr is not a terminal."""
 
 
-def show_progress(futures: Sequence[Any], title: str) -> None:
+def show_progress(futures: Sequence[Future[Any]], title: str) -> None:
     """Display progress until all futures are done. An interrupt does not cancel them."""
     renderer: Renderer | _LogRenderer = create_renderer()
     if isinstance(renderer, TerminalRenderer) and not sys.stderr.isatty():
@@ -77,7 +79,7 @@ def _drain_queue(completed: SimpleQueue[int]) -> set[int]:
         return indices
 
 
-def _fetch_progress(futures: Sequence[Any], done: set[int], seconds: float) -> Progress:
+def _fetch_progress(futures: Sequence[Future[Any]], done: set[int], seconds: float) -> Progress:
     client = futures[0].client
     processing = client.processing()
     workers, slots = _fetch_workers(client), client.nthreads()
@@ -98,7 +100,7 @@ def _fetch_progress(futures: Sequence[Any], done: set[int], seconds: float) -> P
     return Progress(len(futures), len(done), failed, running, seconds, bars=bars, stage=key_split(futures[0].key))
 
 
-def _count_by_node(futures: Sequence[Any]) -> Counter[str]:
+def _count_by_node(futures: Sequence[Future[Any]]) -> Counter[str]:
     client = futures[0].client
     names = _fetch_worker_names(client)
     finished = [future.key for future in futures if future.status == "finished"]
@@ -110,12 +112,12 @@ def _count_by_node(futures: Sequence[Any]) -> Counter[str]:
     return Counter(names.get(addresses[0], str(addresses[0])) for addresses in holders.values() if addresses)
 
 
-def _fetch_workers(client: Any) -> dict[str, Any]:
+def _fetch_workers(client: Client) -> dict[str, Any]:
     workers: dict[str, Any] = client.scheduler_info(n_workers=-1)["workers"]
     return workers
 
 
-def _fetch_worker_names(client: Any) -> dict[str, str]:
+def _fetch_worker_names(client: Client) -> dict[str, str]:
     return {
         address: format_worker_name(worker.get("name", address)) for address, worker in _fetch_workers(client).items()
     }

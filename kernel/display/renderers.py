@@ -8,18 +8,31 @@ from __future__ import annotations
 
 import base64
 import json
+import logging
 import sys
 import threading
 import time
 import uuid
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from html import escape
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from computemesh.kernel.display.progress import Progress, format_bars, format_progress_html, format_progress_text
 from computemesh.kernel.display.stream import Renderer
+from computemesh.kernel.remote.context import get_shell
+
+if TYPE_CHECKING:
+    from comm.base_comm import BaseComm
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+REFRESH_INTERVAL = 1.0
 
 _comms: dict[str, BaseComm] = {}
 """Open comms by ID. They are global because widgets outlive their cells."""
+_latest_display_ids: dict[str, str] = {}
+"""ID of the most recent live display of each group."""
 
 
 def forward_comm_message(message: Mapping[str, Any]) -> None:
@@ -217,12 +230,6 @@ class BackgroundTerminalRenderer(TerminalRenderer):
 def create_background_renderer() -> BackgroundNotebookRenderer | BackgroundTerminalRenderer:
     """Create a renderer for output that arrives while other cells execute."""
     return BackgroundNotebookRenderer(get_shell()) if in_kernel() else BackgroundTerminalRenderer()
-
-
-T = TypeVar("T")
-REFRESH_INTERVAL = 1.0
-_latest_display_ids: dict[str, str] = {}
-"""ID of the most recent live display of each group."""
 
 
 def show_live(

@@ -13,6 +13,12 @@ from computemesh.placement.filters import format_size
 from computemesh.security.credentials import Identity
 from computemesh.utils.formatting import COLUMNS, format_attempt
 
+REFRESH_DURATION = 120.0
+"""Seconds for which a notebook keeps its latest node table up to date."""
+NODE_COLUMNS = ("node", "site", "state", "cores", "RAM", "GPU", "load", "score")
+_DASK_STATES = {"running": "available", "paused": "is paused", "closing_gracefully": "is leaving"}
+SCORE_COMPONENTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")
+
 
 @dataclass(frozen=True, slots=True)
 class NodeRow:
@@ -61,11 +67,6 @@ class NodeRow:
     pools: tuple[str, ...] = ()
     vram: int = 0
     os: str = ""
-
-
-REFRESH_DURATION = 120.0
-"""Seconds for which a notebook keeps its latest node table up to date."""
-NODE_COLUMNS = ("node", "site", "state", "cores", "RAM", "GPU", "load", "score")
 
 
 def _format_node(row: NodeRow) -> tuple[str, ...]:
@@ -169,7 +170,7 @@ def _row_from_driver(node: Mapping[str, Any]) -> NodeRow:
         reasons.append("has no worker yet")
     return NodeRow(
         name=info["name"],
-        state="; ".join(reasons) if reasons else "takes tasks",
+        state="; ".join(reasons) if reasons else "available",
         available=not reasons,
         cores=float(info.get("cores", 1)),
         ram=int(info.get("ram", 0)),
@@ -195,7 +196,7 @@ def rows_from_plugin(workers: Iterable[Mapping[str, Any]], info: Mapping[str, An
             replace(
                 row,
                 name=str(worker["node"]),
-                state="; ".join(reasons) or row.state or "takes tasks",
+                state="; ".join(reasons) or row.state or "available",
                 available=not reasons and row.available,
                 score=(worker.get("score") or {}).get("total"),
                 worker=worker["address"],
@@ -218,9 +219,6 @@ def rows_from_dask(info: Mapping[str, Any], local: bool = False) -> list[NodeRow
         )
         for address, worker in info["workers"].items()
     ]
-
-
-_DASK_STATES = {"running": "takes tasks", "paused": "is paused", "closing_gracefully": "is leaving"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -325,9 +323,6 @@ def parse_executions(response: Mapping[str, Any]) -> Executions:
     """Convert the plugin's task report. Unknown fields from newer versions are ignored."""
     rows = [Execution(**{name: row[name] for name in _EXECUTION_FIELDS}) for row in response["attempts"]]
     return Executions(rows, str(response["key"]), str(response["message"]), float(response["time_lost"]))
-
-
-SCORE_COMPONENTS = ("cpu", "memory", "gpu", "reliability", "network", "battery", "idleness")
 
 
 @dataclass(frozen=True, slots=True)

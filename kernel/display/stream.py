@@ -12,15 +12,21 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from queue import SimpleQueue
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from computemesh.kernel.client import dask_compat
 from computemesh.kernel.display.deduplicate import DuplicateAttemptBuffer, OffsetDeduplicator
 from computemesh.kernel.display.progress import Progress
 from computemesh.runtime.output import output_topic
 
+if TYPE_CHECKING:
+    from distributed import Client
+
+
 MAX_LOG_CHARACTERS = 20_000_000
 """Log size limit per cell. Later lines are counted and dropped."""
+_NESTED_BAR = re.compile(r"\n([^\n]*)\x1b\[A")
+"""Update of a nested tqdm bar: newline, text, cursor up."""
 
 
 class RunOutput(str):
@@ -77,10 +83,6 @@ class OutputLog:
 def apply_carriage_returns(line: str) -> str:
     """Return the final content of a line that was overwritten with carriage returns."""
     return line.rstrip("\r").rsplit("\r", 1)[-1]
-
-
-_NESTED_BAR = re.compile(r"\n([^\n]*)\x1b\[A")
-"""Update of a nested tqdm bar: newline, text, cursor up."""
 
 
 class Renderer(Protocol):
@@ -318,7 +320,7 @@ class OutputRouter:
         self._lock = threading.Lock()
 
     @contextmanager
-    def subscribe(self, client: Any, run: str) -> Iterator[SimpleQueue[dict[str, Any]]]:
+    def subscribe(self, client: Client, run: str) -> Iterator[SimpleQueue[dict[str, Any]]]:
         """Yield a queue that receives the messages with the ID `run`."""
         queue: SimpleQueue[dict[str, Any]] = SimpleQueue()
         with self._lock:
@@ -351,6 +353,6 @@ class OutputRouter:
         queue.put(message)
 
 
-def get_output_topic(client: Any) -> str:
+def get_output_topic(client: Client) -> str:
     """Return the Dask event topic that carries the output for `client`."""
     return output_topic(client.id)

@@ -22,6 +22,18 @@ _IMPLICIT_NAMES = frozenset({"__annotations__", "__conditional_annotations__", "
 """Names that the compiler assigns for annotations and docstrings."""
 _CO_OPTIMIZED = 0x1
 """Code flag that is set for functions but not for class bodies."""
+_MUTATING_METHODS: dict[type, frozenset[str]] = {
+    list: frozenset({"append", "extend", "insert", "remove", "reverse", "sort", "clear", "pop"}),
+    dict: frozenset({"update", "setdefault", "clear", "pop", "popitem"}),
+    set: frozenset(
+        {
+            "add", "update", "remove", "discard", "clear", "pop",
+            "difference_update", "intersection_update", "symmetric_difference_update",
+        }
+    ),
+    bytearray: frozenset({"append", "extend", "insert", "clear", "pop", "remove", "reverse"}),
+    deque: frozenset({"append", "appendleft", "extend", "extendleft", "pop", "popleft", "rotate", "clear"}),
+}  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,20 +157,6 @@ def _is_star_import(instruction: dis.Instruction) -> bool:
     if instruction.opname == "IMPORT_STAR":
         return True
     return instruction.opname == "CALL_INTRINSIC_1" and "IMPORT_STAR" in str(instruction.argrepr)
-
-
-_MUTATING_METHODS: dict[type, frozenset[str]] = {
-    list: frozenset({"append", "extend", "insert", "remove", "reverse", "sort", "clear", "pop"}),
-    dict: frozenset({"update", "setdefault", "clear", "pop", "popitem"}),
-    set: frozenset(
-        {
-            "add", "update", "remove", "discard", "clear", "pop",
-            "difference_update", "intersection_update", "symmetric_difference_update",
-        }
-    ),
-    bytearray: frozenset({"append", "extend", "insert", "clear", "pop", "remove", "reverse"}),
-    deque: frozenset({"append", "appendleft", "extend", "extendleft", "pop", "popleft", "rotate", "clear"}),
-}  # fmt: skip
 
 
 def find_mutated_names(text: str, namespace: Mapping[str, Any], exclude: frozenset[str]) -> tuple[str, ...]:

@@ -30,60 +30,7 @@ WHERE_VARIABLES: dict[str, str] = {
     "score": "node score from 0 to 1",
     "available": "whether the node accepts tasks",
 }
-
 _EXAMPLE = "Example: --where \"ram > 32 and site == 'berlin'\""
-
-
-def _get_where_variables(row: NodeRow) -> dict[str, Any]:
-    return {
-        "name": row.name,
-        "site": row.site,
-        "pools": row.pools,
-        "os": row.os.lower() or None,
-        "cores": row.cores,
-        "ram": row.ram / 1e9 if row.ram else None,
-        "gpus": len(row.gpus),
-        "vram": row.vram / 1e9 if row.gpus else 0.0,
-        "load": row.load,
-        "score": row.score,
-        "available": row.available,
-    }
-
-
-def parse_where(text: str) -> ast.expr:
-    """Parse a ``--where`` expression. Raise `InvalidCellError` for invalid syntax or unknown variables."""
-    try:
-        return expressions.parse(text, WHERE_VARIABLES)
-    except expressions.ExpressionError as error:
-        raise InvalidCellError(f"%%mesh --where: {str(error).rstrip('.')}. {_EXAMPLE}") from None
-
-
-def select_workers(text: str, rows: Iterable[NodeRow]) -> list[str]:
-    """Return the addresses of the workers that match ``--where``. Raise `InvalidRequirementError` if none does."""
-    condition, workers, descriptions = parse_where(text), [], []
-    names = expressions.referenced_names(condition)
-    for row in rows:
-        variables = _get_where_variables(row)
-        try:
-            matches = expressions.evaluate(condition, variables)
-        except expressions.ExpressionError as error:
-            raise InvalidCellError(f"%%mesh --where {text!r}: {error}") from None
-        if matches and row.worker:
-            workers.append(row.worker)
-        descriptions.append(f"{row.name} ({', '.join(f'{name} {_format_value(variables[name])}' for name in names)})")
-    if not workers:
-        nodes = "; ".join(descriptions[:10]) or "the mesh has no nodes"
-        more = f" and {len(descriptions) - 10} more" if len(descriptions) > 10 else ""
-        raise InvalidRequirementError(f'No node matches --where "{text}": {nodes}{more}')
-    return workers
-
-
-def _format_value(value: Any) -> str:
-    if value is None:
-        return "unknown"
-    return f"{value:.3g}" if isinstance(value, float) else str(value) or "-"
-
-
 _OPTION_START = re.compile(r"(?:^|\s)(?=--?[a-zA-Z])")
 
 
@@ -265,6 +212,56 @@ def list_options() -> dict[str, str]:
 def format_help() -> str:
     """Format the output of ``%%mesh --help``."""
     return create_parser().format_help()
+
+
+def _get_where_variables(row: NodeRow) -> dict[str, Any]:
+    return {
+        "name": row.name,
+        "site": row.site,
+        "pools": row.pools,
+        "os": row.os.lower() or None,
+        "cores": row.cores,
+        "ram": row.ram / 1e9 if row.ram else None,
+        "gpus": len(row.gpus),
+        "vram": row.vram / 1e9 if row.gpus else 0.0,
+        "load": row.load,
+        "score": row.score,
+        "available": row.available,
+    }
+
+
+def parse_where(text: str) -> ast.expr:
+    """Parse a ``--where`` expression. Raise `InvalidCellError` for invalid syntax or unknown variables."""
+    try:
+        return expressions.parse(text, WHERE_VARIABLES)
+    except expressions.ExpressionError as error:
+        raise InvalidCellError(f"%%mesh --where: {str(error).rstrip('.')}. {_EXAMPLE}") from None
+
+
+def select_workers(text: str, rows: Iterable[NodeRow]) -> list[str]:
+    """Return the addresses of the workers that match ``--where``. Raise `InvalidRequirementError` if none does."""
+    condition, workers, descriptions = parse_where(text), [], []
+    names = expressions.referenced_names(condition)
+    for row in rows:
+        variables = _get_where_variables(row)
+        try:
+            matches = expressions.evaluate(condition, variables)
+        except expressions.ExpressionError as error:
+            raise InvalidCellError(f"%%mesh --where {text!r}: {error}") from None
+        if matches and row.worker:
+            workers.append(row.worker)
+        descriptions.append(f"{row.name} ({', '.join(f'{name} {_format_value(variables[name])}' for name in names)})")
+    if not workers:
+        nodes = "; ".join(descriptions[:10]) or "the mesh has no nodes"
+        more = f" and {len(descriptions) - 10} more" if len(descriptions) > 10 else ""
+        raise InvalidRequirementError(f'No node matches --where "{text}": {nodes}{more}')
+    return workers
+
+
+def _format_value(value: object) -> str:
+    if value is None:
+        return "unknown"
+    return f"{value:.3g}" if isinstance(value, float) else str(value) or "-"
 
 
 def _parse_names(option: str, tokens: list[str] | None) -> tuple[str, ...] | None:

@@ -6,6 +6,7 @@ A *run* is one execution of the cell body. A cell has one run, one per loop item
 from __future__ import annotations
 
 import sys
+import textwrap
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -26,7 +27,7 @@ from computemesh.kernel.client.connection import Mesh, get_mesh
 from computemesh.kernel.client.submit import warn_if_cannot_migrate
 from computemesh.kernel.client.upload_cache import Uploader
 from computemesh.kernel.client.uploads import collect_uploads, with_files
-from computemesh.kernel.display.renderers import create_background_renderer
+from computemesh.kernel.display.renderers import create_background_renderer, create_renderer
 from computemesh.kernel.display.stream import Renderer, get_output_topic
 from computemesh.kernel.magics.analysis import (
     CellNames,
@@ -42,12 +43,12 @@ from computemesh.kernel.magics.graph import CellOptions, RunInput
 from computemesh.kernel.magics.handle import MeshJob
 from computemesh.kernel.magics.validation import check_inputs, check_source, locate_error, pack_items, pack_names
 from computemesh.kernel.remote.cell import CellSpec, RunOutcome
+from computemesh.kernel.remote.context import get_shell
 from computemesh.kernel.remote.source import VALUE_KEY, CellSource, CellSyntaxError, InvalidCellError, compile_cell
 from computemesh.kernel.serialization.pickler import Packed, unpack
 
 KeptFutures = Mapping[int, Mapping[str, Any]]
 """Futures created by ``--keep``, by run index and variable name."""
-
 _MISSING = object()
 
 

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from IPython.core.completer import CompletionContext
+    from IPython.core.interactiveshell import InteractiveShell
+
+logger = logging.getLogger(__name__)
 
 CACHE_TTL = 10.0
 FETCH_TIMEOUT = 0.25
@@ -127,12 +134,12 @@ def _filter_by_prefix(candidates: Sequence[str] | Mapping[str, Any], token: str)
     return [candidate for candidate in candidates if candidate.startswith(token)]
 
 
-def create_matcher(shell: Any, cache: MeshNamesCache) -> Any:
+def create_matcher(shell: InteractiveShell, cache: MeshNamesCache) -> Any:
     """Create a custom matcher for ``IPCompleter``."""
     from IPython.core.completer import SimpleCompletion, context_matcher
 
     @context_matcher(identifier="computemesh")
-    def mesh_matcher(context: Any) -> dict[str, Any]:
+    def mesh_matcher(context: CompletionContext) -> dict[str, Any]:
         before = context.full_text[: _cursor_offset(context)]
         line = before.rsplit("\n", 1)[-1]
         # IPython tokenizes Python syntax, but magic arguments are separated by spaces.
@@ -151,6 +158,6 @@ def create_matcher(shell: Any, cache: MeshNamesCache) -> Any:
     return mesh_matcher
 
 
-def _cursor_offset(context: Any) -> int:
+def _cursor_offset(context: CompletionContext) -> int:
     lines = context.full_text.split("\n")
     return sum(len(line) + 1 for line in lines[: context.cursor_line]) + int(context.cursor_position)

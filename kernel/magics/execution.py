@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 import warnings
@@ -11,8 +12,9 @@ from contextlib import ExitStack, suppress
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from dask.typing import Key
 from dask.utils import key_split
-from distributed import KilledWorker
+from distributed import Future, KilledWorker
 
 from computemesh import config
 from computemesh.exceptions import ComputeMeshError, TaskDiedError, TaskInterruptedError
@@ -24,7 +26,12 @@ from computemesh.kernel.magics.graph import CellGraph, CellOptions, RunInput, su
 from computemesh.kernel.remote.cell import CellFailedError, CellSpec, RunOutcome
 from computemesh.kernel.remote.context import interrupt
 from computemesh.kernel.serialization.pickler import Packed
+from computemesh.utils.errors import log_and_suppress
 
+logger = logging.getLogger(__name__)
+
+TaskOutcome = RunOutcome | list[RunOutcome] | BaseException
+"""Result of a task for one run or for a chunk, or the error of the task."""
 PROGRESS_INTERVAL = 0.2
 BATCH_THRESHOLD = 10
 BATCH_DELAY = 0.02
@@ -66,7 +73,7 @@ class CellExecution:
             options.job_variable,
         )
         self._tasks = CellGraph(self._client, cell, shared, items, options)
-        self._completed: SimpleQueue[Any] = SimpleQueue()
+        self._completed: SimpleQueue[Future[Any]] = SimpleQueue()
         self._done: dict[int, RunOutcome | BaseException] = {}
         self._subscription = ExitStack()
         self._messages: SimpleQueue[dict[str, Any]] = SimpleQueue()
@@ -105,7 +112,7 @@ class CellExecution:
         if self._options.progress_after >= 0:
             self._next_progress = self._start + self._options.progress_after
 
-    def _watch(self, futures: Sequence[Any]) -> None:
+    def _watch(self, futures: Sequence[Future[Any]]) -> None:
         for future in futures:
             future.add_done_callback(self._completed.put)
 
@@ -154,7 +161,7 @@ class CellExecution:
                 self._record_outcome(index, result)
             self._show_progress()
 
-    def _next_completed(self) -> list[Any]:
+    def _next_completed(self) -> list[Future[Any]]:
         """Wait briefly and return the futures that have completed, so that one request can fetch them all."""
         try:
             completed = [self._completed.get(timeout=0.02 if self.total == 1 else 0.05)]
@@ -180,10 +187,10 @@ class CellExecution:
                 self.kept[index] = {name: submit_kept_value(self._client, run, name) for name in result.kept}
         self.output.flush(index)
 
-    def _fetch_outcomes(self, futures: Sequence[Any]) -> Iterator[tuple[int, RunOutcome | BaseException]]:
+    def _fetch_outcomes(self, futures: Sequence[Future[Any]]) -> Iterator[tuple[int, RunOutcome | BaseException]]:
         """Yield (run index, outcome) for completed tasks."""
         succeeded = [future for future in futures if future.status == "finished"]
-        results_by_key: dict[Any, Any] = {}
+        results_by_key: dict[Key, Any] = {}
         if len(succeeded) > 1:
             # If the batch fails, the results are fetched individually to attribute the error.
             with log_and_suppress(Exception):
@@ -194,7 +201,9 @@ class CellExecution:
                 future, results_by_key[future.key] if future.key in results_by_key else self._fetch_result(future)
             )
 
-    def _split_result(self, future: Any, result: Any) -> Iterator[tuple[int, RunOutcome | BaseException]]:
+    def _split_result(
+        self, future: Future[Any], result: TaskOutcome
+    ) -> Iterator[tuple[int, RunOutcome | BaseException]]:
         """Yield (run index, outcome) for one task, and resubmit the part of a chunk that it did not run."""
         indices = self._tasks.indices[future.key]
         if isinstance(result, list):
@@ -213,7 +222,7 @@ class CellExecution:
         else:
             yield from ((index, result) for index in indices)
 
-    def _fetch_result(self, future: Any) -> Any:
+    def _fetch_result(self, future: Future[Any]) -> Any:
         try:
             return future.result()
         except CellFailedError as failed:

@@ -9,13 +9,25 @@ import re
 import sys
 from collections.abc import Callable
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from IPython.core.error import UsageError
 from IPython.core.magic import Magics, cell_magic, line_magic, magics_class, no_var_expand, output_can_be_silenced
 
 from computemesh.exceptions import ComputeMeshError, InvalidRequirementError
 from computemesh.utils.import_hooks import when_imported
+
+if TYPE_CHECKING:
+    import dask.config
+    from IPython.core.completer import Matcher
+    from IPython.core.interactiveshell import InteractiveShell
+
+
+_HELP_REQUEST = re.compile(r"^%%mesh\s*\?\??\s*$")
+_MAGIC = re.compile(r"^%%mesh(\s|$)")
+
+_loaded: dict[int, tuple[DefaultSchedulerOverride, Matcher]] = {}
+"""State needed to unload the extension, by ``id(shell)``."""
 
 
 class LazyMeshClient:
@@ -58,7 +70,7 @@ class MeshMagics(Magics):
         from computemesh.kernel.remote.source import InvalidCellError
 
         try:
-            return run_command(line, self.shell.user_ns)  # type: ignore[union-attr]
+            return run_command(line, self.shell.user_ns)
         except InvalidCellError as error:
             raise UsageError(str(error)) from None
         except ComputeMeshError as error:
@@ -77,15 +89,15 @@ class MeshMagics(Magics):
         shell = self.shell
 
         def format_filename(file: str) -> str:
-            label = shell.compile.format_code_name(file)  # type: ignore[union-attr]
+            label = shell.compile.format_code_name(file)
             return " ".join(label) if label else file
 
         full_text = f"%%mesh {line}".rstrip() + "\n" + cell
-        text = shell.transform_cell(cell)  # type: ignore[union-attr]
-        filename = shell.compile.cache(full_text, _cell_number(shell))  # type: ignore[union-attr]
+        text = shell.transform_cell(cell)
+        filename = shell.compile.cache(full_text, _cell_number(shell))
         source = CellSource(text, filename, full_text)
         try:
-            return execute_cell(line, cell, source, CallerContext(shell.user_ns, create_renderer(), format_filename))  # type: ignore[union-attr]
+            return execute_cell(line, cell, source, CallerContext(shell.user_ns, create_renderer(), format_filename))
         except CellSyntaxError as error:
             raise error from None
         except (InvalidCellError, InvalidRequirementError) as error:
@@ -108,7 +120,7 @@ def _hide_traceback(error: ComputeMeshError) -> ComputeMeshError:
     return error
 
 
-def _cell_number(shell: Any) -> int:
+def _cell_number(shell: InteractiveShell) -> int:
     """Return the current cell's number. IPython versions differ in when they increment ``execution_count``."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
@@ -143,11 +155,7 @@ class DefaultSchedulerOverride:
             self._setting.__exit__(None, None, None)
 
 
-_loaded: dict[int, tuple[DefaultSchedulerOverride, Matcher]] = {}
-"""State needed to unload the extension, by ``id(shell)``."""
-
-
-def load_ipython_extension(shell: Any) -> None:
+def load_ipython_extension(shell: InteractiveShell) -> None:
     """Register the magics and make the mesh Dask's default scheduler. Called by ``%load_ext computemesh``."""
     if id(shell) in _loaded:
         return
@@ -160,7 +168,7 @@ def load_ipython_extension(shell: Any) -> None:
     _loaded[id(shell)] = DefaultSchedulerOverride(), matcher
 
 
-def unload_ipython_extension(shell: Any) -> None:
+def unload_ipython_extension(shell: InteractiveShell) -> None:
     """Remove the magics, disconnect, and restore Dask's scheduler. Called by ``%unload_ext computemesh``."""
     from computemesh.kernel.client.connection import disconnect
 
@@ -175,10 +183,6 @@ def unload_ipython_extension(shell: Any) -> None:
         shell.magics_manager.magics[kind].pop("mesh", None)
     disconnect()
     override.undo()
-
-
-_HELP_REQUEST = re.compile(r"^%%mesh\s*\?\??\s*$")
-_MAGIC = re.compile(r"^%%mesh(\s|$)")
 
 
 def add_empty_body(lines: list[str]) -> list[str]:

@@ -13,6 +13,7 @@ from computemesh.exceptions import MultipleTasksFailedError, TaskDiedError, Task
 from computemesh.kernel.remote.cell import RunOutcome
 from computemesh.kernel.remote.tracebacks import RenderedTraceback, format_traceback
 from computemesh.kernel.serialization.pickler import unpack
+from computemesh.utils.errors import log_and_suppress
 
 MAX_TRACEBACKS = 3
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -10,6 +11,8 @@ from itertools import accumulate
 from typing import Any
 
 import dask
+from dask.typing import Key
+from distributed import Client, Future
 
 from computemesh.kernel.client.connection import current_job_label, use_job_label
 from computemesh.kernel.client.futures import as_mesh_future
@@ -66,7 +69,7 @@ class CellGraph:
     """The Dask tasks of one cell. A task executes one run or a chunk of runs."""
 
     def __init__(
-        self, client: Any, cell: CellSpec, shared: Packed, items: Sequence[RunInput], options: CellOptions
+        self, client: Client, cell: CellSpec, shared: Packed, items: Sequence[RunInput], options: CellOptions
     ) -> None:
         self._client, self._cell, self._shared = client, cell, shared
         self._items, self._options = items, options
@@ -82,15 +85,15 @@ class CellGraph:
         """Future of each `RunOutcome`. Differs from `runs` only with ``--keep``."""
         self.keys: list[str] = []
         """Task key of each run. Still available after `release`."""
-        self.indices: dict[Any, tuple[int, ...]] = {}
+        self.indices: dict[Key, tuple[int, ...]] = {}
         """Run indices by the key of their outcome future."""
 
-    def submit(self) -> list[Any]:
+    def submit(self) -> list[Future[Any]]:
         """Submit all runs and return their outcome futures."""
         several = len(self._items) > 1
         with self._annotate():
-            if several and len(self._data) > MIN_SHARED_SIZE:
-                self._data = submit_shared(self._client, self._data, self._prefix.replace("-", "_names-", 1))
+            if several and len(self._shared.data) > MIN_SHARED_SIZE:
+                self._data = submit_shared(self._client, self._shared.data, self._prefix.replace("-", "_names-", 1))
             if self._can_chunk():
                 sizes = chunk_sizes(len(self._items), max(1, sum(self._client.nthreads().values())))
                 if sizes[0] > 1:
@@ -102,7 +105,7 @@ class CellGraph:
             else:
                 runs = [_submit_run(*arguments, index, self._options) for index in range(len(self._items))]
         self.runs = self.outcomes = runs
-        self.keys = [future.key for future in runs]
+        self.keys = [str(future.key) for future in runs]
         if self._cell.keep:
             with dask.annotate(mesh={}):
                 keys = [f"{self._prefix.replace('-', '_outcome-', 1)}-{index}" for index in range(len(runs))]
@@ -110,7 +113,7 @@ class CellGraph:
         self.indices = {future.key: (index,) for index, future in enumerate(self.outcomes)}
         return self.outcomes
 
-    def resubmit(self, indices: Sequence[int], size: int) -> list[Any]:
+    def resubmit(self, indices: Sequence[int], size: int) -> list[Future[Any]]:
         """Submit runs again in chunks of `size`, and return their outcome futures."""
         with self._annotate():
             full_chunks, rest = divmod(len(indices), size)
@@ -135,11 +138,11 @@ class CellGraph:
             return False
         return len(self._items) >= MIN_RUNS_TO_CHUNK
 
-    def _submit_chunks(self, indices: Sequence[int], sizes: Sequence[int]) -> list[Any]:
+    def _submit_chunks(self, indices: Sequence[int], sizes: Sequence[int]) -> list[Future[Any]]:
         ends = list(accumulate(sizes))
         chunks = [tuple(indices[end - size : end]) for size, end in zip(sizes, ends, strict=True)]
         self._submissions += 1
-        futures: list[Any] = self._client.map(
+        futures: list[Future[Any]] = self._client.map(
             run_chunk,
             [self._cell] * len(chunks),
             [self._data] * len(chunks),
@@ -155,7 +158,7 @@ class CellGraph:
             self.indices[future.key] = chunk
             for index in chunk:
                 self.runs[index] = self.outcomes[index] = future
-                self.keys[index] = future.key
+                self.keys[index] = str(future.key)
         return futures
 
     def _item_data(self, index: int) -> bytes:
@@ -177,7 +180,7 @@ def chunk_sizes(items: int, slots: int) -> list[int]:
     return sizes
 
 
-def submit_kept_value(client: Any, run: Any, name: str) -> Any:
+def submit_kept_value(client: Client, run: Future[Any], name: str) -> Any:
     """Return a future for one variable of a ``--keep`` run."""
     label = "value" if name == VALUE_KEY else name
     with dask.annotate(mesh={}):
@@ -185,10 +188,16 @@ def submit_kept_value(client: Any, run: Any, name: str) -> Any:
 
 
 def _map_runs(
-    client: Any, prefix: str, cell: CellSpec, shared: Packed, data: Any, items: Sequence[RunInput], options: CellOptions
-) -> list[Any]:
+    client: Client,
+    prefix: str,
+    cell: CellSpec,
+    shared: Packed,
+    data: bytes | Future[Any],
+    items: Sequence[RunInput],
+    options: CellOptions,
+) -> list[Future[Any]]:
     count = len(items)
-    futures: list[Any] = client.map(
+    futures: list[Future[Any]] = client.map(
         run_and_keep if cell.keep else run_cell,
         [cell] * count,
         [data] * count,
@@ -207,11 +216,11 @@ def _map_runs(
 
 
 def _submit_run(
-    client: Any,
+    client: Client,
     prefix: str,
     cell: CellSpec,
     shared: Packed,
-    data: Any,
+    data: bytes | Future[Any],
     items: Sequence[RunInput],
     index: int,
     options: CellOptions,

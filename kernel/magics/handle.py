@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 import uuid
 import weakref
@@ -13,9 +12,11 @@ from typing import Any
 from computemesh.exceptions import TaskInterruptedError
 from computemesh.kernel.client.jobs import Job, next_job_number
 from computemesh.kernel.display.progress import Progress, format_progress_html, format_progress_text
+from computemesh.kernel.display.renderers import in_kernel
 from computemesh.kernel.display.stream import RunOutput
 from computemesh.kernel.magics.execution import CellCancelledError, CellExecution
 from computemesh.kernel.remote.cell import RunOutcome
+from computemesh.kernel.remote.tracebacks import RenderedTraceback
 
 ApplyOutcomes = Callable[[Sequence[RunOutcome | BaseException]], Any]
 
@@ -229,7 +230,7 @@ class MeshJob:
             "text/html": f"<div role='status'><b>{title}</b> · <code>{escape(self.title)}</code><br>{body}</div>",
         }
 
-    def _repr_mimebundle_(self, **_: Any) -> dict[str, Any]:
+    def _repr_mimebundle_(self, **_: object) -> dict[str, Any]:
         return self._to_mime_bundle()
 
     def _ipython_display_(self) -> None:
@@ -260,6 +261,6 @@ def list_cell_jobs() -> list[MeshJob]:
     return [job for _, job in sorted({**dict(_jobs), **_running}.items())]
 
 
-def is_job(value: Any) -> bool:
+def is_job(value: object) -> bool:
     """Return whether `value` is a `MeshJob` or a `Job`."""
     return isinstance(value, MeshJob | Job)

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     # The client is imported lazily to keep completion and help fast.
     from computemesh.kernel.magics.handle import MeshJob
 
+
 COMMANDS = {
     "status": ("", "show the current connection (default)"),
     "nodes": ("", "list the nodes"),
@@ -41,7 +42,7 @@ class JobTable:
         return "\n\n".join(parts) or "This notebook has no jobs."
 
 
-def run_command(line: str, namespace: Mapping[str, Any] = MappingProxyType({})) -> Any:
+def run_command(line: str, namespace: Mapping[str, Any] = MappingProxyType({})) -> object:
     """Run a subcommand and return the object to display. Raise `InvalidCellError` for usage errors."""
     try:
         command, *arguments = shlex.split(line) or ["status"]
@@ -72,7 +73,7 @@ def run_command(line: str, namespace: Mapping[str, Any] = MappingProxyType({})) 
     if command == "why":
         return get_mesh().why(_resolve_task(command, arguments, namespace))
     if command == "task":
-        from computemesh.kernel.display.reports import executions
+        from computemesh.kernel.client.submit import executions
 
         return executions(_resolve_task(command, arguments, namespace))
     return _cancel_job(arguments, namespace)
@@ -93,7 +94,7 @@ def _check_argument_count(command: str, arguments: Sequence[str]) -> None:
         raise InvalidCellError(f"%mesh {command}: too many arguments ({len(arguments)}). Usage: {usage}")
 
 
-def _resolve_task(command: str, arguments: Sequence[str], namespace: Mapping[str, Any]) -> Any:
+def _resolve_task(command: str, arguments: Sequence[str], namespace: Mapping[str, Any]) -> object:
     """Resolve the argument as a variable name, a job number or a task key, in that order."""
     cells = _list_cell_jobs()
     if not arguments:
@@ -114,7 +115,7 @@ def _list_cell_jobs() -> list[MeshJob]:
     return list_cell_jobs()
 
 
-def _is_future_or_job(value: Any) -> bool:
+def _is_future_or_job(value: object) -> bool:
     from distributed import Future
 
     from computemesh.kernel.magics.handle import is_job
@@ -134,7 +135,7 @@ def _resolve_job(text: str, namespace: Mapping[str, Any]) -> MeshJob:
     return jobs[int(text)]
 
 
-def _cancel_job(arguments: Sequence[str], namespace: Mapping[str, Any]) -> Any:
+def _cancel_job(arguments: Sequence[str], namespace: Mapping[str, Any]) -> object:
     if arguments:
         job = _resolve_job(arguments[0], namespace)
         if job.done():

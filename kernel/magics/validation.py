@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import builtins
 import io
+import logging
 import re
 import socket
 import sys
@@ -24,8 +25,14 @@ from computemesh.kernel.serialization.pickler import Packed, Packer, Part, pack
 from computemesh.kernel.serialization.process_bound import is_database, is_lock
 from computemesh.placement.filters import format_size
 
+logger = logging.getLogger(__name__)
+
 NOTEBOOK_ONLY = frozenset({"In", "Out", "exit", "quit", "get_ipython", "display", "_ih", "_oh", "_dh"})
 """Names that IPython defines. They are never sent to a node."""
+INTERACTIVE_BUILTINS = frozenset({"input", "breakpoint"})
+_INTERACTIVE_CALLS = frozenset({"getpass.getpass", "pdb.set_trace", "sys.stdin.readline", "sys.stdin.read"})
+_MAX_SEARCHED_VALUES = 1000
+"""Bounds the time that `locate_error` spends on a large object."""
 
 
 def resolve_inputs(reads: Iterable[str], namespace: Mapping[str, Any]) -> frozenset[str]:
@@ -71,7 +78,7 @@ def _pack_in_order(names: Iterable[str], namespace: dict[str, Any], limit: int) 
         for name in pending:
             try:
                 parts.append(packer.add(name, namespace[name]))
-            except Exception as error:  # pickling runs the user's own code
+            except Exception as error:  # custom pickling code can raise anything
                 raise _serialization_error(name, namespace[name], error) from None
             _check_total_size(parts, limit)
         # The globals of methods and closures are discovered only during pickling.
@@ -87,14 +94,16 @@ def pack_items(items: Iterable[Any], namespace: dict[str, Any]) -> list[Packed]:
         return [_pack_item(item, namespace, index) for index, item in enumerate(items)]
 
 
-def _pack_item(item: Any, namespace: dict[str, Any], index: int) -> Packed:
+def _pack_item(item: object, namespace: dict[str, Any], index: int) -> Packed:
     try:
         return pack(item, namespace, local_modules=True)
-    except Exception as error:  # pickling runs the user's own code
-        raise SerializationError(f"Cannot send item {index} of the loop, {_kind(item)}, to the mesh: {error}") from None
+    except Exception as error:  # custom pickling code can raise anything
+        raise SerializationError(
+            f"Cannot send item {index} of the loop, {_describe_type(item)}, to the mesh: {error}"
+        ) from None
 
 
-def _is_user_variable(name: str, value: Any) -> bool:
+def _is_user_variable(name: str, value: object) -> bool:
     if name in NOTEBOOK_ONLY or (name.startswith("__") and name.endswith("__")):
         return False
     # IPython shadows the builtin `open` in the user namespace.
@@ -134,17 +143,10 @@ def _size_error(name: str, size: int, total: int, limit: int) -> SerializationEr
     )
 
 
-def _serialization_error(name: str, value: Any, error: Exception) -> SerializationError:
+def _serialization_error(name: str, value: object, error: Exception) -> SerializationError:
     return SerializationError(
         f"Cannot send `{name}`, {_describe_type(value)}, to the mesh: {error}. Create it inside the cell instead."
     )
-
-
-INTERACTIVE_BUILTINS = frozenset({"input", "breakpoint"})
-_INTERACTIVE_CALLS = frozenset({"getpass.getpass", "pdb.set_trace", "sys.stdin.readline", "sys.stdin.read"})
-
-_MAX_SEARCHED_VALUES = 1000
-"""Bounds the time that `locate_error` spends on a large object."""
 
 
 def check_source(raw: str, text: str, user_names: frozenset[str]) -> None:
@@ -193,7 +195,7 @@ def locate_error(error: SerializationError, namespace: Mapping[str, Any]) -> Ser
     return error
 
 
-def _explain_process_bound(value: Any) -> str:
+def _explain_process_bound(value: object) -> str:
     """Return why `value` cannot leave this process, or an empty string if it can."""
     if is_lock(value):
         return "locks and threads are not serializable. Create it inside the cell."
@@ -214,12 +216,12 @@ def _explain_process_bound(value: Any) -> str:
     return ""
 
 
-def _describe_type(value: Any) -> str:
+def _describe_type(value: object) -> str:
     kind = type(value)
     return f"a {kind.__qualname__}" if kind.__module__ == "builtins" else f"a {kind.__module__}.{kind.__qualname__}"
 
 
-def _explain_gpu_bound(value: Any) -> str:
+def _explain_gpu_bound(value: object) -> str:
     """Return a hint if `value` or one of its direct members is in GPU memory, otherwise an empty string."""
     for member in _walk_shallow(value):
         if _safe_hasattr(member, "is_cuda") and member.is_cuda is True:
@@ -229,7 +231,7 @@ def _explain_gpu_bound(value: Any) -> str:
     return ""
 
 
-def _walk_shallow(value: Any) -> Iterator[Any]:
+def _walk_shallow(value: object) -> Iterator[Any]:
     yield value
     if isinstance(value, list | tuple | set | frozenset):
         yield from list(value)[:100]
@@ -240,7 +242,7 @@ def _walk_shallow(value: Any) -> Iterator[Any]:
         yield from value.parameters()
 
 
-def _safe_hasattr(value: Any, attribute: str) -> bool:
+def _safe_hasattr(value: object, attribute: str) -> bool:
     try:
         return not isinstance(value, type) and hasattr(value, attribute)
     except Exception:
@@ -248,7 +250,7 @@ def _safe_hasattr(value: Any, attribute: str) -> bool:
         return False
 
 
-def _walk_members(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+def _walk_members(name: str, value: object) -> Iterator[tuple[str, Any]]:
     """Yield (access expression, member) for `value` and its nested members, breadth first."""
     pending: list[tuple[str, Any]] = [(name, value)]
     seen: set[int] = set()

@@ -12,10 +12,11 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from types import FrameType
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
@@ -23,8 +24,10 @@ from computemesh.exceptions import ConfigurationError
 from computemesh.kernel.notebook.files import missing_file_hint
 
 if TYPE_CHECKING:
+    from rich.console import Console
     from rich.table import Table
 
+logger = logging.getLogger(__name__)
 
 SUMMARY_FILE = "summary.json"
 REPORT_FILE = "index.html"
@@ -32,6 +35,32 @@ DEFAULT_CONCURRENCY = 64
 """Notebooks submitted at a time. The scheduler queues those that exceed the mesh's capacity."""
 POLL_INTERVAL = 0.25
 """Seconds between display updates."""
+_PAGE_TEMPLATE = """<!doctype html>
+<html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">
+<title>{title}</title>
+<style>
+:root {{ color-scheme: light dark; --line: #8884; --good: #2a7d46; --bad: #c0392b; --dim: #777; }}
+body {{ font: 15px/1.5 system-ui, sans-serif; max-width: 70rem; margin: 2rem auto; padding: 0 1rem; }}
+h1 {{ font-size: 1.3rem; font-weight: 600; }}
+table {{ border-collapse: collapse; width: 100%; }}
+th, td {{ text-align: left; padding: .4rem .8rem .4rem 0; border-bottom: 1px solid var(--line); vertical-align: top; }}
+th {{ font-weight: 600; color: var(--dim); }} td.number {{ text-align: right; font-variant-numeric: tabular-nums; }}
+.done {{ color: var(--good); }} .failed {{ color: var(--bad); }} .waiting, .stopped {{ color: var(--dim); }}
+code {{ font-size: .9em; overflow-wrap: anywhere; }}
+</style>
+<h1>{title}</h1>
+<table>
+<thead><tr><th>Notebook<th>State<th>Cells<th>Seconds<th>Attempts<th>Nodes<th>Error</thead>
+<tbody>
+{rows}
+</tbody></table>
+</html>
+"""
+_ROW_TEMPLATE = (
+    '<tr><td><a href="{link}">{name}</a><td class="{state}">{state}<td class="number">{cell}/{cells}'
+    '<td class="number">{seconds:.1f}<td class="number">{attempts}<td>{nodes}<td><code>{error}</code></tr>'
+)
+_STYLES = {"done": "green", "failed": "red", "running": "bold", "waiting": "dim", "stopped": "yellow"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +188,7 @@ class NotebookBatch:
         for future in running:
             future.result()
 
-    def _wait(self, running: Sequence[Any]) -> None:
+    def _wait(self, running: Sequence[Future[None]]) -> None:
         pending = set(running)
         while pending:
             done, pending = wait(pending, timeout=POLL_INTERVAL)
@@ -237,33 +266,6 @@ def _initial_status(item: BatchItem) -> NotebookStatus:
     return NotebookStatus(item.name, item.target.name, digest=item.digest)
 
 
-_PAGE_TEMPLATE = """<!doctype html>
-<html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">
-<title>{title}</title>
-<style>
-:root {{ color-scheme: light dark; --line: #8884; --good: #2a7d46; --bad: #c0392b; --dim: #777; }}
-body {{ font: 15px/1.5 system-ui, sans-serif; max-width: 70rem; margin: 2rem auto; padding: 0 1rem; }}
-h1 {{ font-size: 1.3rem; font-weight: 600; }}
-table {{ border-collapse: collapse; width: 100%; }}
-th, td {{ text-align: left; padding: .4rem .8rem .4rem 0; border-bottom: 1px solid var(--line); vertical-align: top; }}
-th {{ font-weight: 600; color: var(--dim); }} td.number {{ text-align: right; font-variant-numeric: tabular-nums; }}
-.done {{ color: var(--good); }} .failed {{ color: var(--bad); }} .waiting, .stopped {{ color: var(--dim); }}
-code {{ font-size: .9em; overflow-wrap: anywhere; }}
-</style>
-<h1>{title}</h1>
-<table>
-<thead><tr><th>Notebook<th>State<th>Cells<th>Seconds<th>Attempts<th>Nodes<th>Error</thead>
-<tbody>
-{rows}
-</tbody></table>
-</html>
-"""
-_ROW_TEMPLATE = (
-    '<tr><td><a href="{link}">{name}</a><td class="{state}">{state}<td class="number">{cell}/{cells}'
-    '<td class="number">{seconds:.1f}<td class="number">{attempts}<td>{nodes}<td><code>{error}</code></tr>'
-)
-
-
 def format_counts(rows: Sequence[NotebookStatus]) -> str:
     """Format the counts by state, such as ``6 notebooks: 5 done, 1 failed``."""
     counts = Counter(row.state for row in rows)
@@ -296,9 +298,6 @@ def rows_to_dicts(rows: Sequence[NotebookStatus]) -> list[dict[str, Any]]:
     return [{**asdict(row), "started": 0.0} for row in rows]
 
 
-_STYLES = {"done": "green", "failed": "red", "running": "bold", "waiting": "dim", "stopped": "yellow"}
-
-
 def render_table(rows: Sequence[NotebookStatus], now: float) -> Table:
     """Render the status table. `now` is a `time.monotonic` value."""
     from rich.table import Table
@@ -328,7 +327,7 @@ def format_status(row: NotebookStatus) -> str:
 
 
 @contextmanager
-def progress_display(rows: Callable[[], Sequence[NotebookStatus]], console: Any) -> Iterator[Callable[[], None]]:
+def progress_display(rows: Callable[[], Sequence[NotebookStatus]], console: Console) -> Iterator[Callable[[], None]]:
     """Yield a callback that updates a live table on a terminal, and logs state changes otherwise."""
     if not console.is_terminal:
         logged: dict[str, str] = {}
@@ -364,7 +363,7 @@ def parse_parameters(pairs: Sequence[tuple[str, str]], file: Path | None) -> dic
     return parameters
 
 
-def _parse_value(text: str) -> Any:
+def _parse_value(text: str) -> object:
     constants = {"True": True, "False": False, "None": None}
     if text in constants:
         return constants[text]
@@ -418,5 +417,5 @@ class _SigtermInterrupt(KeyboardInterrupt):
     """Raised on SIGTERM, to stop the batch in the same way as Ctrl-C."""
 
 
-def _handle_sigterm(signum: int, frame: Any) -> None:
+def _handle_sigterm(signum: int, frame: FrameType | None) -> None:
     raise _SigtermInterrupt

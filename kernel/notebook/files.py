@@ -10,7 +10,7 @@ import re
 import shlex
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from computemesh import config
 from computemesh.kernel.client.uploads import collect_uploads
@@ -18,11 +18,18 @@ from computemesh.kernel.remote.context import InputFile, RunFiles
 from computemesh.kernel.serialization.blobs import MIN_SHARED_SIZE, hash_content, submit_shared
 from computemesh.kernel.serialization.modules import bundle_modules
 
+if TYPE_CHECKING:
+    from distributed import Client
+    from nbformat import NotebookNode
+
+    from computemesh.kernel.client.connection import Mesh
+
+
 _IMPORT = re.compile(r"^\s*(?:from\s+([A-Za-z_]\w*)[\w.]*\s+import\b|import\s+([^#;\n]+))", re.MULTILINE)
 _MISSING = re.compile(r"No such file or directory: '(.+)'$")
 
 
-def pack_files(mesh: Any, notebook: Any, paths: Iterable[str], cwd: Path) -> bytes:
+def pack_files(mesh: Mesh, notebook: NotebookNode, paths: Iterable[str], cwd: Path) -> bytes:
     """Serialize `paths`, the files from `mesh.upload`, and the local modules that `notebook` imports.
 
     Return empty bytes if there are no files. Raise `SerializationError` if a file is unreadable or too large.
@@ -40,14 +47,14 @@ def configured_files() -> tuple[str, ...]:
     return config.get_list("notebook.files")
 
 
-def to_task_argument(client: Any, files: bytes) -> Any:
+def to_task_argument(client: Client, files: bytes) -> Any:
     """Return small payloads unchanged, and large ones as a future that is shared by content hash."""
     return (
         files if len(files) < MIN_SHARED_SIZE else submit_shared(client, files, f"notebook_files-{hash_content(files)}")
     )
 
 
-def find_imports(notebook: Any) -> frozenset[str]:
+def find_imports(notebook: NotebookNode) -> frozenset[str]:
     """Return the top-level module names that the notebook imports.
 
     This uses a regular expression, because cells with magics are not valid Python. False positives are harmless.
@@ -79,7 +86,7 @@ def missing_file_hint(error_name: str, message: str, cwd: Path) -> str:
     )
 
 
-def _module_search_path(notebook: Any, cwd: Path) -> list[Path]:
+def _module_search_path(notebook: NotebookNode, cwd: Path) -> list[Path]:
     """Return the working directory (as in papermill) and the notebook's directory (as in JupyterLab)."""
     source = str(notebook.metadata.get("papermill", {}).get("input_path") or "")
     return [cwd] if not source or "://" in source else [cwd, (cwd / source).resolve().parent]

@@ -15,10 +15,14 @@ import sys
 import zipfile
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from computemesh.kernel.notebook.job import read_input_manifest
 from computemesh.kernel.serialization.pickler import module_names, pack, unpack
+
+if TYPE_CHECKING:
+    from IPython.core.interactiveshell import InteractiveShell
+
 
 _HISTORY = re.compile(r"_+|_i+|_[iod]h|_i?\d+|In|Out|__warningregistry__")
 """IPython's input and output history variables."""
@@ -44,7 +48,7 @@ def save(file: str, directory: str, limit: int) -> dict[str, Any]:
     unsaved: dict[str, str] = {}
     try:
         data = pack((values, modules, shell.execution_count), shell.user_ns).data
-    except Exception:  # pickling runs the user's own code
+    except Exception:  # custom pickling code can raise anything
         data, unsaved = b"", _find_unserializable(values, shell.user_ns)
     files = _changed_files(Path(directory), read_input_manifest(Path(file).parent))
     size = len(data) + sum(path.stat().st_size for path in files)
@@ -85,7 +89,7 @@ def _get_shell() -> Any:
     return get_ipython()
 
 
-def _user_variables(shell: Any) -> dict[str, Any]:
+def _user_variables(shell: InteractiveShell) -> dict[str, Any]:
     hidden = shell.user_ns_hidden
     return {
         name: value
@@ -99,7 +103,7 @@ def _find_unserializable(values: dict[str, Any], namespace: dict[str, Any]) -> d
     for name, value in values.items():
         try:
             pack(value, namespace)
-        except Exception as error:  # pickling runs the user's own code
+        except Exception as error:  # custom pickling code can raise anything
             errors[name] = f"{type(value).__name__}: {error}".splitlines()[0]
     return errors or {"(kernel state)": "the variables cannot be serialized together"}
 

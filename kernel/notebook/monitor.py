@@ -16,15 +16,34 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any
+from types import FrameType
+from typing import TYPE_CHECKING, Any, TextIO
 
 from computemesh import config
-from computemesh.exceptions import ConfigurationError
+from computemesh.exceptions import ConfigurationError, TaskInterruptedError
 from computemesh.kernel.notebook.files import missing_file_hint, to_task_argument
-from computemesh.kernel.notebook.job import NotebookJob, NotebookOutcome, read_chunk, run_notebook, write_start_permit
+from computemesh.kernel.notebook.job import NotebookJob, NotebookOutcome, read_chunk, write_start_permit
+from computemesh.kernel.notebook.task import run_notebook
 from computemesh.kernel.remote.context import format_worker_name
+from computemesh.utils.errors import log_and_suppress
+
+if TYPE_CHECKING:
+    from distributed import Future
+    from nbformat import NotebookNode
+    from papermill.engines import NotebookExecutionManager
+
+    from computemesh.kernel.client.connection import Mesh
 
 logger = logging.getLogger("papermill")
+
+CHUNK_SIZE = 16 * 2**20
+"""Bytes per request when fetching a file from the node."""
+SHUTDOWN_TIMEOUT = 8.0
+"""Seconds to wait for an interrupted notebook's partial output, in addition to the grace period."""
+MAX_NODE_RESTARTS = 5
+"""Limit on restarts from the same checkpoint after a node is lost."""
+MAX_KERNEL_RESTARTS = 2
+"""Limit on restarts from the same checkpoint after the kernel dies. Repeated crashes are likely caused by the cell."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,13 +57,13 @@ class NotebookCheckpoint:
     state: bytes
 
     @classmethod
-    def from_notebook(cls, notebook: Any, cell: int, state: bytes) -> NotebookCheckpoint:
+    def from_notebook(cls, notebook: NotebookNode, cell: int, state: bytes) -> NotebookCheckpoint:
         """Create a checkpoint that resumes `notebook` at `cell`."""
         import nbformat
 
         return cls(cell, nbformat.writes(notebook), state)
 
-    def parse_notebook(self) -> Any:
+    def parse_notebook(self) -> NotebookNode:
         """Parse the stored notebook document."""
         import nbformat
 
@@ -61,17 +80,17 @@ def write_checkpoint(checkpoint: NotebookCheckpoint, file: Path) -> None:
     }
     with zipfile.ZipFile(temporary, "w", zipfile.ZIP_STORED) as archive:
         temporary.chmod(0o600)
-        archive.writestr("about.json", json.dumps(metadata))
+        archive.writestr("metadata.json", json.dumps(metadata))
         archive.writestr("notebook.ipynb", checkpoint.text)
         archive.writestr("state", checkpoint.state)
     temporary.replace(file)
 
 
-def read_checkpoint(file: Path, notebook: Any) -> NotebookCheckpoint | None:
+def read_checkpoint(file: Path, notebook: NotebookNode) -> NotebookCheckpoint | None:
     """Read a checkpoint if `file` exists. Raise `ConfigurationError` if it is corrupt or does not fit `notebook`."""
     try:
         with zipfile.ZipFile(file) as archive:
-            metadata = json.loads(archive.read("about.json"))
+            metadata = json.loads(archive.read("metadata.json"))
             checkpoint = NotebookCheckpoint(
                 int(metadata["cell"]), archive.read("notebook.ipynb").decode(), archive.read("state")
             )
@@ -91,23 +110,13 @@ def read_checkpoint(file: Path, notebook: Any) -> NotebookCheckpoint | None:
     return checkpoint
 
 
-def _fingerprint(notebook: Any) -> str:
+def _fingerprint(notebook: NotebookNode) -> str:
     sources = json.dumps([[cell.cell_type, cell.source] for cell in notebook.cells])
     return hashlib.sha256(sources.encode()).hexdigest()
 
 
 def _python_version() -> str:
     return f"{sys.version_info.major}.{sys.version_info.minor}"
-
-
-CHUNK_SIZE = 16 * 2**20
-"""Bytes per request when fetching a file from the node."""
-SHUTDOWN_TIMEOUT = 8.0
-"""Seconds to wait for an interrupted notebook's partial output, in addition to the grace period."""
-MAX_NODE_RESTARTS = 5
-"""Limit on restarts from the same checkpoint after a node is lost."""
-MAX_KERNEL_RESTARTS = 2
-"""Limit on restarts from the same checkpoint after the kernel dies. Repeated crashes are likely caused by the cell."""
 
 
 class NotebookNodeLostError(Exception):
@@ -126,9 +135,9 @@ class NotebookTermination(NotebookInterrupt):
 class PapermillRelay:
     """Adapter from the node's messages to papermill's execution manager, log and output files."""
 
-    manager: Any
+    manager: NotebookExecutionManager
     log_output: bool = False
-    files: Mapping[str, Any] = field(default_factory=dict)
+    files: Mapping[str, TextIO | None] = field(default_factory=dict)
     on_message: Callable[[Mapping[str, Any]], None] = lambda message: None
 
     def handle_message(self, message: Mapping[str, Any]) -> None:
@@ -175,7 +184,7 @@ class PapermillRelay:
         notebook.metadata.setdefault("computemesh", {})["node"] = outcome.node
 
 
-def copy_results(source: Any, cell: Any) -> None:
+def copy_results(source: NotebookNode, cell: NotebookNode) -> None:
     """Copy the outputs of `source` to `cell`, preserving papermill's metadata."""
     if source.cell_type != "code":
         return
@@ -185,7 +194,7 @@ def copy_results(source: Any, cell: Any) -> None:
         cell.metadata["execution"] = source.metadata["execution"]
 
 
-def _add_missing_file_hint(output: Any) -> Any:
+def _add_missing_file_hint(output: NotebookNode) -> NotebookNode:
     if output.output_type == "error":
         hint = missing_file_hint(output.ename, output.evalue, Path.cwd())
         if hint and hint not in output.traceback:
@@ -214,7 +223,7 @@ class NotebookMonitor:
 
     def __init__(
         self,
-        mesh: Any,
+        mesh: Mesh,
         relay: PapermillRelay,
         state_file: Path | None = None,
         checkpoint: NotebookCheckpoint | None = None,
@@ -393,7 +402,7 @@ class NotebookMonitor:
         if self._stop.is_set():
             raise NotebookInterrupt
 
-    def _interrupt(self, job: NotebookJob, future: Any, messages: SimpleQueue[dict[str, Any]]) -> None:
+    def _interrupt(self, job: NotebookJob, future: Future[Any], messages: SimpleQueue[dict[str, Any]]) -> None:
         """Interrupt the current cell, and collect its partial output if it stops within the grace period."""
         from computemesh.kernel.magics.execution import interrupt_runs
 
@@ -401,7 +410,7 @@ class NotebookMonitor:
             print("Interrupted: stopping the remote notebook", file=sys.stderr)
         deadline = time.monotonic() + config.get_seconds("notebook.interrupt-grace") + SHUTDOWN_TIMEOUT
         with log_and_suppress(Exception):  # stopping must succeed even if the mesh is unreachable
-            interrupt_runs(self._mesh, job.run, [future.key])
+            interrupt_runs(self._mesh, job.run, [str(future.key)])
             while not future.done() and time.monotonic() < deadline:
                 self._receive(messages, 0.1)
             if future.done() and future.status == "finished":
@@ -416,7 +425,7 @@ def _stop_on_sigterm() -> Iterator[None]:
         yield
         return
 
-    def terminate(signum: int, frame: Any) -> None:
+    def terminate(signum: int, frame: FrameType | None) -> None:
         raise NotebookTermination
 
     previous = signal.signal(signal.SIGTERM, terminate)

@@ -88,7 +88,7 @@ def _add_arguments(
 ) -> Packed:
     try:
         packer.add(_ARGUMENTS_KEY, (tuple(args), dict(kwargs)))
-    except Exception as error:  # pickling runs the user's own code
+    except Exception as error:  # custom pickling code can raise anything
         raise _argument_error(function, args, kwargs, error) from None
     return packer.finish(named=True)
 
@@ -100,10 +100,10 @@ def get_function_name(target: Any) -> str:
     return getattr(target, "__qualname__", None) or repr(target)
 
 
-def _add(packer: Packer, name: str, value: Any, description: str) -> None:
+def _add(packer: Packer, name: str, value: object, description: str) -> None:
     try:
         packer.add(name, value)
-    except Exception as error:  # pickling runs the user's own code
+    except Exception as error:  # custom pickling code can raise anything
         raise SerializationError(f"Cannot send {description} to the mesh: {first_line(error)}") from None
 
 
@@ -113,7 +113,7 @@ def _argument_error(
     for name, value in [*((f"number {index + 1}", arg) for index, arg in enumerate(args)), *kwargs.items()]:
         try:
             Packer({}, local_modules=True).add("", value)
-        except Exception as argument_error:  # pickling runs the user's own code
+        except Exception as argument_error:  # custom pickling code can raise anything
             kind = type(value).__qualname__
             return SerializationError(
                 f"Cannot send argument {name} of `{get_function_name(function)}`, a {kind}, to the mesh: "

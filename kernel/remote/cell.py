@@ -20,9 +20,11 @@ from typing import Any
 
 from computemesh.kernel.checkpoint.api import start_run
 from computemesh.kernel.magics.analysis import CellNames
-from computemesh.kernel.remote.capture import OutputSink, capture_output, create_cell_builtins, shared_capture
+from computemesh.kernel.remote.capture import capture_output, shared_capture
 from computemesh.kernel.remote.context import FILES_KEY, InterruptScope, in_own_process, in_working_directory, node_name
+from computemesh.kernel.remote.hooks import create_cell_builtins
 from computemesh.kernel.remote.mime import WIDGET_ERROR, is_widget, safe_mime_bundle
+from computemesh.kernel.remote.sink import OutputSink
 from computemesh.kernel.remote.source import VALUE_KEY, CellSource, compile_cell
 from computemesh.kernel.remote.tracebacks import RemoteFailure, capture_failure, first_line
 from computemesh.kernel.serialization.pickler import Packed, module_names, pack, unpack
@@ -206,7 +208,7 @@ def _import_modules(modules: Sequence[tuple[str, str]], namespace: dict[str, Any
             namespace[name] = import_module(module)
 
 
-def _bind_target(target: str, item: Any, namespace: dict[str, Any]) -> None:
+def _bind_target(target: str, item: object, namespace: dict[str, Any]) -> None:
     namespace["__mesh_item__"] = item
     exec(_compile_binding(target), namespace)  # noqa: S102
     del namespace["__mesh_item__"]
@@ -245,7 +247,7 @@ def _collect_results(
     if VALUE_KEY in namespace:
         try:
             value = _pack_value(namespace[VALUE_KEY], namespace)
-        except Exception as error:  # pickling runs the user's own code
+        except Exception as error:  # custom pickling code can raise anything
             value_display = safe_mime_bundle(namespace[VALUE_KEY])
             skipped = {**skipped, "the last expression's value": first_line(error)}
     return replace(
@@ -263,7 +265,7 @@ def _pack_together(variables: dict[str, Any], namespace: dict[str, Any]) -> tupl
         return b"", skipped
     try:
         return pack(variables, namespace).data, skipped
-    except Exception:  # pickling runs the user's own code
+    except Exception:  # custom pickling code can raise anything
         for name, value in list(variables.items()):
             try:
                 _pack_value(value, namespace)
@@ -284,12 +286,12 @@ def _pack_separately(
             if is_widget(value):
                 raise TypeError(WIDGET_ERROR)  # noqa: TRY301 - reported like a pickling error
             kept[name] = pack(value, namespace)
-        except Exception as error:  # pickling runs the user's own code
+        except Exception as error:  # custom pickling code can raise anything
             skipped["the last expression's value" if name == VALUE_KEY else name] = first_line(error)
     return kept, skipped
 
 
-def _pack_value(value: Any, namespace: dict[str, Any]) -> bytes:
+def _pack_value(value: object, namespace: dict[str, Any]) -> bytes:
     if is_widget(value):
         raise TypeError(WIDGET_ERROR)
     return pack(value, namespace).data

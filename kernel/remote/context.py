@@ -12,10 +12,22 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, SupportsIndex
+
+if TYPE_CHECKING:
+    from IPython.core.interactiveshell import InteractiveShell
+
+
+FILES_KEY = "__mesh_files__"
+"""Key of the `RunFiles` in a task's serialized inputs."""
+NODE_VARIABLE = "COMPUTEMESH_NODE"
+"""Environment variable in which the agent passes the node name to the worker and task processes."""
+
+_scopes: dict[str, set[InterruptScope]] = {}
+_scopes_lock = threading.Lock()
 
 
 class TaskInterrupt(KeyboardInterrupt):
@@ -31,10 +43,6 @@ def get_shell() -> InteractiveShell | None:
     """Return the IPython shell of this process, if any, without importing IPython."""
     module = sys.modules.get("IPython")
     return module.get_ipython() if module is not None else None
-
-
-_scopes: dict[str, set[InterruptScope]] = {}
-_scopes_lock = threading.Lock()
 
 
 class InterruptScope:
@@ -100,10 +108,6 @@ def interrupt(run: str) -> int:
         for scope in scopes:
             scope.interrupt()
     return len(scopes)
-
-
-FILES_KEY = "__mesh_files__"
-"""Key of the `RunFiles` in a task's serialized inputs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,10 +228,6 @@ def _enter_directory(files: RunFiles) -> ExitStack:
 _shared_directory = _SharedDirectory()
 
 
-NODE_VARIABLE = "COMPUTEMESH_NODE"
-"""Environment variable in which the agent passes the node name to the worker and task processes."""
-
-
 def node_name() -> str:
     """Return the name of this node, falling back to the Dask worker name and then the hostname."""
     name = os.environ.get(NODE_VARIABLE)
@@ -240,6 +240,6 @@ def node_name() -> str:
     return platform.node() or "this machine"
 
 
-def format_worker_name(name: Any) -> str:
+def format_worker_name(name: object) -> str:
     """Format a worker name for display. Plain Dask clusters use integers as names."""
     return name if isinstance(name, str) else f"worker {name}"

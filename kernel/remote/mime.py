@@ -5,11 +5,14 @@ from __future__ import annotations
 import base64
 import io
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeGuard
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
 
 WIDGET_MIME_TYPE = "application/vnd.jupyter.widget-view+json"
 WIDGET_ERROR = "Widgets are not serializable. Return the data and create the widget in a local cell."
-
 _REPR_METHODS = (
     ("_repr_html_", "text/html"),
     ("_repr_markdown_", "text/markdown"),
@@ -22,7 +25,7 @@ _REPR_METHODS = (
 )
 
 
-def format_mime(value: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+def format_mime(value: object) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the display data and metadata of `value`, both keyed by MIME type."""
     data: dict[str, Any] = {}
     metadata: dict[str, Any] = {}
@@ -47,7 +50,7 @@ def format_mime(value: Any) -> tuple[dict[str, Any], dict[str, Any]]:
     return data, metadata
 
 
-def _call_repr(value: Any, method: str) -> Any:
+def _call_repr(value: object, method: str) -> Any:
     try:
         function = getattr(value, method, None)
         return function() if callable(function) else None
@@ -55,7 +58,7 @@ def _call_repr(value: Any, method: str) -> Any:
         return None
 
 
-def safe_mime_bundle(value: Any) -> dict[str, Any]:
+def safe_mime_bundle(value: object) -> dict[str, Any]:
     """Return the display data of `value`, or a placeholder if formatting fails."""
     try:
         return format_mime(value)[0]
@@ -63,17 +66,17 @@ def safe_mime_bundle(value: Any) -> dict[str, Any]:
         return {"text/plain": f"<{type(value).__name__} whose repr failed: {error}>"}
 
 
-def is_widget(value: Any) -> bool:
+def is_widget(value: object) -> bool:
     """Return whether `value` is an ipywidgets object, without importing ipywidgets."""
     return any(base.__module__.startswith("ipywidgets.") for base in type(value).__mro__)
 
 
-def _is_figure(value: Any) -> bool:
+def _is_figure(value: object) -> TypeGuard[Figure]:
     figures = sys.modules.get("matplotlib.figure")
     return figures is not None and isinstance(value, figures.Figure)
 
 
-def _figure_png(figure: Any) -> str:
+def _figure_png(figure: Figure) -> str:
     # savefig picks a canvas by format, so it works with any backend.
     file = io.BytesIO()
     figure.savefig(file, format="png", bbox_inches="tight")

@@ -9,13 +9,12 @@ import traceback
 from dataclasses import dataclass
 from functools import lru_cache
 from types import CodeType
-from typing import Any
+from typing import cast
 
 from computemesh.kernel.magics.analysis import parse_target_names
 
 VALUE_KEY = "__mesh_value__"
 """Variable to which a compiled cell assigns the value of its last expression."""
-
 _FLAGS = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
 _FOR = re.compile(r"^for\s")
 

@@ -321,7 +321,7 @@ def test_a_running_cell_leads_to_its_work_in_the_panel_and_is_counted_in_the_sta
         page.get_by_text("[1]:").wait_for()
         page.get_by_role("button", name="2 nodes available, 1 task running").wait_for()
         run_until_told("%%mesh")
-        link = page.get_by_role("button", name="show in the mesh")
+        link = page.get_by_role("button", name="Show in Mesh panel")
         link.nth(1).click()
         panel = page.get_by_role("region", name="Mesh", exact=True)
         panel.locator("li:focus", has_text="cell_").wait_for()

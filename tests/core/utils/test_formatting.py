@@ -67,7 +67,7 @@ def test_notebook_table_shows_time_lost():
     report = parse_executions(response)
     assert [attempt.node for attempt in report] == ["laptop", "desk"]
     assert repr(report).splitlines()[0] == "fit-1 ran on <desk>"
-    assert repr(report).endswith("3.0 s lost in all")
+    assert repr(report).endswith("3.0 s lost in total")
     assert "&lt;desk&gt;" in report._repr_html_()
     assert report._repr_html_().count("<tr>") == 3
     assert repr(parse_executions({**response, "time_lost": 0.0, "attempts": []})) == "fit-1 ran on <desk>"

@@ -175,4 +175,4 @@ def test_why_waits_for_a_task_that_was_submitted_just_now(mesh, monkeypatch):
     answers[:] = [{"state": "unknown"}, {"key": "a-task", "message": "it ran", "time_lost": 0.0, "attempts": [row]}]
     assert [each.node for each in executions(Submitted)] == ["desk"]
     answers[:] = [{"state": "unknown"}]
-    assert "Nothing is known" in mesh.why("no-such-key").message
+    assert "No placement information" in mesh.why("no-such-key").message

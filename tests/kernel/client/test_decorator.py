@@ -173,11 +173,11 @@ def test_why_and_nodes_of_a_plain_dask_cluster(mesh):
     nodes = face.nodes()
     assert nodes.names == ("worker 0", "worker 1")
     assert nodes["worker 0"].available
-    assert "takes tasks" in repr(nodes)
+    assert "available" in repr(nodes)
     assert nodes._repr_html_().count("<tr>") == 3
     future = face.submit(plain, 1)
     future.result()
-    assert "chosen by Dask alone" in repr(face.why(future))
+    assert "Dask placed it" in repr(face.why(future))
     with pytest.raises(KeyError, match="nowhere"):
         nodes["nowhere"]
 

@@ -15,7 +15,7 @@ from computemesh.kernel.client.submit import migration_warning, warn_if_cannot_m
 from computemesh.kernel.display.stream import LiveOutput, OutputRouter
 from computemesh.kernel.magics.arguments import parse_line
 from computemesh.kernel.magics.graph import CellOptions, _build_annotation
-from tests.kernel.remote.test_cell_output import Page
+from tests.kernel.remote.test_cell_output import RecordingRenderer
 
 
 def test_it_is_asked_for_on_functions_and_cells():
@@ -70,7 +70,7 @@ class Topics:
 
 
 def test_each_line_names_the_node_that_it_came_from():
-    page = Page()
+    page = RecordingRenderer()
     output = LiveOutput(page, prefixed=True)
     output.show({"index": 0, "kind": "start", "node": "a", "position": ["m-1", 1, "a"]})
     for number, node in enumerate(("a", "b"), start=2):
@@ -83,7 +83,7 @@ def test_each_line_names_the_node_that_it_came_from():
 @given(st.text(max_size=30), st.data())
 def test_what_a_task_says_again_that_went_on_from_an_image_is_shown_once(text: str, data: st.DataObject) -> None:
     until, image = sorted(data.draw(st.tuples(*[st.integers(0, len(text))] * 2)), reverse=True)
-    page = Page()
+    page = RecordingRenderer()
     output = LiveOutput(page, prefixed=False)
     output.show({"index": 0, "kind": "start", "node": "a", "number": 0})
     for start, end in ((0, until), (image, len(text))):
@@ -96,7 +96,7 @@ def test_what_a_task_says_again_that_went_on_from_an_image_is_shown_once(text: s
 
 
 def test_a_figure_that_is_shown_again_is_shown_once():
-    page = Page()
+    page = RecordingRenderer()
     output = LiveOutput(page, prefixed=False)
     for at in (0, 1, 0, 1, 2):
         output.show({"index": 0, "kind": "display", "data": {"text/plain": str(at)}, "metadata": {}, "offset": at})

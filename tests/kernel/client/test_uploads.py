@@ -148,7 +148,7 @@ def test_what_is_too_big_is_refused_by_name_and_allowed_by_name(mesh, folder):
 
 def test_the_node_puts_nothing_outside_the_folder(folder):
     for path in ("../x", "/tmp/x", "a/../../x"):
-        with pytest.raises(ValueError, match=r"cannot be put"):
+        with pytest.raises(ValueError, match="Invalid upload path"):
             write_files(RunFiles((InputFile(path, b""),)), folder)
 
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.kernel.display.stream import LiveOutput
-from tests.kernel.remote.test_cell_output import Page
+from tests.kernel.remote.test_cell_output import RecordingRenderer
 
 
 def text_message(text: str, duplicate: str = "", stream: str = "stdout") -> dict[str, Any]:
@@ -23,7 +23,7 @@ def start_message(node: str, duplicate: bool = False) -> dict[str, Any]:
 
 
 def render(primary: list[str], duplicate: list[str], winner: str) -> str:
-    renderer = Page()
+    renderer = RecordingRenderer()
     output = LiveOutput(renderer, False)
     for message in (start_message("a"), start_message("b", duplicate=True)):
         output.show(message)

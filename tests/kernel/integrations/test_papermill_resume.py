@@ -55,7 +55,7 @@ def next_cell(state):
     if not state.exists():
         return 0
     with zipfile.ZipFile(state) as archive:
-        return json.loads(archive.read("about.json"))["cell"]
+        return json.loads(archive.read("metadata.json"))["cell"]
 
 
 def once(flag, code):
@@ -74,7 +74,7 @@ def test_after_a_node_dies_it_goes_on_after_its_last_finished_cell(mesh, tmp_pat
         done = run(source, tmp_path / "out.ipynb")
     assert done.cells[-1].outputs[0]["text"] == f"200 3 True {_draws()[1]} here\n"
     assert log.read_text() == "first\n"
-    assert "goes on after cell 3" in caplog.text
+    assert "Resuming the notebook after cell 3" in caplog.text
     assert [cell.execution_count for cell in done.cells] == [1, 2, 3, 4, 5]
     assert not (tmp_path / "out.ipynb.mesh-state").exists()
 
@@ -170,7 +170,7 @@ def test_a_state_of_another_notebook_or_a_damaged_one_is_refused(tmp_path):
     write_checkpoint(NotebookCheckpoint.from_notebook(one, 1, b"state"), file)
     assert file.stat().st_mode & 0o077 == 0
     assert read_checkpoint(file, one).cell == 1
-    with pytest.raises(ConfigurationError, match="not those of the kept state"):
+    with pytest.raises(ConfigurationError, match="have changed since checkpoint"):
         read_checkpoint(file, other)
     file.write_bytes(file.read_bytes()[:-30])
     with pytest.raises(ConfigurationError, match="cannot be read"):

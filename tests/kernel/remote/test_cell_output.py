@@ -65,7 +65,7 @@ def test_nested_bars(notebook):
     assert len(reply.err.splitlines()) < 12
 
 
-class Page:
+class RecordingRenderer:
     def __init__(self):
         self.out = ""
         self.shown = []
@@ -81,8 +81,8 @@ class Page:
         self.cleared += 1
 
 
-def create_output(**settings) -> tuple[Page, LiveOutput]:
-    renderer = Page()
+def create_output(**settings) -> tuple[RecordingRenderer, LiveOutput]:
+    renderer = RecordingRenderer()
     output = LiveOutput(renderer, True, **settings)
     for index in range(2):
         output.show({"index": index, "kind": "start", "node": f"n{index}"})

@@ -206,9 +206,7 @@ def test_packing_and_hashing_copy_nothing_and_sending_once(mesh):
 
 def test_too_big_is_refused_by_name_before_it_is_pickled():
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    with pytest.raises(
-        SerializationError, match=r"`big` is 2.* more than the 100.* that a cell may send.*--max-input-size"
-    ):
+    with pytest.raises(SerializationError, match=r"`big` is 2.* exceeds the input limit of 100.*--max-input-size"):
         pack_names({"big", "small"}, {"big": np.zeros(25_000_000), "small": 1}, 100_000_000)
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 100_000
     with pytest.raises(SerializationError, match=r"`rows`.*--max-input-size"):
@@ -218,7 +216,7 @@ def test_too_big_is_refused_by_name_before_it_is_pickled():
 def test_what_cannot_be_pickled_is_named_with_what_to_do():
     import threading
 
-    with pytest.raises(SerializationError, match=r"Cannot send `lock`, a _thread.lock.*Make it inside the mesh cell"):
+    with pytest.raises(SerializationError, match=r"Cannot send `lock`, a _thread.lock.*Create it inside the cell"):
         pack_names({"lock", "x"}, {"x": 1, "lock": threading.Lock()}, LIMIT)
 
 
