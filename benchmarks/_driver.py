@@ -12,7 +12,7 @@ import sys
 import time
 from pathlib import Path
 
-from computemesh.driver.scheduler.supervisor import LARGE, MEASURES_SECONDS
+from computemesh.driver.scheduler.supervisor import METRICS_BATCH_INTERVAL, METRICS_BATCH_THRESHOLD
 from computemesh.driver.state.sqlite import Journal
 from computemesh.models.node import NetworkStats, Node, NodeInfo, Sample
 from computemesh.protocol.channel import AsyncChannel
@@ -56,7 +56,11 @@ async def send_node_updates(channel: AsyncChannel, count: int) -> None:
             make_node(number, tick) if number % UPDATES_PER_HEARTBEAT == tick % UPDATES_PER_HEARTBEAT else node
             for number, node in enumerate(nodes)
         ]
-        current = defer_metric_updates(sent, nodes) if count > LARGE and tick % (MEASURES_SECONDS / 0.5) else nodes
+        current = (
+            defer_metric_updates(sent, nodes)
+            if count > METRICS_BATCH_THRESHOLD and tick % (METRICS_BATCH_INTERVAL / 0.5)
+            else nodes
+        )
         if change := diff_nodes(sent, current):
             channel.notify(change)
             sent = {node.name: node for node in current}

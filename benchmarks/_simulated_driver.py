@@ -105,7 +105,7 @@ def simulate_processes(driver: Driver, jobs: SimulatedJobs) -> None:
             asyncio.get_running_loop().call_soon(driver.processes.handle_message, node, jobs.processes(node))
         return True
 
-    driver.processes._tell = send
+    driver.processes._send = send
 
 
 async def simulate_nodes(driver: Driver, nodes: list[NodeInfo], random: Random) -> None:

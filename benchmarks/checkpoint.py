@@ -16,7 +16,7 @@ from distributed import Client
 import computemesh as mesh
 from benchmarks._lan import Cluster, MeshCluster, append_log, create_log, read_log, start_cluster
 from benchmarks.result import Direction, Result, median, min_max
-from computemesh.scheduler_plugin.migration.snapshots import SHORTEST, interval
+from computemesh.scheduler_plugin.migration.snapshots import MIN_INTERVAL, compute_interval
 from computemesh.testing import wait_for
 
 NODES = ("one", "two")
@@ -146,7 +146,12 @@ def measure_snapshots(
     ]
     lost = estimate_work_lost(sorted(timestamp for _, timestamp in pauses), progress, period)
     sizes = [size / MB for size, _ in snapshots.values()]
-    return [value for value, _ in pauses], sizes, lost, [interval(0.0, cost, 0.0) for _, cost in snapshots.values()]
+    return (
+        [value for value, _ in pauses],
+        sizes,
+        lost,
+        [compute_interval(0.0, cost, 0.0) for _, cost in snapshots.values()],
+    )
 
 
 # Recovery
@@ -238,7 +243,7 @@ def run(quick: bool) -> list[Result]:
         Result("snapshot overhead at the shortest automatic interval", median(overheads), "%",
                min_max(overheads), 2.0, Direction.AT_MOST, "the same task between snapshots",
                {"seconds per snapshot": round(median(lost), 2), "interval": f"{median(periods):.0f} s",
-                f"% at a requested interval of {SHORTEST:.0f} s": round(100 * median(lost) / SHORTEST, 1)}),
+                f"% at a requested interval of {MIN_INTERVAL:.0f} s": round(100 * median(lost) / MIN_INTERVAL, 1)}),
         Result("work lost to a node failure", median(work_lost), "s", min_max(work_lost),
                float(recovery_interval.split()[0]) + 2, Direction.AT_MOST, f"a snapshot every {recovery_interval}", baselines),
         Result("time from node failure to snapshot restore", median(delays), "s", min_max(delays),

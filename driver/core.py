@@ -13,7 +13,8 @@ from computemesh.driver.accounting.savings import parse_prices
 from computemesh.driver.accounting.usage import UsageStore
 from computemesh.driver.agents import AgentService
 from computemesh.driver.auth.service import AuthConfig, AuthService
-from computemesh.driver.dashboard.feed import Feed, Topics
+from computemesh.driver.dashboard.feed import Feed
+from computemesh.driver.dashboard.topics import TopicBuilder
 from computemesh.driver.deploy.installer import InstallerService
 from computemesh.driver.deploy.rolling_upgrade import UpgradeService
 from computemesh.driver.nodes.policy import AdminPolicy
@@ -61,7 +62,7 @@ class Driver:
 
         self.installer = InstallerService(self.identity, auth.authority.pin, 2 * auth.enrollments_per_minute)
         self.upgrades = UpgradeService(events, nodes, connections, self.scheduler, self.installer)
-        topics = Topics(events, nodes, self.scheduler, self.processes, self.usage, self.prices)
+        topics = TopicBuilder(events, nodes, self.scheduler, self.processes, self.usage, self.prices)
         self.feed = Feed(lambda: nodes.cached, nodes.limits, self.scheduler.request, topics.build)
         self._tasks: list[asyncio.Task[None]] = []
 

@@ -1,4 +1,4 @@
-"""What the harvested machines were worth: hours, share of capacity used, and money by a price list."""
+"""Summarizes usage, and estimates the cost of renting the same resources."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
-from computemesh.driver.accounting.usage import HOUR, Place, Usage
+from computemesh.driver.accounting.usage import HOUR, Usage, UsageKey
 
 GROUPINGS = ("node", "pool", "site", "day")
 DAY_SECONDS = 86400.0
@@ -17,17 +17,19 @@ DAY_SECONDS = 86400.0
 
 @dataclass(frozen=True, slots=True)
 class Prices:
-    """What an hour would cost elsewhere."""
+    """Hourly reference prices."""
 
     currency: str = "USD"
     core_hour: float = 0.04
     gpu_hour: float = 0.90
     gpus: Mapping[str, float] = field(default_factory=dict)
-    """By a part of the GPU's name, the first that fits."""
+    """Prices by substring of the GPU model. The first match overrides `gpu_hour`."""
 
-    def of_gpu(self, name: str) -> float:
-        """Return what an hour of one GPU of this name costs."""
-        return next((price for part, price in self.gpus.items() if part.lower() in name.lower()), self.gpu_hour)
+    def get_gpu_price(self, name: str) -> float:
+        """Return the hourly price of a GPU model."""
+        return next(
+            (price for substring, price in self.gpus.items() if substring.lower() in name.lower()), self.gpu_hour
+        )
 
 
 def parse_prices(section: Mapping[str, Any]) -> Prices:
@@ -35,71 +37,70 @@ def parse_prices(section: Mapping[str, Any]) -> Prices:
     return Prices(section["currency"], section["core-hour"], section["gpu-hour"], dict(section["gpus"]))
 
 
-def worth(place: Place, usage: Usage, prices: Prices) -> float:
-    """Return what the used part of an amount would have cost elsewhere."""
-    return (usage.cores_used * prices.core_hour + usage.gpus_used * prices.of_gpu(place.gpu)) / HOUR
+def compute_savings(key: UsageKey, usage: Usage, prices: Prices) -> float:
+    """Return the price of the core and GPU time that was used."""
+    return (usage.cores_used * prices.core_hour + usage.gpus_used * prices.get_gpu_price(key.gpu)) / HOUR
 
 
-def summarize(rows: Iterable[tuple[Place, Usage]], by: str, prices: Prices) -> dict[str, Any]:
-    """Return a line for each node, pool, site or day, and the total.
+def summarize(rows: Iterable[tuple[UsageKey, Usage]], by: str, prices: Prices) -> dict[str, Any]:
+    """Return one row per node, pool, site or day, and the total.
 
-    A node in several pools counts in each of them, and once in the total.
+    A node in several pools counts in each of them, but only once in the total.
     """
     groups: dict[str, Usage] = defaultdict(Usage)
-    money: dict[str, float] = defaultdict(float)
+    savings: dict[str, float] = defaultdict(float)
     total, saved = Usage(), 0.0
-    for place, usage in rows:
-        value = worth(place, usage, prices)
+    for key, usage in rows:
+        value = compute_savings(key, usage, prices)
         total, saved = total + usage, saved + value
-        for name in names_of(place, by):
+        for name in get_groups(key, by):
             groups[name] += usage
-            money[name] += value
-    lines = [{by: name, **_line(groups[name], money[name])} for name in sorted(groups)]
-    return {"by": by, "currency": prices.currency, "rows": lines, "total": _line(total, saved)}
+            savings[name] += value
+    summary = [{by: name, **_build_row(groups[name], savings[name])} for name in sorted(groups)]
+    return {"by": by, "currency": prices.currency, "rows": summary, "total": _build_row(total, saved)}
 
 
-def names_of(place: Place, by: str) -> list[str]:
-    """Return under which nodes, pools, sites or days an amount counts; ``-`` where it has none."""
+def get_groups(key: UsageKey, by: str) -> list[str]:
+    """Return the groups to which a usage row contributes. A missing site or pool is ``-``."""
     match by:
         case "node":
-            return [place.node]
+            return [key.node]
         case "site":
-            return [place.site or "-"]
+            return [key.site or "-"]
         case "pool":
-            return place.pools.split(",") if place.pools else ["-"]
+            return key.pools.split(",") if key.pools else ["-"]
         case _:
-            return [day_of(place.hour)]
+            return [format_day(key.hour)]
 
 
 @lru_cache(10_000)
-def day_of(hour: float) -> str:
-    """Return the day here of an hour in seconds since the epoch; every node has the same hours."""
+def format_day(hour: float) -> str:
+    """Format a Unix time as an ISO date in the driver's time zone."""
     return dt.datetime.fromtimestamp(hour, dt.UTC).astimezone().date().isoformat()
 
 
-def _line(usage: Usage, saved: float) -> dict[str, Any]:
+def _build_row(usage: Usage, saved: float) -> dict[str, float]:
     return {
-        "hours": usage.lent / HOUR,
-        "core_hours_available": usage.cores_lent / HOUR,
+        "hours": usage.available / HOUR,
+        "core_hours_available": usage.cores_available / HOUR,
         "core_hours_used": usage.cores_used / HOUR,
-        "gpu_hours_available": usage.gpus_lent / HOUR,
+        "gpu_hours_available": usage.gpus_available / HOUR,
         "gpu_hours_used": usage.gpus_used / HOUR,
-        "utilization": usage.cores_used / usage.cores_lent if usage.cores_lent else 0.0,
+        "utilization": usage.cores_used / usage.cores_available if usage.cores_available else 0.0,
         "saved": saved,
     }
 
 
-# What each pool and site was worth day by day, for plots.
-
-
-def by_day_and(rows: Iterable[tuple[Place, Usage]], by: str, prices: Prices, days: list[str]) -> dict[str, Any]:
-    """Return what each pool or site (`by`) saved on each of `days`."""
-    where = {day: index for index, day in enumerate(days)}
-    found: dict[str, list[float]] = defaultdict(lambda: [0.0] * len(days))
-    for place, usage in rows:
-        index = where.get(day_of(place.hour))
+def compute_daily_savings(
+    rows: Iterable[tuple[UsageKey, Usage]], by: str, prices: Prices, days: list[str]
+) -> dict[str, list[float]]:
+    """Return the savings of each pool or site, with one value for each of `days`."""
+    day_index = {day: index for index, day in enumerate(days)}
+    series: dict[str, list[float]] = defaultdict(lambda: [0.0] * len(days))
+    for key, usage in rows:
+        index = day_index.get(format_day(key.hour))
         if index is not None:
-            value = worth(place, usage, prices)
-            for name in names_of(place, by):
-                found[name][index] += value
-    return {name: [round(value, 6) for value in values] for name, values in sorted(found.items())}
+            value = compute_savings(key, usage, prices)
+            for name in get_groups(key, by):
+                series[name][index] += value
+    return {name: [round(value, 6) for value in values] for name, values in sorted(series.items())}

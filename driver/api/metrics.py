@@ -64,8 +64,8 @@ class ClusterCollector(Collector):
         yield _build_cpu_gauge(online, "cpu_owner", "CPU usage of the owner's processes")
         for name, description, total in (
             ("scheduler_starts", "Scheduler starts since the driver started", self._scheduler_starts),
-            ("available_seconds", "Node seconds available in the retained history", self._usage.lent),
-            ("core_available_seconds", "Core seconds available in the retained history", self._usage.cores_lent),
+            ("available_seconds", "Node seconds available in the retained history", self._usage.available),
+            ("core_available_seconds", "Core seconds available in the retained history", self._usage.cores_available),
             ("core_used_seconds", "Core seconds used in the retained history", self._usage.cores_used),
             ("gpu_used_seconds", "GPU seconds used in the retained history", self._usage.gpus_used),
         ):

@@ -1,4 +1,4 @@
-"""Who speaks with the driver for its commands."""
+"""Creates the API client for CLI commands."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ if TYPE_CHECKING:
     from computemesh.net.api_client import DriverClient
 
 
-def ask(home: Path | None) -> DriverClient:
-    """Return a connection with whatever certificate this machine has."""
+def connect(home: Path | None) -> DriverClient:
+    """Return a client that uses any credentials in `home`."""
     from computemesh.net.api_client import DriverClient
     from computemesh.security.credentials import find_identity, home_directory
 
     return DriverClient(find_identity(home_directory(home)))
 
 
-def administer(home: Path | None) -> DriverClient:
-    """Return a connection with the administrator's certificate, where this machine has one."""
+def connect_as_admin(home: Path | None) -> DriverClient:
+    """Return a client that prefers the administrator's credentials in `home`."""
     from computemesh.net.api_client import DriverClient
     from computemesh.security.credentials import find_identity, home_directory, load_identity
 
-    folder = home_directory(home)
-    admin = folder / "admin"
-    return DriverClient(load_identity(admin) if (admin / "identity.json").exists() else find_identity(folder))
+    directory = home_directory(home)
+    admin = directory / "admin"
+    return DriverClient(load_identity(admin) if (admin / "identity.json").exists() else find_identity(directory))

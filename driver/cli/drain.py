@@ -6,54 +6,53 @@ import json
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
 import click
 
-from computemesh.driver.cli.connection import administer, ask
+from computemesh.driver.cli.connection import connect, connect_as_admin
 from computemesh.utils.cli_options import with_home, with_json
 
-LOOK = 1.0
-"""Seconds between two looks at how far a drain is."""
+POLL_INTERVAL = 1.0
+T = TypeVar("T")
 
 
-def progress_in_words(found: Mapping[str, Any]) -> str:
-    """Return how far a drain is."""
+def format_progress(progress: Mapping[str, int]) -> str:
+    """Describe the tasks and results that remain on the node."""
     from computemesh.placement.filters import format_size
 
-    running, left = found["running"], found["left"]
+    running, remaining = progress["running"], progress["left"]
     tasks = f"{running} task{'s' * (running != 1)} to end or move"
-    results = f"{left} result{'s' * (left != 1)} ({format_size(found['bytes'])}) to copy"
+    results = f"{remaining} result{'s' * (remaining != 1)} ({format_size(progress['bytes'])}) to copy"
     return f"{tasks}, {results}"
 
 
-def wait_and_tell(act: Callable[[], Any], look: Callable[[], str], tell: Callable[[str], None]) -> Any:
-    """Return what `act` returns, or raise what it raises; meanwhile tell what `look` says whenever that differs."""
+def run_with_progress(action: Callable[[], T], poll: Callable[[], str], report: Callable[[str], None]) -> T:
+    """Run `action` in a thread and return its result. Meanwhile, pass each new value of `poll` to `report`."""
+    from concurrent.futures import Future, wait
+
     from computemesh.exceptions import DriverError
 
-    ended, outcome = threading.Event(), dict[str, Any]()
+    future: Future[T] = Future()
 
     def run() -> None:
         try:
-            outcome["answer"] = act()
-        except BaseException as error:  # to be raised where somebody waits for it
-            outcome["error"] = error
-        ended.set()
+            future.set_result(action())
+        except BaseException as error:
+            future.set_exception(error)
 
-    # A daemon, so that Ctrl-C ends the showing at once.
+    # A daemon thread lets Ctrl-C exit immediately.
     threading.Thread(target=run, name="drain", daemon=True).start()
-    said = ""
-    while not ended.wait(LOOK):
+    previous = ""
+    while not wait([future], POLL_INTERVAL).done:
         try:
-            news = look()
+            progress = poll()
         except DriverError:
-            continue  # the drain's own answer says what is wrong
-        if news != said:
-            tell(news)
-            said = news
-    if "error" in outcome:
-        raise outcome["error"]
-    return outcome["answer"]
+            continue  # `action` reports persistent errors
+        if progress != previous:
+            report(progress)
+            previous = progress
+    return future.result()
 
 
 @click.command("drain")
@@ -63,31 +62,33 @@ def wait_and_tell(act: Callable[[], Any], look: Callable[[], str], tell: Callabl
     type=click.FloatRange(1, 3600),
     default=600,
     show_default=True,
-    help="Seconds that it may take at most.",
+    help="Maximum time to wait, in seconds.",
 )
 @with_json
 @with_home
-def command(node: str, timeout: float, as_json: bool, home: Path | None) -> None:
-    """Empty NODE: no more tasks, queued ones go elsewhere, results held there are copied. Waits until it is empty.
+def drain(node: str, timeout: float, as_json: bool, home: Path | None) -> None:
+    """Move all tasks and results off NODE.
 
-    Shows what is left meanwhile. Ctrl-C stops the showing, not the drain; `mesh uncordon NODE` undoes it.
+    Cordons the node, reschedules its queued tasks and copies its results to other nodes. Waits until running tasks
+    finish or migrate. After Ctrl-C, the drain continues in the background. Run `mesh uncordon NODE` to use the node
+    again.
     """
     from computemesh.exceptions import RequestRejectedError
 
-    ask(home).get(f"/v1/nodes/{node}")  # an unknown name is said before anything else is
-    client, path = administer(home), f"/v1/nodes/{node}/drain"
-    click.echo(f"Draining {node}: running tasks end there or move, queued ones go elsewhere …", err=as_json)
-    answer = wait_and_tell(
+    connect(home).get(f"/v1/nodes/{node}")  # fail early if the node is unknown
+    client, path = connect_as_admin(home), f"/v1/nodes/{node}/drain"
+    click.echo(f"Draining {node}. Waiting for running tasks to finish or migrate …", err=as_json)
+    response = run_with_progress(
         lambda: client.post(path, {"timeout": timeout}, timeout=timeout + 20),
-        lambda: progress_in_words(administer(home).get(path)),
-        lambda news: click.echo(f"  {news}", err=as_json),
+        lambda: format_progress(connect_as_admin(home).get(path)),
+        lambda progress: click.echo(f"  {progress}", err=as_json),
     )
     if as_json:
-        click.echo(json.dumps(answer))
-    if answer.get("left"):
+        click.echo(json.dumps(response))
+    if response.get("left"):
         raise RequestRejectedError(
-            f"{node} runs nothing, but {answer['left']} results are there alone since no other node could take them: "
-            "let another node join or free memory, then drain again; leaving now means computing them again"
+            f"{node} has no running tasks, but no other node could store {response['left']} of its results. "
+            "Add a node or free memory, then drain again. If the node leaves now, these results must be recomputed."
         )
     if not as_json:
-        click.echo(f"{node} is empty and cordoned; `mesh uncordon {node}` gives it work again.")
+        click.echo(f"{node} is empty and cordoned. Run `mesh uncordon {node}` to use it again.")

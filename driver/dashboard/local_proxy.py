@@ -1,6 +1,7 @@
-"""`mesh ui`: the page on this machine's loopback alone, for whoever started it and with their identity.
+"""The server behind ``mesh ui``, which serves the dashboard on the loopback interface.
 
-Certificate and key stay in this process, which passes on the driver's feed, Dask's plots and a fixed list of orders.
+It proxies the driver's feed, Dask's plots and a fixed set of actions with the user's certificate. The browser gets only
+a session cookie.
 """
 
 from __future__ import annotations
@@ -32,122 +33,121 @@ from computemesh.security.credentials import Identity, find_identity
 from computemesh.utils.concurrency import run_in_daemon_thread
 
 HOST = "127.0.0.1"
-PORT = 8792
-"""The usual one: the installed app looks for its page where it was."""
-PATIENCE_SECONDS = 900.0
-"""A drain waits for tasks, and a move reads and writes all of a task's memory."""
-LASTS = 30 * 86400.0
-"""Of a session, in seconds: it ends with this process."""
-HOW = "open the address that `mesh ui` printed, or start it again"
+DEFAULT_PORT = 8792
+"""The port should be stable, because an installed web app is tied to its origin."""
+REQUEST_TIMEOUT = 900.0
+"""Draining a node or migrating a task can take many minutes."""
+SESSION_LIFETIME = 30 * 86400.0
+"""In seconds. Sessions also end when this process exits."""
+LOGIN_HINT = "open the address that `mesh ui` printed, or start it again"
 
 
-class RelayedFeed(DashboardSocket, JsonHandler):
-    """Tells a browser of the mesh."""
+class FeedProxy(DashboardSocket, JsonHandler):
+    """WebSocket that forwards the driver's feed."""
 
-    def initialize(self, upstream: FeedClient, signed_in: SessionStore) -> None:  # type: ignore[override]
-        """Keep both; called by tornado."""
+    def initialize(self, upstream: FeedClient, sessions: SessionStore) -> None:  # type: ignore[override]
+        """Store the route's arguments."""
         super().initialize(upstream)
-        self._signed_in = signed_in
+        self._sessions = sessions
 
     def prepare(self) -> None:
-        """Let only the person who started this pass."""
-        get_session_peer(self.request, self._signed_in)
+        """Require a valid session."""
+        get_session_peer(self.request, self._sessions)
 
 
-class RelayedOrder(JsonHandler):
-    """Passes one order or question on to the driver, which decides whether they may."""
+class ProxyHandler(JsonHandler):
+    """Base class for handlers that contact the driver with the credentials in `home`."""
 
-    def initialize(self, home: Path, signed_in: SessionStore) -> None:
-        """Keep both; called by tornado."""
-        self._home, self._signed_in = home, signed_in
+    def initialize(self, home: Path, sessions: SessionStore) -> None:
+        """Store the route's arguments."""
+        self._home, self._sessions = home, sessions
+
+    def prepare(self) -> None:
+        """Require a valid session."""
+        get_session_peer(self.request, self._sessions)
+
+
+class ActionProxy(ProxyHandler):
+    """Forwards an action or a request for details. The driver checks the user's permissions."""
 
     async def post(self) -> None:
-        """Answer what the driver answers."""
-        get_session_peer(self.request, self._signed_in)
-        client = DriverClient(find_identity(self._home), timeout=PATIENCE_SECONDS)
+        """Return the driver's response."""
+        client = DriverClient(find_identity(self._home), timeout=REQUEST_TIMEOUT)
         path, body = self.request.path.removeprefix("/ui"), self.json_body()
         self.write_json(await run_in_daemon_thread(lambda: client.post(path, body)))
 
 
-class RelayedPlotPage(JsonHandler):
-    """Passes on Dask's plots, as the driver gives them."""
-
-    def initialize(self, home: Path, signed_in: SessionStore) -> None:
-        """Keep both; called by tornado."""
-        self._home, self._signed_in = home, signed_in
+class PlotPageProxy(ProxyHandler):
+    """Forwards requests for pages of the Dask dashboard."""
 
     async def get(self, path: str) -> None:
-        """Answer what the driver answers."""
-        get_session_peer(self.request, self._signed_in)
+        """Return the driver's response."""
         await proxy_request(self, driver_plot_server(find_identity(self._home)), path)
 
 
-class RelayedPlot(PlotSocket, JsonHandler):
-    """Passes on what changes in a plot."""
-
-    def initialize(self, home: Path, signed_in: SessionStore) -> None:
-        """Keep both; called by tornado."""
-        self._home, self._signed_in = home, signed_in
-
-    def prepare(self) -> None:
-        """Let only the person who started this pass."""
-        get_session_peer(self.request, self._signed_in)
+class PlotSocketProxy(PlotSocket, ProxyHandler):
+    """WebSocket that forwards updates of a Dask plot."""
 
     async def plots(self) -> PlotServer:
-        """Return the driver's."""
+        """Return the driver's plot server."""
         return driver_plot_server(find_identity(self._home))
 
 
-class Elsewhere(JsonHandler):
-    """All other paths, and all other names of this machine: one that a stranger's domain has been given, say."""
+class ForbiddenHandler(JsonHandler):
+    """Handles unknown paths and host names. Rejecting other host names prevents DNS rebinding."""
 
     def prepare(self) -> None:
-        """Say so."""
-        raise RequestRejectedError(f"Nothing is served here: {HOW}", 403)
+        """Reject the request."""
+        raise RequestRejectedError(f"Nothing is served here: {LOGIN_HINT}", 403)
 
 
-def application(home: Path, upstream: FeedClient, signed_in: SessionStore) -> web.Application:
-    """Return what answers browsers."""
-    served = web.Application(default_handler_class=Elsewhere, log_function=lambda _: None)
-    order = (
+def create_application(home: Path, upstream: FeedClient, sessions: SessionStore) -> web.Application:
+    """Create the Tornado application."""
+    app = web.Application(default_handler_class=ForbiddenHandler, log_function=lambda _: None)
+    action_route = (
         rf"/ui/v1/(?:nodes/[^/]+/(?:{'|'.join((*NODE_ACTIONS, *OWNER_ACTIONS))})|{'|'.join(TASK_ACTIONS)}"
         rf"|details/(?:{'|'.join(DETAIL_KINDS)}))"
     )
-    served.add_handlers(
+    app.add_handlers(
         r"(?:127\.0\.0\.1|localhost)",
         [
-            (r"/ui/feed", RelayedFeed, {"upstream": upstream, "signed_in": signed_in}),
-            (order, RelayedOrder, {"home": home, "signed_in": signed_in}),
-            (rf"/ui/{PLOT_PAGE_ROUTE}", RelayedPlotPage, {"home": home, "signed_in": signed_in}),
-            (rf"/ui/{PLOT_SOCKET_ROUTE}", RelayedPlot, {"home": home, "signed_in": signed_in}),
-            *page_routes(signed_in),
+            (r"/ui/feed", FeedProxy, {"upstream": upstream, "sessions": sessions}),
+            (action_route, ActionProxy, {"home": home, "sessions": sessions}),
+            (rf"/ui/{PLOT_PAGE_ROUTE}", PlotPageProxy, {"home": home, "sessions": sessions}),
+            (rf"/ui/{PLOT_SOCKET_ROUTE}", PlotSocketProxy, {"home": home, "sessions": sessions}),
+            *page_routes(sessions),
         ],
     )
-    return served
+    return app
 
 
-async def serve_page(home: Path, port: int | None, ready: Callable[[Identity, str], None]) -> None:
-    """Serve the page until cancelled; `ready` is told as whom, and the address that signs a browser in once.
+async def serve_page(home: Path, port: int | None, on_ready: Callable[[Identity, str], None]) -> None:
+    """Serve the dashboard until cancelled. `on_ready` receives the user's identity and a single-use login URL.
 
-    Raises:
-        NotConnectedError: nobody has logged in here.
-        ConfigurationError: `port` is in use; without one, the usual or else a free one is taken.
+    If `port` is None, use the default port or else a free one.
+
+    Raises
+    ------
+    NotConnectedError
+        If `home` contains no credentials.
+    ConfigurationError
+        If the given port cannot be used.
     """
     identity = find_identity(home)
     try:
-        sockets = netutil.bind_sockets(port or PORT, HOST)
+        sockets = netutil.bind_sockets(port or DEFAULT_PORT, HOST)
     except OSError as error:
         if port is not None:
             raise ConfigurationError(
                 f"Port {port} cannot be used ({error.strerror}): give another with --port"
             ) from None
         sockets = netutil.bind_sockets(0, HOST)
-    signed_in = SessionStore(lambda peer: peer, HOW, LASTS)
+    sessions = SessionStore(lambda peer: peer, LOGIN_HINT, SESSION_LIFETIME)
     upstream = FeedClient(lambda: find_identity(home))
-    server = httpserver.HTTPServer(application(home, upstream, signed_in))
+    server = httpserver.HTTPServer(create_application(home, upstream, sessions))
     server.add_sockets(sockets)
-    secret = signed_in.create_login_secret(Peer(identity.role, identity.name, 0))
-    ready(identity, f"http://{HOST}:{sockets[0].getsockname()[1]}/ui/#{secret}")
+    secret = sessions.create_login_secret(Peer(identity.role, identity.name, 0))
+    on_ready(identity, f"http://{HOST}:{sockets[0].getsockname()[1]}/ui/#{secret}")
     try:
         await asyncio.Event().wait()
     finally:

@@ -1,7 +1,6 @@
-"""The page that shows the mesh in a browser: its files, signing in, and whom a request from it comes from.
+"""Static files and login of the dashboard, served by both the driver and ``mesh ui``.
 
-The driver serves it, and `mesh ui` on the user's own machine. Its files are built by ``jupyterlab_ext/ui/build.py`` and
-hold nothing secret.
+The files are built by ``jupyterlab_ext/ui/build.py``. They contain no secrets and need no authentication.
 """
 
 from __future__ import annotations
@@ -20,10 +19,10 @@ from computemesh.exceptions import AuthenticationError, RequestRejectedError
 from computemesh.protocol.dashboard import allowed_actions
 from computemesh.security.certificates import Peer
 
-ByToken = Callable[[str, str], tuple[Peer, float]]
-"""Trades a token, from an address, for whom it stands for and for how many seconds."""
-HASHED = re.compile(r"\.[0-9a-f]{16}\.")
-TYPES = {
+TokenAuthenticator = Callable[[str, str], tuple[Peer, float]]
+"""Takes a token and the client's IP address. Returns the user and the session lifetime in seconds."""
+CONTENT_HASH = re.compile(r"\.[0-9a-f]{16}\.")
+CONTENT_TYPES = {
     ".css": "text/css; charset=utf-8",
     ".html": "text/html; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",
@@ -31,7 +30,7 @@ TYPES = {
     ".txt": "text/plain; charset=utf-8",
     ".webmanifest": "application/manifest+json",
 }
-HEADERS = {
+SECURITY_HEADERS = {
     "content-security-policy": "default-src 'none'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
     + "; ".join(f"{kind}-src 'self'" for kind in ("connect", "frame", "img", "manifest", "script", "style", "worker")),
     "cross-origin-opener-policy": "same-origin",
@@ -41,54 +40,54 @@ HEADERS = {
 
 
 @cache
-def page_files() -> dict[str, bytes]:
-    """Return the page's files by name."""
+def load_assets() -> dict[str, bytes]:
+    """Return the contents of the static files by name."""
     return {file.name: file.read_bytes() for file in (Path(__file__).parents[1] / "page").iterdir()}
 
 
-class PageFile(JsonHandler):
-    """One of the page's files."""
+class AssetHandler(JsonHandler):
+    """Serves static files."""
 
     def get(self, name: str) -> None:
-        """Return it."""
+        """Return a file with security and caching headers."""
         name = name or "index.html"
-        found = page_files().get(name)
-        if found is None:
+        content = load_assets().get(name)
+        if content is None:
             raise RequestRejectedError(f"The page has no {name}", 404)
-        for header, value in HEADERS.items():
+        for header, value in SECURITY_HEADERS.items():
             self.set_header(header, value)
-        self.set_header("content-type", TYPES[Path(name).suffix])
-        # A name with a hash in it always means the same bytes.
-        self.set_header("cache-control", "max-age=31536000, immutable" if HASHED.search(name) else "no-cache")
-        self.finish(found)
+        self.set_header("content-type", CONTENT_TYPES[Path(name).suffix])
+        # A file with a content hash in its name never changes.
+        self.set_header("cache-control", "max-age=31536000, immutable" if CONTENT_HASH.search(name) else "no-cache")
+        self.finish(content)
 
 
 class SessionHandler(JsonHandler):
-    """A browser's session."""
+    """``/ui/session``."""
 
-    def initialize(self, signed_in: SessionStore, by_token: ByToken | None) -> None:
-        """Keep both; called by tornado."""
-        self._signed_in, self._by_token = signed_in, by_token
+    def initialize(self, sessions: SessionStore, authenticate_token: TokenAuthenticator | None) -> None:
+        """Store the route's arguments."""
+        self._sessions, self._authenticate_token = sessions, authenticate_token
 
     def get(self) -> None:
-        """Say who this is, and what the page may offer."""
+        """Return the user's name and permitted actions."""
         try:
-            peer = get_session_peer(self.request, self._signed_in)
+            peer = get_session_peer(self.request, self._sessions)
         except AuthenticationError as error:
-            self.write_json({"error": str(error), "accepts_tokens": self._by_token is not None}, 401)
+            self.write_json({"error": str(error), "accepts_tokens": self._authenticate_token is not None}, 401)
             return
         self.write_json({"name": peer.name, "actions": allowed_actions(peer.role)})
 
     def post(self) -> None:
-        """Trade the secret of an address, or a token, for a cookie."""
+        """Exchange a login secret or a token for a session cookie."""
         require_same_origin(self.request)
-        asked = self.json_body()
-        secret, token = (str(asked.get(word, "")) for word in ("secret", "token"))
-        if token and self._by_token is not None:
-            peer, seconds = self._by_token(token, self.request.remote_ip or "")
-            cookie = self._signed_in.create_session(peer, seconds)
+        body = self.json_body()
+        secret, token = (str(body.get(field, "")) for field in ("secret", "token"))
+        if token and self._authenticate_token is not None:
+            peer, seconds = self._authenticate_token(token, self.request.remote_ip or "")
+            cookie = self._sessions.create_session(peer, seconds)
         else:
-            cookie, seconds = self._signed_in.redeem(secret), self._signed_in.lifetime
+            cookie, seconds = self._sessions.redeem(secret), self._sessions.lifetime
         self.set_cookie(
             cookie_name(self.request),
             cookie,
@@ -101,10 +100,10 @@ class SessionHandler(JsonHandler):
         self.write_json({})
 
 
-def page_routes(signed_in: SessionStore, by_token: ByToken | None = None) -> list[Any]:
-    """Return the routes of the page itself; those of its feed and orders come before them."""
+def page_routes(sessions: SessionStore, authenticate_token: TokenAuthenticator | None = None) -> list[Any]:
+    """Return the routes for files and login. They must come after other ``/ui/`` routes."""
     return [
         (r"/ui", web.RedirectHandler, {"url": "/ui/", "permanent": False}),
-        (r"/ui/session", SessionHandler, {"signed_in": signed_in, "by_token": by_token}),
-        (r"/ui/([\w.-]*)", PageFile),
+        (r"/ui/session", SessionHandler, {"sessions": sessions, "authenticate_token": authenticate_token}),
+        (r"/ui/([\w.-]*)", AssetHandler),
     ]

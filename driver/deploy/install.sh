@@ -1,10 +1,9 @@
-# Installs ComputeMesh on this machine, and lends the machine to the mesh:
+# Install ComputeMesh on this machine and join a mesh:
 #
-#   … | sh -s -- --token ID.SECRET [--no-service] [what else `mesh join` takes]
+#   … | sh -s -- --token ID.SECRET [--no-service] [other options of `mesh join`]
 #
-# Above, the driver has said where it is (driver, url), which CA is the mesh's (ca), which Python it runs (version), and
-# which file to install (wheel, digest). Only what has this SHA-256 is run. Without --token a machine that is in the mesh
-# already gets the driver's version.
+# The driver prepends these variables: its address (driver, url), its CA fingerprint (ca), its Python version (version),
+# and the name and SHA-256 of the wheel (wheel, digest). Without --token, an existing node is upgraded.
 
 set -eu
 
@@ -14,51 +13,51 @@ fail() {
 }
 
 find_python() {
-    others=
+    other_versions=
     for name in "python$version" python3 python; do
-        found=$("$name" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null) || continue
-        if [ "$found" = "$version" ]; then
+        candidate_version=$("$name" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null) || continue
+        if [ "$candidate_version" = "$version" ]; then
             command -v "$name"
             return
         fi
-        others="$others, $name is $found"
+        other_versions="$other_versions, $name is $candidate_version"
     done
-    fail "the mesh runs Python $version, and this machine has none on its PATH${others}. Install it, for example with one
-of: apt install python$version · dnf install python$version · brew install python@$version · uv python install $version"
+    fail "The mesh requires Python $version, which is not on the PATH${other_versions}. Install it with one of these commands:
+apt install python$version · dnf install python$version · brew install python@$version · uv python install $version"
 }
 
 download() {
     "$python" - "$url/$wheel" "$digest" "$1" <<'END'
 import hashlib, ssl, sys, urllib.request
 url, digest, file = sys.argv[1:]
-# The digest came over a connection whose key was checked; it, and not this connection, says that the file is right.
-anybody = ssl.create_default_context()
-anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+# The digest came over a connection with a pinned key. It authenticates the wheel, so TLS verification is not needed.
+context = ssl.create_default_context()
+context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
 try:
-    data = urllib.request.urlopen(url, timeout=60, context=anybody).read()
+    data = urllib.request.urlopen(url, timeout=60, context=context).read()
 except OSError as error:
-    sys.exit("Error: %s cannot be fetched: %s" % (url, error))
+    sys.exit("Error: Cannot download %s: %s" % (url, error))
 if hashlib.sha256(data).hexdigest() != digest:
-    sys.exit("Error: %s is not what the driver said it would be: nothing of it was run" % url)
+    sys.exit("Error: Checksum mismatch for %s. Nothing was installed." % url)
 with open(file, "wb") as target:
     target.write(data)
 END
 }
 
 main() {
-    how=--install-service
-    for word; do
+    service_option=--install-service
+    for argument; do
         shift
-        if [ "$word" = --no-service ]; then how=; else set -- "$@" "$word"; fi
+        if [ "$argument" = --no-service ]; then service_option=; else set -- "$@" "$argument"; fi
     done
     python=$(find_python)
-    folder=$(mktemp -d)
-    trap 'rm -rf "$folder"' EXIT
-    download "$folder/$wheel"
-    mesh=$(PYTHONPATH="$folder/$wheel" "$python" -P -m computemesh.node_agent.deploy.install "$folder/$wheel")
-    rm -rf "$folder"
-    exec "$mesh" join "$driver" --ca "$ca" $how "$@" </dev/null
+    directory=$(mktemp -d)
+    trap 'rm -rf "$directory"' EXIT
+    download "$directory/$wheel"
+    mesh=$(PYTHONPATH="$directory/$wheel" "$python" -P -m computemesh.node_agent.deploy.install "$directory/$wheel")
+    rm -rf "$directory"
+    exec "$mesh" join "$driver" --ca "$ca" $service_option "$@" </dev/null
 }
 
-# The last line, so that half a script does nothing.
+# This must be the last line, so that a truncated download runs nothing.
 main "$@"

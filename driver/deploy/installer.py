@@ -1,6 +1,9 @@
-"""Makes a wheel of the very ComputeMesh that runs here, so that machines can be given it: it is on no package index.
+"""Provides the install script and a wheel of the driver's own version for new nodes.
 
-An installed one is put together again from its files; one that runs from a source tree is built from that by pip.
+The wheel is reassembled from the installed files, or built with pip for an editable install.
+
+Both downloads are public and contain no secrets. The install command pins the driver's public key, and the script
+contains the wheel's hash, so a node runs only verified code.
 """
 
 from __future__ import annotations
@@ -30,38 +33,36 @@ from computemesh.exceptions import ComputeMeshError, ConfigurationError, Request
 from computemesh.net.api_client import local_versions
 from computemesh.security.credentials import Identity
 
-NAME = "computemesh"
-OF_THE_INSTALLER = {"INSTALLER", "RECORD", "REQUESTED", "direct_url.json"}
-"""Files beside the metadata that tell how it was installed here."""
-SHARED = {"share", "etc"}
-"""Folders of an environment that a wheel's own data files go into."""
-PURE = "-py3-none-any.whl"
-SETUPTOOLS = 77
-"""As `pyproject.toml` asks; with it here pip needs no package index to build."""
+PACKAGE_NAME = "computemesh"
+INSTALL_RECORDS = {"INSTALLER", "RECORD", "REQUESTED", "direct_url.json"}
+"""Files that pip adds to ``.dist-info`` during installation."""
+DATA_DIRECTORIES = {"share", "etc"}
+"""Directories under the environment's prefix that contain the wheel's data files."""
+WHEEL_SUFFIX = "-py3-none-any.whl"
+MIN_SETUPTOOLS = 77
+"""The version that ``pyproject.toml`` requires. If it is installed, the build needs no package index."""
+SCRIPT = Path(__file__).with_name("install.sh")
+HOST_PATTERN = re.compile(r"[A-Za-z0-9.-]+(:\d+)?|\[[0-9A-Fa-f:.]+\](:\d+)?")
 
 
 @dataclass(frozen=True, slots=True)
 class Wheel:
-    """A wheel and its file's name."""
+    """The file name and contents of a wheel."""
 
     name: str
     data: bytes
 
     @property
     def digest(self) -> str:
-        """SHA-256 of it, in hex."""
+        """The SHA-256 hex digest."""
         return hashlib.sha256(self.data).hexdigest()
 
 
-def own_wheel() -> Wheel:
-    """Return the running ComputeMesh; takes some seconds from a source tree.
-
-    Raises:
-        ConfigurationError: it cannot be built, with what pip says.
-    """
-    found = distribution(NAME)
-    source = source_of(found)
-    return packed(pin_dask(built(source) if source is not None else files_of(found)))
+def build_wheel() -> Wheel:
+    """Build a wheel of the running version. Raise `ConfigurationError` if pip fails."""
+    package = distribution(PACKAGE_NAME)
+    source = find_source_tree(package)
+    return pack_wheel(pin_dask(build_from_source(source) if source is not None else read_installed_files(package)))
 
 
 def pin_dask(files: Mapping[str, bytes]) -> dict[str, bytes]:
@@ -72,133 +73,118 @@ def pin_dask(files: Mapping[str, bytes]) -> dict[str, bytes]:
     return {**files, path: metadata.encode()}
 
 
-def source_of(found: Distribution) -> Path | None:
-    """Return the source tree that a distribution runs from (PEP 610, ``direct_url.json``); None if installed."""
-    if found.read_text("METADATA") is None:
-        # Started from within the tree, where setuptools leaves an ``egg-info`` that is found first.
-        return Path(str(found.locate_file("")))
-    told = json.loads(found.read_text("direct_url.json") or "{}")
-    if not told.get("dir_info", {}).get("editable"):
+def find_source_tree(package: Distribution) -> Path | None:
+    """Return the source tree of an editable install (PEP 610), or None for a regular install."""
+    if package.read_text("METADATA") is None:
+        # Python was started in the source tree, where an ``egg-info`` directory shadows the installed metadata.
+        return Path(str(package.locate_file("")))
+    origin = json.loads(package.read_text("direct_url.json") or "{}")
+    if not origin.get("dir_info", {}).get("editable"):
         return None
-    return Path(url2pathname(urlparse(told["url"]).path))
+    return Path(url2pathname(urlparse(origin["url"]).path))
 
 
-def files_of(found: Distribution, prefix: Path | None = None) -> dict[str, bytes]:
-    """Return what an installed distribution's wheel held, by name; `prefix` is its environment."""
+def read_installed_files(package: Distribution, prefix: Path | None = None) -> dict[str, bytes]:
+    """Return the files of an installed package by their path in the wheel. `prefix` defaults to `sys.prefix`."""
     files = {}
-    for path in found.files or ():
-        place = Path(str(path.locate())).resolve()
-        if path.suffix == ".pyc" or path.name in OF_THE_INSTALLER:
+    for path in package.files or ():
+        location = Path(str(path.locate())).resolve()
+        if path.suffix == ".pyc" or path.name in INSTALL_RECORDS:
             continue
         name = path.as_posix()
         if name.startswith("../"):
-            shared = place.relative_to((prefix or Path(sys.prefix)).resolve())
-            if shared.parts[0] not in SHARED:
+            relative = location.relative_to((prefix or Path(sys.prefix)).resolve())
+            if relative.parts[0] not in DATA_DIRECTORIES:
                 continue
-            name = f"{NAME}-{found.version}.data/data/{shared.as_posix()}"
-        files[name] = place.read_bytes()
+            name = f"{PACKAGE_NAME}-{package.version}.data/data/{relative.as_posix()}"
+        files[name] = location.read_bytes()
     return files
 
 
-def built(source: Path) -> dict[str, bytes]:
-    """Return what the wheel of a source tree holds, by name."""
+def build_from_source(source: Path) -> dict[str, bytes]:
+    """Build a wheel with pip, and return its files by path. This takes several seconds."""
     try:
-        ready = int(version("setuptools").partition(".")[0]) >= SETUPTOOLS
+        has_setuptools = int(version("setuptools").partition(".")[0]) >= MIN_SETUPTOOLS
     except PackageNotFoundError:
-        ready = False
-    with tempfile.TemporaryDirectory() as folder:
-        # Built from a copy: setuptools leaves a folder in the tree, and takes from it what is long gone.
+        has_setuptools = False
+    with tempfile.TemporaryDirectory() as directory:
+        # Build from a copy, because setuptools leaves a build directory behind and reuses stale files from it.
         copy = shutil.copytree(
-            source, Path(folder, "source"), symlinks=True, ignore=shutil.ignore_patterns(".*", "build", "*modules")
+            source, Path(directory, "source"), symlinks=True, ignore=shutil.ignore_patterns(".*", "build", "*modules")
         )
         pip = [sys.executable, "-m", "pip", "wheel", "--quiet", "--disable-pip-version-check", "--no-deps"]
-        how = ["--no-build-isolation"] if ready else []
-        ran = subprocess.run([*pip, *how, "-w", folder, str(copy)], capture_output=True, text=True, check=False)
-        wheels = list(Path(folder).glob("*.whl"))
-        if ran.returncode or not wheels:
-            raise ConfigurationError(f"ComputeMesh cannot be built from {source}: {ran.stderr.strip()[-500:]}")
+        options = ["--no-build-isolation"] if has_setuptools else []
+        result = subprocess.run(
+            [*pip, *options, "-w", directory, str(copy)], capture_output=True, text=True, check=False
+        )
+        wheels = list(Path(directory).glob("*.whl"))
+        if result.returncode or not wheels:
+            raise ConfigurationError(f"ComputeMesh cannot be built from {source}: {result.stderr.strip()[-500:]}")
         with zipfile.ZipFile(wheels[0]) as archive:
             return {name: archive.read(name) for name in archive.namelist() if not name.endswith("/")}
 
 
-def packed(files: Mapping[str, bytes]) -> Wheel:
-    """Return a wheel of `files` (PEP 427); the same files give the same bytes."""
-    about = next(name.partition("/")[0] for name in files if name.endswith(".dist-info/METADATA"))
-    record = f"{about}/RECORD"
-    kept = {name: files[name] for name in sorted(files) if name != record}
-    lines = [f"{name},{_hash(data)},{len(data)}" for name, data in kept.items()]
-    kept[record] = "\n".join([*lines, f"{record},,", ""]).encode()
+def pack_wheel(files: Mapping[str, bytes]) -> Wheel:
+    """Create a reproducible wheel (PEP 427) from `files`."""
+    dist_info = next(name.partition("/")[0] for name in files if name.endswith(".dist-info/METADATA"))
+    record = f"{dist_info}/RECORD"
+    contents = {name: files[name] for name in sorted(files) if name != record}
+    lines = [f"{name},{_hash(data)},{len(data)}" for name, data in contents.items()]
+    contents[record] = "\n".join([*lines, f"{record},,", ""]).encode()
     stream = io.BytesIO()
     with zipfile.ZipFile(stream, "w", zipfile.ZIP_DEFLATED) as archive:
-        for name, data in kept.items():
+        for name, data in contents.items():
             entry = zipfile.ZipInfo(name)
             entry.compress_type, entry.external_attr = zipfile.ZIP_DEFLATED, 0o100644 << 16
             archive.writestr(entry, data)
-    return Wheel(f"{about.removesuffix('.dist-info')}{PURE}", stream.getvalue())
+    return Wheel(f"{dist_info.removesuffix('.dist-info')}{WHEEL_SUFFIX}", stream.getvalue())
 
 
-def name_of(version: str) -> str:
-    """Return the name of the file that holds ComputeMesh's wheel."""
-    return f"{NAME}-{version}{PURE}"
+def format_wheel_name(version: str) -> str:
+    """Return the wheel's file name for a version."""
+    return f"{PACKAGE_NAME}-{version}{WHEEL_SUFFIX}"
 
 
 def _hash(data: bytes) -> str:
     return "sha256=" + base64.urlsafe_b64encode(hashlib.sha256(data).digest()).rstrip(b"=").decode()
 
 
-# What the driver gives to machines that have no ComputeMesh yet: a script that installs it, and the wheel.  Both are
-# for anybody who can reach the driver, and hold nothing secret. The command that fetches the script names the key of
-# the driver's certificate, and the script names the hash of the wheel: nothing is run that was not checked.
-
-
-SCRIPT = Path(__file__).with_name("install.sh")
-HOST = re.compile(r"[A-Za-z0-9.-]+(:\d+)?|\[[0-9A-Fa-f:.]+\](:\d+)?")
-
-
 class InstallerService:
-    """The driver's version for others; the wheel is made when it is first asked for.
+    """Serves the install script and the wheel, which is built on first use.
 
-    `pin` is the mesh's CA, `per_minute` how much one address may fetch.
+    `pin` is the fingerprint of the mesh's CA. `per_minute` limits the downloads per IP address.
     """
 
-    def __init__(self, identity: Identity, pin: str, per_minute: int, make: Callable[[], Wheel] = own_wheel) -> None:
-        self._identity, self._pin, self._make = identity, pin, make
-        self._limit = RateLimiter(per_minute)
-        self._making = asyncio.Lock()
+    def __init__(self, identity: Identity, pin: str, per_minute: int, build: Callable[[], Wheel] = build_wheel) -> None:
+        self._identity, self._pin, self._build = identity, pin, build
+        self._rate_limiter = RateLimiter(per_minute)
+        self._build_lock = asyncio.Lock()
         self._wheel: Wheel | None = None
 
     def command(self, token: str) -> str:
         """Return the command that installs ComputeMesh on a machine and joins it with `token`."""
-        pin = key_pin(self._identity.certificate.read_bytes())
+        pin = compute_key_pin(self._identity.certificate.read_bytes())
         url = shlex.quote(f"https://{self._identity.driver}/install.sh")
-        # Without the mesh's CA there curl can check no chain (-k); the key that it must find says more.
+        # The new machine lacks the mesh's CA, so curl skips chain validation (-k) and checks the pinned key instead.
         return f"curl -fsSk --pinnedpubkey {pin} {url} | sh -s -- --token {token}"
 
     async def wheel(self) -> Wheel:
-        """Return the wheel of the version that runs here.
-
-        Raises:
-            ConfigurationError: it cannot be built.
-        """
-        async with self._making:
+        """Return the wheel. Raise `ConfigurationError` if it cannot be built."""
+        async with self._build_lock:
             if self._wheel is None:
-                self._wheel = await asyncio.to_thread(self._make)
+                self._wheel = await asyncio.to_thread(self._build)
             return self._wheel
 
     async def script(self, host: str) -> str:
-        """Return the script for somebody who reached the driver as `host` (``HOST:PORT``).
-
-        Raises:
-            Refused: that is no address.
-        """
-        if not HOST.fullmatch(host):
+        """Return the script for a request's Host header. Raise `RequestRejectedError` if `host` is invalid."""
+        if not HOST_PATTERN.fullmatch(host):
             raise RequestRejectedError("The request names no host", 400)
         try:
             wheel = await self.wheel()
         except ComputeMeshError as error:
-            # What is answered is run: so it says to the person there what the log here says.
+            # The response is piped to a shell, so the error must be a script too.
             return f"#!/bin/sh\necho {shlex.quote(f'Error: {error}')} >&2\nexit 1\n"
-        said = {
+        variables = {
             "driver": host,
             "url": f"https://{host}/install",
             "ca": self._pin,
@@ -206,34 +192,26 @@ class InstallerService:
             "wheel": wheel.name,
             "digest": wheel.digest,
         }
-        head = "".join(f"{name}={shlex.quote(value)}\n" for name, value in said.items())
-        return f"#!/bin/sh\n{head}\n{SCRIPT.read_text('utf-8')}"
+        header = "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items())
+        return f"#!/bin/sh\n{header}\n{SCRIPT.read_text('utf-8')}"
 
     async def file(self, name: str) -> bytes:
-        """Return the wheel's content by its file's name.
-
-        Raises:
-            Refused: it is called otherwise.
-        """
-        if name != name_of(__version__):
+        """Return the wheel's contents. Raise `RequestRejectedError` if `name` is not its file name."""
+        if name != format_wheel_name(__version__):
             raise RequestRejectedError(f"There is no {name} here: this driver is version {__version__}", 404)
         return (await self.wheel()).data
 
     def check_rate_limit(self, address: str, now: float) -> None:
-        """Count one fetch.
-
-        Raises:
-            Refused: there were too many.
-        """
-        if not self._limit.acquire(address, now):
+        """Count a download. Raise `RequestRejectedError` if the address has exceeded its limit."""
+        if not self._rate_limiter.acquire(address, now):
             raise RequestRejectedError("Too many downloads from this address: wait a minute", 429)
 
 
-def key_pin(certificate: bytes) -> str:
-    """Return the public key of a certificate (PEM) as curl's ``--pinnedpubkey`` takes it."""
+def compute_key_pin(certificate: bytes) -> str:
+    """Return the public key hash of a PEM certificate, in the format of curl's ``--pinnedpubkey``."""
     from cryptography import x509
     from cryptography.hazmat.primitives import serialization
 
     key = x509.load_pem_x509_certificate(certificate).public_key()
-    written = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
-    return "sha256//" + base64.b64encode(hashlib.sha256(written).digest()).decode()
+    der = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
+    return "sha256//" + base64.b64encode(hashlib.sha256(der).digest()).decode()

@@ -1,8 +1,7 @@
-"""Builds, on Linux, the Windows package that installs ComputeMesh and joins this mesh: ``msiexec /i FILE TOKEN=…``.
+"""Builds a Windows installer on Linux, using ``wixl`` and a WiX 3 source file.
 
-It does there what the install script does elsewhere: Python's launcher runs the installation out of the wheel, and
-`mesh join --install-service` makes the task at logon. Properties and tables are Windows Installer's; `wixl` (Debian has it
-under that name) writes them from a source in the language of WiX 3.
+``msiexec /i FILE TOKEN=…`` is the equivalent of ``install.sh``. It installs the bundled wheel, and runs ``mesh join
+--install-service`` to create a logon task.
 """
 
 from __future__ import annotations
@@ -16,10 +15,10 @@ from xml.sax.saxutils import quoteattr
 from computemesh.driver.deploy.installer import Wheel
 from computemesh.exceptions import ConfigurationError
 
-FAMILY = uuid.UUID("6d1c2ab1-3b63-4d2e-9f0b-7f6a1f4f1c11")
-"""Of all packages of ComputeMesh. None replaces another: `mesh upgrade` does that."""
+UPGRADE_CODE = uuid.UUID("6d1c2ab1-3b63-4d2e-9f0b-7f6a1f4f1c11")
+"""Shared by all versions. Installers do not replace each other, because ``mesh upgrade`` handles upgrades."""
 
-INSTALL = """@echo off
+INSTALL_SCRIPT = """@echo off
 setlocal
 set PYTHONPATH=%~dp0{wheel}
 py -{python} -P -m computemesh.node_agent.deploy.install "%PYTHONPATH%" > "%TEMP%\\computemesh-command" || exit /b 1
@@ -29,7 +28,7 @@ del "%TEMP%\\computemesh-command"
 call "%mesh%" join {driver} --ca {ca} --token %1 --install-service
 """
 
-SOURCE = """<?xml version="1.0" encoding="utf-8"?>
+WIX_TEMPLATE = """<?xml version="1.0" encoding="utf-8"?>
 <Wix xmlns="http://schemas.microsoft.com/wix/2006/wi">
   <Product Id="*" UpgradeCode="{family}" Name="ComputeMesh" Version={version}
     Manufacturer="ComputeMesh" Language="1033">
@@ -38,7 +37,7 @@ SOURCE = """<?xml version="1.0" encoding="utf-8"?>
     <Property Id="MsiHiddenProperties" Value="TOKEN"/>
     <Directory Id="TARGETDIR" Name="SourceDir">
       <Directory Id="LocalAppDataFolder">
-        <Directory Id="INSTALLDIR" Name={folder}>
+        <Directory Id="INSTALLDIR" Name={directory}>
           <Component Id="Files" Guid="{component}">
             <File Id="Wheel" Source={wheel} Name={wheel} KeyPath="yes"/>
             <File Id="Script" Source="install.cmd" Name="install.cmd"/>
@@ -62,30 +61,32 @@ SOURCE = """<?xml version="1.0" encoding="utf-8"?>
 """
 
 
-def build(target: Path, wheel: Wheel, driver: str, ca: str, python: str) -> None:
-    """Write the package to `target`; machines that install it join `driver` (``HOST:PORT``) of the CA `ca`.
+def build_msi(target: Path, wheel: Wheel, driver: str, ca: str, python: str) -> None:
+    """Write an installer to `target` that joins `driver` (``HOST:PORT``) with the CA fingerprint `ca`.
 
-    Raises:
-        ConfigurationError: wixl is not here, or refuses.
+    Raises
+    ------
+    ConfigurationError
+        If wixl is missing or fails.
     """
-    with tempfile.TemporaryDirectory() as folder:
-        Path(folder, wheel.name).write_bytes(wheel.data)
-        script = INSTALL.format(wheel=wheel.name, python=python, driver=driver, ca=ca)
-        Path(folder, "install.cmd").write_bytes(script.replace("\n", "\r\n").encode())
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory, wheel.name).write_bytes(wheel.data)
+        script = INSTALL_SCRIPT.format(wheel=wheel.name, python=python, driver=driver, ca=ca)
+        Path(directory, "install.cmd").write_bytes(script.replace("\n", "\r\n").encode())
         version = wheel.name.split("-")[1]
-        source = SOURCE.format(
+        source = WIX_TEMPLATE.format(
             version=quoteattr(version),
-            # Windows Installer wants its GUIDs in capitals.
-            family=str(FAMILY).upper(),
-            component=str(uuid.uuid5(FAMILY, wheel.digest)).upper(),
-            folder=quoteattr(f"ComputeMesh {version} package"),
+            # Windows Installer requires uppercase GUIDs.
+            family=str(UPGRADE_CODE).upper(),
+            component=str(uuid.uuid5(UPGRADE_CODE, wheel.digest)).upper(),
+            directory=quoteattr(f"ComputeMesh {version} package"),
             wheel=quoteattr(wheel.name),
         )
-        Path(folder, "computemesh.wxs").write_text(source, "utf-8")
+        Path(directory, "computemesh.wxs").write_text(source, "utf-8")
         command = ["wixl", "--output", str(target.absolute()), "computemesh.wxs"]
         try:
-            ran = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+            result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
         except FileNotFoundError:
             raise ConfigurationError("The Windows package is written by wixl: apt install wixl") from None
-        if ran.returncode or ran.stderr:
-            raise ConfigurationError(f"wixl could not write the Windows package: {ran.stderr.strip()}")
+        if result.returncode or result.stderr:
+            raise ConfigurationError(f"wixl could not write the Windows package: {result.stderr.strip()}")

@@ -1,7 +1,7 @@
-"""Brings the nodes to the driver's own version: some at a time, the next only when those before serve again.
+"""Rolling upgrade of nodes to the driver's version.
 
-A node makes the new version ready while it serves; then it is emptied, and changes. Nothing of this is in the books:
-when the driver ends meanwhile, nodes that were told to change do, and the others go on as they are.
+Each node installs the new version while it still runs tasks. It is then drained and restarted. Progress is not
+persisted: if the driver exits, nodes that are restarting finish their upgrade, and the others keep their version.
 """
 
 from __future__ import annotations
@@ -28,37 +28,34 @@ from computemesh.protocol.base import Message
 
 logger = logging.getLogger("computemesh.driver")
 
-ANSWERS = frozenset({"upgrade-ready", "upgrade-applied", "upgrade-declined", "upgrade-failed", "node-dead"})
-"""Kinds of events that end the waiting for an agent's word."""
-GATE = "is being upgraded"
-"""Why a node gets no tasks meanwhile."""
+REPLY_EVENT_KINDS = frozenset({"upgrade-ready", "upgrade-applied", "upgrade-declined", "upgrade-failed", "node-dead"})
+UNSCHEDULABLE_REASON = "is being upgraded"
 
 
-class Outcome(StrEnum):
-    """How it went with one node."""
+class UpgradeOutcome(StrEnum):
+    """The result of upgrading one node."""
 
     DONE = "done"
     DECLINED = "declined"
-    """It goes on as it was, for a reason of its own: others are not concerned."""
+    """The node keeps its version for a local reason. The upgrade continues with other nodes."""
     FAILED = "failed"
-    """The new version is at fault, so no other node begins."""
+    """The new version does not work, so no further nodes are upgraded."""
 
 
 @dataclass(frozen=True, slots=True)
 class UpgradeTimeouts:
-    """How many seconds each step of a node may take."""
+    """Time limits for each step, in seconds."""
 
     install: float = 1800.0
-    empty: float = 3600.0
-    """Running tasks are let end; a node whose tasks take longer keeps its version."""
-    change: float = 300.0
-    serve: float = 300.0
-    look: float = 0.5
-    """How often it is looked whether a node serves again."""
+    drain: float = 3600.0
+    """A node whose tasks run longer than this keeps its version."""
+    restart: float = 300.0
+    ready: float = 300.0
+    poll_interval: float = 0.5
 
 
 class UpgradeService:
-    """Upgrades the mesh, one roll at a time."""
+    """Runs one rolling upgrade at a time."""
 
     def __init__(
         self,
@@ -67,138 +64,154 @@ class UpgradeService:
         connections: ConnectedAgents,
         scheduler: SchedulerService,
         installer: InstallerService,
-        patience: UpgradeTimeouts = UpgradeTimeouts(),
+        timeouts: UpgradeTimeouts = UpgradeTimeouts(),
     ) -> None:
         self._events, self._nodes, self._connections = events, nodes, connections
-        self._scheduler, self._installer, self._patience = scheduler, installer, patience
-        self._rolling: asyncio.Task[None] | None = None
+        self._scheduler, self._installer, self._timeouts = scheduler, installer, timeouts
+        self._task: asyncio.Task[None] | None = None
 
-    def start(self, named: Iterable[str], at_once: int) -> dict[str, Any]:
-        """Begin to upgrade the nodes `named`, or all; return which, which have the version, and which are away.
+    def start(self, selected: Iterable[str], max_unavailable: int) -> dict[str, Any]:
+        """Start upgrading the selected nodes, or all nodes if none is selected. Return the plan.
 
-        Raises:
-            Refused: a name is unknown, or an upgrade is under way.
+        Raises
+        ------
+        RequestRejectedError
+            If a node is unknown, or an upgrade is in progress.
         """
-        if self._rolling is not None and not self._rolling.done():
+        if self._task is not None and not self._task.done():
             raise RequestRejectedError("An upgrade is under way: `mesh events -f` shows how it goes", 409)
         nodes = {node.info.name: node for node in self._nodes.get_all()}
-        names = sorted(named) or sorted(nodes)
+        names = sorted(selected) or sorted(nodes)
         if unknown := [name for name in names if name not in nodes]:
             raise RequestRejectedError(f"No node is named {unknown[0]!r}: `mesh nodes` shows them", 404)
-        ours = local_versions()
-        current = (ours.computemesh, ours.distributed)
-        have = [name for name in names if (nodes[name].info.computemesh, nodes[name].info.distributed) == current]
-        away = [name for name in names if name not in have and not self._nodes.registry.runtime(name).connected]
-        going = [name for name in names if name not in have and name not in away]
+        versions = local_versions()
+        current = (versions.computemesh, versions.distributed)
+        up_to_date = [name for name in names if (nodes[name].info.computemesh, nodes[name].info.distributed) == current]
+        offline = [
+            name for name in names if name not in up_to_date and not self._nodes.registry.runtime(name).connected
+        ]
+        outdated = [name for name in names if name not in up_to_date and name not in offline]
         since = 0
-        if going:
-            text = f"{_nodes(going)} to version {__version__}, {at_once} at once"
+        if outdated:
+            text = f"Upgrading {_format_count(outdated)} to version {__version__}, {max_unavailable} at a time"
             since = self._events.record("upgrade-started", text).sequence
-            self._rolling = asyncio.create_task(self._roll(going, at_once), name="upgrade")
-        return {"version": __version__, "upgrading": going, "up_to_date": have, "offline": away, "since": since}
+            self._task = asyncio.create_task(self._run(outdated, max_unavailable), name="upgrade")
+        return {
+            "version": __version__,
+            "upgrading": outdated,
+            "up_to_date": up_to_date,
+            "offline": offline,
+            "since": since,
+        }
 
     def stop(self) -> None:
-        """Begin no more."""
-        if self._rolling is not None:
-            self._rolling.cancel()
+        """Cancel the upgrade."""
+        if self._task is not None:
+            self._task.cancel()
 
-    async def _roll(self, names: Sequence[str], at_once: int) -> None:
-        outcomes = await roll(names, at_once, self._upgrade)
-        left = [name for name in names if name not in outcomes]
-        failed = Outcome.FAILED in outcomes.values()
-        why = f"; {_nodes(left)} did not begin, since the new version failed on another" if left else ""
-        count = sum(outcome is Outcome.DONE for outcome in outcomes.values())
+    async def _run(self, names: Sequence[str], max_unavailable: int) -> None:
+        outcomes = await run_rolling(names, max_unavailable, self._upgrade)
+        skipped = [name for name in names if name not in outcomes]
+        failed = UpgradeOutcome.FAILED in outcomes.values()
+        suffix = f"; {_format_count(skipped)} skipped because an upgrade failed" if skipped else ""
+        count = sum(outcome is UpgradeOutcome.DONE for outcome in outcomes.values())
         self._events.record(
-            "upgrade-finished", f"{count} of {_nodes(names)} changed to {__version__}{why}", failed=failed
+            "upgrade-finished", f"{count} of {_format_count(names)} changed to {__version__}{suffix}", failed=failed
         )
 
-    async def _upgrade(self, name: str) -> Outcome:
+    async def _upgrade(self, name: str) -> UpgradeOutcome:
         try:
-            return await self._steps(name)
+            return await self._run_steps(name)
         except ComputeMeshError as error:
             self._events.record("upgrade-failed", f"{name}: {error}", name)
         except Exception:
-            # Whoever waits for the end of the roll must hear of one.
+            # Clients wait for `upgrade-finished`, so an unexpected error must not end the upgrade task.
             logger.exception("the upgrade of %s went wrong here", name)
-        return Outcome.FAILED
+        return UpgradeOutcome.FAILED
 
-    async def _steps(self, name: str) -> Outcome:
+    async def _run_steps(self, name: str) -> UpgradeOutcome:
         wheel = await self._installer.wheel()
-        order = PrepareUpgrade(wheel=wheel.name, digest=wheel.digest)
-        match await self._word(name, order, self._patience.install):
+        command = PrepareUpgrade(wheel=wheel.name, digest=wheel.digest)
+        match await self._request(name, command, self._timeouts.install):
             case "upgrade-failed":
-                return Outcome.FAILED
+                return UpgradeOutcome.FAILED
             case "upgrade-declined":
-                return Outcome.DECLINED
+                return UpgradeOutcome.DECLINED
             case "":
                 self._events.record("upgrade-declined", f"{name} went away, and keeps its version", name)
-                return Outcome.DECLINED
-        live = self._nodes.registry.runtime(name)
-        live.rejection_reason = GATE
+                return UpgradeOutcome.DECLINED
+        runtime = self._nodes.registry.runtime(name)
+        runtime.rejection_reason = UNSCHEDULABLE_REASON
         try:
-            await self._scheduler.evacuate(name, self._patience.empty)
-            said = await self._word(name, ApplyUpgrade(), self._patience.change)
+            await self._scheduler.evacuate(name, self._timeouts.drain)
+            reply = await self._request(name, ApplyUpgrade(), self._timeouts.restart)
         except RequestRejectedError as error:
             self._events.record("upgrade-declined", f"{name} keeps its version, it is not empty: {error}", name)
-            return Outcome.DECLINED
+            return UpgradeOutcome.DECLINED
         finally:
-            # A new hello has opened it too; an agent that never said one goes on.
-            if live.rejection_reason == GATE:
-                live.rejection_reason = ""
-        if said == "upgrade-failed":
-            return Outcome.FAILED
-        if not said:
+            # Reconnecting also clears the reason, but the agent may not have restarted.
+            if runtime.rejection_reason == UNSCHEDULABLE_REASON:
+                runtime.rejection_reason = ""
+        if reply == "upgrade-failed":
+            return UpgradeOutcome.FAILED
+        if not reply:
             raise RequestRejectedError("it was to change its version, and has not come back", 503)
-        if not await self._serves(name):
+        if not await self._wait_until_ready(name):
             raise RequestRejectedError("it runs the new version, and its worker does not come up", 503)
-        return Outcome.DONE
+        return UpgradeOutcome.DONE
 
-    async def _word(self, name: str, order: Message, patience: float) -> str:
-        """Give an agent an order, and return the kind of its report that answers it; empty when it is gone."""
-        answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+    async def _request(self, name: str, command: Message, timeout: float) -> str:
+        """Send a command, and return the event kind of the reply. Return an empty string if the agent is lost."""
+        reply: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
-        def hear(record: JournalRecord) -> None:
-            if record.node == name and record.kind in ANSWERS and not answer.done():
-                answer.set_result("" if record.kind == "node-dead" else record.kind)
+        def on_event(record: JournalRecord) -> None:
+            if record.node == name and record.kind in REPLY_EVENT_KINDS and not reply.done():
+                reply.set_result("" if record.kind == "node-dead" else record.kind)
 
-        forget = self._events.subscribe(hear)
+        unsubscribe = self._events.subscribe(on_event)
         try:
-            async with asyncio.timeout(patience):
-                return await answer if self._connections.send(name, order) else ""
+            async with asyncio.timeout(timeout):
+                return await reply if self._connections.send(name, command) else ""
         except TimeoutError:
             return ""
         finally:
-            forget()
+            unsubscribe()
 
-    async def _serves(self, name: str) -> bool:
-        """Wait until a node serves again: its worker is registered, or its owner has the machine."""
-        live = self._nodes.registry.runtime(name)
-        for _ in range(int(self._patience.serve / self._patience.look)):
-            lends = live.worker and live.registered_worker and not live.rejection_reason
-            if live.connected and (lends or live.harvest is not HarvestState.AVAILABLE):
+    async def _wait_until_ready(self, name: str) -> bool:
+        """Wait until the node is connected, and either has a worker or is not sharing. Return False on timeout."""
+        runtime = self._nodes.registry.runtime(name)
+        for _ in range(int(self._timeouts.ready / self._timeouts.poll_interval)):
+            has_worker = runtime.worker and runtime.registered_worker and not runtime.rejection_reason
+            if runtime.connected and (has_worker or runtime.harvest is not HarvestState.AVAILABLE):
                 return True
-            await asyncio.sleep(self._patience.look)
+            await asyncio.sleep(self._timeouts.poll_interval)
         return False
 
 
-async def roll(names: Sequence[str], at_once: int, upgrade: Callable[[str], Awaitable[Outcome]]) -> dict[str, Outcome]:
-    """Run `upgrade` for each name, `at_once` at a time, until one fails; return the outcomes of those that began."""
-    waiting, going, outcomes = list(names), set[asyncio.Task[tuple[str, Outcome]]](), dict[str, Outcome]()
+async def run_rolling(
+    names: Sequence[str], max_unavailable: int, upgrade: Callable[[str], Awaitable[UpgradeOutcome]]
+) -> dict[str, UpgradeOutcome]:
+    """Upgrade `max_unavailable` nodes at a time until one fails. Return the outcomes of those that started."""
+    waiting, running, outcomes = (
+        list(names),
+        set[asyncio.Task[tuple[str, UpgradeOutcome]]](),
+        dict[str, UpgradeOutcome](),
+    )
 
-    async def one(name: str) -> tuple[str, Outcome]:
+    async def upgrade_node(name: str) -> tuple[str, UpgradeOutcome]:
         return name, await upgrade(name)
 
     try:
-        while going or (waiting and Outcome.FAILED not in outcomes.values()):
-            while waiting and len(going) < at_once and Outcome.FAILED not in outcomes.values():
-                going.add(asyncio.create_task(one(waiting.pop(0))))
-            done, going = await asyncio.wait(going, return_when=asyncio.FIRST_COMPLETED)
+        while running or (waiting and UpgradeOutcome.FAILED not in outcomes.values()):
+            while waiting and len(running) < max_unavailable and UpgradeOutcome.FAILED not in outcomes.values():
+                running.add(asyncio.create_task(upgrade_node(waiting.pop(0))))
+            done, running = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
             outcomes.update(task.result() for task in done)
     finally:
-        for task in going:
+        for task in running:
             task.cancel()
     return outcomes
 
 
-def _nodes(names: Sequence[str]) -> str:
+def _format_count(names: Sequence[str]) -> str:
     return f"{len(names)} node{'s' * (len(names) != 1)}"

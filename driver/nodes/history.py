@@ -1,4 +1,4 @@
-"""An hour of a node's samples, packed: those of thousands of nodes are millions, of which few are ever looked at."""
+"""Recent metrics of a node. They are packed as bytes, because a large mesh has millions of rarely read samples."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import NamedTuple
 from computemesh.models.node import Sample
 
 
-class Past(NamedTuple):
-    """What is kept of a sample, in its units; None where the machine could not say."""
+class HistoryPoint(NamedTuple):
+    """The retained fields of a `Sample`, in the same units. None means not measured."""
 
     time: float
     sequence: int
@@ -23,38 +23,50 @@ class Past(NamedTuple):
     """Load of the busiest GPU in percent."""
     ram_free: float
     network: float | None
-    """Bytes a second, both ways."""
+    """Bytes per second, sent and received."""
 
 
 _ROW = struct.Struct("<3d?5d")
-"""A `Past`; nan for None."""
+"""Layout of a `HistoryPoint`. NaN encodes None."""
 
 
-class History:
-    """The newest sample whole, and what is kept of the last `kept` ones."""
+class SampleHistory:
+    """The last `max_samples` points, and the complete newest sample."""
 
-    def __init__(self, kept: int) -> None:
-        self._most = kept * _ROW.size
+    def __init__(self, max_samples: int) -> None:
+        self._max_bytes = max_samples * _ROW.size
         self._rows = bytearray()
         self.newest: Sample | None = None
 
     def extend(self, samples: Iterable[Sample]) -> None:
-        """Take samples in, the newest last."""
+        """Append samples in chronological order."""
         for sample in samples:
-            self._rows += _packed(sample)
+            self._rows += _pack(sample)
             self.newest = sample
-        del self._rows[: max(0, len(self._rows) - self._most)]
+        del self._rows[: max(0, len(self._rows) - self._max_bytes)]
 
-    def past(self) -> list[Past]:
-        """Return what is kept, the newest last."""
+    def points(self) -> list[HistoryPoint]:
+        """Return the retained points, oldest first."""
         return [
-            Past(time, int(number), seconds, lent, cpu, cpu_mesh, _said(gpu), ram_free, _said(network))
-            for time, number, seconds, lent, cpu, cpu_mesh, gpu, ram_free, network in _ROW.iter_unpack(self._rows)
+            HistoryPoint(
+                time,
+                int(sequence),
+                seconds,
+                available,
+                cpu,
+                cpu_mesh,
+                _nan_to_none(gpu),
+                ram_free,
+                _nan_to_none(network),
+            )
+            for time, sequence, seconds, available, cpu, cpu_mesh, gpu, ram_free, network in _ROW.iter_unpack(
+                self._rows
+            )
         ]
 
 
-def _packed(sample: Sample) -> bytes:
-    gpu = max((each.load for each in sample.gpus), default=math.nan)
+def _pack(sample: Sample) -> bytes:
+    gpu = max((device.load for device in sample.gpus), default=math.nan)
     network = math.nan if sample.net_in is None else sample.net_in + (sample.net_out or 0)
     return _ROW.pack(
         sample.time,
@@ -69,5 +81,5 @@ def _packed(sample: Sample) -> bytes:
     )
 
 
-def _said(value: float) -> float | None:
-    return None if value != value else value
+def _nan_to_none(value: float) -> float | None:
+    return None if math.isnan(value) else value

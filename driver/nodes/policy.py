@@ -1,4 +1,4 @@
-"""The administrator's policy for owners: defaults and ceilings, from ``policy.toml`` in the driver's home."""
+"""The administrator's defaults and limits for sharing policies, from ``policy.toml`` in the driver's home."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ logger = logging.getLogger("computemesh.driver")
 
 
 class AdminPolicy:
-    """Reads the file whenever it has changed; `record` writes an event into the journal."""
+    """The current contents of the policy file. `record` writes an event to the journal."""
 
     def __init__(self, file: Path, record: Callable[[str, str], object]) -> None:
         self._file, self._record = file, record
         self._text: str | None = None
         self._error = ""
         self.rules: dict[str, dict[str, Any]] = {}
-        """As they were written, for the agents."""
+        """The rules as JSON data, to be sent to agents."""
 
     def reload(self) -> None:
-        """Let a changed file count; a bad one is said once, and changes nothing."""
+        """Apply the file if it has changed. An invalid file is reported once and ignored."""
         try:
             text = read_policy_file(self._file)
             if text == self._text:
@@ -37,7 +37,7 @@ class AdminPolicy:
                 self._record("policy-rejected", f"{error}; the last good rules count")
             return
         first, self._text, self._error = self._text is None, text, ""
-        # Dates of TOML travel as text.
+        # Convert TOML dates to strings.
         self.rules = to_builtins(rules) if any(rules.values()) else {}
         if not first or self.rules:
             self._record("admin-policy-updated", "The administrator's rules for owners' policies count")

@@ -1,4 +1,6 @@
-"""Pools by rule: which nodes belong to a named class of machines, decided from what they are and what time it is.
+"""Assigns nodes to pools with rules about their inventory and the time.
+
+Example configuration::
 
     computemesh:
       pools:
@@ -7,7 +9,7 @@
         night: calendar('weekdays 18:00-08:00')
         london: "'london' in sites"
 
-A node is in a pool by its rule, by its own `--pool`, or by the token that it joined with.
+A node can also enter a pool through ``mesh join --pool``, its join token, or ``mesh label``.
 """
 
 from __future__ import annotations
@@ -23,101 +25,95 @@ from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import HarvestState, Health, Node, NodeInfo, enclosing_sites
 from computemesh.models.requirements import parse_requirement
 from computemesh.placement import expressions
-from computemesh.policy.schedule import parse_calendar
+from computemesh.policy.schedule import Calendar, parse_calendar
 
-FACTS = {
+RULE_VARIABLES = {
     "name": "the node's name",
-    "site": "where it stands, such as london/floor2",
-    "sites": "all places that it stands in, such as ('london', 'london/floor2')",
+    "site": "the node's site, such as london/floor2",
+    "sites": "the site and its parents, such as ('london', 'london/floor2')",
     "os": "linux, windows or darwin",
-    "cores": "cores lent",
-    "ram": "memory lent, in GB",
+    "cores": "number of shared cores",
+    "ram": "shared memory, in GB",
     "gpus": "number of GPUs",
     "vram": "memory of its largest GPU, in GB",
     "speed": "passes of the join benchmark per second on one core, in millions",
-    "dedicated": "whether it has no owner to protect",
-    "owner": "the user who joined it",
+    "dedicated": "whether the node is dedicated to the mesh",
+    "owner": "the user who joined the node",
 }
+_ANY_TIME = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
 
 
-def facts_of(facts: NodeInfo) -> dict[str, Any]:
-    """Return what a rule may ask about a node, in the units that people write."""
+def get_rule_variables(info: NodeInfo) -> dict[str, Any]:
+    """Return the values of `RULE_VARIABLES` for a node."""
     return {
-        "name": facts.name,
-        "site": facts.site,
-        "sites": enclosing_sites(facts.site),
-        "os": facts.os.lower() or None,
-        "cores": facts.cores,
-        "ram": facts.ram / 1e9 if facts.ram else None,
-        "gpus": len(facts.gpus),
-        "vram": max((gpu.vram for gpu in facts.gpus), default=0) / 1e9,
-        "speed": facts.core_speed or None,
-        "dedicated": facts.dedicated,
-        "owner": facts.owner or None,
+        "name": info.name,
+        "site": info.site,
+        "sites": enclosing_sites(info.site),
+        "os": info.os.lower() or None,
+        "cores": info.cores,
+        "ram": info.ram / 1e9 if info.ram else None,
+        "gpus": len(info.gpus),
+        "vram": max((gpu.vram for gpu in info.gpus), default=0) / 1e9,
+        "speed": info.core_speed or None,
+        "dedicated": info.dedicated,
+        "owner": info.owner or None,
     }
 
 
 @dataclass(frozen=True, slots=True)
 class PoolRule:
-    """One pool's rule."""
+    """The membership condition of a pool."""
 
     pool: str
     text: str
     condition: ast.expr
 
-    def holds(self, facts: NodeInfo, now: dt.datetime) -> bool:
-        """Return whether a node of these facts belongs to the pool at `now`."""
-        functions = {"calendar": lambda text: _calendar(text).is_open(now)}
-        return bool(expressions.evaluate(self.condition, facts_of(facts), functions))
+    def matches(self, info: NodeInfo, now: dt.datetime) -> bool:
+        """Return whether the node belongs to the pool at `now`."""
+        functions = {"calendar": lambda text: _parse_calendar(text).is_open(now)}
+        return bool(expressions.evaluate(self.condition, get_rule_variables(info), functions))
 
 
 @cache
-def _calendar(text: str) -> Any:
+def _parse_calendar(text: str) -> Calendar:
     return parse_calendar([part.strip() for part in text.split(";")])
 
 
-def parse_pool_rules(written: Mapping[str, Any]) -> tuple[PoolRule, ...]:
-    """Read the configuration's rules.
-
-    Raises:
-        ConfigurationError: a name or rule cannot be used; says which.
-    """
-    return tuple(_rule(str(pool), text) for pool, text in written.items())
+def parse_pool_rules(section: Mapping[str, str]) -> tuple[PoolRule, ...]:
+    """Parse the ``pools`` configuration section. Raise `ConfigurationError` for an invalid name or rule."""
+    return tuple(_parse_rule(str(pool), text) for pool, text in section.items())
 
 
-def _rule(pool: str, text: Any) -> PoolRule:
-    where = f"computemesh.pools.{pool}"
+def _parse_rule(pool: str, text: str) -> PoolRule:
+    config_key = f"computemesh.pools.{pool}"
     try:
         parse_requirement({"pool": pool})
-        condition = expressions.parse(text, FACTS, ("calendar",))
+        condition = expressions.parse(text, RULE_VARIABLES, ("calendar",))
         for node in ast.walk(condition):
             if isinstance(node, ast.Call) and isinstance(node.args[0], ast.Constant):
-                _calendar(str(node.args[0].value))
+                _parse_calendar(str(node.args[0].value))
         rule = PoolRule(pool, text, condition)
-        # A rule that compares what cannot be compared fails here rather than at the first node.
-        rule.holds(NodeInfo("any", site="here", ram=1, core_speed=1.0, os="linux", owner="somebody"), _ANY_TIME)
+        # Evaluate the rule once, to detect type errors before the first node joins.
+        rule.matches(NodeInfo("any", site="here", ram=1, core_speed=1.0, os="linux", owner="somebody"), _ANY_TIME)
     except ValueError as error:
-        raise ConfigurationError(f"{where}: {error}") from None
+        raise ConfigurationError(f"{config_key}: {error}") from None
     return rule
 
 
-_ANY_TIME = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
-
-
-def match_pools(rules: Iterable[PoolRule], facts: NodeInfo, now: dt.datetime) -> frozenset[str]:
+def match_pools(rules: Iterable[PoolRule], info: NodeInfo, now: dt.datetime) -> frozenset[str]:
     """Return the pools to which a node belongs by rule at `now`."""
-    return frozenset(rule.pool for rule in rules if rule.holds(facts, now))
+    return frozenset(rule.pool for rule in rules if rule.matches(info, now))
 
 
-def pool_rows(rules: Iterable[PoolRule], nodes: Iterable[Node]) -> list[dict[str, Any]]:
-    """Return a row a pool, by name: its rule, its nodes, and what those lend that lend now."""
+def summarize_pools(rules: Iterable[PoolRule], nodes: Iterable[Node]) -> list[dict[str, Any]]:
+    """Return the rule, node count and available capacity of each pool, sorted by name."""
     texts = {rule.pool: rule.text for rule in rules}
-    known = list(nodes)
-    names = sorted({*texts, *(pool for node in known for pool in node.info.pools)})
+    all_nodes = list(nodes)
+    names = sorted({*texts, *(pool for node in all_nodes for pool in node.info.pools)})
     rows = []
     for name in names:
-        members = [node for node in known if name in node.info.pools]
-        lending = [
+        members = [node for node in all_nodes if name in node.info.pools]
+        available = [
             node
             for node in members
             if node.harvest is HarvestState.AVAILABLE and node.health is Health.ALIVE and node.worker
@@ -127,10 +123,10 @@ def pool_rows(rules: Iterable[PoolRule], nodes: Iterable[Node]) -> list[dict[str
                 "pool": name,
                 "rule": texts.get(name, ""),
                 "nodes": len(members),
-                "available": len(lending),
-                "cores": sum(node.info.cores for node in lending),
-                "ram": sum(node.info.ram for node in lending),
-                "gpus": sum(len(node.info.gpus) for node in lending),
+                "available": len(available),
+                "cores": sum(node.info.cores for node in available),
+                "ram": sum(node.info.ram for node in available),
+                "gpus": sum(len(node.info.gpus) for node in available),
             }
         )
     return rows

@@ -1,4 +1,4 @@
-"""What agents tell of the mesh's processes on their nodes, only while somebody looks, and orders that they answer."""
+"""Fetches process lists from agents on demand, and sends commands that agents acknowledge."""
 
 from __future__ import annotations
 
@@ -21,110 +21,107 @@ from computemesh.protocol.agent import (
 from computemesh.protocol.base import Message
 from computemesh.protocol.codec import to_builtins
 
-WATCH_SECONDS = 6.0
-"""For which an agent goes on telling after the last look."""
-ANSWER_SECONDS, AGAIN_SECONDS = 10.0, 2.0
-"""Within which an agent must answer an order, and after which it is told once more."""
+WATCH_DURATION = 6.0
+"""Seconds for which an agent sends process lists after a request."""
+COMMAND_TIMEOUT, RESEND_INTERVAL = 10.0, 2.0
+UNKNOWN_USAGE: Mapping[str, float | None] = {"cpu": None, "memory": None, "duty_cycle": 1.0}
+"""Usage of a task that runs in a worker thread, or whose process has not been reported yet."""
 
 
 class ProcessService:
-    """Those of all nodes. `tell` speaks to a node's agent, and returns whether it is connected."""
+    """Monitors and controls the mesh's processes on all nodes.
 
-    def __init__(self, tell: Callable[[str, Message], bool], clock: Callable[[], float] = time.monotonic) -> None:
-        self._tell, self._clock = tell, clock
-        self._asked: dict[str, float] = {}
-        self._seen: dict[str, tuple[float, ProcessList]] = {}
-        self._numbers = itertools.count(1)
-        self._orders: dict[int, tuple[str, asyncio.Future[str]]] = {}
+    `send` sends a message to a node's agent, and returns whether the agent is connected. Commands raise
+    `RequestRejectedError` if the agent is offline, rejects them or does not respond.
+    """
+
+    def __init__(self, send: Callable[[str, Message], bool], clock: Callable[[], float] = time.monotonic) -> None:
+        self._send, self._clock = send, clock
+        self._watched_at: dict[str, float] = {}
+        self._reports: dict[str, tuple[float, ProcessList]] = {}
+        self._request_ids = itertools.count(1)
+        self._pending: dict[int, tuple[str, asyncio.Future[str]]] = {}
 
     def watch(self, node: str) -> tuple[ProcessInfo, ...]:
-        """Return what a node's agent said last, and have it go on telling; empty until its first word."""
+        """Renew the subscription to a node's processes, and return the last list. It is empty at first."""
         now = self._clock()
-        if now - self._asked.get(node, float("-inf")) > WATCH_SECONDS / 2:
-            self._asked = {name: when for name, when in self._asked.items() if now - when < WATCH_SECONDS}
-            self._seen = {name: seen for name, seen in self._seen.items() if now - seen[0] < WATCH_SECONDS}
-            self._asked[node] = now
-            self._tell(node, WatchProcesses(seconds=WATCH_SECONDS))
-        return self._seen[node][1].processes if node in self._seen else ()
+        if now - self._watched_at.get(node, float("-inf")) > WATCH_DURATION / 2:
+            self._watched_at = {
+                name: timestamp for name, timestamp in self._watched_at.items() if now - timestamp < WATCH_DURATION
+            }
+            self._reports = {name: report for name, report in self._reports.items() if now - report[0] < WATCH_DURATION}
+            self._watched_at[node] = now
+            self._send(node, WatchProcesses(seconds=WATCH_DURATION))
+        return self._reports[node][1].processes if node in self._reports else ()
 
-    def handle_message(self, node: str, news: ProcessReport) -> None:
-        """Take what a node's agent says."""
-        if isinstance(news, ProcessList):
-            self._seen[node] = self._clock(), news
-        elif isinstance(news, CommandAck):
-            asked, answer = self._orders.get(news.request_id, ("", None))
-            if answer is not None and asked == node and not answer.done():
-                answer.set_result(news.error)
+    def handle_message(self, node: str, message: ProcessReport) -> None:
+        """Handle a process list or a command acknowledgment."""
+        if isinstance(message, ProcessList):
+            self._reports[node] = self._clock(), message
+        elif isinstance(message, CommandAck):
+            recipient, ack = self._pending.get(message.request_id, ("", None))
+            if ack is not None and recipient == node and not ack.done():
+                ack.set_result(message.error)
 
-    async def throttle(self, node: str, key: str, part: float) -> None:
-        """Have a task's processes run for this part of the time; 0 pauses it, 1 ends that.
-
-        Raises:
-            Refused: its agent cannot, or does not answer.
-        """
-        await self._order(node, lambda number: ThrottleTask(request_id=number, key=key, duty_cycle=part))
+    async def throttle(self, node: str, key: str, duty_cycle: float) -> None:
+        """Limit a task to a fraction of the time. A duty cycle of 0 pauses it, and 1 removes the limit."""
+        await self._send_command(
+            node, lambda request_id: ThrottleTask(request_id=request_id, key=key, duty_cycle=duty_cycle)
+        )
 
     async def send_owner_command(self, node: str, pause: bool) -> None:
-        """Tell an agent what the machine's owner says from elsewhere.
+        """Pause or resume sharing on the owner's behalf. A command given at the node itself takes precedence."""
+        await self._send_command(node, lambda request_id: OwnerCommand(request_id=request_id, pause=pause))
 
-        Raises:
-            Refused: they said otherwise at the machine, or its agent does not answer.
-        """
-        await self._order(node, lambda number: OwnerCommand(request_id=number, pause=pause))
-
-    async def _order(self, node: str, order: Callable[[int], Message]) -> None:
-        number = next(self._numbers)
-        answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self._orders[number] = node, answer
+    async def _send_command(self, node: str, build_command: Callable[[int], Message]) -> None:
+        request_id = next(self._request_ids)
+        ack: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self._pending[request_id] = node, ack
         connected = False
         try:
-            async with asyncio.timeout(ANSWER_SECONDS):
-                # Again and again: the agent may just be connecting anew. To hear it twice does no more than once.
-                while not answer.done():
-                    connected = self._tell(node, order(number)) or connected
+            async with asyncio.timeout(COMMAND_TIMEOUT):
+                # Resend, because the agent may be reconnecting. Commands are idempotent.
+                while not ack.done():
+                    connected = self._send(node, build_command(request_id)) or connected
                     if not connected:
                         raise RequestRejectedError(f"{node} is not connected: `mesh node {node}` says since when", 503)
-                    await asyncio.wait({answer}, timeout=AGAIN_SECONDS)
+                    await asyncio.wait({ack}, timeout=RESEND_INTERVAL)
         except TimeoutError:
             raise RequestRejectedError(
-                f"The agent of {node} did not answer within {ANSWER_SECONDS:g} s: is it of an older version?", 504
+                f"The agent of {node} did not answer within {COMMAND_TIMEOUT:g} s: is it of an older version?", 504
             ) from None
         finally:
-            del self._orders[number]
-        if error := answer.result():
+            del self._pending[request_id]
+        if error := ack.result():
             raise RequestRejectedError(error, 409)
 
 
-def used_by_tasks(processes: Iterable[ProcessInfo]) -> dict[str, dict[str, Any]]:
-    """Return CPU in percent of one core, memory in bytes and pace of each task, with all that it has started."""
-    found: dict[str, dict[str, Any]] = {}
+def sum_usage_by_task(processes: Iterable[ProcessInfo]) -> dict[str, dict[str, float]]:
+    """Return the CPU (percent of one core), memory (bytes) and duty cycle of each task, including subprocesses."""
+    usage: dict[str, dict[str, float]] = {}
     for process in processes:
         if process.task:
-            sums = found.setdefault(process.task, {"cpu": 0.0, "memory": 0, "duty_cycle": process.duty_cycle})
-            sums["cpu"] = round(sums["cpu"] + process.cpu, 1)
-            sums["memory"] += process.memory
-    return found
-
-
-UNKNOWN: Mapping[str, Any] = {"cpu": None, "memory": None, "duty_cycle": 1.0}
-"""Of a task that shares its worker's process, and of one that nobody has told of yet."""
+            totals = usage.setdefault(process.task, {"cpu": 0.0, "memory": 0, "duty_cycle": process.duty_cycle})
+            totals["cpu"] = round(totals["cpu"] + process.cpu, 1)
+            totals["memory"] += process.memory
+    return usage
 
 
 def with_resource_usage(
-    tasks: Iterable[Mapping[str, Any]], processes_on: Callable[[str], Sequence[ProcessInfo]]
+    tasks: Iterable[Mapping[str, Any]], get_processes: Callable[[str], Sequence[ProcessInfo]]
 ) -> list[dict[str, Any]]:
-    """Return running tasks with what their processes use, asking of each node once."""
-    used: dict[str, dict[str, dict[str, Any]]] = {}
+    """Add resource usage to rows of running tasks. Each node is queried at most once."""
+    usage: dict[str, dict[str, dict[str, float]]] = {}
     rows = []
     for task in tasks:
         node = task["node"]
-        if task["isolated"] and node not in used:
-            used[node] = used_by_tasks(processes_on(node))
-        rows.append({**task, **used.get(node, {}).get(task["key"], UNKNOWN)})
+        if task["isolated"] and node not in usage:
+            usage[node] = sum_usage_by_task(get_processes(node))
+        rows.append({**task, **usage.get(node, {}).get(task["key"], UNKNOWN_USAGE)})
     return rows
 
 
-def others(processes: Iterable[ProcessInfo], tasks: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Return the processes that are none of these tasks' own."""
+def list_other_processes(processes: Iterable[ProcessInfo], tasks: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Return the processes that belong to none of `tasks`."""
     keys = {task["key"] for task in tasks}
     return [to_builtins(process) for process in processes if process.task not in keys or not process.task]

@@ -1,4 +1,4 @@
-"""Asks whether a worker's address can be reached from here, with a TLS handshake and nothing more."""
+"""Checks with a TLS handshake that the driver can reach a worker."""
 
 from __future__ import annotations
 
@@ -10,14 +10,12 @@ from computemesh.net.address import parse_address
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity
 
-PATIENCE = 5.0
-"""Seconds."""
-AGAIN = 5.0
-"""Seconds until one that did not answer is asked again: its cable may be back."""
+PROBE_TIMEOUT = 5.0
+RETRY_INTERVAL = 5.0
 
 
-async def probe_worker(identity: Identity, address: str, timeout: float = PATIENCE) -> str:
-    """Return why a worker at `address` (``tls://host:port``) does not answer; empty when it does."""
+async def probe_worker(identity: Identity, address: str, timeout: float = PROBE_TIMEOUT) -> str:
+    """Connect to ``tls://host:port``. Return an error message, or an empty string on success."""
     host, port = parse_address(address.removeprefix("tls://"))
     context = identity.client_context((Role.NODE,))
     try:
@@ -34,11 +32,11 @@ async def probe_worker(identity: Identity, address: str, timeout: float = PATIEN
 
 
 async def probe_until_reachable(
-    ask: Callable[[], Awaitable[str]], hear: Callable[[str], bool], again: float = AGAIN
+    probe: Callable[[], Awaitable[str]], on_result: Callable[[str], bool], interval: float = RETRY_INTERVAL
 ) -> None:
-    """Ask why a worker does not answer until it does, and tell `hear` each time, which returns whether to go on."""
+    """Repeat `probe` every `interval` seconds, until it succeeds or `on_result` returns False."""
     while True:
-        fault = await ask()
-        if not hear(fault) or not fault:
+        error = await probe()
+        if not on_result(error) or not error:
             return
-        await asyncio.sleep(again)
+        await asyncio.sleep(interval)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from computemesh import config
-from computemesh.driver.nodes.pools import match_pools, parse_pool_rules, pool_rows
+from computemesh.driver.nodes.pools import match_pools, parse_pool_rules, summarize_pools
 from computemesh.driver.nodes.registry import HealthChange, HeartbeatConfig, NodeRegistry, describe_nodes
 from computemesh.driver.nodes.sites import SITE_PATTERN, SiteResolver, parse_site_rules
 from computemesh.driver.state.event_log import EventLog
@@ -91,7 +91,7 @@ class NodeService:
 
     def describe_pools(self) -> list[dict[str, Any]]:
         """Return the rule, size and available capacity of each pool."""
-        return pool_rows(self._pool_rules, self.get_all())
+        return summarize_pools(self._pool_rules, self.get_all())
 
     def cordon(self, name: str, actor: str) -> None:
         """Mark a node as unschedulable. Running tasks continue."""

@@ -1,4 +1,6 @@
-"""Where nodes stand when their owners do not say: from the address that they come from, or their Tailscale tags.
+"""Assigns a default site to each node, based on its IP address or Tailscale tags.
+
+Example configuration::
 
     computemesh:
       sites:
@@ -6,7 +8,7 @@
         london/floor2: [10.1.2.0/24, "fd00:1:2::/64"]
         berlin: tag:site-berlin
 
-A tag is more than a subnet, and the narrowest subnet counts.
+Tags take precedence over subnets. Among subnets, the longest prefix wins.
 """
 
 from __future__ import annotations
@@ -24,92 +26,91 @@ from computemesh.models.node import NodeInfo
 from computemesh.net.discovery import tailscale_status, tailscale_tags
 
 logger = logging.getLogger("computemesh.driver")
-TAG = "tag:"
-REFRESH_SECONDS = 60.0
+TAG_PREFIX = "tag:"
+TAG_POLL_INTERVAL = 60.0
 SITE_PATTERN = re.compile(r"[a-z0-9][a-z0-9._-]*(/[a-z0-9][a-z0-9._-]*)*")
 
 
 @dataclass(frozen=True, slots=True)
 class SiteRule:
-    """One sign of a site: a subnet, or a tag."""
+    """Maps one subnet or tag to a site."""
 
     site: str
     subnet: ipaddress.IPv4Network | ipaddress.IPv6Network | None = None
     tag: str = ""
 
 
-def parse_site_rules(written: Mapping[str, Any]) -> tuple[SiteRule, ...]:
-    """Read the configuration's sites.
-
-    Raises:
-        ConfigurationError: a name, subnet or tag cannot be used; says which.
-    """
+def parse_site_rules(section: Mapping[str, object]) -> tuple[SiteRule, ...]:
+    """Parse the ``sites`` configuration section. Raise `ConfigurationError` for an invalid entry."""
     rules: list[SiteRule] = []
-    for site, signs in written.items():
-        where = f"computemesh.sites.{site}"
+    for site, selectors in section.items():
+        config_key = f"computemesh.sites.{site}"
         if not SITE_PATTERN.fullmatch(str(site)):
-            raise ConfigurationError(f"{where}: name a site in lower case, as a path such as london/floor2")
-        for sign in signs if isinstance(signs, list | tuple) else [signs]:
-            if isinstance(sign, str) and sign.startswith(TAG):
-                rules.append(SiteRule(site, tag=sign))
+            raise ConfigurationError(f"{config_key}: name a site in lower case, as a path such as london/floor2")
+        for selector in selectors if isinstance(selectors, list | tuple) else [selectors]:
+            if isinstance(selector, str) and selector.startswith(TAG_PREFIX):
+                rules.append(SiteRule(site, tag=selector))
                 continue
             try:
-                rules.append(SiteRule(site, ipaddress.ip_network(str(sign), strict=False)))
+                rules.append(SiteRule(site, ipaddress.ip_network(str(selector), strict=False)))
             except ValueError:
                 raise ConfigurationError(
-                    f"{where}: {sign!r} is no subnet such as 10.1.2.0/24, nor a Tailscale tag such as tag:site-berlin"
+                    f"{config_key}: {selector!r} is not a subnet (such as 10.1.2.0/24) "
+                    "or a Tailscale tag (such as tag:site-berlin)."
                 ) from None
     return tuple(rules)
 
 
-def site_of(rules: Iterable[SiteRule], address: str, tags: Iterable[str] = ()) -> str:
-    """Return where a machine stands that comes from `address` and has these tags; empty when no rule knows it."""
-    known, all_rules = set(tags), list(rules)
+def match_site(rules: Iterable[SiteRule], address: str, tags: Iterable[str] = ()) -> str:
+    """Return the site for an IP address and tags, or an empty string if no rule matches."""
+    node_tags, all_rules = set(tags), list(rules)
     for rule in all_rules:
-        if rule.tag in known:
+        if rule.tag in node_tags:
             return rule.site
     try:
-        own = ipaddress.ip_address(address)
+        ip = ipaddress.ip_address(address)
     except ValueError:
         return ""
-    fitting = [rule for rule in all_rules if rule.subnet is not None and own in rule.subnet]
-    return max(fitting, key=lambda rule: rule.subnet.prefixlen if rule.subnet else 0).site if fitting else ""
+    matches = [rule for rule in all_rules if rule.subnet is not None and ip in rule.subnet]
+    return max(matches, key=lambda rule: rule.subnet.prefixlen if rule.subnet else 0).site if matches else ""
 
 
 class SiteResolver:
-    """The rules, and which tags Tailscale's peers have now. `status` returns Tailscale's own."""
+    """Applies site rules. `get_status` returns the output of ``tailscale status --json``."""
 
-    def __init__(self, rules: tuple[SiteRule, ...], status: Callable[[], Mapping[str, Any]] = tailscale_status) -> None:
-        self._rules, self._status = rules, status
+    def __init__(
+        self, rules: tuple[SiteRule, ...], get_status: Callable[[], Mapping[str, Any]] = tailscale_status
+    ) -> None:
+        self._rules, self._get_status = rules, get_status
         self._tags: Mapping[str, tuple[str, ...]] = {}
-        self._known: dict[str, str] = {}
+        self._cache: dict[str, str] = {}
 
-    def assign_site(self, facts: NodeInfo, address: str) -> NodeInfo:
-        """Return `facts` with a site: the owner's word, else what the rules say of `address`."""
-        if facts.site or not self._rules:
-            return facts
-        if address not in self._known:
-            self._known[address] = site_of(self._rules, address, self._tags.get(address, ()))
-        return replace(facts, site=self._known[address])
+    def assign_site(self, info: NodeInfo, address: str) -> NodeInfo:
+        """Return `info` with the site that matches `address`, unless it already has a site."""
+        if info.site or not self._rules:
+            return info
+        if address not in self._cache:
+            self._cache[address] = match_site(self._rules, address, self._tags.get(address, ()))
+        return replace(info, site=self._cache[address])
 
     def subnets(self) -> dict[str, list[str]]:
-        """Return the subnets by site, for owners who lend at some sites only; a tag tells nothing to the machine."""
-        found: dict[str, list[str]] = {}
+        """Return the subnets of each site. Agents need them for policies that share only at certain sites."""
+        subnets: dict[str, list[str]] = {}
         for rule in self._rules:
             if rule.subnet is not None:
-                found.setdefault(rule.site, []).append(str(rule.subnet))
-        return found
+                subnets.setdefault(rule.site, []).append(str(rule.subnet))
+        return subnets
 
     async def poll_tags(self) -> None:
-        """Ask Tailscale for its peers' tags now and then, where a rule names one; for ever."""
-        said = ""
+        """Refresh the Tailscale tags until cancelled. Return immediately if no rule uses a tag."""
+        last_error = ""
         while any(rule.tag for rule in self._rules):
             try:
-                tags = tailscale_tags(await asyncio.to_thread(self._status))
+                tags = tailscale_tags(await asyncio.to_thread(self._get_status))
                 if tags != self._tags:
-                    self._tags, self._known = tags, {}
+                    self._tags, self._cache = tags, {}
             except ConfigurationError as error:
-                if str(error) != said:
-                    said = str(error)
+                if str(error) != last_error:
+                    last_error = str(error)
                     logger.warning("computemesh.sites names Tailscale's tags, and they cannot be known: %s", error)
-            await asyncio.sleep(REFRESH_SECONDS)
+            await asyncio.sleep(TAG_POLL_INTERVAL)

@@ -1,6 +1,6 @@
-"""Wakes sleeping machines whose owners allow it: when an administrator says so, and by itself when tasks wait for them.
+"""Wakes sleeping nodes on request or when tasks wait for them, if their owners allow it.
 
-The driver may be on another network than the machine; then nodes that are awake on that one send the packet.
+Magic packets do not cross subnets, so online nodes on the target's subnet relay them for the driver.
 """
 
 from __future__ import annotations
@@ -25,19 +25,18 @@ from computemesh.protocol.agent import WakePeer
 from computemesh.protocol.base import Message
 
 logger = logging.getLogger("computemesh.driver")
-LOOK_SECONDS = 15.0
-"""Between two looks; tasks count as waiting when they did so at both."""
-START_SECONDS = 180.0
-"""How long a machine may take from the packet to its first beat; its cores count as on their way."""
-PAUSE_SECONDS = 600.0
-"""After a packet until the next; doubled with each that woke nobody, up to a day."""
-LONGEST_PAUSE = 86400.0
-SENDERS = 2
+POLL_INTERVAL = 15.0
+BOOT_TIMEOUT = 180.0
+"""Seconds from the packet to the first heartbeat. During this time, the node's cores count as available."""
+RETRY_DELAY = 600.0
+"""Seconds before a node gets another packet. The delay doubles with each unsuccessful attempt."""
+MAX_RETRY_DELAY = 86400.0
+MAX_RELAYS = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """Tasks of one kind that wait."""
+    """The number of waiting tasks with the same constraints."""
 
     tasks: int
     requirement: Requirement
@@ -46,116 +45,130 @@ class Demand:
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
-    """That a machine was sent a packet: when, in monotonic seconds, and how often since it was last awake."""
+class WakeAttempt:
+    """The monotonic time of the last packet to a node, and the number of packets since it was last online."""
 
-    at: float
+    sent_at: float
     count: int = 1
 
     @property
-    def next(self) -> float:
-        """When it may be sent another."""
-        return self.at + min(LONGEST_PAUSE, PAUSE_SECONDS * 2.0 ** (self.count - 1))
+    def retry_at(self) -> float:
+        """The earliest time for the next packet."""
+        return self.sent_at + min(MAX_RETRY_DELAY, RETRY_DELAY * 2.0 ** (self.count - 1))
 
 
-def to_wake(
-    nodes: Iterable[Node], demands: Iterable[Demand], attempts: Mapping[str, Attempt], now: float, wall: dt.datetime
+def select_nodes_to_wake(
+    nodes: Iterable[Node],
+    demands: Iterable[Demand],
+    attempts: Mapping[str, WakeAttempt],
+    now: float,
+    wall_time: dt.datetime,
 ) -> list[str]:
-    """Return the sleeping machines to wake: the fewest that have room for what waits, the strongest first.
+    """Return just enough sleeping nodes to meet the demand, most powerful first.
 
-    `now` is in monotonic seconds, `wall` decides whether an owner's calendar is open.
+    `now` is a monotonic time. `wall_time` is checked against the owners' calendars.
     """
-    asleep = [node for node in nodes if may_wake(node, wall)]
+    asleep = [node for node in nodes if may_wake(node, wall_time)]
     asleep.sort(key=lambda node: (-node.info.cores * (node.info.core_speed or 1.0), node.name))
-    coming = [node for node in asleep if node.name in attempts and now - attempts[node.name].at < START_SECONDS]
-    ready = [node for node in asleep if node.name not in attempts or now >= attempts[node.name].next]
+    booting = [node for node in asleep if node.name in attempts and now - attempts[node.name].sent_at < BOOT_TIMEOUT]
+    ready = [node for node in asleep if node.name not in attempts or now >= attempts[node.name].retry_at]
     chosen: list[str] = []
     for demand in demands:
-        left = demand.tasks - sum(_room(node, demand) for node in coming)
+        remaining = demand.tasks - sum(_count_slots(node, demand) for node in booting)
         for node in ready:
-            if left <= 0:
+            if remaining <= 0:
                 break
-            if room := _room(node, demand):
-                left -= room
+            if slots := _count_slots(node, demand):
+                remaining -= slots
                 if node.name not in chosen:
                     chosen.append(node.name)
     return chosen
 
 
-def may_wake(node: Node, wall: dt.datetime) -> bool:
-    """Return whether a machine is away and its owner lets it be woken at this time."""
-    waking = node.info.wake_on_lan
-    return node.health is Health.DEAD and waking is not None and not node.cordoned and waking.calendar.is_open(wall)
+def may_wake(node: Node, wall_time: dt.datetime) -> bool:
+    """Return whether a node is offline and may be woken at this time."""
+    settings = node.info.wake_on_lan
+    return (
+        node.health is Health.DEAD
+        and settings is not None
+        and not node.cordoned
+        and settings.calendar.is_open(wall_time)
+    )
 
 
-def _room(node: Node, demand: Demand) -> int:
-    """Return how many of these tasks a node could run at once."""
-    wanted = demand.requirement
-    if unmet_requirements(wanted, node) or allowlist_violation(
-        node.task_allowlist, wanted.pool, demand.executor, demand.user
+def _count_slots(node: Node, demand: Demand) -> int:
+    requirement = demand.requirement
+    if unmet_requirements(requirement, node) or allowlist_violation(
+        node.task_allowlist, requirement.pool, demand.executor, demand.user
     ):
         return 0
-    return max(1, math.floor(node.info.cores / max(1.0, wanted.cpu)))
+    return max(1, math.floor(node.info.cores / max(1.0, requirement.cpu)))
 
 
-def steady(before: Iterable[Demand], now: Iterable[Demand]) -> list[Demand]:
-    """Return what has waited at both looks: a short queue is over before any machine is awake."""
-    earlier = {(demand.requirement, demand.executor, demand.user): demand.tasks for demand in before}
-    kept = [
+def find_sustained_demand(previous: Iterable[Demand], current: Iterable[Demand]) -> list[Demand]:
+    """Return the demand present in two consecutive polls. A short burst is over before a node can wake up."""
+    earlier = {(demand.requirement, demand.executor, demand.user): demand.tasks for demand in previous}
+    sustained = [
         replace(demand, tasks=min(demand.tasks, earlier.get((demand.requirement, demand.executor, demand.user), 0)))
-        for demand in now
+        for demand in current
     ]
-    return [demand for demand in kept if demand.tasks > 0]
+    return [demand for demand in sustained if demand.tasks > 0]
 
 
-def neighbours(card: NetworkInterface, nodes: Iterable[Node]) -> list[str]:
-    """Return nodes that are awake on a card's network, by the address of their worker."""
-    network = ipaddress.IPv4Network(card.network)
-    found = []
+def find_relays(interface: NetworkInterface, nodes: Iterable[Node]) -> list[str]:
+    """Return up to `MAX_RELAYS` online nodes whose workers are on the interface's subnet."""
+    network = ipaddress.IPv4Network(interface.network)
+    relays = []
     for node in nodes:
         if node.health is Health.ALIVE and node.worker:
             host, _ = parse_address(node.worker.removeprefix("tls://"))
             if ":" not in host and ipaddress.ip_address(host) in network:
-                found.append(node.name)
-    return found[:SENDERS]
+                relays.append(node.name)
+    return relays[:MAX_RELAYS]
 
 
-def own_networks() -> list[ipaddress.IPv4Network]:
-    """Return the networks that this machine is on."""
+def get_local_networks() -> list[ipaddress.IPv4Network]:
+    """Return the IPv4 subnets of this machine."""
     import psutil
 
     return [
-        ipaddress.IPv4Network((each.address, each.netmask), strict=False)
+        ipaddress.IPv4Network((entry.address, entry.netmask), strict=False)
         for addresses in psutil.net_if_addrs().values()
-        for each in addresses
-        if each.family.name == "AF_INET" and each.netmask
+        for entry in addresses
+        if entry.family.name == "AF_INET" and entry.netmask
     ]
 
 
 class WakeOnLan:
-    """The driver's part that sends packets, or has them sent.
+    """Sends magic packets directly and through agents.
 
-    `nodes` returns all nodes, `tell` sends an agent a message if it is connected, `ask` asks the scheduler child, and
-    `record` writes into the journal.
+    `send_to_agent` returns whether the agent is connected. `record` writes an event to the journal.
     """
 
     def __init__(
         self,
-        nodes: Callable[[], Iterable[Node]],
-        tell: Callable[[str, Message], bool],
-        ask: Callable[[str], Awaitable[dict[str, Any]]],
+        get_nodes: Callable[[], Iterable[Node]],
+        send_to_agent: Callable[[str, Message], bool],
+        query_scheduler: Callable[[str], Awaitable[dict[str, Any]]],
         record: Callable[[str, str, str], object],
     ) -> None:
-        self._nodes, self._tell, self._ask, self._record = nodes, tell, ask, record
-        self._attempts: dict[str, Attempt] = {}
+        self._get_nodes, self._send_to_agent, self._query_scheduler, self._record = (
+            get_nodes,
+            send_to_agent,
+            query_scheduler,
+            record,
+        )
+        self._attempts: dict[str, WakeAttempt] = {}
 
-    def wake(self, name: str, why: str) -> str:
-        """Have the packets for a node's cards sent, and return by whom in words.
+    def wake(self, name: str, reason: str) -> str:
+        """Send a magic packet to each interface of a node. Return the names of the senders as text.
 
-        Raises:
-            Refused: it is awake, its owner does not let it be woken, or nobody can send it a packet.
+        Raises
+        ------
+        RequestRejectedError
+            If the node is unknown or awake, its owner has disabled Wake-on-LAN, or no sender is on its subnet.
         """
-        nodes = list(self._nodes())
+        nodes = list(self._get_nodes())
         node = next((node for node in nodes if node.name == name), None)
         if node is None:
             raise RequestRejectedError(f"No node is named {name!r}: `mesh nodes` shows them", 404)
@@ -165,51 +178,55 @@ class WakeOnLan:
             raise RequestRejectedError(
                 f"{name} may not be woken: its owner allows it there with `mesh policy set wake-on-lan yes`", 403
             )
-        before = self._attempts.get(name)
-        self._attempts[name] = Attempt(time.monotonic(), before.count + 1 if before else 1)
-        senders = sorted({sender for card in node.info.wake_on_lan.interfaces for sender in self._send(card, nodes)})
+        previous = self._attempts.get(name)
+        self._attempts[name] = WakeAttempt(time.monotonic(), previous.count + 1 if previous else 1)
+        senders = sorted(
+            {sender for interface in node.info.wake_on_lan.interfaces for sender in self._send_packet(interface, nodes)}
+        )
         if not senders:
-            networks = ", ".join(card.network for card in node.info.wake_on_lan.interfaces)
+            networks = ", ".join(interface.network for interface in node.info.wake_on_lan.interfaces)
             raise RequestRejectedError(
                 f"{name} cannot be woken: neither the driver nor a node that is awake is on {networks}", 409
             )
         self._record(
-            "node-wake-requested", f"{name} was sent a packet that wakes it, by {' and '.join(senders)}: {why}", name
+            "node-wake-requested", f"{name} was sent a packet that wakes it, by {' and '.join(senders)}: {reason}", name
         )
         return " and ".join(senders)
 
-    def _send(self, card: NetworkInterface, nodes: list[Node]) -> list[str]:
-        senders = [name for name in neighbours(card, nodes) if self._tell(name, WakePeer(interface=card))]
-        if ipaddress.IPv4Network(card.network) in own_networks():
+    def _send_packet(self, interface: NetworkInterface, nodes: list[Node]) -> list[str]:
+        senders = [
+            name for name in find_relays(interface, nodes) if self._send_to_agent(name, WakePeer(interface=interface))
+        ]
+        if ipaddress.IPv4Network(interface.network) in get_local_networks():
             try:
-                send(card)
+                send(interface)
                 senders.append("the driver")
             except OSError as error:
-                logger.warning("no packet could be sent to %s: %s", card.network, error)
+                logger.warning("no packet could be sent to %s: %s", interface.network, error)
         return senders
 
     async def run(self) -> None:
-        """Wake machines that waiting tasks could use, for ever; the scheduler is asked only while some sleep."""
-        before: list[Demand] = []
+        """Wake nodes for waiting tasks until cancelled. The scheduler is polled only while a node can be woken."""
+        previous: list[Demand] = []
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
-            nodes, wall = list(self._nodes()), dt.datetime.now(dt.UTC)
+            await asyncio.sleep(POLL_INTERVAL)
+            nodes, wall_time = list(self._get_nodes()), dt.datetime.now(dt.UTC)
             self._attempts = {
                 node.name: self._attempts[node.name]
                 for node in nodes
                 if node.name in self._attempts and node.health is not Health.ALIVE
             }
-            now = await self._demands() if any(may_wake(node, wall) for node in nodes) else []
-            waiting, before = steady(before, now), now
-            for name in to_wake(nodes, waiting, self._attempts, time.monotonic(), wall):
+            current = await self._fetch_demand() if any(may_wake(node, wall_time) for node in nodes) else []
+            waiting, previous = find_sustained_demand(previous, current), current
+            for name in select_nodes_to_wake(nodes, waiting, self._attempts, time.monotonic(), wall_time):
                 try:
                     self.wake(name, "tasks wait that it could run")
-                except RequestRejectedError as refusal:
-                    logger.info("%s", refusal)
+                except RequestRejectedError as error:
+                    logger.info("%s", error)
 
-    async def _demands(self) -> list[Demand]:
+    async def _fetch_demand(self) -> list[Demand]:
         try:
-            kinds = (await self._ask("demand"))["kinds"]
+            kinds = (await self._query_scheduler("demand"))["kinds"]
         except RequestRejectedError:
             return []
         return [

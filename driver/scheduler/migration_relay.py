@@ -1,12 +1,8 @@
-"""Carries the scheduler's and the agents' words about tasks that move from node to node, and about images of them.
-
-It decides nothing.
-"""
+"""Relays migration and snapshot messages between the scheduler and the agents. The scheduler makes all decisions."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
 
 from computemesh.protocol.agent import (
     MigrationResolved,
@@ -26,102 +22,108 @@ from computemesh.protocol.scheduler import (
     TransferRequest,
 )
 
-UNTOLD = 100
-"""Words that wait for one node's agent to connect again; of more, the oldest are dropped with it."""
+MAX_PENDING_MESSAGES = 100
+"""Queue limit for each disconnected agent. The oldest messages are dropped."""
 
 
 class MigrationRelay:
-    """The go-between.
+    """Translates scheduler requests into agent commands, and forwards the agents' status messages.
 
-    `carrier_of` says at which address a node takes capsules, empty for none; `tell` speaks to a node's agent and
-    returns whether it is connected; `answer` speaks to the scheduler.
+    `get_migration_address` returns an empty string for a node that accepts no migrations. `send_to_agent` returns
+    whether the agent is connected.
     """
 
     def __init__(
         self,
-        carrier_of: Callable[[str], str],
-        tell: Callable[[str, Message], bool],
-        answer: Callable[[MigrationStatusRelay], None],
+        get_migration_address: Callable[[str], str],
+        send_to_agent: Callable[[str, Message], bool],
+        send_to_scheduler: Callable[[MigrationStatusRelay], None],
     ) -> None:
-        self._carrier_of, self._tell, self._answer = carrier_of, tell, answer
-        self._untold: dict[str, list[Message]] = {}
-        """By node: a copy stands still until its agent hears this."""
+        self._get_migration_address, self._send_to_agent, self._send_to_scheduler = (
+            get_migration_address,
+            send_to_agent,
+            send_to_scheduler,
+        )
+        self._pending: dict[str, list[Message]] = {}
+        """Undelivered messages by node. A process stays frozen until its agent receives the decision."""
 
     def handle_scheduler_message(self, message: TransferRequest) -> None:
-        """Take what the scheduler says."""
+        """Forward a request to the agents involved."""
         match message:
             case MigrationRequest():
-                self._begin(message)
+                self._start_migration(message)
             case ResolveMigrationRequest():
-                self._pass_on(message.node, MigrationResolved(transfer_id=message.transfer_id, resume=message.resume))
+                self._send_or_queue(
+                    message.node, MigrationResolved(transfer_id=message.transfer_id, resume=message.resume)
+                )
             case SnapshotRequest():
-                self._begin_image(message)
+                self._start_snapshot(message)
             case PruneSnapshotsRequest():
-                self._pass_on(message.node, PruneSnapshots(name=message.name, keep=message.keep))
+                self._send_or_queue(message.node, PruneSnapshots(name=message.name, keep=message.keep))
 
-    def _pass_on(self, node: str, order: Message) -> None:
-        """Tell a node's agent something, now or when it is there again."""
-        if not self._tell(node, order):
-            self._untold[node] = [*self._untold.get(node, ())[-UNTOLD:], order]
+    def _send_or_queue(self, node: str, message: Message) -> None:
+        if not self._send_to_agent(node, message):
+            self._pending[node] = [*self._pending.get(node, ())[-MAX_PENDING_MESSAGES:], message]
 
-    def _begin(self, wanted: MigrationRequest) -> None:
-        transfer_id, target = wanted.transfer_id, wanted.target
-        to = self._carrier_of(target)
-        # Who is to take it hears of it first: it takes nothing that was not announced.
-        if not to or not self._tell(
-            target, PrepareMigration(transfer_id=transfer_id, name=wanted.name, source=wanted.source)
+    def _start_migration(self, request: MigrationRequest) -> None:
+        transfer_id, target = request.transfer_id, request.target
+        destination = self._get_migration_address(target)
+        # Notify the target first, because it rejects unannounced transfers.
+        if not destination or not self._send_to_agent(
+            target, PrepareMigration(transfer_id=transfer_id, name=request.name, source=request.source)
         ):
-            self._answer(
+            self._send_to_scheduler(
                 MigrationStatusRelay(
                     transfer_id=transfer_id, node=target, phase="failed", text=f"{target} cannot take it just now"
                 )
             )
-        elif not self._tell(wanted.source, self._departure(wanted, to)):
-            self._say_away(transfer_id, wanted.source)
+        elif not self._send_to_agent(request.source, self._build_start_message(request, destination)):
+            self._report_disconnected(transfer_id, request.source)
 
-    def _departure(self, wanted: MigrationRequest, to: str) -> StartMigration:
+    def _build_start_message(self, request: MigrationRequest, destination: str) -> StartMigration:
         return StartMigration(
-            transfer_id=wanted.transfer_id,
-            name=wanted.name,
-            destination=to,
-            post_copy=wanted.post_copy,
-            snapshots=wanted.snapshots,
+            transfer_id=request.transfer_id,
+            name=request.name,
+            destination=destination,
+            post_copy=request.post_copy,
+            snapshots=request.snapshots,
         )
 
-    def _begin_image(self, wanted: SnapshotRequest) -> None:
-        transfer_id, name, target = wanted.transfer_id, wanted.name, wanted.target
-        to = self._carrier_of(target) if target else ""
-        if to and not self._tell(
-            target, PrepareMigration(transfer_id=transfer_id, name=name, source=wanted.source, snapshot_only=True)
+    def _start_snapshot(self, request: SnapshotRequest) -> None:
+        transfer_id, name, target = request.transfer_id, request.name, request.target
+        destination = self._get_migration_address(target) if target else ""
+        if destination and not self._send_to_agent(
+            target, PrepareMigration(transfer_id=transfer_id, name=name, source=request.source, snapshot_only=True)
         ):
-            to = ""
-        if target and not to:
-            # It is taken all the same.
-            self._say_away(transfer_id, target)
-        if not self._tell(wanted.source, TakeSnapshot(transfer_id=transfer_id, name=name, destination=to)):
-            self._say_away(transfer_id, wanted.source)
+            destination = ""
+        if target and not destination:
+            # The snapshot is still taken, without a replica.
+            self._report_disconnected(transfer_id, target)
+        if not self._send_to_agent(
+            request.source, TakeSnapshot(transfer_id=transfer_id, name=name, destination=destination)
+        ):
+            self._report_disconnected(transfer_id, request.source)
 
-    def _say_away(self, transfer_id: str, node: str) -> None:
-        self._answer(
+    def _report_disconnected(self, transfer_id: str, node: str) -> None:
+        self._send_to_scheduler(
             MigrationStatusRelay(transfer_id=transfer_id, node=node, phase="failed", text=f"{node} is not connected")
         )
 
     def handle_agent_status(self, node: str, message: MigrationStatus) -> None:
-        """Take what a node's agent says."""
-        about: dict[str, Any] = message.data
-        self._answer(
+        """Forward an agent's status to the scheduler."""
+        self._send_to_scheduler(
             MigrationStatusRelay(
-                transfer_id=message.transfer_id, node=node, phase=message.phase, text=message.text, data=about
+                transfer_id=message.transfer_id, node=node, phase=message.phase, text=message.text, data=message.data
             )
         )
 
     def flush_pending(self, node: str) -> None:
-        """A node's agent is there again: tell it what it has missed."""
-        for settled in self._untold.pop(node, ()):
-            self._tell(node, settled)
+        """Send the queued messages to an agent that has reconnected."""
+        for message in self._pending.pop(node, ()):
+            self._send_to_agent(node, message)
 
     def reset(self, nodes: Iterable[str]) -> None:
-        """Another scheduler begins: it knows of no moves and images, and no worker of before is left."""
-        self._untold.clear()
+        """Discard all queued messages and snapshots, because a new scheduler has no record of them."""
+        self._pending.clear()
         for node in nodes:
-            self._pass_on(node, PruneSnapshots(name="", keep=()))
+            self._send_or_queue(node, PruneSnapshots(name="", keep=()))

@@ -34,7 +34,7 @@ STATE_FILE = "scheduler.json"
 
 @dataclass(frozen=True)
 class ProcessState:
-    """The facts that the next driver needs to adopt a scheduler."""
+    """The information that the next driver needs to adopt a scheduler."""
 
     pid: int
     """Also the ID of the process group."""

@@ -1,7 +1,7 @@
-"""Keeps the Dask scheduler running as a child process, and speaks with it over a Unix socket.
+"""Keeps the Dask scheduler process running, and communicates with it over a Unix socket.
 
-The scheduler is a process of its own because one large graph blocks its event loop for seconds, in which the driver
-must go on hearing its agents (docs/decisions/0001-driver-and-scheduler-are-two-processes.md).
+The scheduler has its own process because a large graph blocks its event loop for seconds. The driver must keep
+receiving heartbeats during that time.
 """
 
 from __future__ import annotations
@@ -45,40 +45,40 @@ from computemesh.sandbox.scheduler import SchedulerSandbox
 from computemesh.security.allowlist import AllowlistUpdate
 
 logger = logging.getLogger("computemesh.driver")
-ANSWER_SECONDS = 10.0
-"""For how long a scheduler that has outlived its driver may be too busy to answer the next one."""
-STOP_SECONDS = 5.0
-"""Between SIGTERM and SIGKILL."""
-LARGE, MEASURES_SECONDS = 50, 2.0
-"""On a mesh of more nodes than that, their samples are told together, every so many seconds."""
+ADOPTION_TIMEOUT = 10.0
+"""Seconds for the previous driver's scheduler to respond before it is killed."""
+STOP_GRACE_PERIOD = 5.0
+"""Seconds between SIGTERM and SIGKILL."""
+METRICS_BATCH_THRESHOLD = 50
+"""Number of nodes above which metrics are sent only every `METRICS_BATCH_INTERVAL` seconds."""
+METRICS_BATCH_INTERVAL = 2.0
 
 
 @dataclass(frozen=True)
 class SchedulerConfig:
-    """How the child is started."""
+    """Settings for starting the scheduler process."""
 
     identity: Path
-    """Folder of the scheduler's identity."""
+    """Directory with the scheduler's certificate and key."""
     listen: str
-    """Such as ``tls://0.0.0.0:8791``."""
+    """Dask address, such as ``tls://0.0.0.0:8791``."""
     socket: Path
     log: logging.Logger
-    """Gets what the child writes to its standard error."""
+    """Receives the scheduler's standard error."""
     sandbox: SchedulerSandbox
     state: Path
     """File that records the process for the next driver."""
 
     @property
     def plots(self) -> Path:
-        """Where the child serves Dask's own plots, once somebody looks."""
+        """The Unix socket of the Dask dashboard."""
         return self.socket.with_name("plots")
 
 
 class SchedulerSupervisor:
-    """The child, restarted when it dies. One that has outlived another driver is taken over with all that runs.
+    """Restarts the scheduler when it exits. A scheduler left by the previous driver is adopted with its tasks.
 
-    `on_event`, `on_worker` and `on_started` are called with what it says; `on_died` with how it ended; `on_delegate`
-    answers a task that asks for a certificate.
+    `on_died` receives a description of the exit status. The other callbacks handle messages from the scheduler.
     """
 
     def __init__(
@@ -95,27 +95,27 @@ class SchedulerSupervisor:
         self._on_started, self._on_died = on_started, on_died
         self._on_delegate = on_delegate
         self.on_migration: Callable[[TransferRequest], None] = lambda message: None
-        """Called with what it says of tasks that move."""
+        """Handles migration and snapshot requests."""
         self._channel: AsyncChannel | None = None
-        self._told: dict[str, Node] | None = None
-        """What this child knows of the nodes; None before the first word."""
-        self._measures_due = 0.0
+        self._sent_nodes: dict[str, Node] | None = None
+        """The nodes as last sent on this connection. None until a full snapshot is sent."""
+        self._metrics_due = 0.0
         self._process: SchedulerProcess | None = None
-        self._keeper: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None
         self.started = asyncio.Event()
         self.address = ""
 
     async def start(self) -> None:
-        """Adopt or start the child, and keep it running."""
+        """Adopt or start the scheduler, and keep it running."""
         self._process = SchedulerProcess.find(self._settings.state)
-        self._keeper = asyncio.create_task(self._keep())
+        self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
-        """End the child and close the socket."""
-        if self._keeper is not None:
-            self._keeper.cancel()
+        """Stop the scheduler and remove its sockets."""
+        if self._task is not None:
+            self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await self._keeper
+                await self._task
         if self._process is not None:
             await self._process.stop(0)
         self._settings.socket.unlink(missing_ok=True)
@@ -129,49 +129,49 @@ class SchedulerSupervisor:
             except OSError:
                 logger.exception("The scheduler cannot get its new certificate: restart `mesh up`")
 
-    # ------------------------------------------------------------ what the driver says
-
     def send_nodes(self, nodes: Iterable[Node]) -> None:
-        """Tell the child how the nodes are now: all of it once, then what is different."""
-        found, moment = list(nodes), time.monotonic()
-        if self._told is not None and len(found) > LARGE and moment < self._measures_due:
-            found = defer_metric_updates(self._told, found)
+        """Send the nodes to the scheduler: a full snapshot first, and only changes afterward."""
+        current, now = list(nodes), time.monotonic()
+        if self._sent_nodes is not None and len(current) > METRICS_BATCH_THRESHOLD and now < self._metrics_due:
+            current = defer_metric_updates(self._sent_nodes, current)
         else:
-            self._measures_due = moment + MEASURES_SECONDS
-        now = {node.name: node for node in found}
-        if self._told is None:
-            self._send(NodesSnapshot(nodes=tuple(now.values())))
-        elif change := diff_nodes(self._told, now.values()):
+            self._metrics_due = now + METRICS_BATCH_INTERVAL
+        by_name = {node.name: node for node in current}
+        if self._sent_nodes is None:
+            self._send(NodesSnapshot(nodes=tuple(by_name.values())))
+        elif change := diff_nodes(self._sent_nodes, by_name.values()):
             self._send(change)
         if self._channel is not None:
-            self._told = now
+            self._sent_nodes = by_name
 
     def send_allowlist(self, update: AllowlistUpdate) -> None:
         """Send a change of the valid certificates to the scheduler."""
         self._send(update)
 
-    def send_worker_exit(self, node: str, about: Mapping[str, Any]) -> None:
-        """Tell the child how the worker of `node` ended, as its agent reports it."""
-        if about.get("worker") and about.get("reason"):
-            self._send(WorkerDied(node=node, address=str(about["worker"]), reason=str(about["reason"])))
+    def send_worker_exit(self, node: str, fields: Mapping[str, object]) -> None:
+        """Forward an agent's report of why its worker exited."""
+        if fields.get("worker") and fields.get("reason"):
+            self._send(WorkerDied(node=node, address=str(fields["worker"]), reason=str(fields["reason"])))
 
-    def send_migration_status(self, said: MigrationStatusRelay) -> None:
-        """Tell the child what is heard of a task that moves."""
-        self._send(said)
+    def send_migration_status(self, status: MigrationStatusRelay) -> None:
+        """Forward the status of a migration or snapshot."""
+        self._send(status)
 
     async def request(
-        self, method: str, argument: str = "", timeout: float = 10.0, seconds: float = 0, **about: str
+        self, method: str, argument: str = "", timeout: float = 10.0, seconds: float = 0, **fields: str
     ) -> dict[str, Any]:
-        """Return the child's answer to a question, which may take it `seconds` where it has to do something.
+        """Send a `SchedulerRequest`, and wait up to `timeout` seconds for the response.
 
-        `about` are further fields of `SchedulerRequest`.
+        `seconds` is the scheduler's own time limit for a long operation such as a drain.
 
-        Raises:
-            RequestRejectedError: the scheduler is being restarted, is too busy to answer, or has no answer.
+        Raises
+        ------
+        RequestRejectedError
+            If the scheduler is restarting, times out or returns an error.
         """
         if self._channel is None:
             raise RequestRejectedError("The scheduler is being started: try again in a few seconds", 503)
-        request = SchedulerRequest(method=method, argument=argument, seconds=seconds, **about)
+        request = SchedulerRequest(method=method, argument=argument, seconds=seconds, **fields)
         try:
             return await self._channel.request(request, dict[str, Any], timeout)
         except TimeoutError:
@@ -187,20 +187,18 @@ class SchedulerSupervisor:
         if self._channel is not None:
             self._channel.notify(message)
 
-    # ------------------------------------------------------------ keeping it alive
-
-    async def _keep(self) -> None:
-        await self._take_over()
-        pause = 0.5
+    async def _run(self) -> None:
+        await self._adopt()
+        delay = 0.5
         while True:
-            begun = asyncio.get_running_loop().time()
+            started_at = asyncio.get_running_loop().time()
             await self._run_once()
-            lived = asyncio.get_running_loop().time() - begun
-            pause = 0.5 if lived > 30 else min(30.0, pause * 2)
-            await asyncio.sleep(pause)
+            uptime = asyncio.get_running_loop().time() - started_at
+            delay = 0.5 if uptime > 30 else min(30.0, delay * 2)
+            await asyncio.sleep(delay)
 
-    async def _take_over(self) -> None:
-        """Go on with a scheduler that has outlived its driver, if there is one, until it ends."""
+    async def _adopt(self) -> None:
+        """Supervise the previous driver's scheduler, if there is one, until it exits."""
         process = self._process
         if process is None:
             return
@@ -212,12 +210,12 @@ class SchedulerSupervisor:
             process.kill()
         self.update_identity()
 
-        def check_answered() -> None:
+        def kill_if_unresponsive() -> None:
             if not self.started.is_set():
                 logger.warning("The scheduler of the driver before does not answer, and is ended")
                 process.kill()
 
-        timer = asyncio.get_running_loop().call_later(ANSWER_SECONDS, check_answered)
+        timer = asyncio.get_running_loop().call_later(ADOPTION_TIMEOUT, kill_if_unresponsive)
         try:
             await self._supervise(process)
         finally:
@@ -237,50 +235,50 @@ class SchedulerSupervisor:
         self._on_died(f"signal {-status}" if status < 0 else f"status {status}")
 
     async def _supervise(self, process: SchedulerProcess) -> int | None:
-        """Serve the link and the log until the process exits; stop the process when cancelled."""
-        link, log = asyncio.create_task(self._stay_connected()), asyncio.create_task(self._log(process))
+        """Serve the connection and the log until the process exits. Stop the process when cancelled."""
+        connection, log = asyncio.create_task(self._stay_connected()), asyncio.create_task(self._forward_log(process))
         try:
             await process.wait()
         finally:
-            grace = STOP_SECONDS if self.started.is_set() else 0
-            self._lost()
+            grace = STOP_GRACE_PERIOD if self.started.is_set() else 0
+            self._mark_disconnected()
             try:
                 status = await process.stop(grace)
                 await asyncio.wait({log}, timeout=1)
             finally:
-                link.cancel()
+                connection.cancel()
                 log.cancel()
-                self._lost()  # a message that was still buffered may have announced the scheduler again
+                self._mark_disconnected()  # a message that was still buffered may have announced the scheduler again
         return status
 
     async def _stay_connected(self) -> None:
         while True:
             with contextlib.suppress(OSError):
-                await self._converse(*await asyncio.open_unix_connection(self._settings.socket))
+                await self._serve_connection(*await asyncio.open_unix_connection(self._settings.socket))
             await asyncio.sleep(0.1)
 
-    async def _log(self, process: SchedulerProcess) -> None:
+    async def _forward_log(self, process: SchedulerProcess) -> None:
         if process.stderr is None:
             return
         stream = asyncio.StreamReader()
         loop = asyncio.get_running_loop()
         transport, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stream), process.stderr)
         with contextlib.closing(transport):
-            while line := await _line(stream):
+            while line := await _read_line(stream):
                 self._settings.log.info("%s", line.decode(errors="replace").rstrip())
 
-    def _lost(self) -> None:
+    def _mark_disconnected(self) -> None:
         self.started.clear()
         self._channel = None
 
-    async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         channel = AsyncChannel(reader, writer, SchedulerToDriver, "scheduler")
 
         def handle(message: Message) -> object:
             # The connection succeeds before the scheduler accepts it. Its first message shows that it has.
             if self._channel is not channel:
-                self._channel, self._told = channel, None
-            return self._hear(message)
+                self._channel, self._sent_nodes = channel, None
+            return self._handle_message(message)
 
         try:
             await channel.serve(handle)
@@ -288,22 +286,23 @@ class SchedulerSupervisor:
             if self._channel is channel:
                 self._channel = None
 
-    def _fits(self, started: SchedulerStarted) -> bool:
-        """Return whether a scheduler is as this driver would start it."""
+    def _is_compatible(self, started: SchedulerStarted) -> bool:
+        """Return whether the scheduler has the expected port and version."""
         port = self._settings.listen.rpartition(":")[2]
         # A new scheduler runs the installed version, which can be newer than this process.
         return started.address.endswith(f":{port}") and (started.version == __version__ or not started.orphaned)
 
-    def _hear(self, message: Message) -> object:
+    def _handle_message(self, message: Message) -> object:
         match message:
-            case SchedulerStarted() if not self._fits(message):
+            case SchedulerStarted() if not self._is_compatible(message):
                 logger.warning("Stopping the scheduler: it reports another version or port")
                 if self._process is not None:
                     self._process.kill()
             case SchedulerStarted():
                 if message.orphaned:
-                    # It knows the nodes: what it is told from now on is what has changed.
-                    self._told = {}
+                    # An adopted scheduler already has nodes. A full snapshot would remove those that have not
+                    # reconnected yet.
+                    self._sent_nodes = {}
                 self.address = message.address
                 self.started.set()
                 self._on_started(message)
@@ -320,8 +319,8 @@ class SchedulerSupervisor:
         return None
 
 
-async def _line(stream: asyncio.StreamReader) -> bytes:
-    """Return the next line, or the next piece of one that is too long."""
+async def _read_line(stream: asyncio.StreamReader) -> bytes:
+    """Return the next line, or the next chunk of an overlong line."""
     try:
         return await stream.readline()
     except ValueError:

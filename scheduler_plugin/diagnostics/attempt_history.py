@@ -1,7 +1,7 @@
-"""The executions of tasks, for `mesh task`: which node ran each, from when, for how long, and what became of it.
+"""A bounded history of task attempts: node, start time, duration and outcome.
 
-A plain task that ends well within `speeds.SHORTEST` is not noted here: that would cost it more than it is worth. Where
-it was placed is known all the same (`placements`). What machines took along is in `losses`.
+To limit overhead, a task without options that succeeds within `MIN_OBSERVED_RUNTIME` is not recorded here. It appears
+only in the `PlacementHistory`.
 """
 
 from __future__ import annotations
@@ -23,179 +23,184 @@ from computemesh.scheduler_plugin.compat.task_state import get_run_id
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
-LONGEST_WHY = 300
-"""Characters that are kept of an error's text."""
+MAX_REASON_LENGTH = 300
+Value = TypeVar("Value")
 
 
 class AttemptOutcome(StrEnum):
-    """How an execution ended, or that it goes on."""
+    """The outcome of an attempt, or its state if it has not finished."""
 
     SUCCEEDED = "succeeded"
-    """Its result is the task's."""
+    """The attempt produced the task's result."""
     MATCHED = "matched"
-    """It came to the same result as the one that counts, as a quorum asks."""
+    """A quorum replica agreed with the accepted result."""
     MISMATCH = "mismatch"
-    """It came to another result than the others of its quorum."""
+    """A quorum replica disagreed with the accepted result."""
     SUPERSEDED = "superseded"
-    """Another execution of the task was first."""
+    """Another attempt finished first."""
     ERRED = "erred"
-    """It raised, or its process died."""
+    """The task raised an exception, or its process died."""
     MIGRATED = "migrated"
-    """Its process went on, on another machine."""
     CANCELLED = "cancelled"
-    """Nobody wanted the result any more."""
     LOST = "lost"
-    """It came to nothing and the task had to begin again: with its machine, or by an error that `retries=` forgives."""
+    """The task had to restart, because its node was lost or an exception was retried."""
     RUNNING = "running"
     ASSIGNED = "assigned"
-    """Its node has it, and had not begun it at its last word."""
+    """The worker had not started the attempt at its last heartbeat."""
 
 
 @dataclass(slots=True)
 class AttemptRecord:
-    """One that has ended. Times in seconds, `began` since the epoch."""
+    """A finished attempt. `start_time` is a Unix time."""
 
     key: Key
     stage: str
-    """As `jobs` names it."""
+    """See `JobTracker.get_stage_id`."""
     node: str
-    began: float
+    start_time: float
     seconds: float
-    end: AttemptOutcome
-    why: str = ""
-    """Where it raised, the error's own text: for its user and administrators alone."""
+    outcome: AttemptOutcome
+    reason: str = ""
+    """Can contain exception text, which only the task's user and administrators may read."""
     user: str = ""
-    """For whom it ran; empty: nobody is known."""
+    """Empty if unknown."""
 
 
-Value = TypeVar("Value")
-
-
-def computed(details: Mapping[str, Any]) -> tuple[float, float]:
-    """Return when a task began to compute and for how long it did, from a worker's word on its end; 0, 0: not told."""
+def get_compute_span(details: Mapping[str, Any]) -> tuple[float, float]:
+    """Return the start time and duration from a worker's completion message, or zeros if they are missing."""
     spans = [span for span in details.get("startstops") or () if span["action"] == "compute"]
     return (spans[-1]["start"], spans[-1]["stop"] - spans[-1]["start"]) if spans else (0.0, 0.0)
 
 
-def kind_of(error: str) -> str:
-    """Return the type of an error from how Python writes it: all else may tell what is its owner's alone."""
-    found = re.match(r"[\w.]+(?=\()", error)
-    return found[0] if found else "an error"
+def parse_error_type(error: str) -> str:
+    """Extract the type from an exception's repr. The arguments can contain private data."""
+    match = re.match(r"[\w.]+(?=\()", error)
+    return match[0] if match else "an error"
 
 
-def running_for(ts: TaskState, ws: WorkerState, now: float) -> float | None:
-    """Return for how long `ts` has run on worker `ws`; None where it had not begun it at its last word."""
+def estimate_runtime(ts: TaskState, ws: WorkerState, now: float) -> float | None:
+    """Return the seconds that a task has run, or None if it had not started at the worker's last heartbeat."""
     seconds = ws.executing.get(ts)
     return None if seconds is None else seconds + max(0.0, now - ws.last_seen)
 
 
 class AttemptHistory:
-    """The newest on one scheduler, as many as placements are remembered. `user_of` says for whom a task runs,
-    `stage_of` of which stage it is.
-    """
+    """The most recent attempts, with the same size limit as the placement history."""
 
     def __init__(
         self,
         scheduler: Scheduler,
-        roster: WorkerRegistry,
+        registry: WorkerRegistry,
         placements: PlacementHistory,
-        user_of: Callable[[TaskState], str],
-        stage_of: Callable[[TaskState], str],
+        get_user: Callable[[TaskState], str],
+        get_stage_id: Callable[[TaskState], str],
     ) -> None:
-        self._scheduler, self._roster, self._placements = scheduler, roster, placements
-        self._user_of, self._stage_of = user_of, stage_of
-        # All by Dask's number of the execution, oldest first.
-        self._ended: OrderedDict[int, AttemptRecord] = OrderedDict()
-        self._shadows: OrderedDict[int, float] = OrderedDict()
-        """Since when further executions of a task run."""
-        self.used: OrderedDict[int, AttemptUsage] = OrderedDict()
+        self._scheduler, self._registry, self._placements = scheduler, registry, placements
+        self._get_user, self._get_stage_id = get_user, get_stage_id
+        # All tables are keyed by Dask's run ID, oldest first.
+        self._finished: OrderedDict[int, AttemptRecord] = OrderedDict()
+        self._start_times: OrderedDict[int, float] = OrderedDict()
+        """Only for duplicate, migrated and restored attempts."""
+        self.usage: OrderedDict[int, AttemptUsage] = OrderedDict()
         self.checkpoint_times: OrderedDict[int, float] = OrderedDict()
-        """When the checkpoint was saved that it went on from; seconds since the epoch."""
+        """Unix time of the checkpoint from which an attempt resumed."""
 
-    def store(self, table: OrderedDict[int, Value], run: int, value: Value) -> None:
-        """Add to one of the tables; the oldest entry makes room."""
-        table[run] = value
-        if len(table) > 2 * self._placements.half:
+    def store(self, table: OrderedDict[int, Value], run_id: int, value: Value) -> None:
+        """Add an entry to a table, evicting the oldest one if the table is full."""
+        table[run_id] = value
+        if len(table) > 2 * self._placements.generation_size:
             table.popitem(last=False)
 
     def record_usage(self, message: object) -> None:
-        """A worker tells what executions have used."""
-        for used in decode_usage(message):
-            self.store(self.used, used.run_id, used)
+        """Store the resource usage that a worker reports."""
+        for usage in decode_usage(message):
+            self.store(self.usage, usage.run_id, usage)
 
     def record_success(self, key: Key, details: Mapping[str, Any]) -> None:
-        """`key` has its result; `details` are those of Dask's message."""
-        place = self._roster.workers.get(details.get("worker", ""))
-        if place is not None:
+        """Record a successful attempt. `details` are the arguments of Dask's transition."""
+        info = self._registry.workers.get(details.get("worker", ""))
+        if info is not None:
             ts = self._scheduler.tasks[key]
-            run = get_run_id(ts)
-            began, seconds = computed(details)
-            came = self._shadows.get(run, began)
-            if came > began:
-                # Its process began on another machine: that was another execution.
-                began, seconds = came, max(0.0, seconds - (came - began))
-            about = AttemptRecord(
-                key, self._stage_of(ts), place.name, began, seconds, AttemptOutcome.SUCCEEDED, user=self._user_of(ts)
+            run_id = get_run_id(ts)
+            start_time, seconds = get_compute_span(details)
+            arrival_time = self._start_times.get(run_id, start_time)
+            if arrival_time > start_time:
+                # The process started on another node. That time belongs to the earlier attempt.
+                start_time, seconds = arrival_time, max(0.0, seconds - (arrival_time - start_time))
+            record = AttemptRecord(
+                key,
+                self._get_stage_id(ts),
+                info.name,
+                start_time,
+                seconds,
+                AttemptOutcome.SUCCEEDED,
+                user=self._get_user(ts),
             )
-            self.store(self._ended, run, about)
+            self.store(self._finished, run_id, record)
 
-    def record_start(self, run: int) -> None:
-        """A further execution has been sent to a worker."""
-        self.store(self._shadows, run, metrics.time())
+    def record_start(self, run_id: int) -> None:
+        """Record the start of a duplicate, migrated or restored attempt."""
+        self.store(self._start_times, run_id, metrics.time())
 
-    def since(self, ts: TaskState, run: int, ws: WorkerState) -> tuple[float, float | None]:
-        """Return when an execution that goes on began, and for how long it runs; None: not begun at its last word."""
+    def get_timing(self, ts: TaskState, run_id: int, ws: WorkerState) -> tuple[float, float | None]:
+        """Return the start time and runtime of an active attempt. The runtime is None if it is only assigned."""
         now = metrics.time()
-        seconds = running_for(ts, ws, now)
+        seconds = estimate_runtime(ts, ws, now)
         if seconds is not None:
             return now - seconds, seconds
-        given = self._shadows.get(run) or self._placements.get_time(ts.key) or now
-        return given, None
+        assigned_at = self._start_times.get(run_id) or self._placements.get_time(ts.key) or now
+        return assigned_at, None
 
-    def ended(
+    def record_outcome(
         self,
         ts: TaskState,
         address: str,
-        run: int,
-        end: AttemptOutcome,
-        why: str = "",
-        spent: tuple[float, float] = (0, 0),
+        run_id: int,
+        outcome: AttemptOutcome,
+        reason: str = "",
+        span: tuple[float, float] = (0, 0),
     ) -> None:
-        """An execution has ended otherwise than as the task's result; the first word on it counts, unless that was that
-        its machine is gone.
+        """Record an attempt that did not produce the task's result. Only a `LOST` record is ever overwritten.
 
-        `spent` is when it began to compute and for how long it did, where its worker has told.
+        `span` is the start time and duration, if the worker reported them.
         """
-        place, known = self._roster.workers.get(address), self._ended.get(run)
-        if place is None or (known is not None and known.end is not AttemptOutcome.LOST):
+        info, previous = self._registry.workers.get(address), self._finished.get(run_id)
+        if info is None or (previous is not None and previous.outcome is not AttemptOutcome.LOST):
             return
-        began, seconds = spent
-        if not began:
-            began, ran = self.since(ts, run, place.worker)
-            seconds = metrics.time() - began if ran is None else ran
-        about = AttemptRecord(
-            ts.key, self._stage_of(ts), place.name, began, seconds, end, why[:LONGEST_WHY], self._user_of(ts)
+        start_time, seconds = span
+        if not start_time:
+            start_time, runtime = self.get_timing(ts, run_id, info.worker)
+            seconds = metrics.time() - start_time if runtime is None else runtime
+        record = AttemptRecord(
+            ts.key,
+            self._get_stage_id(ts),
+            info.name,
+            start_time,
+            seconds,
+            outcome,
+            reason[:MAX_REASON_LENGTH],
+            self._get_user(ts),
         )
-        self.store(self._ended, run, about)
+        self.store(self._finished, run_id, record)
 
     def record_cancellation(self, key: Key) -> None:
-        """`key` left its worker without a result: note it if nobody wanted that any more and it had begun."""
-        ts, placed = self._scheduler.tasks.get(key), self._placements.get(key)
-        place = self._roster.get_by_name(placed[0]) if placed is not None else None
-        if ts is None or ts.who_wants or ts.waiters or placed is None or place is None:
+        """Record a released task as cancelled, if it is no longer needed and may have started."""
+        ts, placement = self._scheduler.tasks.get(key), self._placements.get(key)
+        info = self._registry.get_by_name(placement[0]) if placement is not None else None
+        if ts is None or ts.who_wants or ts.waiters or placement is None or info is None:
             return
-        ws = place.worker
-        if ts in ws.executing or placed[3] >= ws.last_seen:
-            self.ended(ts, place.address, get_run_id(ts), AttemptOutcome.CANCELLED)
+        ws = info.worker
+        if ts in ws.executing or placement[3] >= ws.last_seen:
+            self.record_outcome(ts, info.address, get_run_id(ts), AttemptOutcome.CANCELLED)
 
-    def of(self, key: Key) -> Iterator[tuple[int, AttemptRecord]]:
-        """Yield what has ended of `key`, with Dask's numbers."""
-        return ((run, each) for run, each in self._ended.items() if each.key == key)
+    def for_task(self, key: Key) -> Iterator[tuple[int, AttemptRecord]]:
+        """Iterate over the run IDs and records of a task's finished attempts."""
+        return ((run_id, record) for run_id, record in self._finished.items() if record.key == key)
 
     def newest(self, count: int) -> Iterator[tuple[int, AttemptRecord]]:
-        """Yield the `count` that ended last, the newest first, with Dask's numbers."""
-        return itertools.islice(reversed(self._ended.items()), count)
+        """Iterate over the last `count` run IDs and records, newest first."""
+        return itertools.islice(reversed(self._finished.items()), count)
 
     def keys(self) -> list[Key]:
-        """Return the keys of which something has ended, some more than once."""
-        return [each.key for each in self._ended.values()]
+        """Return the task key of every record, including repetitions."""
+        return [record.key for record in self._finished.values()]

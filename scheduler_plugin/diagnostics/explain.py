@@ -1,4 +1,4 @@
-"""Says in words why a task went where it went, or why it goes nowhere."""
+"""Records and explains placement decisions for ``mesh why``."""
 
 from __future__ import annotations
 
@@ -14,9 +14,15 @@ from computemesh.placement.scoring import NodeScore
 from computemesh.protocol.codec import to_builtins
 from computemesh.scheduler_plugin.placement.resources import FreeResources, describe_shortage, try_reserve
 
+PlacementRecord = tuple[str, tuple[float, ...], float, float, int]
+"""Node, score components, penalty in seconds, Unix time, and number of workers compared.
 
-def asked_in_words(requirement: Requirement) -> str:
-    """Return what a task asks, such as ``2 GPUs with 24 GB, CUDA 12.2``."""
+This is a plain tuple because the garbage collector stops tracking tuples of atomic values.
+"""
+
+
+def format_requirement(requirement: Requirement) -> str:
+    """Format a requirement, such as ``2 GPUs with 24 GB, CUDA 12.2``."""
     parts: list[str] = []
     if requirement.cpu:
         parts.append(f"{requirement.cpu:g} core{'s' * (requirement.cpu != 1)}")
@@ -39,56 +45,56 @@ def asked_in_words(requirement: Requirement) -> str:
     return ", ".join(parts) or "nothing"
 
 
-def unschedulable_sentence(requirement: Requirement, nodes: Iterable[Node]) -> str:
-    """Return what is missing for a task that no node can run, naming the node that comes closest."""
-    needs = f"needs {asked_in_words(requirement)}"
-    lacks = [(unmet_requirements(requirement, node), node) for node in nodes]
-    if not lacks:
-        return f"{needs}; nothing is known of any node"
-    lack, best = min(
-        lacks,
-        key=lambda pair: (len(pair[0]), _distance(requirement, pair[1]), pair[1].name),
+def explain_unschedulable(requirement: Requirement, nodes: Iterable[Node]) -> str:
+    """Describe a requirement that no node meets, and name the node that comes closest."""
+    prefix = f"needs {format_requirement(requirement)}"
+    candidates = [(unmet_requirements(requirement, node), node) for node in nodes]
+    if not candidates:
+        return f"{prefix}; nothing is known of any node"
+    unmet, best = min(
+        candidates,
+        key=lambda pair: (len(pair[0]), _compute_shortfall(requirement, pair[1]), pair[1].name),
     )
-    only_gpus = all("GPU" in text for text in lack)
+    only_gpus = all("GPU" in text for text in unmet)
     if only_gpus and best.info.gpus:
-        has = f"{len(best.info.gpus)} with {format_size(max(gpu.vram for gpu in best.info.gpus))}"
-        return f"{needs}; the best node has {has} ({best.name})"
-    return f"{needs}; the best node, {best.name}, {' and '.join(lack)}"
+        available = f"{len(best.info.gpus)} with {format_size(max(gpu.vram for gpu in best.info.gpus))}"
+        return f"{prefix}; the best node has {available} ({best.name})"
+    return f"{prefix}; the best node, {best.name}, {' and '.join(unmet)}"
 
 
-def _distance(requirement: Requirement, node: Node) -> float:
-    """Return how far `node` is from the counted parts of a requirement, as the sum of missing shares."""
-    facts = node.info
-    gpu_memory = max((gpu.vram for gpu in facts.gpus), default=0)
+def _compute_shortfall(requirement: Requirement, node: Node) -> float:
+    """Return the sum of the fractions of CPU, RAM, GPUs and VRAM that the node lacks."""
+    info = node.info
+    gpu_memory = max((gpu.vram for gpu in info.gpus), default=0)
     pairs = (
-        (requirement.cpu, facts.cores),
-        (requirement.ram, facts.ram),
-        (requirement.gpu, len(facts.gpus)),
+        (requirement.cpu, info.cores),
+        (requirement.ram, info.ram),
+        (requirement.gpu, len(info.gpus)),
         (requirement.vram, gpu_memory),
     )
-    return sum(max(0.0, 1 - has / asked) for asked, has in pairs if asked)
+    return sum(max(0.0, 1 - available / required) for required, available in pairs if required)
 
 
-def parts_of(score: NodeScore | None) -> dict[str, float]:
-    """Return a score as plain rounded numbers."""
-    found: dict[str, float] = to_builtins(score) if score is not None else {}
-    return {name: round(value, 4) for name, value in found.items()}
+def score_to_dict(score: NodeScore | None) -> dict[str, float]:
+    """Return the rounded components of a score."""
+    scores: dict[str, float] = to_builtins(score) if score is not None else {}
+    return {name: round(value, 4) for name, value in scores.items()}
 
 
-def reasons_against(
-    requirement: Requirement, node: Node | None, gates: tuple[str, ...], free: FreeResources
+def get_exclusion_reasons(
+    requirement: Requirement, node: Node | None, unschedulable_reasons: tuple[str, ...], free: FreeResources
 ) -> tuple[list[str], bool]:
-    """Return why a node is not eligible now, and whether it could ever be."""
-    lacks = list(unmet_requirements(requirement, node)) if node is not None and requirement else []
+    """Return the reasons that a node cannot run a task now, and whether it could run it later."""
+    unmet = list(unmet_requirements(requirement, node)) if node is not None and requirement else []
     if node is None and requirement:
-        lacks = ["nothing is known of it"]
-    reasons = [*gates, *lacks]
-    if not lacks and requirement and try_reserve(requirement, free) is None:
+        unmet = ["nothing is known of it"]
+    reasons = [*unschedulable_reasons, *unmet]
+    if not unmet and requirement and try_reserve(requirement, free) is None:
         reasons.append(describe_shortage(requirement, free))
-    return reasons, not lacks
+    return reasons, not unmet
 
 
-def sentence(
+def explain_placement(
     key: str,
     state: str,
     requirement: Requirement,
@@ -98,17 +104,21 @@ def sentence(
     possible: bool,
     nodes: Iterable[Node],
 ) -> str:
-    """Return the answer in one sentence."""
+    """Summarize where a task was placed or why it is waiting.
+
+    `chosen` is the assigned node, if any. `eligible` and `excluded` count nodes. `possible` is whether any node could
+    meet the requirement.
+    """
     if state == "unknown":
         return f"No task {key!r} is known: it was never submitted, or nobody wants its result any more"
     if chosen:
         others = f"; {excluded} other{'s' * (excluded != 1)} could not run it" if excluded else ""
         if state == "processing":
             return f"{key} runs or waits on {chosen}{others}"
-        now = {"memory": "is done", "forgotten": "its result has been released"}.get(state, f"is {state}")
-        return f"{key} ran on {chosen} and {now}{others}"
+        status = {"memory": "is done", "forgotten": "its result has been released"}.get(state, f"is {state}")
+        return f"{key} ran on {chosen} and {status}{others}"
     if requirement and not possible:
-        missing = unschedulable_sentence(requirement, nodes)
+        missing = explain_unschedulable(requirement, nodes)
         return f"{key} is unschedulable: it {missing}. It starts when such a node joins"
     if state in ("no-worker", "queued"):
         if eligible:
@@ -119,51 +129,42 @@ def sentence(
     return f"{key} is {state}; where it was placed is not remembered"
 
 
-# Remembers where the newest tasks were placed and why, at the price of one entry in a dict for each.
-
-
-PlacementRecord = tuple[str, tuple[float, ...], float, float, int]
-"""Node, score parts, penalty in seconds, time, and how many workers were compared; a tuple of plain values, which the
-collector of garbage soon leaves alone."""
-
-
 class PlacementHistory:
-    """The newest placements by key, between half of `most` and `most`: the older half is dropped at once.
+    """The most recent placement of each task, in two generations of ``max_size / 2`` entries.
 
-    Whoever adds to `newer` calls `turn` when `half` of them are there: a call less for every task.
+    To save a call per task, the caller writes to `newer` directly, and calls `rotate` at `generation_size` entries.
     """
 
-    def __init__(self, most: int) -> None:
-        self.half = max(1, most // 2)
+    def __init__(self, max_size: int) -> None:
+        self.generation_size = max(1, max_size // 2)
         self.newer: dict[Key, PlacementRecord] = {}
         self._older: dict[Key, PlacementRecord] = {}
 
-    def turn(self) -> None:
-        """Drop the older half; the newer one is the older from now on."""
+    def rotate(self) -> None:
+        """Discard the older generation and start a new one."""
         self._older, self.newer = self.newer, {}
 
     def get(self, key: Key) -> PlacementRecord | None:
-        """Return the newest placement of `key`, None when it is not remembered."""
-        found = self.newer.get(key)
-        return found if found is not None else self._older.get(key)
+        """Return the last recorded placement of a task."""
+        placement = self.newer.get(key)
+        return placement if placement is not None else self._older.get(key)
 
     def get_time(self, key: Key) -> float | None:
-        """Return when `key` was placed, in seconds since the epoch; None when it is not remembered."""
-        found = self.get(key)
-        return found[3] if found is not None else None
+        """Return the Unix time of the last recorded placement of a task."""
+        placement = self.get(key)
+        return placement[3] if placement is not None else None
 
     def newest(self, count: int) -> list[tuple[Key, PlacementRecord]]:
-        """Return the `count` newest, the newest first."""
-        return list(itertools.islice(self._backwards(), count))
+        """Return the last `count` placements, newest first."""
+        return list(itertools.islice(self._iter_newest(), count))
 
     def __iter__(self) -> Iterator[Key]:
         """Iterate over the keys, newest first."""
-        return (key for key, _ in self._backwards())
+        return (key for key, _ in self._iter_newest())
 
     def __len__(self) -> int:
-        """Return how many keys are remembered."""
         return len(self.newer.keys() | self._older.keys())
 
-    def _backwards(self) -> Iterator[tuple[Key, PlacementRecord]]:
+    def _iter_newest(self) -> Iterator[tuple[Key, PlacementRecord]]:
         yield from reversed(self.newer.items())
-        yield from ((key, placed) for key, placed in reversed(self._older.items()) if key not in self.newer)
+        yield from ((key, placement) for key, placement in reversed(self._older.items()) if key not in self.newer)

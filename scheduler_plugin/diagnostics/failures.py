@@ -1,15 +1,10 @@
-"""Executions that came to nothing: which task, where, why, how much time was lost, and where the task went on or that
-it failed.
+"""A log of failed attempts, with their cause, time lost and recovery.
 
-Everybody may read this, so of an error only its type is told.
+All users can read the log, so it contains exception types but no exception messages.
 
-**Time lost** is the run time that has to be run again: from when the execution began until it was given up, less what
-a checkpoint brings over. A worker that dies says nothing more, so what its tasks had run at its last word (a heartbeat
-is some seconds old at most) and the silence since then are counted; what began after that word counts from when it was
-given to the worker, at most since the word. A task that runs elsewhere too loses nothing. While a machine is frozen its
-tasks do not run. Tasks that only queued there have lost nothing, and are not here.
-
-What becomes of the task is told beside it: where it went on, and after how many seconds.
+*Time lost* is the runtime that must be repeated: the attempt's runtime minus the part that a checkpoint preserved. For
+a lost worker, the runtime is estimated from its last heartbeat. A task with a running duplicate loses no time. Tasks
+that were only queued on the worker are not logged.
 """
 
 from __future__ import annotations
@@ -27,43 +22,46 @@ from distributed.scheduler import Scheduler, TaskState, WorkerState
 from computemesh.models.node import HarvestState, Health, Node
 from computemesh.scheduler_plugin.compat.adapter import WorkerMessage
 from computemesh.scheduler_plugin.compat.task_state import get_run_id, get_worker
-from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome, computed, kind_of
+from computemesh.scheduler_plugin.diagnostics.attempt_history import (
+    AttemptHistory,
+    AttemptOutcome,
+    get_compute_span,
+    parse_error_type,
+)
 from computemesh.scheduler_plugin.hooks import Hook
 
-REMEMBERED = 10_000
-"""Newest losses that are kept."""
-NAMED = 20
-"""Most tasks that one event of the journal names."""
-FAILED = "the task failed"
-"""How those went on that did not."""
+MAX_FAILURES = 10_000
+MAX_TASKS_PER_EVENT = 20
+TASK_FAILED = "the task failed"
+"""The value of `FailedAttempt.recovery` if the task is not retried."""
 
 
 @dataclass(slots=True)
 class FailedAttempt:
-    """One execution that came to nothing."""
+    """An entry of the failure log. The field names are also JSON keys."""
 
     key: str
     prefix: str
     node: str
     time: float
-    """Seconds since the epoch."""
+    """Unix time of the failure."""
     cause: str
     seconds: float
-    """Time lost, as this module defines it."""
+    """Time lost."""
     recovery_node: str = ""
-    """Where the task went on; empty while it has not."""
+    """The node on which the task continued. Empty until it does."""
     recovery_delay: float = 0.0
-    """Seconds until it did."""
+    """Seconds between the failure and the recovery."""
     recovery: str = ""
-    """How it went on, or ended, in words; empty while it has not."""
+    """Description of the recovery. Empty while it is pending."""
     runtime: float = 0.0
-    """Seconds that the execution had run."""
+    """Seconds that the attempt had run."""
     run: int = -1
-    """Dask's number of the execution."""
+    """Dask's run ID."""
 
 
-def cause_of(node: Node | None, expected: bool) -> str:
-    """Return in words why a node's worker went; `expected` says that it left in order."""
+def describe_worker_loss(node: Node | None, expected: bool) -> str:
+    """Return the reason that a worker was removed. `expected` is True for a graceful shutdown."""
     if node is not None and node.harvest is not HarvestState.AVAILABLE:
         return "its owner took the machine back"
     if node is not None and node.health is not Health.ALIVE:
@@ -71,201 +69,226 @@ def cause_of(node: Node | None, expected: bool) -> str:
     return "its machine left the mesh" if expected else "its worker died"
 
 
-def seconds_run(
+def estimate_runtimes(
     processing: Iterable[tuple[TaskState, float]],
     executing: Mapping[TaskState, float],
-    silence: float,
+    heartbeat_age: float,
     threads: int,
     now: float,
 ) -> dict[TaskState, float]:
-    """Return for how long each task of a worker has run that the worker had begun.
+    """Estimate the runtime, in seconds, of each task that a worker has started.
 
-    Args:
-        processing: its tasks, best priority first, and when each was given to it.
-        executing: seconds that each had run at the worker's last word.
-        silence: seconds since that.
-        threads: how many it runs at once.
-        now: in the clock of `processing`.
+    Parameters
+    ----------
+    processing
+        The worker's tasks with their assignment times, highest priority first.
+    executing
+        The runtimes in the last heartbeat.
+    heartbeat_age
+        Seconds since that heartbeat.
+    threads
+        The number of worker threads.
+    now
+        The current time, on the same clock as the assignment times.
     """
-    found = {ts: seconds + silence for ts, seconds in executing.items()}
-    for ts, given in processing:
-        # What it had a thread for it has begun since.
-        if ts not in found and len(found) < threads:
-            found[ts] = min(now - given, silence)
-    return found
+    runtimes = {ts: seconds + heartbeat_age for ts, seconds in executing.items()}
+    for ts, assigned_at in processing:
+        # Assume that each free thread has started a task since the heartbeat.
+        if ts not in runtimes and len(runtimes) < threads:
+            runtimes[ts] = min(now - assigned_at, heartbeat_age)
+    return runtimes
 
 
 class FailureLog:
-    """The losses on one scheduler. `given` says when a task was given to its worker, None when that is not known."""
+    """Records failed attempts, and reports them as events."""
 
     def __init__(
         self,
         scheduler: Scheduler,
-        given: Callable[[Key], float | None],
+        get_assignment_time: Callable[[Key], float | None],
         report: Callable[[str, str, str, dict[str, Any]], None],
-        executions: AttemptHistory,
+        attempts: AttemptHistory,
     ) -> None:
-        self._scheduler, self._given, self._report, self._executions = scheduler, given, report, executions
-        self._all: deque[FailedAttempt] = deque(maxlen=REMEMBERED)
+        self._scheduler, self._get_assignment_time, self._report, self._attempts = (
+            scheduler,
+            get_assignment_time,
+            report,
+            attempts,
+        )
+        self._failures: deque[FailedAttempt] = deque(maxlen=MAX_FAILURES)
         self.unrecovered: dict[Key, FailedAttempt] = {}
-        """By key, those whose task has not gone on yet."""
-        self._raised: list[FailedAttempt] = []
-        self._went_on: list[FailedAttempt] = []
-        """What `look` has to report."""
+        """Failures whose task has not continued yet."""
+        self._unreported_errors: list[FailedAttempt] = []
+        self._unreported_recoveries: list[FailedAttempt] = []
         self.attempt_erred: Hook[int] = Hook()
-        """Told Dask's number of each execution that raised."""
+        """Called with the run ID of each attempt that raised an exception."""
         self.task_retried: Hook[Key] = Hook()
-        """Told of each task that raised and runs again."""
+        """Called for each task that is retried after an exception."""
 
     def newest(self, count: int) -> list[dict[str, Any]]:
-        """Return the newest `count`, oldest first."""
-        return [asdict(loss) for loss in list(self._all)[-count:]] if count > 0 else []
+        """Return the last `count` failures as JSON data, oldest first."""
+        return [asdict(failure) for failure in list(self._failures)[-count:]] if count > 0 else []
 
-    def in_words(self, key: Key) -> str:
-        """Return where the task `key` had begun in vain, and why; empty when it had not."""
-        return ", then ".join(f"{loss.seconds:.1f} s lost on {loss.node} ({loss.cause})" for loss in self.of(key))
+    def describe(self, key: Key) -> str:
+        """Summarize the failed attempts of a task. Return an empty string if it has none."""
+        return ", then ".join(
+            f"{failure.seconds:.1f} s lost on {failure.node} ({failure.cause})" for failure in self.for_task(key)
+        )
 
-    def of(self, key: Key) -> list[FailedAttempt]:
-        """Return those of the task `key` after which it was to begin again, oldest first."""
-        return [loss for loss in self._all if loss.key == str(key) and loss.recovery != FAILED]
+    def for_task(self, key: Key) -> list[FailedAttempt]:
+        """Return the failures of a task, oldest first, without an exception that ended the task."""
+        return [failure for failure in self._failures if failure.key == str(key) and failure.recovery != TASK_FAILED]
 
     def keys(self) -> list[str]:
-        """Return the keys of all that are remembered, some more than once."""
-        return [loss.key for loss in self._all]
+        """Return the task key of every entry, including repetitions."""
+        return [failure.key for failure in self._failures]
 
-    def begun(self, worker: WorkerState) -> dict[TaskState, float]:
-        """Return for how long the tasks of a worker that is about to go have run."""
+    def get_runtimes(self, worker: WorkerState) -> dict[TaskState, float]:
+        """Estimate the runtimes of the tasks on a departing worker."""
         now = metrics.time()
-        given = [(ts, when) for ts in worker.processing if (when := self._given(ts.key)) is not None]
-        # Tasks that were submitted shortly after each other may have the same priority; the first to come is first.
-        given.sort(key=lambda pair: (pair[0].priority, pair[1]))
+        assignments = [
+            (ts, assigned_at)
+            for ts in worker.processing
+            if (assigned_at := self._get_assignment_time(ts.key)) is not None
+        ]
+        # Tasks submitted in quick succession can have equal priority. They start in order of assignment.
+        assignments.sort(key=lambda pair: (pair[0].priority, pair[1]))
         executing = {ts: seconds for ts, seconds in worker.executing.items() if ts in worker.processing}
-        return seconds_run(given, executing, max(0.0, now - worker.last_seen), worker.nthreads, now)
+        return estimate_runtimes(assignments, executing, max(0.0, now - worker.last_seen), worker.nthreads, now)
 
-    def add(self, node: str, cause: str, worker: WorkerState, duplicated: Iterable[tuple[TaskState, int]]) -> None:
+    def record_worker_loss(
+        self, node: str, cause: str, worker: WorkerState, duplicated: Iterable[tuple[TaskState, int]]
+    ) -> None:
         """Record the attempts of a departing worker. `duplicated` lists, with run IDs, those running elsewhere."""
-        now, begun = metrics.time(), self.begun(worker)
-        for ts, run in duplicated:
-            self._goes_on_beside(ts, run, node, cause, now)
-        if not begun:
+        now, runtimes = metrics.time(), self.get_runtimes(worker)
+        for ts, run_id in duplicated:
+            self._record_duplicate_takeover(ts, run_id, node, cause, now)
+        if not runtimes:
             return
-        lost = [_loss(ts, node, now, cause, ran) for ts, ran in begun.items()]
-        for ts in begun:
-            self._executions.ended(ts, worker.address, get_run_id(ts), AttemptOutcome.LOST)
-        self.unrecovered.update(zip((ts.key for ts in begun), lost, strict=True))
-        self._all.extend(lost)
-        seconds = sum(loss.seconds for loss in lost)
-        text = f"{_tasks(lost)} of {node} had to begin again, {seconds:.1f} s of work lost: {cause}"
-        self._report("tasks-lost", text, node, _named(lost))
+        failures = [_create_failure(ts, node, now, cause, runtime) for ts, runtime in runtimes.items()]
+        for ts in runtimes:
+            self._attempts.record_outcome(ts, worker.address, get_run_id(ts), AttemptOutcome.LOST)
+        self.unrecovered.update(zip((ts.key for ts in runtimes), failures, strict=True))
+        self._failures.extend(failures)
+        seconds = sum(failure.seconds for failure in failures)
+        text = f"{_format_count(failures)} of {node} had to begin again, {seconds:.1f} s of work lost: {cause}"
+        self._report("tasks-lost", text, node, _build_event_data(failures))
 
-    def _goes_on_beside(self, ts: TaskState, run: int, node: str, cause: str, now: float) -> None:
-        loss = _loss(ts, node, now, cause, 0.0, run)
-        loss.recovery_node, loss.recovery = str(get_worker(ts).name), "ran there too"
-        self._all.append(loss)
-        self._went_on.append(loss)
+    def _record_duplicate_takeover(self, ts: TaskState, run_id: int, node: str, cause: str, now: float) -> None:
+        failure = _create_failure(ts, node, now, cause, 0.0, run_id)
+        failure.recovery_node, failure.recovery = str(get_worker(ts).name), "ran there too"
+        self._failures.append(failure)
+        self._unreported_recoveries.append(failure)
 
     def record_error(self, message: WorkerMessage) -> None:
         """Record a ``task-erred`` message. Dask does not notify plugins of an error that it retries."""
-        key, worker, run = message["key"], message["worker"], message["run_id"]
+        key, worker, run_id = message["key"], message["worker"], message["run_id"]
         ts, ws = self._scheduler.tasks.get(key), self._scheduler.workers.get(worker)
-        if ws is None or ts is None or ts.state != "processing" or ts.run_id != run:
+        if ws is None or ts is None or ts.state != "processing" or ts.run_id != run_id:
             return
-        spent, text = computed(message), str(message.get("exception_text", ""))
-        self._executions.ended(
-            ts, worker, run, AttemptOutcome.LOST if ts.retries else AttemptOutcome.ERRED, text, spent
+        span, text = get_compute_span(message), str(message.get("exception_text", ""))
+        self._attempts.record_outcome(
+            ts, worker, run_id, AttemptOutcome.LOST if ts.retries else AttemptOutcome.ERRED, text, span
         )
-        self.attempt_erred(run)
-        loss = _loss(ts, str(ws.name), metrics.time(), f"it raised {kind_of(text)}", spent[1])
-        self._all.append(loss)
+        self.attempt_erred(run_id)
+        failure = _create_failure(ts, str(ws.name), metrics.time(), f"it raised {parse_error_type(text)}", span[1])
+        self._failures.append(failure)
         if not ts.retries:
-            loss.recovery = FAILED
+            failure.recovery = TASK_FAILED
             return
-        self._raised.append(loss)
-        self.unrecovered[key] = loss
+        self._unreported_errors.append(failure)
+        self.unrecovered[key] = failure
         self.task_retried(key)
 
     def flush_events(self) -> None:
-        """Called once a second: report what raised and runs again, and what went on after its machine had gone."""
-        raised, self._raised = self._raised, []
-        for node, losses in _by_node(raised).items():
-            seconds = sum(loss.seconds for loss in losses)
-            text = f"{_tasks(losses)} raised on {node} and had to begin again, {seconds:.1f} s of work lost"
-            self._report("tasks-lost", f"{text}: {losses[0].cause}", node, _named(losses))
-        went_on, self._went_on = self._went_on, []
-        for node, losses in _by_node(went_on).items():
-            places = ", ".join(sorted({loss.recovery_node for loss in losses}))
-            delay = max(loss.recovery_delay for loss in losses)
-            text = f"{_tasks(losses)} of {node} went on at {places} within {delay:.1f} s"
-            self._report("tasks-rescheduled", text, node, _named(losses))
+        """Report new retries and recoveries, with one event per node. Called every second."""
+        errors, self._unreported_errors = self._unreported_errors, []
+        for node, failures in _group_by_node(errors).items():
+            seconds = sum(failure.seconds for failure in failures)
+            text = f"{_format_count(failures)} raised on {node} and had to begin again, {seconds:.1f} s of work lost"
+            self._report("tasks-lost", f"{text}: {failures[0].cause}", node, _build_event_data(failures))
+        recoveries, self._unreported_recoveries = self._unreported_recoveries, []
+        for node, failures in _group_by_node(recoveries).items():
+            targets = ", ".join(sorted({failure.recovery_node for failure in failures}))
+            delay = max(failure.recovery_delay for failure in failures)
+            text = f"{_format_count(failures)} of {node} went on at {targets} within {delay:.1f} s"
+            self._report("tasks-rescheduled", text, node, _build_event_data(failures))
 
-    def amend(self, node: str, cause: str, keys: Iterable[Key]) -> None:
-        """The reason for which `node` lost these tasks has shown."""
-        wanted = set(map(str, keys))
-        for loss in reversed(self._all):
-            if loss.node == node and loss.key in wanted:
-                loss.cause = cause
-                wanted.discard(loss.key)
-            if not wanted:
+    def update_cause(self, node: str, cause: str, keys: Iterable[Key]) -> None:
+        """Correct the cause of the most recent failure of each task on `node`."""
+        remaining = set(map(str, keys))
+        for failure in reversed(self._failures):
+            if failure.node == node and failure.key in remaining:
+                failure.cause = cause
+                remaining.discard(failure.key)
+            if not remaining:
                 return
 
     def on_transition(self, key: Key, finish: str) -> None:
-        """A task that was lost went to `finish`: to another worker, or nowhere any more."""
+        """Record the recovery or the end of a task in `unrecovered`."""
         if finish == "processing":
-            loss, ts = self.unrecovered.pop(key), self._scheduler.tasks[key]
-            loss.recovery_node, loss.recovery_delay = str(get_worker(ts).name), round(metrics.time() - loss.time, 3)
-            loss.recovery = "began again"
-            self._went_on.append(loss)
+            failure, ts = self.unrecovered.pop(key), self._scheduler.tasks[key]
+            failure.recovery_node, failure.recovery_delay = (
+                str(get_worker(ts).name),
+                round(metrics.time() - failure.time, 3),
+            )
+            failure.recovery = "began again"
+            self._unreported_recoveries.append(failure)
         elif finish == "memory":
-            _ended_well(self.unrecovered.pop(key), self._scheduler.tasks[key])
+            _record_reattached_result(self.unrecovered.pop(key), self._scheduler.tasks[key])
         elif finish in ("forgotten", "erred"):
             self.unrecovered.pop(key).recovery = (
                 "nobody wanted it any more" if finish == "forgotten" else "the task was given up"
             )
 
-    def goes_on(self, key: Key, node: str) -> None:
-        """The machine that was given up with `key` is back, and the task still runs there."""
-        for loss in reversed(self.of(key)):
-            if loss.node == node:
-                self.unrecovered[key] = loss
+    def record_reattachment(self, key: Key, node: str) -> None:
+        """Reopen a failure because its node has reconnected and still runs the task."""
+        for failure in reversed(self.for_task(key)):
+            if failure.node == node:
+                self.unrecovered[key] = failure
                 return
 
-    def record_resume(self, key: Key, lost: float, what: str) -> float:
-        """`key` goes on from `what`, which was made `lost` seconds before it was given up; return the time lost."""
-        loss = next((loss for loss in reversed(self._all) if loss.key == str(key)), None)
-        if loss is None:
-            return lost
-        loss.recovery, loss.seconds = f"went on from {what}", round(min(lost, loss.runtime), 3)
-        return loss.seconds
+    def record_resume(self, key: Key, time_lost: float, source: str) -> float:
+        """Record that a task resumed from `source`, such as "a checkpoint". Return the time lost, in seconds."""
+        failure = next((failure for failure in reversed(self._failures) if failure.key == str(key)), None)
+        if failure is None:
+            return time_lost
+        failure.recovery, failure.seconds = f"went on from {source}", round(min(time_lost, failure.runtime), 3)
+        return failure.seconds
 
 
-def _loss(ts: TaskState, node: str, now: float, cause: str, ran: float, run: int | None = None) -> FailedAttempt:
-    ran = round(ran, 3)
-    number = get_run_id(ts) if run is None else run
-    return FailedAttempt(str(ts.key), key_split(ts.key), node, now, cause, ran, runtime=ran, run=number)
+def _create_failure(
+    ts: TaskState, node: str, now: float, cause: str, runtime: float, run_id: int | None = None
+) -> FailedAttempt:
+    runtime = round(runtime, 3)
+    attempt_id = get_run_id(ts) if run_id is None else run_id
+    return FailedAttempt(str(ts.key), key_split(ts.key), node, now, cause, runtime, runtime=runtime, run=attempt_id)
 
 
-def _ended_well(loss: FailedAttempt, ts: TaskState) -> None:
-    """`ts` has its result while it still ran on the machine that had been given up, too: nothing is lost if it is that
-    one's."""
-    if loss.node in {str(ws.name) for ws in ts.who_has or ()}:
-        loss.recovery_node, loss.recovery, loss.seconds = loss.node, "ended there when its machine was back", 0.0
+def _record_reattached_result(failure: FailedAttempt, ts: TaskState) -> None:
+    """Clear the time lost if the reconnected node produced the result."""
+    if failure.node in {str(ws.name) for ws in ts.who_has or ()}:
+        failure.recovery_node, failure.recovery, failure.seconds = (
+            failure.node,
+            "ended there when its machine was back",
+            0.0,
+        )
 
 
-def _tasks(losses: list[FailedAttempt]) -> str:
-    return f"{len(losses)} task{'s' * (len(losses) != 1)}"
+def _format_count(failures: list[FailedAttempt]) -> str:
+    return f"{len(failures)} task{'s' * (len(failures) != 1)}"
 
 
-def _by_node(losses: Iterable[FailedAttempt]) -> dict[str, list[FailedAttempt]]:
-    found: dict[str, list[FailedAttempt]] = {}
-    for loss in losses:
-        found.setdefault(loss.node, []).append(loss)
-    return found
+def _group_by_node(failures: Iterable[FailedAttempt]) -> dict[str, list[FailedAttempt]]:
+    groups: dict[str, list[FailedAttempt]] = {}
+    for failure in failures:
+        groups.setdefault(failure.node, []).append(failure)
+    return groups
 
 
-def _named(losses: list[FailedAttempt]) -> dict[str, Any]:
-    """Return what an event tells of losses beside its text."""
+def _build_event_data(failures: list[FailedAttempt]) -> dict[str, Any]:
     return {
-        "tasks": [loss.key for loss in losses[:NAMED]],
-        "attempts": [asdict(loss) for loss in losses[:NAMED]],
-        "seconds": round(sum(loss.seconds for loss in losses), 3),
+        "tasks": [failure.key for failure in failures[:MAX_TASKS_PER_EVENT]],
+        "attempts": [asdict(failure) for failure in failures[:MAX_TASKS_PER_EVENT]],
+        "seconds": round(sum(failure.seconds for failure in failures), 3),
     }

@@ -1,4 +1,4 @@
-"""What is kept of tasks that were placed or have run: where and why, for `mesh why`, and how fast, for estimates."""
+"""Records task placements for ``mesh why``, and runtimes for the speed model."""
 
 from __future__ import annotations
 
@@ -16,74 +16,63 @@ from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME, SpeedModel
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
-PUT_TOGETHER = 1.0
-"""Seconds under which a task of a loop's series may be several items, now more, now fewer: no measure of a node."""
+MIN_CHUNK_RUNTIME = 1.0
+"""Loop chunks shorter than this many seconds vary in size, so their runtime does not indicate a node's speed."""
 
 
 class TaskObserver:
-    """Notes placements and learns from run times."""
+    """Updates the placement history and the speed model."""
 
     def __init__(
         self,
         scheduler: Scheduler,
-        roster: WorkerRegistry,
+        registry: WorkerRegistry,
         speeds: SpeedModel,
-        decisions: PlacementPolicy,
+        policy: PlacementPolicy,
         placements: PlacementHistory,
     ) -> None:
-        self._scheduler, self._roster, self._speeds, self._decisions = (
-            scheduler,
-            roster,
-            speeds,
-            decisions,
-        )
-        self._places, self._tasks = roster.workers, scheduler.tasks
+        self._registry, self._speeds, self._policy = registry, speeds, policy
+        self._workers, self._tasks = registry.workers, scheduler.tasks
         self._placements = placements
-        self._learned = False
+        self._speeds_changed = False
         self.runtime_observed: Hook[str, float] = Hook()
-        """Told the run time of each task that is not short."""
+        """Called with the task prefix and the runtime of each task that is long enough to measure."""
 
     def record_placement(self, key: Key) -> None:
-        """`key` was just given to a worker."""
+        """Record that a task was just assigned to a worker."""
         ws = self._tasks[key].processing_on
-        place = self._places.get(ws.address) if ws is not None else None
-        if place is not None:
+        info = self._workers.get(ws.address) if ws is not None else None
+        if info is not None:
             newer = self._placements.newer
-            newer[key] = (
-                place.name,
-                place.score_values,
-                place.penalty,
-                metrics.time(),
-                self._decisions.candidate_count,
-            )
-            if len(newer) >= self._placements.half:
-                self._placements.turn()
+            newer[key] = (info.name, info.score_values, info.penalty, metrics.time(), self._policy.candidate_count)
+            if len(newer) >= self._placements.generation_size:
+                self._placements.rotate()
 
     def record_runtime(self, key: Key, details: dict[str, Any]) -> float:
-        """`key` has ended well; `details` are those of Dask's message. Return for how many seconds it ran."""
+        """Record and return the runtime of a successful task. `details` are the arguments of Dask's transition."""
         seconds = 0.0
         for startstop in details.get("startstops") or ():
             if startstop["action"] == "compute":
                 seconds += startstop["stop"] - startstop["start"]
         if seconds < MIN_OBSERVED_RUNTIME:
             return seconds
-        place = self._places.get(details.get("worker", ""))
-        if place is None:
+        info = self._workers.get(details.get("worker", ""))
+        if info is None:
             return seconds
         ts = self._tasks[key]
-        if seconds < PUT_TOGETHER and ts.annotations and REUSE_GROUP_ANNOTATION in ts.annotations:
+        if seconds < MIN_CHUNK_RUNTIME and ts.annotations and REUSE_GROUP_ANNOTATION in ts.annotations:
             return seconds
         prefix = ts.prefix
-        self._speeds.observe(prefix.name, place.name, seconds)
+        self._speeds.observe(prefix.name, info.name, seconds)
         self.runtime_observed(prefix.name, seconds)
-        self._learned = True
-        if self._roster.heterogeneous:
-            # Dask's mean follows whichever node ran last; this one has the nodes' speeds taken out.
-            task_state.set_expected_duration(ts, self._speeds.work[prefix.name].value / self._roster.mean_speed)
+        self._speeds_changed = True
+        if self._registry.heterogeneous:
+            # Dask's average is biased toward the node that finished last. This estimate is normalized by node speed.
+            task_state.set_expected_duration(ts, self._speeds.work[prefix.name].value / self._registry.mean_speed)
         return seconds
 
     def update_speeds(self) -> None:
-        """Let what was learned count; called once a second, since it compares all nodes."""
-        if self._learned:
-            self._learned = False
-            self._roster.update_speeds()
+        """Apply new observations. This compares all nodes, so it is called only once per second."""
+        if self._speeds_changed:
+            self._speeds_changed = False
+            self._registry.update_speeds()

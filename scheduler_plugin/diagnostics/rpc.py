@@ -1,4 +1,4 @@
-"""What may be asked of the scheduler: why a task is where it is, the nodes, and signals to running capsules."""
+"""Scheduler RPC handlers that describe nodes and placements, and that signal task processes."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.diagnostics.explain import (
     PlacementHistory,
     PlacementRecord,
-    asked_in_words,
-    parts_of,
-    reasons_against,
-    sentence,
-    unschedulable_sentence,
+    explain_placement,
+    explain_unschedulable,
+    format_requirement,
+    get_exclusion_reasons,
+    score_to_dict,
 )
 from computemesh.scheduler_plugin.diagnostics.failures import FailureLog
 from computemesh.scheduler_plugin.hooks import Hook
@@ -41,122 +41,128 @@ SIGNALS = ("interrupt", "kill")
 
 
 class SchedulerQueries:
-    """Scheduler handlers ``mesh_why``, ``mesh_nodes``, ``mesh_tasks`` and ``mesh_capsule_signal``."""
+    """Handles queries from clients and from the driver."""
 
     def __init__(
         self,
         adapter: SchedulerAdapter,
-        roster: WorkerRegistry,
-        needs: ConstraintIndex,
+        registry: WorkerRegistry,
+        constraints: ConstraintIndex,
         placements: PlacementHistory,
-        losses: FailureLog,
+        failures: FailureLog,
     ) -> None:
-        self._scheduler, self._roster, self._needs = adapter.scheduler, roster, needs
-        self._placements, self._losses = placements, losses
+        self._scheduler, self._registry, self._constraints = adapter.scheduler, registry, constraints
+        self._placements, self._failures = placements, failures
         self.before_signal: Hook[Key] = Hook()
-        """Told of each task that is about to be signalled."""
+        """Called for each task before a signal is sent to it."""
         adapter.add_handlers(
             {
-                "mesh_why": self.why,
+                "mesh_why": self.explain,
                 "mesh_nodes": self.nodes,
                 "mesh_tasks": self.tasks,
                 "mesh_capsule_signal": self.signal_tasks,
-                "mesh_delegate": _no_rights,  # `DelegationHandler` replaces this if there is a driver.
+                "mesh_delegate": _reject_delegation,  # `DelegationHandler` replaces this if there is a driver.
             }
         )
 
     def metrics(self) -> str:
-        """Return Dask's own metrics for Prometheus."""
+        """Return Dask's metrics in Prometheus format."""
         return render_dask_metrics(self._scheduler)
 
     def placements(self, count: int) -> list[dict[str, Any]]:
-        """Return the newest `count` placements that are remembered, oldest first."""
-        found = [
-            {"key": str(key), "prefix": key_split(key), "node": node, "time": when}
-            for key, (node, _, _, when, _) in self._placements.newest(count)
+        """Return the last `count` placements, oldest first."""
+        rows = [
+            {"key": str(key), "prefix": key_split(key), "node": node, "time": timestamp}
+            for key, (node, _, _, timestamp, _) in self._placements.newest(count)
         ]
-        return found[::-1]
+        return rows[::-1]
 
-    def why(self, key: Key) -> dict[str, Any]:
-        """Explain one task's placement; see `sentence` in the answer first."""
-        key = self.known(key)
+    def explain(self, key: Key) -> dict[str, Any]:
+        """Explain the placement of a task. The ``message`` field summarizes the result."""
+        key = self.parse_key(key)
         ts = self._scheduler.tasks.get(key)
-        placed = self._placements.get(key)
-        state = ts.state if ts is not None else ("forgotten" if placed is not None else "unknown")
-        need = self._needs.by_key.get(key)
-        if isinstance(need, BlockedTask):
-            text = f"{key} {need}"
+        placement = self._placements.get(key)
+        state = ts.state if ts is not None else ("forgotten" if placement is not None else "unknown")
+        constraint = self._constraints.by_key.get(key)
+        if isinstance(constraint, BlockedTask):
+            text = f"{key} {constraint}"
             return {"key": str(key), "state": state, "requirement": {}, "chosen": None, "eligible": [],
                     "excluded": [], "message": text}  # fmt: skip
-        requirement = need.options.requirement if need is not None else None
-        eligible, excluded, possible = self._candidates(need)
+        requirement = constraint.options.requirement if constraint is not None else None
+        eligible, excluded, possible = self._classify_nodes(constraint)
         progress = describe_progress(ts)
-        more = "; ".join(filter(None, (progress, self._losses.in_words(key))))
+        details = "; ".join(filter(None, (progress, self._failures.describe(key))))
         return {
             "key": str(key),
             "state": state,
             "progress": progress,
-            "requirement": need.options.to_display_dict() if need is not None else {},
-            "chosen": None if placed is None else _chosen(placed),
+            "requirement": constraint.options.to_display_dict() if constraint is not None else {},
+            "chosen": None if placement is None else _describe_placement(placement),
             "eligible": eligible,
             "excluded": excluded,
-            "message": sentence(
+            "message": explain_placement(
                 str(key),
                 state,
                 requirement or NO_REQUIREMENT,
-                placed[0] if placed is not None and state not in ("no-worker", "queued", "waiting") else "",
+                placement[0] if placement is not None and state not in ("no-worker", "queued", "waiting") else "",
                 len(eligible),
                 len(excluded),
                 possible,
-                self._roster.nodes.values(),
+                self._registry.nodes.values(),
             )
-            + (f"; {more}" if more else ""),
+            + (f"; {details}" if details else ""),
         }
 
-    def known(self, key: Key) -> Key:
-        """A person types a key as text; Dask's may be a tuple."""
+    def parse_key(self, key: Key) -> Key:
+        """Convert a key from JSON or the command line to a Dask key, which can be a tuple."""
         if isinstance(key, list):
             key = tuple(key)
         if key in self._scheduler.tasks or not (isinstance(key, str) and key.startswith("(")):
             return key
         try:
-            read: Key = ast.literal_eval(key)
-            hash(read)
+            parsed: Key = ast.literal_eval(key)
+            hash(parsed)
         except (ValueError, SyntaxError, TypeError):
             return key
-        return read
+        return parsed
 
-    def _candidates(self, need: ConstraintClass | None) -> tuple[list[dict[str, Any]], list[dict[str, Any]], bool]:
-        requirement = need.options.requirement if need is not None else NO_REQUIREMENT
+    def _classify_nodes(
+        self, constraint: ConstraintClass | None
+    ) -> tuple[list[dict[str, Any]], list[dict[str, Any]], bool]:
+        requirement = constraint.options.requirement if constraint is not None else NO_REQUIREMENT
         eligible: list[tuple[float, dict[str, Any]]] = []
         excluded: list[dict[str, Any]] = []
         possible = False
-        for place in self._roster.workers.values():
-            reasons, could = reasons_against(requirement, place.node, place.unschedulable_reasons, place.free)
-            if terms := check_allowlist(need, place.node):
-                reasons.append(terms)
-                could = False
-            if need is not None and place.worker not in self._needs.get_eligible_workers(need) and could:
+        for info in self._registry.workers.values():
+            reasons, capable = get_exclusion_reasons(requirement, info.node, info.unschedulable_reasons, info.free)
+            if violation := check_allowlist(constraint, info.node):
+                reasons.append(violation)
+                capable = False
+            if (
+                constraint is not None
+                and info.worker not in self._constraints.get_eligible_workers(constraint)
+                and capable
+            ):
                 reasons.append("has no capsules")
-                could = False
-            possible = possible or could
-            if not reasons and place.worker.status.name != "running":
-                reasons.append(f"its worker is {place.worker.status.name}")
+                capable = False
+            possible = possible or capable
+            if not reasons and info.worker.status.name != "running":
+                reasons.append(f"its worker is {info.worker.status.name}")
             if reasons:
-                excluded.append({"node": place.name, "reasons": reasons})
+                excluded.append({"node": info.name, "reasons": reasons})
             else:
-                order = place.score.order if place.score is not None else 1.0
-                about = {
-                    "node": place.name,
-                    "weighted_score": round(order, 4),
-                    "scores": parts_of(place.score),
+                weighted_score = info.score.order if info.score is not None else 1.0
+                row = {
+                    "node": info.name,
+                    "weighted_score": round(weighted_score, 4),
+                    "scores": score_to_dict(info.score),
                 }
-                eligible.append((-order, {**about, "penalty": round(place.penalty, 4)}))
-        standing = {place.name for place in self._roster.workers.values()}
+                eligible.append((-weighted_score, {**row, "penalty": round(info.penalty, 4)}))
+        with_worker = {info.name for info in self._registry.workers.values()}
         excluded.extend(
-            {"node": name, "reasons": ["has no worker"]} for name in self._roster.nodes if name not in standing
+            {"node": name, "reasons": ["has no worker"]} for name in self._registry.nodes if name not in with_worker
         )
-        possible = possible or (need is not None and self._needs.is_satisfiable(need))
+        possible = possible or (constraint is not None and self._constraints.is_satisfiable(constraint))
         return (
             [entry for _, entry in sorted(eligible, key=lambda pair: pair[0])],
             excluded,
@@ -164,41 +170,43 @@ class SchedulerQueries:
         )
 
     def nodes(self) -> list[dict[str, Any]]:
-        """Return every worker with what is known of its node."""
-        return [self._about(place) for place in self._roster.workers.values()]
+        """Return the score, capacity and reservations of each worker."""
+        return [self._describe_worker(info) for info in self._registry.workers.values()]
 
-    def _about(self, place: WorkerInfo) -> dict[str, Any]:
-        ws = place.worker
+    def _describe_worker(self, info: WorkerInfo) -> dict[str, Any]:
+        ws = info.worker
         return {
-            "node": place.name,
-            "address": place.address,
+            "node": info.name,
+            "address": info.address,
             "status": ws.status.name,
-            "known": place.node is not None,
-            "unschedulable_reasons": list(place.unschedulable_reasons),
-            "score": parts_of(place.score),
-            "penalty": round(place.penalty, 4),
-            "slowness": round(place.slowness, 4),
+            "known": info.node is not None,
+            "unschedulable_reasons": list(info.unschedulable_reasons),
+            "score": score_to_dict(info.score),
+            "penalty": round(info.penalty, 4),
+            "slowness": round(info.slowness, 4),
             "threads": ws.nthreads,
             "processing": len(ws.processing),
-            "executors": list(place.executors),
-            "free": to_builtins(place.free),
-            "reservations": {str(key): hold.requirement.to_spec() for key, hold in place.reservations.items()},
+            "executors": list(info.executors),
+            "free": to_builtins(info.free),
+            "reservations": {
+                str(key): reservation.requirement.to_spec() for key, reservation in info.reservations.items()
+            },
         }
 
     def tasks(self) -> dict[str, Any]:
-        """Return how many tasks are in each state, and what can run nowhere."""
+        """Return the number of tasks in each state, and the requirements that no node meets."""
         states: Counter[str] = Counter()
         for group in self._scheduler.task_groups.values():
             states.update(group.states)
         unschedulable = [
             {
-                "requirement": need.options.to_display_dict(),
-                "description": asked_in_words(need.options.requirement),
-                "tasks": need.task_count,
-                "message": unschedulable_sentence(need.options.requirement, self._roster.nodes.values()),
+                "requirement": constraint.options.to_display_dict(),
+                "description": format_requirement(constraint.options.requirement),
+                "tasks": constraint.task_count,
+                "message": explain_unschedulable(constraint.options.requirement, self._registry.nodes.values()),
             }
-            for need in self._needs.get_classes()
-            if need.reported
+            for constraint in self._constraints.get_classes()
+            if constraint.reported
         ]
         return {
             "states": {name: count for name, count in states.items() if count},
@@ -206,25 +214,25 @@ class SchedulerQueries:
         }
 
     def demand(self) -> list[dict[str, Any]]:
-        """Return what waits for a machine, by kind."""
-        return summarize_demand(self._scheduler, self._needs)
+        """Return the number of tasks waiting for a node, by constraint class."""
+        return summarize_demand(self._scheduler, self._constraints)
 
     def running(self) -> dict[str, Any]:
-        """Return how many tasks run, by node, and how many wait for a free or fitting node.
+        """Return the number of running tasks per node, and the number of tasks waiting for a node.
 
-        Cheap on purpose: screens have it asked once a second. What runs is known from the workers' heartbeats.
+        The dashboard polls this every second, so it does not iterate over tasks.
         """
         running: Counter[str] = Counter()
-        for place in self._roster.workers.values():
-            # A heartbeat is up to seconds old: what has ended since is not in `processing` any more.
-            running[place.name] += min(len(place.worker.executing), len(place.worker.processing))
+        for info in self._registry.workers.values():
+            # `executing` comes from the last heartbeat, and can include tasks that have finished since.
+            running[info.name] += min(len(info.worker.executing), len(info.worker.processing))
         waiting = len(self._scheduler.queued) + len(self._scheduler.unrunnable)
         return {"running": {name: count for name, count in running.items() if count}, "waiting": waiting}
 
     def signal_tasks(self, keys: Iterable[Key], how: str) -> list[Key]:
-        """Pass a signal on to the capsules that run `keys`; return the keys that it was sent for.
+        """Interrupt or kill task processes. Return the keys for which a signal was sent.
 
-        Only workers that advertise capsules are sent anything: an unknown operation ends a Dask worker.
+        Workers without the process executor are skipped, because an unknown operation closes a Dask worker.
         """
         if how not in SIGNALS:
             raise ValueError(f"how={how!r} is not usable: give {' or '.join(SIGNALS)}")
@@ -233,23 +241,23 @@ class SchedulerQueries:
             self.before_signal(key)
             ts = self._scheduler.tasks.get(key)
             ws = ts.processing_on if ts is not None else None
-            place = self._roster.workers.get(ws.address) if ws is not None else None
-            if place is not None and "process" in place.executors:
-                self._scheduler.worker_send(place.address, {"op": SIGNAL_TASK_OP, "key": key, "how": how})
+            info = self._registry.workers.get(ws.address) if ws is not None else None
+            if info is not None and "process" in info.executors:
+                self._scheduler.worker_send(info.address, {"op": SIGNAL_TASK_OP, "key": key, "how": how})
                 sent.append(key)
         return sent
 
 
-def _no_rights(key: Key, request: str) -> dict[str, Any]:
+def _reject_delegation(key: Key, request: str) -> dict[str, Any]:
     return {"error": "this scheduler does not issue credentials to tasks"}
 
 
-def _chosen(placed: PlacementRecord) -> dict[str, Any]:
-    node, parts, penalty, when, compared = placed
+def _describe_placement(placement: PlacementRecord) -> dict[str, Any]:
+    node, scores, penalty, timestamp, compared = placement
     return {
         "node": node,
-        "scores": parts_of(NodeScore(*parts) if parts else None),
+        "scores": score_to_dict(NodeScore(*scores) if scores else None),
         "penalty": round(penalty, 4),
-        "time": when,
+        "time": timestamp,
         "compared": compared,
     }

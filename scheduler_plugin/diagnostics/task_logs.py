@@ -1,4 +1,4 @@
-"""What tasks have printed, asked of the workers that keep it, for whoever opens a task's page."""
+"""Fetches task output from workers for the dashboard's task page."""
 
 from __future__ import annotations
 
@@ -19,142 +19,145 @@ from computemesh.scheduler_plugin.server.auth import ClientUsers
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
-REMEMBERED = 10_000
-"""Executions that have printed, of which it is known where and for whom."""
-SHOWN = 100
-"""Those whose text is kept here as it was shown last: their machines may go."""
-EXECUTIONS = 5
-"""Newest of one task that are shown."""
-EARLIER = 2_000
-"""Characters that are shown of each but the newest."""
-SAVED_AT_ONCE = 10
-"""Of many tasks that fail together a few tell why."""
-ANSWER_SECONDS = 2.0
-CONTROLS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
-REWRITTEN = re.compile(r"[^\n]*\r(?=[^\r\n])")
-"""What a progress bar has written over."""
+MAX_SOURCES = 10_000
+MAX_CACHED_LOGS = 100
+"""Fetched logs are cached, so that they remain readable after their worker leaves."""
+MAX_ATTEMPTS = 5
+"""Number of recent attempts to show per task."""
+MAX_OLD_LOG_CHARACTERS = 2_000
+"""Limit for each attempt except the last."""
+MAX_PREFETCHES = 10
+"""If many tasks fail together, a few logs are enough to show the cause."""
+FETCH_TIMEOUT = 2.0
+ANSI_ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+OVERWRITTEN_TEXT = re.compile(r"[^\n]*\r(?=[^\r\n])")
+"""Text before a carriage return, as written by progress bars."""
 
 
 class LogStatus(Enum):
-    """What became of the text of an execution."""
+    """Availability of a log on its worker."""
 
-    THERE = "there"
-    SILENT = "silent"
-    """Its worker does not answer just now."""
-    FORGOTTEN = "forgotten"
-    """Its worker has made room for what others printed."""
-    GONE = "gone"
-    """It went with its worker."""
+    AVAILABLE = "available"
+    UNREACHABLE = "unreachable"
+    EVICTED = "evicted"
+    """The worker discarded the log to store newer ones."""
+    LOST = "lost"
+    """The worker has left."""
 
 
 @dataclass(frozen=True, slots=True)
 class AttemptLog:
-    """What is known of the text of one execution."""
+    """The output of one attempt."""
 
     node: str
     text: str
-    """Its end; where it is not `THERE`, as it was shown last."""
-    state: LogStatus = LogStatus.THERE
+    """The end of the output. It comes from the cache unless the log is `AVAILABLE`."""
+    state: LogStatus = LogStatus.AVAILABLE
 
 
 @dataclass(frozen=True, slots=True)
 class LogSource:
-    """An execution that has printed."""
+    """The worker that stores the output of an attempt."""
 
     key: Key
     node: str
     address: str
-    """Its worker's."""
     users: frozenset[str]
-    """For whom it ran when it began to print: a key may be another's later."""
+    """The task's users at the time of its first output. Another user can reuse the key later."""
 
 
-def plain(text: str) -> str:
-    """Return text for a terminal as it would stand there in the end, without colours."""
-    return REWRITTEN.sub("", CONTROLS.sub("", text))
+def strip_terminal_codes(text: str) -> str:
+    """Remove ANSI escape sequences and overwritten text."""
+    return OVERWRITTEN_TEXT.sub("", ANSI_ESCAPE.sub("", text))
 
 
-def page_of(parts: Sequence[AttemptLog]) -> str:
-    """Return what a task's page shows of its executions, the oldest first; several stand under their nodes."""
-    found = []
-    for number, part in enumerate(parts, 1):
-        text = plain(part.text)[-(MAX_LOG_CHARACTERS if number == len(parts) else EARLIER) :]
-        lines = [f"[{part.node}, {number} of {len(parts)}]\n"] if len(parts) > 1 else []
-        lines += [text, "\n" if text and not text.endswith("\n") and number < len(parts) else ""]
-        if said := _missing(part):
-            lines += ["\n" if text and not text.endswith("\n") else "", f"[{said}]\n"]
-        found.append("".join(lines))
-    return "".join(found)
+def format_logs(logs: Sequence[AttemptLog]) -> str:
+    """Join the logs of a task's attempts, oldest first. If there are several, each gets a heading."""
+    sections = []
+    for number, log in enumerate(logs, 1):
+        text = strip_terminal_codes(log.text)[
+            -(MAX_LOG_CHARACTERS if number == len(logs) else MAX_OLD_LOG_CHARACTERS) :
+        ]
+        lines = [f"[{log.node}, {number} of {len(logs)}]\n"] if len(logs) > 1 else []
+        lines += [text, "\n" if text and not text.endswith("\n") and number < len(logs) else ""]
+        if notice := _describe_gap(log):
+            lines += ["\n" if text and not text.endswith("\n") else "", f"[{notice}]\n"]
+        sections.append("".join(lines))
+    return "".join(sections)
 
 
-def _missing(part: AttemptLog) -> str:
-    else_ = " else" if part.text else ""
-    match part.state:
-        case LogStatus.THERE:
+def _describe_gap(log: AttemptLog) -> str:
+    subject = "Any further output" if log.text else "The output"
+    match log.state:
+        case LogStatus.AVAILABLE:
             return ""
-        case LogStatus.SILENT:
-            return f"{part.node} does not answer just now; what{else_} it printed is there"
-        case LogStatus.FORGOTTEN:
-            return f"What{else_} it printed on {part.node} is not kept any more"
-        case LogStatus.GONE:
-            return f"What{else_} it printed went with the worker of {part.node}"
+        case LogStatus.UNREACHABLE:
+            return f"{subject} is unavailable: {log.node} is not responding"
+        case LogStatus.EVICTED:
+            return f"{subject} is no longer stored on {log.node}"
+        case LogStatus.LOST:
+            return f"{subject} was lost with the worker of {log.node}"
 
 
 class TaskLogFetcher:
-    """The executions of one scheduler that have printed."""
+    """Tracks which attempts have output, and fetches it on request."""
 
-    def __init__(self, scheduler: Scheduler, people: ClientUsers, shadows: DuplicateAttempts) -> None:
-        self._scheduler, self._people, self._shadows = scheduler, people, shadows
-        self._printers: OrderedDict[int, LogSource] = OrderedDict()
-        """By Dask's number of the execution, the oldest first."""
-        self._shown: OrderedDict[int, str] = OrderedDict()
-        self._saving: set[asyncio.Future[AttemptLog]] = set()
+    def __init__(self, scheduler: Scheduler, users: ClientUsers, duplicates: DuplicateAttempts) -> None:
+        self._scheduler, self._users, self._duplicates = scheduler, users, duplicates
+        self._sources: OrderedDict[int, LogSource] = OrderedDict()
+        """By run ID, oldest first."""
+        self._cache: OrderedDict[int, str] = OrderedDict()
+        self._prefetches: set[asyncio.Future[AttemptLog]] = set()
 
     def register_source(self, message: object) -> None:
-        """A worker says that an execution has begun to print."""
-        key, run = parse_log_event(message) or ("", -1)
+        """Handle a worker's event that an attempt has written its first output."""
+        key, run_id = parse_log_event(message) or ("", -1)
         ts = self._scheduler.tasks.get(key)
-        if ts is None or run in self._printers:
+        if ts is None or run_id in self._sources:
             return
-        # Only an execution that goes on is taken up: a user could name another's that has ended under the same key.
-        address = next((address for address, number in self._shadows.get_run_ids(ts).items() if number == run), "")
+        # Accept only active attempts. A forged event could otherwise claim another user's finished attempt.
+        address = next(
+            (address for address, number in self._duplicates.get_run_ids(ts).items() if number == run_id), ""
+        )
         ws = self._scheduler.workers.get(address)
         if ws is not None:
-            self._printers[run] = LogSource(key, str(ws.name), ws.address, self._people.find_direct_users(ts))
-            if len(self._printers) > REMEMBERED:
-                self._printers.popitem(last=False)
+            self._sources[run_id] = LogSource(key, str(ws.name), ws.address, self._users.find_direct_users(ts))
+            if len(self._sources) > MAX_SOURCES:
+                self._sources.popitem(last=False)
 
-    def prefetch(self, run: int) -> None:
-        """An execution has raised: its text is fetched now, for its machine may be gone when somebody wants it."""
-        printer = self._printers.get(run)
-        if printer is not None and len(self._saving) < SAVED_AT_ONCE:
-            saving = asyncio.ensure_future(self._part(run, printer))
-            self._saving.add(saving)
-            saving.add_done_callback(self._saving.discard)
+    def prefetch(self, run_id: int) -> None:
+        """Cache the log of a failed attempt, because its node may leave before a user opens it."""
+        source = self._sources.get(run_id)
+        if source is not None and len(self._prefetches) < MAX_PREFETCHES:
+            future = asyncio.ensure_future(self._fetch_attempt(run_id, source))
+            self._prefetches.add(future)
+            future.add_done_callback(self._prefetches.discard)
 
-    async def page(self, key: Key, user: str) -> str:
-        """Return what `user`, empty for an administrator, may read of what the newest executions of a task printed."""
-        printers = [
-            (run, each)
-            for run, each in self._printers.items()
-            if each.key == key and (not user or user in each.users)
+    async def fetch(self, key: Key, user: str) -> str:
+        """Return the recent output of a task that `user` may read. An empty `user` is an administrator."""
+        sources = [
+            (run_id, source)
+            for run_id, source in self._sources.items()
+            if source.key == key and (not user or user in source.users)
         ]  # fmt: skip
-        return page_of(await asyncio.gather(*(self._part(run, each) for run, each in printers[-EXECUTIONS:])))
+        return format_logs(
+            await asyncio.gather(*(self._fetch_attempt(run_id, source) for run_id, source in sources[-MAX_ATTEMPTS:]))
+        )
 
-    async def _part(self, run: int, printer: LogSource) -> AttemptLog:
-        shown = self._shown.get(run, "")
-        if printer.address not in self._scheduler.workers:
-            return AttemptLog(printer.node, shown, LogStatus.GONE)
+    async def _fetch_attempt(self, run_id: int, source: LogSource) -> AttemptLog:
+        cached = self._cache.get(run_id, "")
+        if source.address not in self._scheduler.workers:
+            return AttemptLog(source.node, cached, LogStatus.LOST)
         try:
-            async with asyncio.timeout(ANSWER_SECONDS):
-                answer = await self._scheduler.rpc(printer.address).mesh_task_log(key=printer.key, run=run)
-        except Exception as failure:  # of the network, or of a worker that is just leaving: the page says so
-            logger.info("%s does not say what %s has printed: %r", printer.node, printer.key, failure)
-            return AttemptLog(printer.node, shown, LogStatus.SILENT)
-        if not answer:
-            return AttemptLog(printer.node, shown, LogStatus.FORGOTTEN)
-        self._shown[run] = text = str(answer["text"])
-        self._shown.move_to_end(run)
-        if len(self._shown) > SHOWN:
-            self._shown.popitem(last=False)
-        return AttemptLog(printer.node, text)
+            async with asyncio.timeout(FETCH_TIMEOUT):
+                response = await self._scheduler.rpc(source.address).mesh_task_log(key=source.key, run=run_id)
+        except Exception as error:  # a network error or a closing worker
+            logger.info("Cannot fetch the output of %s from %s: %r", source.key, source.node, error)
+            return AttemptLog(source.node, cached, LogStatus.UNREACHABLE)
+        if not response:
+            return AttemptLog(source.node, cached, LogStatus.EVICTED)
+        self._cache[run_id] = text = str(response["text"])
+        self._cache.move_to_end(run_id)
+        if len(self._cache) > MAX_CACHED_LOGS:
+            self._cache.popitem(last=False)
+        return AttemptLog(source.node, text)

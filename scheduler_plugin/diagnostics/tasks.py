@@ -1,4 +1,8 @@
-"""Answers `mesh task`: all executions of one task, from what is kept of placements, endings and losses."""
+"""Task reports for ``mesh task`` and the dashboard, and actions on running tasks.
+
+An empty `user` stands for an administrator. Only administrators and a task's own users may control the task or read its
+output and exception messages.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +25,13 @@ from computemesh.scheduler_plugin.diagnostics.attempt_history import (
     AttemptHistory,
     AttemptOutcome,
     AttemptRecord,
-    kind_of,
+    parse_error_type,
 )
 from computemesh.scheduler_plugin.diagnostics.explain import PlacementHistory
 from computemesh.scheduler_plugin.diagnostics.failures import FailedAttempt, FailureLog
 from computemesh.scheduler_plugin.diagnostics.job_progress import JobTracker
 from computemesh.scheduler_plugin.diagnostics.rpc import SchedulerQueries
-from computemesh.scheduler_plugin.diagnostics.task_logs import TaskLogFetcher, plain
+from computemesh.scheduler_plugin.diagnostics.task_logs import TaskLogFetcher, strip_terminal_codes
 from computemesh.scheduler_plugin.migration.coordinator import MigrationCoordinator
 from computemesh.scheduler_plugin.placement.speed_model import MIN_OBSERVED_RUNTIME
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts, uses_process_executor
@@ -37,403 +41,401 @@ from computemesh.scheduler_plugin.server.auth import ClientUsers
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 from computemesh.security.certificates import Role, get_comm_peer
 
-AT_A_TIME = 5_000
-"""Keys that are compared in one turn of the scheduler's loop: there may be a million."""
-SHOWN = 3
-"""Keys that are named when several begin alike."""
+KEY_BATCH_SIZE = 5_000
+"""Keys to compare before yielding to the event loop."""
+MAX_EXAMPLE_KEYS = 3
+MAX_PAGE_ROWS = 100
+MAX_RUNNING_ROWS = 200
+MAX_SCANNED_RECORDS = 5_000
+"""Number of recent attempts and placements to search for the tasks of a stage."""
+STATE_LABELS = {"memory": "done", "released": "done", "erred": "failed", "processing": "assigned"}
+OUTCOME_LABELS = {AttemptOutcome.SUCCEEDED: "done", AttemptOutcome.ERRED: "failed"}
+
+StageRow = tuple[Key, str, str, float | None]
+"""Task key, state, node, and runtime in seconds."""
 
 
-def beginning_alike(text: str, keys: Iterable[Key]) -> dict[str, Key]:
-    """Return those of `keys` that begin with `text`, by how they are written; a tuple's may begin with its name."""
-    bare = text.removeprefix("('")
-    found = ((str(key), key) for key in keys)
-    return {shown: key for shown, key in found if shown.removeprefix("('").startswith(bare)}
+def match_prefix(text: str, keys: Iterable[Key]) -> dict[str, Key]:
+    """Return the keys that start with `text`, indexed by their string form. A tuple's leading ``('`` is optional."""
+    prefix = text.removeprefix("('")
+    candidates = ((str(key), key) for key in keys)
+    return {name: key for name, key in candidates if name.removeprefix("('").startswith(prefix)}
 
 
 class TaskRecords:
-    """Handler ``mesh_task`` of one scheduler."""
+    """Combines the placement, attempt and failure histories into one report per task."""
 
     def __init__(
         self,
         adapter: SchedulerAdapter,
-        people: ClientUsers,
-        answers: SchedulerQueries,
+        users: ClientUsers,
+        queries: SchedulerQueries,
         placements: PlacementHistory,
-        executions: AttemptHistory,
-        losses: FailureLog,
-        shadows: DuplicateAttempts,
+        attempts: AttemptHistory,
+        failures: FailureLog,
+        duplicates: DuplicateAttempts,
     ) -> None:
-        self._scheduler, self._people, self._answers, self._placements = adapter.scheduler, people, answers, placements
-        self._executions, self._losses, self._shadows = executions, losses, shadows
-        adapter.add_handlers({"mesh_task": self.asked})
+        self._scheduler, self._users, self._queries, self._placements = adapter.scheduler, users, queries, placements
+        self._attempts, self._failures, self._duplicates = attempts, failures, duplicates
+        adapter.add_handlers({"mesh_task": self.handle_request})
 
-    async def named(self, text: str) -> Key:
-        """Return the key that a person means by `text`: the whole key, or a beginning that only one task has.
-
-        Raises:
-            ComputeMeshError: no task is known by it, or several are.
-        """
-        key, tasks = self._answers.known(text), self._scheduler.tasks
-        remembered = [*self._placements, *self._executions.keys(), *self._losses.keys()]
-        if key in tasks or key in remembered:
+    async def resolve_key(self, text: str) -> Key:
+        """Resolve a full key or a unique prefix. Raise `ComputeMeshError` if it is unknown or ambiguous."""
+        key, tasks = self._queries.parse_key(text), self._scheduler.tasks
+        historical = [*self._placements, *self._attempts.keys(), *self._failures.keys()]
+        if key in tasks or key in historical:
             return key
-        keys, found = [*tasks, *remembered], dict[str, Key]()
-        for start in range(0, len(keys), AT_A_TIME):
-            found |= beginning_alike(text, keys[start : start + AT_A_TIME])
+        keys, matches = [*tasks, *historical], dict[str, Key]()
+        for start in range(0, len(keys), KEY_BATCH_SIZE):
+            matches |= match_prefix(text, keys[start : start + KEY_BATCH_SIZE])
             await asyncio.sleep(0)
-        if not found:
+        if not matches:
             raise ComputeMeshError(
-                f"No task is known whose key begins with {text!r}: it was never submitted, or so long ago that the "
-                "scheduler remembers nothing of it. `future.key` shows a task's key"
+                f"No task key starts with {text!r}. The task was never submitted, or is no longer in the "
+                "scheduler's history. Use `future.key` to get the key of a task."
             )
-        if len(found) > 1:
-            some = ", ".join(sorted(found)[:SHOWN])
+        if len(matches) > 1:
+            examples = ", ".join(sorted(matches)[:MAX_EXAMPLE_KEYS])
             raise ComputeMeshError(
-                f"{len(found)} tasks have keys that begin with {text!r}, such as {some}: give more of it"
+                f"{len(matches)} tasks have keys that begin with {text!r}, such as {examples}: give more of it"
             )
-        return next(iter(found.values()))
+        return next(iter(matches.values()))
 
-    def asked(self, comm: Comm, key: Key) -> dict[str, Any]:
-        """Answer a client, as far as it may read; where there are no certificates everybody may read all."""
+    def handle_request(self, comm: Comm, key: Key) -> dict[str, Any]:
+        """Handle ``mesh_task``. On a cluster without certificates, every client counts as an administrator."""
         peer = get_comm_peer(comm)
-        return self.task(key, "" if peer is None or peer.role is Role.ADMIN else peer.name)
+        return self.describe(key, "" if peer is None or peer.role is Role.ADMIN else peer.name)
 
     def owns(self, user: str, key: Key) -> bool:
-        """Return whether a task runs or ran for `user`, so that they may read what it printed and raised."""
+        """Return whether a task runs or ran for `user`."""
         ts = self._scheduler.tasks.get(key)
-        return (ts is not None and user in self._people.find_all_users(ts)) or any(
-            each.user == user for _, each in self._executions.of(key)
+        return (ts is not None and user in self._users.find_all_users(ts)) or any(
+            record.user == user for _, record in self._attempts.for_task(key)
         )
 
-    def task(self, key: Key, user: str = "") -> dict[str, Any]:
-        """Return all executions of a task that are known, the oldest first, and the time lost; see `sentence` first.
-
-        `user` is who will read it, empty for an administrator; others than the task's own are told errors' types only.
-        """
-        key = self._answers.known(key)
-        own = not user or self.owns(user, key)
-        about = self._answers.why(key)
+    def describe(self, key: Key, user: str = "") -> dict[str, Any]:
+        """Return the state, time lost and attempts of a task. Attempts are sorted oldest first."""
+        key = self._queries.parse_key(key)
+        is_owner = not user or self.owns(user, key)
+        explanation = self._queries.explain(key)
         ts = self._scheduler.tasks.get(key)
-        losses, ended = {loss.run: loss for loss in self._losses.of(key)}, dict(self._executions.of(key))
-        rows = [self._lost(loss, ended.get(loss.run) if own else None) for loss in losses.values()]
-        for run, each in ended.items():
-            if run not in losses:
-                why = each.why if own or each.end is not AttemptOutcome.ERRED else kind_of(each.why)
-                rows.append(self._row(run, each.node, each.began, each.seconds, each.end, why))
-        rows += self._going_on(ts) if ts is not None else []
-        if not any(row["outcome"] == AttemptOutcome.SUCCEEDED for row in rows) and about["state"] in (
-            "memory",
-            "released",
-            "forgotten",
-        ):
-            rows += self._brief(key, -1 if ts is None else get_run_id(ts), rows)
-        if rows and about["state"] == "unknown":
-            about = {"state": "forgotten", "message": f"{key} ran, and its result has been released"}
+        failures, finished = (
+            {failure.run: failure for failure in self._failures.for_task(key)},
+            dict(self._attempts.for_task(key)),
+        )
+        rows = [
+            self._build_failure_row(failure, finished.get(failure.run) if is_owner else None)
+            for failure in failures.values()
+        ]
+        for run_id, record in finished.items():
+            if run_id not in failures:
+                reason = (
+                    record.reason
+                    if is_owner or record.outcome is not AttemptOutcome.ERRED
+                    else parse_error_type(record.reason)
+                )
+                rows.append(
+                    self._build_row(run_id, record.node, record.start_time, record.seconds, record.outcome, reason)
+                )
+        rows += self._build_active_rows(ts) if ts is not None else []
+        succeeded = any(row["outcome"] == AttemptOutcome.SUCCEEDED for row in rows)
+        if not succeeded and explanation["state"] in ("memory", "released", "forgotten"):
+            rows += self._build_short_task_rows(key, -1 if ts is None else get_run_id(ts), rows)
+        if rows and explanation["state"] == "unknown":
+            explanation = {"state": "forgotten", "message": f"{key} ran, and its result has been released"}
         return {
             "key": str(key),
-            "state": about["state"],
-            "message": about["message"],
+            "state": explanation["state"],
+            "message": explanation["message"],
             "retries_left": ts.retries if ts is not None else 0,
-            "time_lost": round(sum(loss.seconds for loss in losses.values()), 3),
+            "time_lost": round(sum(failure.seconds for failure in failures.values()), 3),
             "attempts": sorted(rows, key=lambda row: row["start_time"]),
         }
 
-    def _row(
-        self, run: int, node: str, began: float, seconds: float | None, end: AttemptOutcome, why: str = ""
+    def _build_row(
+        self,
+        run_id: int,
+        node: str,
+        start_time: float,
+        seconds: float | None,
+        outcome: AttemptOutcome,
+        reason: str = "",
     ) -> dict[str, Any]:
-        used = self._executions.used.get(run)
-        if used is not None and end not in (AttemptOutcome.SUCCEEDED, AttemptOutcome.ERRED):
-            # The worker has measured what was only estimated here.
-            began, seconds = began + (seconds or used.seconds) - used.seconds, used.seconds
+        usage = self._attempts.usage.get(run_id)
+        if usage is not None and outcome not in (AttemptOutcome.SUCCEEDED, AttemptOutcome.ERRED):
+            # Prefer the worker's measurement to the scheduler's estimate.
+            start_time, seconds = start_time + (seconds or usage.seconds) - usage.seconds, usage.seconds
         return {
             "node": node,
-            "start_time": round(began, 3),
+            "start_time": round(start_time, 3),
             "seconds": None if seconds is None else round(seconds, 3),
-            "cpu": None if used is None else round(used.cpu, 3),
-            "peak_memory": None if used is None else used.peak_memory,
-            "outcome": str(end),
-            "reason": why,
+            "cpu": None if usage is None else round(usage.cpu, 3),
+            "peak_memory": None if usage is None else usage.peak_memory,
+            "outcome": str(outcome),
+            "reason": reason,
             "time_lost": 0.0,
             "recovery_node": "",
             "recovery_delay": 0.0,
             "recovery": "",
-            "checkpoint": self._executions.checkpoint_times.get(run),
+            "checkpoint": self._attempts.checkpoint_times.get(run_id),
         }
 
-    def _lost(self, loss: FailedAttempt, raised: AttemptRecord | None) -> dict[str, Any]:
-        cause = f"it raised {raised.why}" if raised is not None and raised.why else loss.cause
-        row = self._row(loss.run, loss.node, loss.time - loss.runtime, loss.runtime, AttemptOutcome.LOST, cause)
+    def _build_failure_row(self, failure: FailedAttempt, record: AttemptRecord | None) -> dict[str, Any]:
+        cause = f"it raised {record.reason}" if record is not None and record.reason else failure.cause
+        row = self._build_row(
+            failure.run, failure.node, failure.time - failure.runtime, failure.runtime, AttemptOutcome.LOST, cause
+        )
         return {
             **row,
-            "time_lost": loss.seconds,
-            "recovery_node": loss.recovery_node,
-            "recovery_delay": loss.recovery_delay,
-            "recovery": loss.recovery,
+            "time_lost": failure.seconds,
+            "recovery_node": failure.recovery_node,
+            "recovery_delay": failure.recovery_delay,
+            "recovery": failure.recovery,
         }
 
-    def _going_on(self, ts: TaskState) -> list[dict[str, Any]]:
+    def _build_active_rows(self, ts: TaskState) -> list[dict[str, Any]]:
         workers = self._scheduler.workers
         rows = []
-        for address, run in self._shadows.get_run_ids(ts).items():
+        for address, run_id in self._duplicates.get_run_ids(ts).items():
             ws = workers.get(address)
             if ws is not None:
-                began, seconds = self._executions.since(ts, run, ws)
-                end = AttemptOutcome.ASSIGNED if seconds is None else AttemptOutcome.RUNNING
-                rows.append(self._row(run, str(ws.name), began, seconds, end))
+                start_time, seconds = self._attempts.get_timing(ts, run_id, ws)
+                outcome = AttemptOutcome.ASSIGNED if seconds is None else AttemptOutcome.RUNNING
+                rows.append(self._build_row(run_id, str(ws.name), start_time, seconds, outcome))
         return rows
 
-    def _brief(self, key: Key, run: int, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Return the one execution that was too short for a record of its own: where and when it was placed."""
-        placed = self._placements.get(key)
-        if placed is None or any(row["outcome"] in (AttemptOutcome.CANCELLED, AttemptOutcome.ERRED) for row in rows):
+    def _build_short_task_rows(self, key: Key, run_id: int, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Build a row from the placement of a task that was too short for an attempt record."""
+        placement = self._placements.get(key)
+        if placement is None or any(row["outcome"] in (AttemptOutcome.CANCELLED, AttemptOutcome.ERRED) for row in rows):
             return []
         return [
-            self._row(
-                run, placed[0], placed[3], None, AttemptOutcome.SUCCEEDED, f"within {1000 * MIN_OBSERVED_RUNTIME:g} ms"
+            self._build_row(
+                run_id,
+                placement[0],
+                placement[3],
+                None,
+                AttemptOutcome.SUCCEEDED,
+                f"within {1000 * MIN_OBSERVED_RUNTIME:g} ms",
             )
         ]
 
 
-# Answers whoever opens a stage or a task on a screen: its tasks, or why it runs there, what it printed and raised.
-
-
-MAX_PAGE_ROWS = 100
-"""Tasks of a stage that are named, and nodes of a placement."""
-LOOKED_AT = 5_000
-"""Newest placements that are looked through for tasks of a stage."""
-STATES = {"memory": "done", "released": "done", "erred": "failed", "processing": "assigned"}
-"""What screens call a task's state; all others wait."""
-ENDS = {AttemptOutcome.SUCCEEDED: "done", AttemptOutcome.ERRED: "failed"}
-Row = tuple[Key, str, str, float | None]
-"""A task of a stage: key, state, node, seconds."""
-
-
 class TaskDetails:
-    """The pages of one scheduler's stages and tasks. `running` returns how a task runs now, if it does."""
+    """Builds the dashboard's stage and task pages."""
 
     def __init__(
         self,
         scheduler: Scheduler,
-        roster: WorkerRegistry,
-        people: ClientUsers,
+        registry: WorkerRegistry,
+        users: ClientUsers,
         placements: PlacementHistory,
-        answers: SchedulerQueries,
+        queries: SchedulerQueries,
         records: TaskRecords,
         jobs: JobTracker,
-        executions: AttemptHistory,
-        running: Callable[[Key], dict[str, Any] | None],
+        attempts: AttemptHistory,
+        describe_running: Callable[[Key], dict[str, Any] | None],
         logs: TaskLogFetcher,
     ) -> None:
-        self._scheduler, self._roster, self._people = scheduler, roster, people
-        self._placements, self._answers, self._records = placements, answers, records
-        self._jobs, self._executions, self._running_now = jobs, executions, running
+        self._scheduler, self._registry, self._users = scheduler, registry, users
+        self._placements, self._queries, self._records = placements, queries, records
+        self._jobs, self._attempts, self._describe_running = jobs, attempts, describe_running
         self._logs = logs
 
-    def stage(self, name: str) -> dict[str, Any]:
-        """Return tasks of a job's stage: those that run, those that failed, then the newest that were placed.
+    def describe_stage(self, name: str) -> dict[str, Any]:
+        """List the running, failed and recent tasks of a stage, without scanning all of its tasks.
 
-        The tasks themselves are never gone through: there may be a million.
-
-        Raises:
-            ComputeMeshError: nothing is known of it any more.
+        Raises
+        ------
+        ComputeMeshError
+            If the stage is no longer tracked.
         """
-        stage = self._jobs.stage(name)
+        stage = self._jobs.get_stage(name)
         rows: dict[Key, dict[str, Any]] = {}
-        found = itertools.chain(self._running(name), self._failed(name), self._ended(name), self._placed(name))
-        for key, state, node, seconds in found:
+        candidates = itertools.chain(
+            self._iter_running(name), self._iter_failed(name), self._iter_forgotten(name), self._iter_placed(name)
+        )
+        for key, state, node, seconds in candidates:
             if len(rows) >= MAX_PAGE_ROWS:
                 break
             rows.setdefault(key, {"key": str(key), "state": state, "node": node, "seconds": seconds})
         return {
             "name": stage.group.prefix.name,
             "tasks": list(rows.values()),
-            "omitted": max(0, stage.sent - len(rows)),
+            "omitted": max(0, stage.submitted - len(rows)),
         }
 
-    def _running(self, stage: str) -> Iterator[Row]:
-        for place in self._roster.workers.values():
-            for ts, seconds in place.worker.executing.items():
-                if ts in place.worker.processing and self._jobs.get_stage_id(ts) == stage:
-                    yield ts.key, "running", place.name, round(seconds, 1)
+    def _iter_running(self, stage: str) -> Iterator[StageRow]:
+        for info in self._registry.workers.values():
+            for ts, seconds in info.worker.executing.items():
+                if ts in info.worker.processing and self._jobs.get_stage_id(ts) == stage:
+                    yield ts.key, "running", info.name, round(seconds, 1)
 
-    def _failed(self, stage: str) -> Iterator[Row]:
+    def _iter_failed(self, stage: str) -> Iterator[StageRow]:
         for erred in self._scheduler.erred_tasks:
             ts = self._scheduler.tasks.get(erred.key)
             if ts is not None and ts.state == "erred" and self._jobs.get_stage_id(ts) == stage:
-                placed = self._placements.get(erred.key)
-                yield erred.key, "failed", placed[0] if placed is not None else "", None
+                placement = self._placements.get(erred.key)
+                yield erred.key, "failed", placement[0] if placement is not None else "", None
 
-    def _ended(self, stage: str) -> Iterator[Row]:
-        """Yield what is forgotten: a cell lets go of its runs as soon as they have ended."""
-        for _, each in self._executions.newest(LOOKED_AT):
-            if each.stage == stage and each.end in ENDS and each.key not in self._scheduler.tasks:
-                yield each.key, ENDS[each.end], each.node, round(each.seconds, 3)
+    def _iter_forgotten(self, stage: str) -> Iterator[StageRow]:
+        """Yield tasks that Dask has forgotten. A cell releases its tasks as soon as they finish."""
+        for _, record in self._attempts.newest(MAX_SCANNED_RECORDS):
+            if record.stage == stage and record.outcome in OUTCOME_LABELS and record.key not in self._scheduler.tasks:
+                yield record.key, OUTCOME_LABELS[record.outcome], record.node, round(record.seconds, 3)
 
-    def _placed(self, stage: str) -> Iterator[Row]:
-        for key, placed in self._placements.newest(LOOKED_AT):
+    def _iter_placed(self, stage: str) -> Iterator[StageRow]:
+        for key, placement in self._placements.newest(MAX_SCANNED_RECORDS):
             ts = self._scheduler.tasks.get(key)
             if ts is not None and self._jobs.get_stage_id(ts) == stage:
-                yield key, STATES.get(ts.state, "waiting"), placed[0], None
+                yield key, STATE_LABELS.get(ts.state, "waiting"), placement[0], None
 
-    async def task(self, key: Key, user: str) -> dict[str, Any]:
-        """Return a task whole for `user`, empty for an administrator; what it said is its owner's alone."""
-        printed = self._of_cell(key, user) + await self._logs.page(key, user)
-        why, ts = self._answers.why(key), self._scheduler.tasks.get(key)
-        found = self._records.task(key, user)
-        own = not user or self._records.owns(user, key)
+    async def describe_task(self, key: Key, user: str) -> dict[str, Any]:
+        """Return the attempts, placement, output and traceback of a task, as far as `user` may read them."""
+        log = self._get_cell_output(key, user) + await self._logs.fetch(key, user)
+        explanation, ts = self._queries.explain(key), self._scheduler.tasks.get(key)
+        report = self._records.describe(key, user)
+        is_owner = not user or self._records.owns(user, key)
         return {
-            **found,
+            **report,
             "name": key_split(key),
-            "requirement": why["requirement"],
-            "eligible": why["eligible"][:MAX_PAGE_ROWS],
-            "excluded": why["excluded"][:MAX_PAGE_ROWS],
-            "chosen": why["chosen"],
-            "is_owner": own or bool(printed),
-            "running": self._running_now(key),
-            "log": printed,
-            "traceback": self._raised(key, ts) if own else "",
+            "requirement": explanation["requirement"],
+            "eligible": explanation["eligible"][:MAX_PAGE_ROWS],
+            "excluded": explanation["excluded"][:MAX_PAGE_ROWS],
+            "chosen": explanation["chosen"],
+            "is_owner": is_owner or bool(log),
+            "running": self._describe_running(key),
+            "log": log,
+            "traceback": self._get_traceback(key, ts) if is_owner else "",
         }
 
-    def _raised(self, key: Key, ts: TaskState | None) -> str:
+    def _get_traceback(self, key: Key, ts: TaskState | None) -> str:
         if ts is not None and ts.state == "erred":
-            # One that failed by another that it reads from has that one's.
+            # If a dependency failed, show its traceback.
             return str((ts.exception_blame or ts).traceback_text or (ts.exception_blame or ts).exception_text or "")
         for erred in self._scheduler.erred_tasks:
             if erred.key == key:
                 return str(erred.traceback_text or erred.exception_text)
         return ""
 
-    def _of_cell(self, key: Key, user: str) -> str:
-        """Return what a cell's run has printed lately, as its notebook heard it; of others' notebooks nothing."""
-        name, pieces = str(key), list[str]()
+    def _get_cell_output(self, key: Key, user: str) -> str:
+        """Return the recent output that a cell's task sent to the notebooks of `user`."""
+        name, chunks = str(key), list[str]()
         for client in list(self._scheduler.clients):
-            if user and self._people.get_client_user(client) != user:
+            if user and self._users.get_client_user(client) != user:
                 continue
             for _, message in self._scheduler.get_events(output_topic(client)):
                 if isinstance(message, dict) and message.get("key") == name and message.get("kind") == "text":
-                    pieces.append(str(message.get("text", "")))
-        return plain("".join(pieces))[-MAX_LOG_CHARACTERS:]
-
-
-# The tasks that run: what screens are told of them, and what people do to them.  Cheap on purpose: screens have it
-# asked once a second, also in the middle of graphs of 100,000 tasks. So no list of tasks is gone through but those
-# that run.
-
-
-MOST = 200
-"""Rows of one answer."""
+                    chunks.append(str(message.get("text", "")))
+        return strip_terminal_codes("".join(chunks))[-MAX_LOG_CHARACTERS:]
 
 
 class RunningTasks:
-    """The work on one scheduler.
+    """Lists and controls running tasks.
 
-    `signal` has tasks that run in processes of their own interrupted or killed, and returns those that are.
+    The dashboard polls every second, so only executing tasks are scanned. `signal` is `SchedulerQueries.signal_tasks`.
     """
 
     def __init__(
         self,
         scheduler: Scheduler,
-        roster: WorkerRegistry,
-        people: ClientUsers,
-        moving: MigrationCoordinator,
-        replication: SpeculationPolicy,
+        registry: WorkerRegistry,
+        users: ClientUsers,
+        migration: MigrationCoordinator,
+        speculation: SpeculationPolicy,
         signal: Callable[[Iterable[Key], str], list[Key]],
     ) -> None:
-        self._scheduler, self._roster, self._people = scheduler, roster, people
-        self._moving, self._signal = moving, signal
-        self._slowed = replication.throttled
-        """Tasks that somebody has slowed or paused, with Dask's number of the execution."""
+        self._scheduler, self._registry, self._users = scheduler, registry, users
+        self._migration, self._signal = migration, signal
+        self._throttled = speculation.throttled
+        """Run IDs of throttled and paused tasks, by key."""
 
-    def running(self, node: str = "") -> dict[str, Any]:
-        """Return the tasks that run now, on all nodes or on one, those that have run for longest first."""
-        found = [
-            (seconds, place, ts)
-            for place in self._roster.workers.values()
-            if node in ("", place.name)
-            for ts, seconds in place.worker.executing.items()
-            if ts in place.worker.processing
+    def describe_all(self, node: str = "") -> dict[str, Any]:
+        """Return the running tasks of one node or all nodes, longest runtime first."""
+        candidates = [
+            (seconds, info, ts)
+            for info in self._registry.workers.values()
+            if node in ("", info.name)
+            for ts, seconds in info.worker.executing.items()
+            if ts in info.worker.processing
         ]
         rows = [
-            self._row(ts, place.worker, seconds)
-            for seconds, place, ts in heapq.nlargest(MOST, found, key=lambda each: each[0])
+            self._build_row(ts, info.worker, seconds)
+            for seconds, info, ts in heapq.nlargest(MAX_RUNNING_ROWS, candidates, key=lambda item: item[0])
         ]
-        return {"tasks": rows, "omitted": len(found) - len(rows)}
+        return {"tasks": rows, "omitted": len(candidates) - len(rows)}
 
     def describe(self, key: Key) -> dict[str, Any] | None:
-        """Return one task as `running` has it; None: it does not run."""
+        """Return one row of `describe_all`, or None if the task is not running."""
         ts = self._scheduler.tasks.get(key)
         if ts is None or (ws := ts.processing_on) is None or ts not in ws.executing:
             return None
-        return self._row(ts, ws, ws.executing[ts])
+        return self._build_row(ts, ws, ws.executing[ts])
 
-    def _row(self, ts: TaskState, ws: WorkerState, seconds: float) -> dict[str, Any]:
+    def _build_row(self, ts: TaskState, ws: WorkerState, seconds: float) -> dict[str, Any]:
         return {
             "key": str(ts.key),
             "name": ts.prefix.name,
             "node": str(ws.name),
-            "user": ", ".join(sorted(self._people.find_direct_users(ts))),
+            "user": ", ".join(sorted(self._users.find_direct_users(ts))),
             "seconds": round(seconds, 1),
-            "isolated": self._is_confined(ts),
-            "migratable": ts.key in self._moving.migratable and ts.key not in self._moving.in_progress,
-            "progress": self._progress(ws, ts),
+            "isolated": self._is_isolated(ts),
+            "migratable": ts.key in self._migration.migratable and ts.key not in self._migration.in_progress,
+            "progress": self._get_progress(ws, ts),
         }
 
-    def running_for(self, user: str) -> dict[str, int]:
-        """Return how many tasks run for `user`, those whose results only others of theirs read included."""
+    def count_for_user(self, user: str) -> dict[str, int]:
+        """Count the running tasks of a user, including intermediate tasks without a future."""
         groups: dict[TaskGroup, list[TaskState]] = {}
-        for place in self._roster.workers.values():
-            for ts in place.worker.executing:
-                if ts in place.worker.processing:
+        for info in self._registry.workers.values():
+            for ts in info.worker.executing:
+                if ts in info.worker.processing:
                     groups.setdefault(ts.group, []).append(ts)
-        # What is in one group was submitted together.
-        return {
-            "running": sum(len(tasks) for tasks in groups.values() if self._people.find_task_user(tasks[0]) == user)
-        }
+        # Checking one task per group is enough, because its tasks were submitted together.
+        return {"running": sum(len(tasks) for tasks in groups.values() if self._users.find_task_user(tasks[0]) == user)}
 
-    def stop(self, key: Key, user: str, how: str) -> dict[str, Any]:
-        """Interrupt or kill a running task for `user`, empty for an administrator; return it and its node.
+    def stop(self, key: Key, user: str, signal: str) -> dict[str, Any]:
+        """Send ``"interrupt"`` or ``"kill"`` to a task. Return its key and node.
 
-        Raises:
-            ComputeMeshError: it is another's, does not run, or cannot be stopped.
+        Raises
+        ------
+        ComputeMeshError
+            If the task belongs to another user, is not running, or runs in a thread.
         """
-        about = self._own_process(key, user)
-        if not self._signal([key], how):
+        location = self._require_controllable(key, user)
+        if not self._signal([key], signal):
             raise ComputeMeshError(f"{key} has just ended, or is on its way to another node: look again")
-        return about
+        return location
 
-    def hold_back(self, key: Key, user: str, slowed: bool) -> dict[str, Any]:
-        """Somebody slows or pauses a running task, or ends that: while they do its being late says nothing.
+    def set_throttled(self, key: Key, user: str, throttled: bool) -> dict[str, Any]:
+        """Mark or unmark a task as throttled, so that it is not treated as a straggler. See `stop` for errors."""
+        location, tasks = self._require_controllable(key, user), self._scheduler.tasks
+        for old, run_id in list(self._throttled.items()):
+            if old == key or old not in tasks or tasks[old].run_id != run_id:
+                del self._throttled[old]
+        if throttled:
+            self._throttled[key] = tasks[key].run_id
+        return location
 
-        Raises:
-            ComputeMeshError: as `stop`.
-        """
-        about, tasks = self._own_process(key, user), self._scheduler.tasks
-        for old, run in list(self._slowed.items()):
-            if old == key or old not in tasks or tasks[old].run_id != run:
-                del self._slowed[old]
-        if slowed:
-            self._slowed[key] = tasks[key].run_id
-        return about
-
-    def _own_process(self, key: Key, user: str) -> dict[str, Any]:
+    def _require_controllable(self, key: Key, user: str) -> dict[str, Any]:
         ts = self._scheduler.tasks.get(key)
-        if ts is not None and user and user not in self._people.find_all_users(ts):
+        if ts is not None and user and user not in self._users.find_all_users(ts):
             raise ComputeMeshError(f"{key} is not {user}'s: only they and administrators may do that")
         if ts is None or ts.processing_on is None:
             raise ComputeMeshError(f"{key} does not run at the moment: `mesh task` says what became of it")
         node = str(ts.processing_on.name)
-        if not self._is_confined(ts):
+        if not self._is_isolated(ts):
             raise ComputeMeshError(
-                f"{key} runs in a thread of the worker of {node}, which nobody can stop: ask for a process of its own "
-                'with executor="process"'
+                f"{key} runs in a thread on {node}, so it cannot be stopped, paused or throttled. "
+                'Submit it with executor="process".'
             )
         return {"key": str(key), "node": node}
 
-    def _is_confined(self, ts: TaskState) -> bool:
-        # A node's own policy puts there also what did not ask for it.
-        return uses_process_executor(ts) or ts.key in self._moving.migratable
+    def _is_isolated(self, ts: TaskState) -> bool:
+        # A node's policy can move a task into a process even if the task did not request one.
+        return uses_process_executor(ts) or ts.key in self._migration.migratable
 
-    def _progress(self, ws: WorkerState, ts: TaskState) -> float | None:
-        """Return which part of its work a task says that it has done."""
-        told = get_progress(ws, ts)
-        return None if not told or not told[1] else round(min(1.0, told[0] / told[1]), 3)
+    def _get_progress(self, ws: WorkerState, ts: TaskState) -> float | None:
+        """Return the progress that the task reports, from 0 to 1."""
+        progress = get_progress(ws, ts)
+        return None if not progress or not progress[1] else round(min(1.0, progress[0] / progress[1]), 3)

@@ -1,6 +1,6 @@
-"""Which running tasks go elsewhere for the mesh's sake: one that waits needs their room, or a faster machine is idle.
+"""Proposes migrations that free capacity for a waiting task or use a faster idle node.
 
-Only tasks that can move take part (`moving`), and none is ended for it.
+Only migratable tasks are considered. Rebalancing never kills a task.
 """
 
 from __future__ import annotations
@@ -17,135 +17,140 @@ from computemesh.scheduler_plugin.placement.constraints import ConstraintClass, 
 from computemesh.scheduler_plugin.placement.resources import Reservation, compute_free_resources, try_reserve
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
-PATIENCE = 10.0
-"""Seconds that a task waits before others make room for it: most room comes by itself."""
-FASTER = 1.5
-"""How many times as fast a machine must be for which a task leaves its own."""
-WORTH = 30.0
-"""Seconds by which it must be done sooner there."""
-REST = 120.0
-"""Seconds until a task that has moved so may be asked again."""
-LOOKED_AT = 8
-"""Most tasks a second of which it is asked whether a faster machine takes them."""
+MIN_WAIT = 10.0
+"""Seconds that a task waits before others migrate for it. Capacity usually becomes free sooner."""
+MIN_SPEEDUP = 1.5
+MIN_GAIN = 30.0
+"""Seconds that a migration to a faster node must save."""
+COOLDOWN = 120.0
+"""Seconds before the same task is proposed again."""
+MAX_CANDIDATES = 8
+"""Tasks to consider for a faster node in each round."""
 
 MigrationProposal = tuple[Key, WorkerInfo, str]
-"""Key of a task, where it goes, and why."""
+"""Task key, target and reason."""
 
 
-def gain(ran: float, here: float, there: float) -> float:
-    """Return by how many seconds a task is done sooner that leaves a machine of one slowness for one of another.
-
-    It has run for `ran` seconds. As nobody knows for how long it will, it is taken to be half done.
-    """
-    return ran * (1 - there / here)
+def estimate_gain(runtime: float, source_slowness: float, target_slowness: float) -> float:
+    """Estimate the seconds that a migration saves, assuming that the task is half done after `runtime` seconds."""
+    return runtime * (1 - target_slowness / source_slowness)
 
 
-def in_the_way(
-    requirement: Requirement, facts: NodeInfo, holds: Mapping[Key, Reservation], movable: Collection[Key]
+def find_blocking_tasks(
+    requirement: Requirement, info: NodeInfo, reservations: Mapping[Key, Reservation], migratable: Collection[Key]
 ) -> list[Key]:
-    """Return who must leave a node so that a task with this `requirement` fits there; empty if that does not help.
+    """Return the tasks that must leave a node for `requirement` to fit, or an empty list if none would help.
 
-    `holds` is what all tasks there hold, by key, and `movable` are those of them that can leave. One goes alone if that
-    is enough, the smallest such.
+    `reservations` covers all tasks on the node. If one task is enough, the smallest such task is chosen.
     """
 
-    def fits(gone: Collection[Key]) -> bool:
-        left = [hold for key, hold in holds.items() if key not in gone]
-        return try_reserve(requirement, compute_free_resources(facts, left)) is not None
+    def fits(to_migrate: Collection[Key]) -> bool:
+        remaining = [reservation for key, reservation in reservations.items() if key not in to_migrate]
+        return try_reserve(requirement, compute_free_resources(info, remaining)) is not None
 
     smallest_first = sorted(
-        (key for key in movable if key in holds),
-        key=lambda key: (holds[key].requirement.ram, holds[key].requirement.cpu),
+        (key for key in migratable if key in reservations),
+        key=lambda key: (reservations[key].requirement.ram, reservations[key].requirement.cpu),
     )
     if not fits(smallest_first):
         return []
     for key in smallest_first:
         if fits([key]):
             return [key]
-    gone = list(smallest_first)
+    to_migrate = list(smallest_first)
     for key in smallest_first:
-        if fits([other for other in gone if other != key]):
-            gone.remove(key)
-    return gone
+        if fits([other for other in to_migrate if other != key]):
+            to_migrate.remove(key)
+    return to_migrate
 
 
 class Rebalancer:
-    """Looks for such tasks on one scheduler.
+    """Finds migrations that improve the use of the cluster.
 
-    `where` are the workers of the tasks that can move, as addresses by key; `elsewhere` returns where one could go
-    at once, None for nowhere.
+    `get_candidates` and `find_target` are the methods of `TargetSelector`.
     """
 
     def __init__(
         self,
         scheduler: Scheduler,
-        roster: WorkerRegistry,
-        needs: ConstraintIndex,
-        where: Callable[[], Mapping[Key, str]],
-        elsewhere: Callable[[Key], WorkerInfo | None],
+        registry: WorkerRegistry,
+        constraints: ConstraintIndex,
+        get_candidates: Callable[[], Mapping[Key, str]],
+        find_target: Callable[[Key], WorkerInfo | None],
     ) -> None:
-        self._scheduler, self._roster, self._needs = scheduler, roster, needs
-        self._where, self._elsewhere = where, elsewhere
-        self.held: Collection[Key] = ()
-        """Tasks that somebody has paused or slowed where they are, by key."""
-        self._since: dict[ConstraintClass, float] = {}
-        """Since when nobody has room for a kind of task that waits."""
-        self._asked: dict[Key, float] = {}
-        """When a task was sent elsewhere for the mesh's sake, by key."""
+        self._scheduler, self._registry, self._constraints = scheduler, registry, constraints
+        self._get_candidates, self._find_target = get_candidates, find_target
+        self.throttled: Collection[Key] = ()
+        """Tasks that a user paused or throttled. They are not rebalanced."""
+        self._blocked_since: dict[ConstraintClass, float] = {}
+        self._proposed_at: dict[Key, float] = {}
 
-    def look(self, now: float) -> Iterator[MigrationProposal]:
-        """Yield what should move now; each is to be begun before the next is asked for."""
-        # Many tasks of a kind may wait, and each kind is asked about once.
-        full = {need for need in set(self._needs.waiting.values()) if not self._needs.get_free_workers(need)}
-        self._since = {need: self._since.get(need, now) for need in full}
-        movable = self._where()
-        self._asked = {key: when for key, when in self._asked.items() if key in movable and now - when < REST}
-        free = {key: address for key, address in movable.items() if key not in self._asked and key not in self.held}
-        if not free:
+    def propose(self, now: float) -> Iterator[MigrationProposal]:
+        """Yield migrations. The caller must start each one before it requests the next."""
+        # Check each constraint class once, because many tasks can share it.
+        blocked = {
+            constraint
+            for constraint in set(self._constraints.waiting.values())
+            if not self._constraints.get_free_workers(constraint)
+        }
+        self._blocked_since = {constraint: self._blocked_since.get(constraint, now) for constraint in blocked}
+        migratable = self._get_candidates()
+        self._proposed_at = {
+            key: timestamp
+            for key, timestamp in self._proposed_at.items()
+            if key in migratable and now - timestamp < COOLDOWN
+        }
+        candidates = {
+            key: address
+            for key, address in migratable.items()
+            if key not in self._proposed_at and key not in self.throttled
+        }
+        if not candidates:
             return
-        for need, since in self._since.items():
-            if now - since >= PATIENCE:
-                yield from self._noted(now, self._make_room(need, free))
-        if not self._needs.waiting and not self._scheduler.queued and self._roster.heterogeneous:
-            yield from self._noted(now, self._to_faster(free))
+        for constraint, since in self._blocked_since.items():
+            if now - since >= MIN_WAIT:
+                yield from self._record(now, self._free_capacity(constraint, candidates))
+        if not self._constraints.waiting and not self._scheduler.queued and self._registry.heterogeneous:
+            yield from self._record(now, self._use_faster_nodes(candidates))
 
-    def _noted(self, now: float, moves: Iterator[MigrationProposal]) -> Iterator[MigrationProposal]:
-        for move in moves:
-            self._asked[move[0]] = now
-            yield move
+    def _record(self, now: float, proposals: Iterator[MigrationProposal]) -> Iterator[MigrationProposal]:
+        for proposal in proposals:
+            self._proposed_at[proposal[0]] = now
+            yield proposal
 
-    def _make_room(self, need: ConstraintClass, movable: Mapping[Key, str]) -> Iterator[MigrationProposal]:
-        """Have as few tasks as possible leave one machine, if all of them have somewhere to go."""
-        ways: list[tuple[int, int, int, WorkerInfo, list[Key]]] = []
-        for place in self._roster.workers.values():
-            if place.worker in need.eligible and not place.unschedulable_reasons and place.node is not None:
-                there = [key for key, address in movable.items() if address == place.address]
-                gone = in_the_way(need.options.requirement, place.node.info, place.reservations, there)
-                if gone:
-                    size = sum(place.reservations[key].requirement.ram for key in gone)
-                    ways.append((len(gone), size, len(ways), place, gone))
-        for _, _, _, place, gone in sorted(ways):
-            if all(self._elsewhere(key) is not None for key in gone):
-                for key in gone:
-                    if (target := self._elsewhere(key)) is not None:
-                        yield key, target, f"a task waits for its room on {place.name}"
+    def _free_capacity(self, constraint: ConstraintClass, migratable: Mapping[Key, str]) -> Iterator[MigrationProposal]:
+        """Migrate the fewest possible tasks from one node, provided that all of them have a target."""
+        plans: list[tuple[int, int, int, WorkerInfo, list[Key]]] = []
+        for info in self._registry.workers.values():
+            if info.worker in constraint.eligible and not info.unschedulable_reasons and info.node is not None:
+                keys = [key for key, address in migratable.items() if address == info.address]
+                to_migrate = find_blocking_tasks(
+                    constraint.options.requirement, info.node.info, info.reservations, keys
+                )
+                if to_migrate:
+                    size = sum(info.reservations[key].requirement.ram for key in to_migrate)
+                    plans.append((len(to_migrate), size, len(plans), info, to_migrate))
+        for _, _, _, info, to_migrate in sorted(plans):
+            if all(self._find_target(key) is not None for key in to_migrate):
+                for key in to_migrate:
+                    if (target := self._find_target(key)) is not None:
+                        yield key, target, f"a task waits for its room on {info.name}"
                 return
 
-    def _to_faster(self, movable: Mapping[Key, str]) -> Iterator[MigrationProposal]:
-        """Have tasks that have run for long leave slow machines while much faster ones have nothing to do."""
-        places, idle = self._roster.workers, self._scheduler.idle_task_count
-        best = next((places[ws.address].slowness for ws in self._roster.fastest if ws in idle), None)
+    def _use_faster_nodes(self, migratable: Mapping[Key, str]) -> Iterator[MigrationProposal]:
+        workers, idle = self._registry.workers, self._scheduler.idle_task_count
+        best = next((workers[ws.address].slowness for ws in self._registry.fastest if ws in idle), None)
         if best is None:
             return
         gains: list[tuple[float, int, Key]] = []
-        for key, address in movable.items():
-            place, ts = places.get(address), self._scheduler.tasks.get(key)
-            if ts is not None and place is not None and place.slowness >= FASTER * best:
-                saved = gain(place.worker.executing.get(ts, 0.0), place.slowness, best)
-                if saved >= WORTH:
-                    gains.append((-saved, len(gains), key))
-        for _, _, key in islice(sorted(gains), LOOKED_AT):
-            place, target = places[movable[key]], self._elsewhere(key)
-            if target is not None and place.slowness >= FASTER * target.slowness:
-                times = place.slowness / target.slowness
-                yield key, target, f"{target.name} is {times:.1f} times as fast and has nothing to do"
+        for key, address in migratable.items():
+            info, ts = workers.get(address), self._scheduler.tasks.get(key)
+            if ts is not None and info is not None and info.slowness >= MIN_SPEEDUP * best:
+                gain = estimate_gain(info.worker.executing.get(ts, 0.0), info.slowness, best)
+                if gain >= MIN_GAIN:
+                    gains.append((-gain, len(gains), key))
+        for _, _, key in islice(sorted(gains), MAX_CANDIDATES):
+            info, target = workers[migratable[key]], self._find_target(key)
+            if target is not None and info.slowness >= MIN_SPEEDUP * target.slowness:
+                speedup = info.slowness / target.slowness
+                yield key, target, f"{target.name} is {speedup:.1f} times as fast and has nothing to do"

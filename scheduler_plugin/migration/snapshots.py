@@ -1,9 +1,8 @@
-"""Images of running tasks: when one is taken, who has it, and what goes on from it.
+"""Schedules, tracks and restores snapshots of task processes.
 
-A task that asks for it (``checkpoint="5 min"``) is saved as a whole process every so often; its own node and another
-one keep the image. Agents take and carry them, here are the books. Should the task begin anew, whatever ended it, its
-worker asks first: then the newest image is sent there as a move whose source has gone, and the worker goes on with what
-arrives.
+A task with an option such as ``checkpoint="5 min"`` is saved periodically. Agents store each snapshot on the task's
+node and on one replica node. Before a worker restarts the task, it asks the scheduler for a snapshot. The newest one is
+then transferred like a migration, and the worker adopts the restored process.
 """
 
 from __future__ import annotations
@@ -12,9 +11,9 @@ import asyncio
 import math
 import secrets
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Protocol
 
 from dask.typing import Key
 from distributed.comm import Comm
@@ -38,383 +37,389 @@ from computemesh.scheduler_plugin.recovery.checkpoints import CheckpointRecord, 
 from computemesh.scheduler_plugin.server.auth import notify_clients
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
-# How often an image of a running task is worth what it costs, after Young and Daly.
+INITIAL_DELAY = 60.0
+"""Seconds before the first automatic snapshot. Most tasks finish sooner."""
+MIN_INTERVAL, MAX_INTERVAL = 30.0, 3600.0
+"""Bounds of the automatic interval, in seconds."""
+MAX_OVERHEAD = 0.02
+"""Fraction of a task's runtime that automatic snapshots may cost."""
+PRIOR_FAILURES = 0.5
+"""Added to a node's observed failures, so that a new node is not considered perfectly reliable."""
+TRANSFER_TIMEOUT = 900.0
+ADOPTION_TIMEOUT = 60.0
+"""Seconds for a worker to adopt a restored process."""
+RETRY_DELAY = 10.0
+"""Seconds until the next snapshot after replication failed."""
+AVOID_DURATION = 600.0
+"""Seconds for which a node that failed to store a replica is skipped."""
+FINAL_STATES = frozenset({"memory", "erred", "forgotten"})
+"""Task states that discard snapshots. A snapshot of a failed task would reproduce the error."""
 
 
-FIRST = 60.0
-"""Seconds until a task is saved for the first time where nobody said how often: most are done by then."""
-SHORTEST, LONGEST = 30.0, 3600.0
-"""Between two images."""
-DEAREST = 0.02
-"""The part of a task's time that its images may take."""
-UNSEEN = 0.5
-"""Losses that a node is taken to have had beside those that were seen: of a new one nothing is known."""
+def estimate_mtbf(reliability: Reliability | None) -> float:
+    """Estimate a node's mean time between failures, in seconds."""
+    failures = PRIOR_FAILURES + (reliability.failures if reliability is not None else 0.0)
+    # At a constant rate, an exponentially decaying count converges to rate * half-life / ln 2.
+    return RELIABILITY_HALF_LIFE / math.log(2) / failures
 
 
-def between_losses(loans: Reliability | None) -> float:
-    """Return the mean number of seconds between two losses of a node, from how its loans ended."""
-    broken = UNSEEN + (loans.failures if loans is not None else 0.0)
-    # What happens at a steady rate adds up to that number while the old fades.
-    return RELIABILITY_HALF_LIFE / math.log(2) / broken
+def compute_interval(requested: float, cost: float, mtbf: float) -> float:
+    """Return the seconds between snapshots.
 
-
-def interval(asked: float, cost: float, between: float) -> float:
-    """Return the seconds from one image to the next: as `asked`, or for 0 so that images and losses cost least in all.
-
-    An image costs the task `cost` seconds, and `between` pass from one loss to the next.
+    If `requested` is 0, use the Young/Daly formula, which minimizes snapshot overhead plus lost work. `cost` is the
+    time that one snapshot takes, and `mtbf` is the mean time between failures.
     """
-    if asked:
-        return asked
-    return max(SHORTEST, min(LONGEST, math.sqrt(2 * cost * between)), cost / DEAREST)
+    if requested:
+        return requested
+    return max(MIN_INTERVAL, min(MAX_INTERVAL, math.sqrt(2 * cost * mtbf)), cost / MAX_OVERHEAD)
 
 
-TRAVEL_SECONDS = 900.0
-"""How long an image may be on its way, to who keeps a copy or to who goes on from it."""
-ADOPTED_SECONDS = 60.0
-"""Within which a worker takes over what arrived for it."""
-AGAIN, AVOIDED = 10.0, 600.0
-"""Seconds until an image that nobody else kept is followed by another, and for how long that node is not asked."""
-ENDED = frozenset({"memory", "erred", "forgotten"})
-"""States of a task whose images are of no use. What led to an error is in them too."""
+class RunningProcess(Protocol):
+    """A task process on the worker at `address`."""
+
+    address: str
 
 
 @dataclass(slots=True)
 class SnapshotRecord(CheckpointRecord):
-    """One image; its holders are nodes, by name."""
+    """A process snapshot. Its holders are node names."""
 
-    ran: float = 0.0
+    runtime: float = 0.0
     """Seconds that the task had run."""
     cost: float = 0.0
-    """Seconds for which it stood still, and those for which the program that saves it computed beside it."""
+    """Seconds that the task was frozen, plus the CPU seconds spent on saving it."""
     size: int = 0
-    """Bytes that were new in it."""
+    """Bytes added since the previous snapshot."""
 
 
 @dataclass(slots=True, eq=False)
 class TaskSnapshots:
-    """The images of one task. Times are monotonic."""
+    """The snapshots of one task. Times are monotonic."""
 
     key: Key
     ts: TaskState
     name: str
-    """Of its capsule."""
-    every: float
-    """Seconds between two images, 0: as often as is worth it."""
+    """Name of the task process."""
+    interval: float
+    """Seconds between snapshots, or 0 for automatic."""
     node: str
-    """Where it runs, or ran last."""
-    begun: float
+    """The node that most recently ran the task."""
+    started_at: float
     due: float
-    saved: list[SnapshotRecord] = field(default_factory=list)
+    snapshots: list[SnapshotRecord] = field(default_factory=list)
     """Newest first."""
-    taking: str = ""
-    """The image that is being taken or copied, since when, and who is to have the copy."""
-    since: float = 0.0
-    buddy: str = ""
-    avoid: dict[str, float] = field(default_factory=dict)
-    """Nodes that could not keep one, and until when they are not asked."""
-    told: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    """By node, what each was last told to keep."""
-    why_not: str = ""
-    """Why the last one could not be taken; empty when it could."""
-    lost: float = 0.0
-    """When what it ran last came to nothing."""
+    pending: str = ""
+    """Name of the snapshot that is being taken or replicated."""
+    pending_since: float = 0.0
+    replica_node: str = ""
+    avoid_until: dict[str, float] = field(default_factory=dict)
+    retained: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """The snapshots that each node was last instructed to retain."""
+    error: str = ""
+    """Empty unless the last snapshot failed."""
+    interrupted_at: float = 0.0
 
 
 @dataclass(slots=True, eq=False)
 class PendingRestore:
-    """An image on its way to a worker whose task is to go on from it."""
+    """A snapshot in transit to the worker that will resume its task."""
 
-    book: TaskSnapshots
+    task: TaskSnapshots
     holder: str
     target: WorkerInfo
-    ended: asyncio.Future[MigrationStatusRelay]
-    due: float
-    """When it must have arrived, and then when it must have been taken over."""
-    image: SnapshotRecord | None = None
-    """Which it was, once it has arrived."""
+    finished: asyncio.Future[MigrationStatusRelay]
+    deadline: float
+    """Applies to the transfer first, and then to the adoption."""
+    snapshot: SnapshotRecord | None = None
+    """Set on arrival."""
 
 
-def _useful(book: TaskSnapshots) -> tuple[str, ...]:
-    """Return the names of the images that are still of use, and of the one that is being taken."""
-    found = select_retained(book.saved, book.node, "")
-    return found if book.taking in ("", *found) else (*found, book.taking)
+def _select_retained(task: TaskSnapshots) -> tuple[str, ...]:
+    """Return the names of the snapshots to retain, including the pending one."""
+    names = select_retained(task.snapshots, task.node, "")
+    return names if task.pending in ("", *names) else (*names, task.pending)
 
 
 class SnapshotCoordinator:
-    """The books of one scheduler.
+    """Tracks the snapshots of all tasks.
 
-    `running` and `going` are the capsules that can be saved and those that are moving, by key; `tell` reaches the
-    driver.
+    `migratable` and `migrating` are live views of the migration coordinator's state. `send` sends a message to the
+    driver. `record_resume` records a restore and returns the seconds of work lost.
     """
 
     def __init__(
         self,
         adapter: SchedulerAdapter,
-        roster: WorkerRegistry,
-        needs: ConstraintIndex,
-        running: Mapping[Key, Any],
-        going: Mapping[Key, Any],
+        registry: WorkerRegistry,
+        constraints: ConstraintIndex,
+        migratable: Mapping[Key, RunningProcess],
+        migrating: Collection[Key],
         report: EventReporter,
-        tell: Callable[[Message], None],
-        resumed: Callable[[Key, str, float, float, bool], float],
+        send: Callable[[Message], None],
+        record_resume: Callable[[Key, str, float, float, bool], float],
         clock: Callable[[], float],
     ) -> None:
-        self._scheduler, self._roster, self._needs = adapter.scheduler, roster, needs
-        self._running, self._going = running, going
-        self._report, self._tell, self._clock = report, tell, clock
+        self._scheduler, self._registry, self._constraints = adapter.scheduler, registry, constraints
+        self._migratable, self._migrating = migratable, migrating
+        self._report, self._send, self._clock = report, send, clock
         self.by_key: dict[Key, TaskSnapshots] = {}
-        """By key."""
         self.restorable: set[Key] = set()
-        """Keys of tasks that have an image."""
-        self._coming: dict[str, PendingRestore] = {}
-        """By transfer_id."""
-        self.resumed = resumed
-        """Told of each task that goes on, as `Checkpoints.resumed` is; returns the time lost."""
-        adapter.add_handlers({"mesh_image": self.ask})
+        """Tasks that have a snapshot."""
+        self._restores: dict[str, PendingRestore] = {}
+        """By transfer ID."""
+        self._record_resume = record_resume
+        adapter.add_handlers({"mesh_image": self.restore})
 
-    # ------------------------------------------------------------ a task's life
-
-    def is_at(self, ts: TaskState, name: str, place: WorkerInfo) -> None:
-        """A task runs in the capsule `name` there: newly, since it moved, or since it went on from an image."""
-        need, book, now = self._needs.by_key.get(ts.key), self.by_key.get(ts.key), self._clock()
-        if not isinstance(need, ConstraintClass) or (every := need.options.snapshot_interval) is None:
+    def on_process_started(self, ts: TaskState, name: str, info: WorkerInfo) -> None:
+        """Track the task process `name`, which has just started, migrated or been restored."""
+        constraint, task, now = self._constraints.by_key.get(ts.key), self.by_key.get(ts.key), self._clock()
+        if not isinstance(constraint, ConstraintClass) or (interval := constraint.options.snapshot_interval) is None:
             return
-        if book is not None and (book.ts is not ts or book.name != name):
+        if task is not None and (task.ts is not ts or task.name != name):
             self.discard(ts.key)
-            book = None
-        if book is None:
-            self.by_key[ts.key] = TaskSnapshots(ts.key, ts, name, every, place.name, now, now + (every or FIRST))
+            task = None
+        if task is None:
+            self.by_key[ts.key] = TaskSnapshots(
+                ts.key, ts, name, interval, info.name, now, now + (interval or INITIAL_DELAY)
+            )
             return
-        book.node = place.name
-        for transfer_id, coming in list(self._coming.items()):
-            if coming.book is book and coming.image is not None:
-                del self._coming[transfer_id]
-                self._goes_on(coming, coming.image)
+        task.node = info.name
+        for transfer_id, restore in list(self._restores.items()):
+            if restore.task is task and restore.snapshot is not None:
+                del self._restores[transfer_id]
+                self._on_restored(restore, restore.snapshot)
 
-    def step(self, key: Key, finish: str) -> None:
-        """A task went to `finish`."""
-        if finish in ENDED:
+    def on_transition(self, key: Key, finish: str) -> None:
+        """Discard the snapshots of a finished task, or record when an attempt was interrupted."""
+        if finish in FINAL_STATES:
             self.discard(key)
         elif finish == "released" and key in self.by_key:
-            # What it ran has come to nothing.
-            self.by_key[key].lost = self._clock()
+            self.by_key[key].interrupted_at = self._clock()
 
     def discard(self, key: Key) -> None:
-        """The images of a task go."""
+        """Delete all snapshots of a task, and cancel its restores."""
         self.restorable.discard(key)
-        book = self.by_key.pop(key, None)
-        if book is None:
+        task = self.by_key.pop(key, None)
+        if task is None:
             return
-        task_state.remove_annotation(book.ts, HAS_SNAPSHOT_ANNOTATION)
-        for coming in self._coming.values():
-            if coming.book is book:
-                self._fail(coming, "nobody wants it any more")
-                coming.due = 0.0
-        for node in book.told:
-            self._tell(PruneSnapshotsRequest(node=node, name=book.name, keep=()))
+        task_state.remove_annotation(task.ts, HAS_SNAPSHOT_ANNOTATION)
+        for restore in self._restores.values():
+            if restore.task is task:
+                self._fail(restore, "nobody wants it any more")
+                restore.deadline = 0.0
+        for node in task.retained:
+            self._send(PruneSnapshotsRequest(node=node, name=task.name, keep=()))
 
-    def lose(self, place: WorkerInfo) -> None:
-        """A worker is about to go."""
-        for book in self.by_key.values():
-            if book.node == place.name:
-                book.taking = ""
-        for coming in self._coming.values():
-            if coming.target is place:
-                self._fail(coming, f"{place.name} has left")
+    def before_worker_removal(self, info: WorkerInfo) -> None:
+        """Abandon the pending snapshots and restores of a worker."""
+        for task in self.by_key.values():
+            if task.node == info.name:
+                task.pending = ""
+        for restore in self._restores.values():
+            if restore.target is info:
+                self._fail(restore, f"{info.name} has left")
 
-    # ------------------------------------------------------------ taking them
-
-    def look(self) -> None:
-        """Called once a second: have images taken that are due, and see what does not come."""
+    def reconcile(self) -> None:
+        """Request the snapshots that are due, and check timeouts. Called every second."""
         now = self._clock()
-        for key, capsule in self._running.items():
-            book, place = self.by_key.get(key), self._roster.workers.get(capsule.address)
-            if book is None or place is None or place.node is None or key in self._going:
+        for key, process in self._migratable.items():
+            task, info = self.by_key.get(key), self._registry.workers.get(process.address)
+            if task is None or info is None or info.node is None or key in self._migrating:
                 continue
-            if now < (book.since + TRAVEL_SECONDS if book.taking else book.due):
+            if now < (task.pending_since + TRANSFER_TIMEOUT if task.pending else task.due):
                 continue
-            if place.node.harvest is HarvestState.AVAILABLE and place.node.health is Health.ALIVE:
-                self._begin(book, place, now)
-        for transfer_id, coming in list(self._coming.items()):
-            if coming.image is None and not self._is_there(coming.holder):
-                self._fail(coming, f"{coming.holder} has left")
-            elif now > coming.due and coming.image is not None:
-                del self._coming[transfer_id]
-                self._tell(ResolveMigrationRequest(transfer_id=transfer_id, node=coming.target.name, resume=False))
-            elif now > coming.due:
-                self._fail(coming, "it did not arrive in time")
+            if info.node.harvest is HarvestState.AVAILABLE and info.node.health is Health.ALIVE:
+                self._request_snapshot(task, info, now)
+        for transfer_id, restore in list(self._restores.items()):
+            if restore.snapshot is None and not self._is_online(restore.holder):
+                self._fail(restore, f"{restore.holder} has left")
+            elif now > restore.deadline and restore.snapshot is not None:
+                del self._restores[transfer_id]
+                self._send(ResolveMigrationRequest(transfer_id=transfer_id, node=restore.target.name, resume=False))
+            elif now > restore.deadline:
+                self._fail(restore, "it did not arrive in time")
 
-    def _begin(self, book: TaskSnapshots, place: WorkerInfo, now: float) -> None:
-        book.taking, book.since = secrets.token_hex(8), now
-        book.due = now + AGAIN
-        book.buddy = self._buddy(book, place, now)
-        for node in filter(None, (place.name, book.buddy)):
-            book.told.setdefault(node, ())
-        self._tell(SnapshotRequest(transfer_id=book.taking, name=book.name, source=place.name, target=book.buddy))
+    def _request_snapshot(self, task: TaskSnapshots, info: WorkerInfo, now: float) -> None:
+        task.pending, task.pending_since = secrets.token_hex(8), now
+        task.due = now + RETRY_DELAY
+        task.replica_node = self._select_replica_node(task, info, now)
+        for node in filter(None, (info.name, task.replica_node)):
+            task.retained.setdefault(node, ())
+        self._send(
+            SnapshotRequest(transfer_id=task.pending, name=task.name, source=info.name, target=task.replica_node)
+        )
 
-    def _buddy(self, book: TaskSnapshots, place: WorkerInfo, now: float) -> str:
-        """Return the node that is to have a copy: who has the last one, else another machine, at another site."""
-        able = [
-            each
-            for each in self._roster.workers.values()
-            if each is not place
-            and each.node is not None
-            and each.node.accepts_migrations
-            and not each.unschedulable_reasons
-            and book.avoid.get(each.name, 0.0) < now
+    def _select_replica_node(self, task: TaskSnapshots, info: WorkerInfo, now: float) -> str:
+        """Prefer another host, then a node that already has a replica, then another site."""
+        candidates = [
+            candidate
+            for candidate in self._registry.workers.values()
+            if candidate is not info
+            and candidate.node is not None
+            and candidate.node.accepts_migrations
+            and not candidate.unschedulable_reasons
+            and task.avoid_until.get(candidate.name, 0.0) < now
         ]
-        site = place.node.info.site if place.node is not None else ""
+        site = info.node.info.site if info.node is not None else ""
 
-        def cost(each: WorkerInfo) -> tuple[Any, ...]:
-            near = each.node is not None and bool(site) and each.node.info.site == site
-            return each.worker.host == place.worker.host, each.name not in book.told, near, each.penalty, each.name
-
-        return min(able, key=cost).name if able else ""
-
-    def hear(self, said: MigrationStatusRelay) -> bool:
-        """Take what an agent says of an image; return False if it is about something else."""
-        if (coming := self._coming.get(said.transfer_id)) is not None:
-            if said.phase in ("arrived", "failed") and not coming.ended.done():
-                coming.ended.set_result(said)
-            return True
-        book = next((book for book in self.by_key.values() if book.taking == said.transfer_id != ""), None)
-        if book is None and said.phase in ("saved", "replicated", "inventory"):
-            # Its task may have ended, or it took too long.
-            name = str(said.data.get("name"))
-            known = next((book for book in self.by_key.values() if book.name == name), None)
-            self._tell(
-                PruneSnapshotsRequest(node=said.node, name=name, keep=_useful(known) if known is not None else ())
+        def cost(candidate: WorkerInfo) -> tuple[bool, bool, bool, float, str]:
+            same_site = candidate.node is not None and bool(site) and candidate.node.info.site == site
+            return (
+                candidate.worker.host == info.worker.host,
+                candidate.name not in task.retained,
+                same_site,
+                candidate.penalty,
+                candidate.name,
             )
-        if book is None:
-            return said.phase in ("saved", "replicated", "inventory")
-        image = next((each for each in book.saved if each.name == said.transfer_id), None)
-        if said.phase in ("saved", "replicated"):
-            self._has(book, image or self._new(book), said)
-        elif said.phase == "failed" and image is None and said.node == book.node:
-            self._not_saved(book, said.text)
-        elif said.phase == "failed":
-            self._not_copied(book, image)
-        self._arrange(book)
+
+        return min(candidates, key=cost).name if candidates else ""
+
+    def handle_status(self, status: MigrationStatusRelay) -> bool:
+        """Handle an agent's status message. Return False if it does not concern a snapshot."""
+        if (restore := self._restores.get(status.transfer_id)) is not None:
+            if status.phase in ("arrived", "failed") and not restore.finished.done():
+                restore.finished.set_result(status)
+            return True
+        task = next((task for task in self.by_key.values() if task.pending == status.transfer_id != ""), None)
+        if task is None and status.phase in ("saved", "replicated", "inventory"):
+            # The task has finished, or the snapshot timed out.
+            name = str(status.data.get("name"))
+            known = next((task for task in self.by_key.values() if task.name == name), None)
+            self._send(
+                PruneSnapshotsRequest(
+                    node=status.node, name=name, keep=_select_retained(known) if known is not None else ()
+                )
+            )
+        if task is None:
+            return status.phase in ("saved", "replicated", "inventory")
+        snapshot = next((record for record in task.snapshots if record.name == status.transfer_id), None)
+        if status.phase in ("saved", "replicated"):
+            self._on_stored(task, snapshot or self._add_snapshot(task), status)
+        elif status.phase == "failed" and snapshot is None and status.node == task.node:
+            self._on_snapshot_failed(task, status.text)
+        elif status.phase == "failed":
+            self._on_replication_failed(task, snapshot)
+        self._prune(task)
         return True
 
-    def _new(self, book: TaskSnapshots) -> SnapshotRecord:
-        image = SnapshotRecord(book.taking, set(), book.since, book.since - book.begun)
-        book.saved.insert(0, image)
-        book.why_not = ""
-        self.restorable.add(book.key)
-        task_state.annotate(book.ts, {HAS_SNAPSHOT_ANNOTATION: True})
-        return image
+    def _add_snapshot(self, task: TaskSnapshots) -> SnapshotRecord:
+        snapshot = SnapshotRecord(task.pending, set(), task.pending_since, task.pending_since - task.started_at)
+        task.snapshots.insert(0, snapshot)
+        task.error = ""
+        self.restorable.add(task.key)
+        task_state.annotate(task.ts, {HAS_SNAPSHOT_ANNOTATION: True})
+        return snapshot
 
-    def _has(self, book: TaskSnapshots, image: SnapshotRecord, said: MigrationStatusRelay) -> None:
-        """A node has an image: the task's own, or the one with the copy."""
-        image.holders.add(said.node)
-        if "downtime" in said.data:
-            image.cost = float(said.data["downtime"]) + float(said.data.get("cpu_seconds", 0.0))
-            image.size = int(said.data.get("new_bytes", 0))
-            node = self._roster.nodes.get(said.node)
-            between = between_losses(node.reliability if node is not None else None)
-            book.due = book.since + interval(book.every, image.cost, between)
-        if len(image.holders) > 1 or not book.buddy:
-            book.taking = ""
+    def _on_stored(self, task: TaskSnapshots, snapshot: SnapshotRecord, status: MigrationStatusRelay) -> None:
+        snapshot.holders.add(status.node)
+        if "downtime" in status.data:
+            snapshot.cost = float(status.data["downtime"]) + float(status.data.get("cpu_seconds", 0.0))
+            snapshot.size = int(status.data.get("new_bytes", 0))
+            node = self._registry.nodes.get(status.node)
+            mtbf = estimate_mtbf(node.reliability if node is not None else None)
+            task.due = task.pending_since + compute_interval(task.interval, snapshot.cost, mtbf)
+        if len(snapshot.holders) > 1 or not task.replica_node:
+            task.pending = ""
 
-    def _not_saved(self, book: TaskSnapshots, why: str) -> None:
-        """Say it once, however often it is tried."""
-        book.taking, book.due = "", book.since + (book.every or FIRST)
-        if not book.why_not:
-            text = f"{book.key} cannot be saved at the moment, and goes on without a new image: {why}"
-            self._report("snapshot-failed", text, book.node, {"key": str(book.key), "reason": why})
-            notify_clients(self._scheduler, book.ts, text)
-        book.why_not = why
+    def _on_snapshot_failed(self, task: TaskSnapshots, reason: str) -> None:
+        """Schedule a retry. Only the first of consecutive failures is reported."""
+        task.pending, task.due = "", task.pending_since + (task.interval or INITIAL_DELAY)
+        if not task.error:
+            text = f"{task.key} cannot be saved at the moment, and goes on without a new image: {reason}"
+            self._report("snapshot-failed", text, task.node, {"key": str(task.key), "reason": reason})
+            notify_clients(self._scheduler, task.ts, text)
+        task.error = reason
 
-    def _not_copied(self, book: TaskSnapshots, image: SnapshotRecord | None) -> None:
+    def _on_replication_failed(self, task: TaskSnapshots, snapshot: SnapshotRecord | None) -> None:
         now = self._clock()
-        if book.buddy:
-            book.avoid[book.buddy], book.buddy = now + AVOIDED, ""
-            # Until somebody else has one the loss of one machine would cost all.
-            book.due = min(book.due, now + AGAIN)
-        if image is not None:
-            book.taking = ""
+        if task.replica_node:
+            task.avoid_until[task.replica_node], task.replica_node = now + AVOID_DURATION, ""
+            # Retry soon: without a replica, one node failure loses all progress.
+            task.due = min(task.due, now + RETRY_DELAY)
+        if snapshot is not None:
+            task.pending = ""
 
-    def _arrange(self, book: TaskSnapshots) -> None:
-        """Have removed what is of no more use."""
-        keep = _useful(book)
-        book.saved = [each for each in book.saved if each.name in keep]
-        for node, told in book.told.items():
-            if told != keep:
-                book.told[node] = keep
-                self._tell(PruneSnapshotsRequest(node=node, name=book.name, keep=keep))
+    def _prune(self, task: TaskSnapshots) -> None:
+        keep = _select_retained(task)
+        task.snapshots = [record for record in task.snapshots if record.name in keep]
+        for node, retained in task.retained.items():
+            if retained != keep:
+                task.retained[node] = keep
+                self._send(PruneSnapshotsRequest(node=node, name=task.name, keep=keep))
 
-    # ------------------------------------------------------------ going on from them
+    async def restore(self, comm: Comm, worker: str, key: Key) -> dict[str, object]:
+        """Restore a task on the worker that is about to start it.
 
-    async def ask(self, comm: Comm, worker: str, key: Key) -> dict[str, Any]:
-        """Answer a worker that is about to begin `key`: which capsule has come to its node with the task in it.
-
-        Empty: it is to begin anew.
+        Return the name and runtime of the restored process, or an empty dict if the task must start from the beginning.
         """
         key = tuple(key) if isinstance(key, list) else key
-        book, place = self.by_key.get(key), self._roster.workers.get(worker)
-        if book is None or place is None or authenticate_worker(self._scheduler, comm, worker) is None:
+        task, info = self.by_key.get(key), self._registry.workers.get(worker)
+        if task is None or info is None or authenticate_worker(self._scheduler, comm, worker) is None:
             return {}
-        why = "" if place.node is not None and place.node.accepts_migrations else f"{place.name} takes no running tasks"
-        for holder in [] if why else self._holders(book, place):
-            if book.ts.processing_on is not place.worker:
+        reason = "" if info.node is not None and info.node.accepts_migrations else f"{info.name} takes no running tasks"
+        for holder in [] if reason else self._rank_holders(task, info):
+            if task.ts.processing_on is not info.worker:
                 return {}
-            said = await self._brought(book, holder, place)
-            if said.phase == "arrived":
-                return {"name": book.name, "runtime": self._landed(said)}
-            why = said.text
-        if self.by_key.get(key) is book:
-            text = f"{key} does not go on from an image of it: {why or 'nobody who has one is there'}"
-            self._report("snapshot-restore-failed", text, place.name, {"key": str(key), "reason": why})
+            status = await self._transfer(task, holder, info)
+            if status.phase == "arrived":
+                return {"name": task.name, "runtime": self._on_arrived(status)}
+            reason = status.text
+        if self.by_key.get(key) is task:
+            text = f"{key} does not go on from an image of it: {reason or 'nobody who has one is there'}"
+            self._report("snapshot-restore-failed", text, info.name, {"key": str(key), "reason": reason})
         return {}
 
-    def _is_there(self, node: str) -> bool:
-        known = self._roster.nodes.get(node)
-        return known is not None and known.health is not Health.DEAD
+    def _is_online(self, node: str) -> bool:
+        state = self._registry.nodes.get(node)
+        return state is not None and state.health is not Health.DEAD
 
-    def _holders(self, book: TaskSnapshots, place: WorkerInfo) -> list[str]:
-        """Return who can send an image there, the best first: the node itself, then who is not in its owner's way."""
-        there = {node for image in book.saved for node in image.holders if self._is_there(node)}
-        lent = {node: self._roster.nodes[node].harvest is HarvestState.AVAILABLE for node in there}
-        return sorted(there, key=lambda node: (node != place.name, not lent[node], node))
+    def _rank_holders(self, task: TaskSnapshots, info: WorkerInfo) -> list[str]:
+        """Return the online nodes with a snapshot: the target itself first, and nodes in use by their owners last."""
+        online = {node for snapshot in task.snapshots for node in snapshot.holders if self._is_online(node)}
+        available = {node: self._registry.nodes[node].harvest is HarvestState.AVAILABLE for node in online}
+        return sorted(online, key=lambda node: (node != info.name, not available[node], node))
 
-    async def _brought(self, book: TaskSnapshots, holder: str, place: WorkerInfo) -> MigrationStatusRelay:
-        """Have an image sent to a node; return how that ended."""
-        transfer_id, images = secrets.token_hex(8), tuple(each.name for each in book.saved if holder in each.holders)
-        ended: asyncio.Future[MigrationStatusRelay] = asyncio.get_running_loop().create_future()
-        self._coming[transfer_id] = PendingRestore(book, holder, place, ended, self._clock() + TRAVEL_SECONDS)
-        self._tell(
-            MigrationRequest(
-                transfer_id=transfer_id, name=book.name, source=holder, target=place.name, snapshots=images
-            )
+    async def _transfer(self, task: TaskSnapshots, holder: str, info: WorkerInfo) -> MigrationStatusRelay:
+        transfer_id, names = (
+            secrets.token_hex(8),
+            tuple(record.name for record in task.snapshots if holder in record.holders),
         )
-        said = await ended
-        if said.phase != "arrived":
-            del self._coming[transfer_id]
-            # Whoever still waits for it need not any more.
-            self._tell(ResolveMigrationRequest(transfer_id=transfer_id, node=place.name, resume=False))
-        return said
+        finished: asyncio.Future[MigrationStatusRelay] = asyncio.get_running_loop().create_future()
+        self._restores[transfer_id] = PendingRestore(task, holder, info, finished, self._clock() + TRANSFER_TIMEOUT)
+        self._send(
+            MigrationRequest(transfer_id=transfer_id, name=task.name, source=holder, target=info.name, snapshots=names)
+        )
+        status = await finished
+        if status.phase != "arrived":
+            del self._restores[transfer_id]
+            # The target may still be waiting for the transfer.
+            self._send(ResolveMigrationRequest(transfer_id=transfer_id, node=info.name, resume=False))
+        return status
 
-    def _landed(self, said: MigrationStatusRelay) -> float:
-        """A capsule stands still at its target until the worker takes it over; return for how long it had run."""
-        coming = self._coming[said.transfer_id]
-        coming.due = self._clock() + ADOPTED_SECONDS
-        coming.image = next(each for each in coming.book.saved if each.name == said.data["snapshot_id"])
-        return coming.image.ran
+    def _on_arrived(self, status: MigrationStatusRelay) -> float:
+        """Start the adoption timeout, and return the task's runtime at the time of the snapshot."""
+        restore = self._restores[status.transfer_id]
+        restore.deadline = self._clock() + ADOPTION_TIMEOUT
+        restore.snapshot = next(
+            record for record in restore.task.snapshots if record.name == status.data["snapshot_id"]
+        )
+        return restore.snapshot.runtime
 
-    def _fail(self, coming: PendingRestore, why: str) -> None:
-        if not coming.ended.done():
-            coming.ended.set_result(
-                MigrationStatusRelay(transfer_id="", node=coming.target.name, phase="failed", text=why)
+    def _fail(self, restore: PendingRestore, reason: str) -> None:
+        if not restore.finished.done():
+            restore.finished.set_result(
+                MigrationStatusRelay(transfer_id="", node=restore.target.name, phase="failed", text=reason)
             )
 
-    def _goes_on(self, coming: PendingRestore, image: SnapshotRecord) -> None:
-        book, node, now = coming.book, coming.target.name, self._clock()
-        saved = time.time() - (now - image.saved_at)
-        lost = self.resumed(book.key, coming.target.address, saved, max(0.0, book.lost - image.saved_at), True)
-        # Later images are of a life that it has not had.
-        book.saved = [each for each in book.saved if each.saved_at <= image.saved_at]
-        book.begun, book.due = now - image.ran, now + (book.every or FIRST)
-        self._arrange(book)
-        text = f"{book.key} goes on from an image of its process on {node}; {lost:.1f} s of its work are lost"
-        self._report("checkpoint-restored", text, node, {"key": str(book.key), "lost_seconds": round(lost, 3)})
+    def _on_restored(self, restore: PendingRestore, snapshot: SnapshotRecord) -> None:
+        task, node, now = restore.task, restore.target.name, self._clock()
+        saved_at = time.time() - (now - snapshot.saved_at)
+        time_lost = self._record_resume(
+            task.key, restore.target.address, saved_at, max(0.0, task.interrupted_at - snapshot.saved_at), True
+        )
+        # Newer snapshots belong to the abandoned attempt.
+        task.snapshots = [record for record in task.snapshots if record.saved_at <= snapshot.saved_at]
+        task.started_at, task.due = now - snapshot.runtime, now + (task.interval or INITIAL_DELAY)
+        self._prune(task)
+        text = f"{task.key} goes on from an image of its process on {node}; {time_lost:.1f} s of its work are lost"
+        self._report("checkpoint-restored", text, node, {"key": str(task.key), "lost_seconds": round(time_lost, 3)})

@@ -1,11 +1,11 @@
-"""A running task's move to another machine as a table: what follows from what is heard, whoever dies in between.
+"""The state machine of a live migration, and the conditions that trigger one.
 
-Two machines have a copy of its process, and both copies stand still from when the source froze it. One of them goes on
-at last: the source's until the target's worker has taken the task over and says that its copy runs. Dask's official
-execution is who counts, so a result of the other is none.
+During a migration, the source and the target each have a frozen copy of the process. At most one copy resumes. The
+source's copy is the fallback until the target's worker reports that its copy runs. Dask accepts only the result of the
+primary attempt.
 
-Where its memory follows it, the target's copy runs a while before it can do without the source's, which stands still
-till then. To the table it has not begun: should it end for want of memory, the source's goes on from where it stood.
+With post-copy, the target's copy runs while it still reads memory from the frozen source. It counts as resumed only
+when it has all pages. If it fails before that, the source's copy resumes.
 """
 
 from __future__ import annotations
@@ -18,105 +18,83 @@ from computemesh.placement.filters import EligibilityLimits
 
 
 class MigrationPhase(StrEnum):
-    """How far a move is."""
+    """The state of a migration."""
 
-    TRAVELS = auto()
-    """The source's execution is official."""
-    TRAVELS_ALONE = auto()
-    """The source's worker is given up; the capsule may arrive all the same."""
-    LANDS = auto()
-    """The target's execution is official, and has not said that it runs."""
-    LANDS_ALONE = auto()
-    """So it is, and the source's worker is given up."""
+    TRANSFER = auto()
+    """The source has the primary attempt."""
+    TRANSFER_ORPHANED = auto()
+    """The source's worker was removed, but the process can still arrive."""
+    HANDOVER = auto()
+    """The target has the primary attempt, but has not confirmed that it runs."""
+    HANDOVER_ORPHANED = auto()
+    """Like `HANDOVER`, but the source's worker was removed."""
 
 
 class MigrationEvent(StrEnum):
-    """What is heard of a move."""
+    """An input of the state machine."""
 
     ARRIVED = auto()
-    """The capsule is whole at the target, and stands still."""
+    """The process is restored on the target and is frozen."""
     FAILED = auto()
-    """It did not arrive in time or at all, or the target cannot go on with it, or has gone."""
-    RUNS = auto()
-    """The target's worker has taken it over, and it runs and has all of its memory there."""
-    SOURCE_GONE = auto()
-    """The source's worker is given up: dead, or on a machine that sleeps and may be back with its copy."""
-    ENDED = auto()
-    """The task has its result or its error, nobody wants it any more, or it began anew."""
+    """The transfer failed or timed out, or the target is lost or cannot resume the process."""
+    RESUMED = auto()
+    """The process runs on the target and has all its memory."""
+    SOURCE_LOST = auto()
+    """The source's worker was removed. A suspended node can still return with its copy."""
+    TASK_ENDED = auto()
+    """The task finished, failed, was cancelled or restarted."""
 
 
 class MigrationAction(StrEnum):
-    """What follows, in this order."""
+    """An output of the state machine."""
 
-    HAND_OVER = auto()
-    """Make the target's execution the official one."""
-    TAKE_BACK = auto()
-    """Make another one official again."""
-    LET_GO = auto()
-    """End the execution that the target's has replaced."""
-    SOURCE_GOES_ON = auto()
-    SOURCE_ENDS = auto()
-    TARGET_ENDS = auto()
-    SAY_MOVED = auto()
-    SAY_FAILED = auto()
+    PROMOTE_TARGET = auto()
+    """Make the target's attempt the primary one."""
+    DEMOTE_TARGET = auto()
+    """Undo `PROMOTE_TARGET`."""
+    RELEASE_REPLACED = auto()
+    """Cancel the attempt that the target replaced."""
+    RESUME_SOURCE = auto()
+    KILL_SOURCE = auto()
+    KILL_TARGET = auto()
+    REPORT_SUCCESS = auto()
+    REPORT_FAILURE = auto()
 
 
-_STEPS: dict[tuple[MigrationPhase, MigrationEvent], tuple[MigrationPhase | None, tuple[MigrationAction, ...]]] = {
-    (MigrationPhase.TRAVELS, MigrationEvent.ARRIVED): (MigrationPhase.LANDS, (MigrationAction.HAND_OVER,)),
-    (MigrationPhase.TRAVELS, MigrationEvent.FAILED): (
-        None,
-        (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_GOES_ON, MigrationAction.SAY_FAILED),
-    ),
-    (MigrationPhase.TRAVELS, MigrationEvent.SOURCE_GONE): (MigrationPhase.TRAVELS_ALONE, ()),
-    (MigrationPhase.TRAVELS, MigrationEvent.ENDED): (None, (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_ENDS)),
-    (MigrationPhase.TRAVELS_ALONE, MigrationEvent.ARRIVED): (MigrationPhase.LANDS_ALONE, (MigrationAction.HAND_OVER,)),
-    (MigrationPhase.TRAVELS_ALONE, MigrationEvent.FAILED): (
-        None,
-        (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_GOES_ON, MigrationAction.SAY_FAILED),
-    ),
-    (MigrationPhase.TRAVELS_ALONE, MigrationEvent.ENDED): (
-        None,
-        (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_ENDS),
-    ),
-    (MigrationPhase.LANDS, MigrationEvent.RUNS): (
-        None,
-        (MigrationAction.LET_GO, MigrationAction.SOURCE_ENDS, MigrationAction.SAY_MOVED),
-    ),
-    (MigrationPhase.LANDS, MigrationEvent.FAILED): (
-        None,
-        (
-            MigrationAction.TAKE_BACK,
-            MigrationAction.TARGET_ENDS,
-            MigrationAction.SOURCE_GOES_ON,
-            MigrationAction.SAY_FAILED,
-        ),
-    ),
-    (MigrationPhase.LANDS, MigrationEvent.SOURCE_GONE): (MigrationPhase.LANDS_ALONE, ()),
-    (MigrationPhase.LANDS, MigrationEvent.ENDED): (None, (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_ENDS)),
-    (MigrationPhase.LANDS_ALONE, MigrationEvent.RUNS): (
-        None,
-        (MigrationAction.LET_GO, MigrationAction.SOURCE_ENDS, MigrationAction.SAY_MOVED),
-    ),
-    (MigrationPhase.LANDS_ALONE, MigrationEvent.FAILED): (
-        None,
-        (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_GOES_ON, MigrationAction.SAY_FAILED),
-    ),
-    (MigrationPhase.LANDS_ALONE, MigrationEvent.ENDED): (
-        None,
-        (MigrationAction.TARGET_ENDS, MigrationAction.SOURCE_ENDS),
-    ),
+_COMMIT = (MigrationAction.RELEASE_REPLACED, MigrationAction.KILL_SOURCE, MigrationAction.REPORT_SUCCESS)
+_ROLL_BACK = (MigrationAction.KILL_TARGET, MigrationAction.RESUME_SOURCE, MigrationAction.REPORT_FAILURE)
+_DISCARD = (MigrationAction.KILL_TARGET, MigrationAction.KILL_SOURCE)
+_PROMOTE = (MigrationAction.PROMOTE_TARGET,)
+
+_TRANSITIONS: dict[tuple[MigrationPhase, MigrationEvent], tuple[MigrationPhase | None, tuple[MigrationAction, ...]]] = {
+    (MigrationPhase.TRANSFER, MigrationEvent.ARRIVED): (MigrationPhase.HANDOVER, _PROMOTE),
+    (MigrationPhase.TRANSFER, MigrationEvent.FAILED): (None, _ROLL_BACK),
+    (MigrationPhase.TRANSFER, MigrationEvent.SOURCE_LOST): (MigrationPhase.TRANSFER_ORPHANED, ()),
+    (MigrationPhase.TRANSFER, MigrationEvent.TASK_ENDED): (None, _DISCARD),
+    (MigrationPhase.TRANSFER_ORPHANED, MigrationEvent.ARRIVED): (MigrationPhase.HANDOVER_ORPHANED, _PROMOTE),
+    (MigrationPhase.TRANSFER_ORPHANED, MigrationEvent.FAILED): (None, _ROLL_BACK),
+    (MigrationPhase.TRANSFER_ORPHANED, MigrationEvent.TASK_ENDED): (None, _DISCARD),
+    (MigrationPhase.HANDOVER, MigrationEvent.RESUMED): (None, _COMMIT),
+    (MigrationPhase.HANDOVER, MigrationEvent.FAILED): (None, (MigrationAction.DEMOTE_TARGET, *_ROLL_BACK)),
+    (MigrationPhase.HANDOVER, MigrationEvent.SOURCE_LOST): (MigrationPhase.HANDOVER_ORPHANED, ()),
+    (MigrationPhase.HANDOVER, MigrationEvent.TASK_ENDED): (None, _DISCARD),
+    (MigrationPhase.HANDOVER_ORPHANED, MigrationEvent.RESUMED): (None, _COMMIT),
+    (MigrationPhase.HANDOVER_ORPHANED, MigrationEvent.FAILED): (None, _ROLL_BACK),
+    (MigrationPhase.HANDOVER_ORPHANED, MigrationEvent.TASK_ENDED): (None, _DISCARD),
 }
 
 
-def step(phase: MigrationPhase, event: MigrationEvent) -> tuple[MigrationPhase | None, tuple[MigrationAction, ...]]:
-    """Return the next phase (None: the move is over) and what is to be done; what is heard late changes nothing."""
-    return _STEPS.get((phase, event), (phase, ()))
+def transition(
+    phase: MigrationPhase, event: MigrationEvent
+) -> tuple[MigrationPhase | None, tuple[MigrationAction, ...]]:
+    """Return the next phase (None when finished) and the actions to execute in order. Late events are ignored."""
+    return _TRANSITIONS.get((phase, event), (phase, ()))
 
 
-def why_leave(node: Node | None, drained: bool, limits: EligibilityLimits) -> str:
-    """Return why running tasks should leave a node, as a sentence; empty when they may stay.
+def get_eviction_reason(node: Node | None, drained: bool, limits: EligibilityLimits) -> str:
+    """Return the reason that running tasks should leave a node, or an empty string.
 
-    `drained` says that the scheduler drains it, whatever its data say.
+    `drained` means that the scheduler is draining the node, even if `node` does not show that.
     """
     if node is None:
         return ""
@@ -137,11 +115,8 @@ def why_leave(node: Node | None, drained: bool, limits: EligibilityLimits) -> st
     return ""
 
 
-def may_follow(node: Node | None, limits: EligibilityLimits) -> bool:
-    """Return whether the memory of a task that leaves `node` may stay there, and follow while it runs elsewhere.
-
-    For that the machine must be there for a while, and have the memory to lend.
-    """
+def can_post_copy(node: Node | None, limits: EligibilityLimits) -> bool:
+    """Return whether `node` is likely to stay available long enough to serve memory pages after a task leaves."""
     if node is None or node.health is not Health.ALIVE:
         return False
-    return not why_leave(replace(node, draining=False), False, limits)
+    return not get_eviction_reason(replace(node, draining=False), False, limits)

@@ -20,7 +20,7 @@ from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.compat.task_state import get_priority
-from computemesh.scheduler_plugin.diagnostics.explain import unschedulable_sentence
+from computemesh.scheduler_plugin.diagnostics.explain import explain_unschedulable
 from computemesh.scheduler_plugin.placement.constraints import BlockedTask, ConstraintClass, ConstraintIndex
 from computemesh.scheduler_plugin.server.auth import ClientUsers
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
@@ -121,7 +121,7 @@ class ConstrainedQueue:
             need.reported = False
         elif not need.reported:
             need.reported = True
-            text = f"A task {unschedulable_sentence(need.options.requirement, self._roster.nodes.values())}"
+            text = f"A task {explain_unschedulable(need.options.requirement, self._roster.nodes.values())}"
             logger.warning("%s; it waits until such a node joins", text)
             self._report("tasks-unschedulable", text, "", {"requirement": need.options.to_display_dict()})
 

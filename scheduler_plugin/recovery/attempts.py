@@ -19,7 +19,7 @@ from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import WorkerMessage, WorkerRemoval
 from computemesh.scheduler_plugin.compat.stealing import StealingAdapter
 from computemesh.scheduler_plugin.compat.task_state import get_run_id, get_worker
-from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome, computed
+from computemesh.scheduler_plugin.diagnostics.attempt_history import AttemptHistory, AttemptOutcome, get_compute_span
 from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.placement.constraints import ConstraintIndex
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
@@ -195,7 +195,7 @@ class DuplicateAttempts:
         end = AttemptOutcome.SUPERSEDED if ts is not None and ts.state == "memory" else AttemptOutcome.CANCELLED
         for address, run in self.by_key.pop(key, {}).items():
             if ts is not None:
-                self.history.ended(ts, address, run, end)
+                self.history.record_outcome(ts, address, run, end)
             self._cancel_on_worker(key, address, run)
 
     def _cancel_on_worker(self, key: Key, address: str, run: int) -> None:
@@ -228,7 +228,7 @@ class DuplicateAttempts:
             return
         if not runs:
             del self.by_key[ts.key]
-        self.history.ended(ts, address, run, end, why)
+        self.history.record_outcome(ts, address, run, end, why)
         self._cancel_on_worker(ts.key, address, run)
 
     def replace(self, ts: TaskState, why: str) -> bool:
@@ -244,7 +244,7 @@ class DuplicateAttempts:
         """Count one execution no more: it has ended, and its result stays where it is."""
         run = self.by_key.get(key, {}).pop(address, None)
         if run is not None:
-            self.history.ended(self._scheduler.tasks[key], address, run, AttemptOutcome.MATCHED)
+            self.history.record_outcome(self._scheduler.tasks[key], address, run, AttemptOutcome.MATCHED)
             self._occupy(address, -1)
 
     def _occupy(self, address: str, slots: int) -> None:
@@ -309,7 +309,7 @@ class DuplicateAttempts:
         key, worker, run_id = message["key"], message["worker"], message["run_id"]
         if self.by_key.get(key) and (ts := self._scheduler.tasks.get(key)) is not None:
             error = message.get("exception_text", "")
-            self.history.ended(ts, worker, run_id, AttemptOutcome.ERRED, error, computed(message))
+            self.history.record_outcome(ts, worker, run_id, AttemptOutcome.ERRED, error, get_compute_span(message))
         return self._goes_on(key, worker, run_id)
 
     def absorb_reschedule(self, message: WorkerMessage) -> bool:

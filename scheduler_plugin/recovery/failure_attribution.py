@@ -19,7 +19,7 @@ from distributed.scheduler import KilledWorker, TaskState, WorkerState
 from computemesh.models.node import HarvestState, Health, Node
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
-from computemesh.scheduler_plugin.diagnostics.failures import FailureLog, cause_of
+from computemesh.scheduler_plugin.diagnostics.failures import FailureLog, describe_worker_loss
 from computemesh.scheduler_plugin.placement.queue import ConstrainedQueue, EventReporter
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
@@ -109,7 +109,7 @@ class FailureAttribution:
                 del self._early[next(iter(self._early))]
         elif death.node == node:
             death.reason = how
-            self._losses.amend(node, f"its worker {how}", death.keys)
+            self._losses.update_cause(node, f"its worker {how}", death.keys)
             self._soon()
 
     def review_deaths(self) -> None:
@@ -124,13 +124,15 @@ class FailureAttribution:
             if innocent or now - death.died_at >= VERDICT_SECONDS:
                 del self._open[address]
             if innocent:
-                self._absolve(death, cause_of(node, False) if is_exit_expected(node) else "its machine is gone")
+                self._absolve(
+                    death, describe_worker_loss(node, False) if is_exit_expected(node) else "its machine is gone"
+                )
         if self._of:
             self._of = {key: deaths for key, deaths in self._of.items() if key in self._scheduler.tasks}
         self.resolve_blocked()
 
     def _absolve(self, death: WorkerDeath, cause: str) -> None:
-        self._losses.amend(death.node, cause, death.keys)
+        self._losses.update_cause(death.node, cause, death.keys)
         for ts in filter(None, map(self._scheduler.tasks.get, death.keys)):
             if death not in (deaths := self._of.get(ts.key, [])):
                 continue  # another task of that name

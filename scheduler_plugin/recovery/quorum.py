@@ -283,7 +283,7 @@ class QuorumValidator:
 
     def _say_odd(self, ts: TaskState, worker: str, run: int) -> None:
         place = self._roster.workers.get(worker)
-        self._shadows.history.ended(ts, worker, run, AttemptOutcome.MISMATCH)
+        self._shadows.history.record_outcome(ts, worker, run, AttemptOutcome.MISMATCH)
         text = f"{self._name(worker)} came to another result than the others for {ts.key}"
         self._report("quorum-mismatch", text, place.name if place is not None else "", {"key": str(ts.key)})
 

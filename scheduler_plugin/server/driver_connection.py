@@ -105,7 +105,7 @@ class Link:
     def started(self, address: str) -> None:
         """Say where the scheduler listens; from now on tasks can move."""
         self._plugin.recovery.attribution.has_driver = True
-        self._plugin.lifecycle.migration.tell = self._send
+        self._plugin.lifecycle.migration.send_to_driver = self._send
         self._address, self._since = address, time.time()
         self._send(SchedulerStarted(address=address, started_at=self._since))
 
@@ -134,13 +134,13 @@ class Link:
         """Converse with the driver, and with the next one should it die, until none comes in time."""
         while True:
             await self._converse()
-            self._plugin.lifecycle.migration.away = True
+            self._plugin.lifecycle.migration.driver_offline = True
             if not await self._found_again():
                 return
             self._outgoing.appendleft(SchedulerStarted(address=self._address, started_at=self._since, orphaned=True))
             for place in list(self._plugin.registry.workers.values()):
                 self._on_worker(place, gone=False)
-            self._plugin.lifecycle.migration.driver_is_back()
+            self._plugin.lifecycle.migration.on_driver_reconnected()
 
     async def _found_again(self) -> bool:
         """Wait for the next driver; return whether one has come."""
@@ -176,7 +176,7 @@ class Link:
             case AllowlistUpdate():
                 self._update_allowlist(message)
             case MigrationStatusRelay():
-                self._plugin.lifecycle.migration.hear(message)
+                self._plugin.lifecycle.migration.handle_status(message)
             case SchedulerRequest():
                 return self._answer(message)
         return None
@@ -192,27 +192,29 @@ class Link:
     async def _found(self, ask: SchedulerRequest) -> dict[str, Any]:
         match ask.method:
             case "why":
-                return self._plugin.diagnostics.queries.why(await self._plugin.diagnostics.records.named(ask.argument))
+                return self._plugin.diagnostics.queries.explain(
+                    await self._plugin.diagnostics.records.resolve_key(ask.argument)
+                )
             case "task":
-                return self._plugin.diagnostics.records.task(
-                    await self._plugin.diagnostics.records.named(ask.argument), ask.user
+                return self._plugin.diagnostics.records.describe(
+                    await self._plugin.diagnostics.records.resolve_key(ask.argument), ask.user
                 )
             case "migrate":
                 return await self._plugin.lifecycle.migration.migrate(
-                    await self._plugin.diagnostics.records.named(ask.argument), ask.node, ask.user
+                    await self._plugin.diagnostics.records.resolve_key(ask.argument), ask.node, ask.user
                 )
             case "stop" | "kill" as how:
-                key = await self._plugin.diagnostics.records.named(ask.argument)
+                key = await self._plugin.diagnostics.records.resolve_key(ask.argument)
                 return self._plugin.diagnostics.running.stop(key, ask.user, "interrupt" if how == "stop" else how)
             case "throttle" | "unthrottle" as what:
-                key = await self._plugin.diagnostics.records.named(ask.argument)
-                return self._plugin.diagnostics.running.hold_back(key, ask.user, what == "throttle")
+                key = await self._plugin.diagnostics.records.resolve_key(ask.argument)
+                return self._plugin.diagnostics.running.set_throttled(key, ask.user, what == "throttle")
             case "task-details":
-                return await self._plugin.diagnostics.details.task(
-                    await self._plugin.diagnostics.records.named(ask.argument), ask.user
+                return await self._plugin.diagnostics.details.describe_task(
+                    await self._plugin.diagnostics.records.resolve_key(ask.argument), ask.user
                 )
             case "stage":
-                return self._plugin.diagnostics.details.stage(ask.argument)
+                return self._plugin.diagnostics.details.describe_stage(ask.argument)
             case "placements":
                 return {"placements": self._plugin.diagnostics.queries.placements(int(ask.argument))}
             case "failures":
@@ -222,13 +224,13 @@ class Link:
             case "running":
                 return self._plugin.diagnostics.queries.running()
             case "stages":
-                return await self._plugin.diagnostics.progress.work()
+                return await self._plugin.diagnostics.progress.report()
             case "titles":
-                return self._plugin.jobs.titles(ask.user)
+                return self._plugin.jobs.get_titles(ask.user)
             case "running-tasks":
-                return self._plugin.diagnostics.running.running(ask.node)
+                return self._plugin.diagnostics.running.describe_all(ask.node)
             case "running-for":
-                return self._plugin.diagnostics.running.running_for(ask.user)
+                return self._plugin.diagnostics.running.count_for_user(ask.user)
             case "plots":
                 return await self.plots()
             case "demand":

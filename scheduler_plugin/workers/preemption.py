@@ -18,7 +18,7 @@ from computemesh.models.node import HarvestState, Health, Node
 from computemesh.scheduler_plugin.compat import task_state
 from computemesh.scheduler_plugin.compat.adapter import WorkerRemoval
 from computemesh.scheduler_plugin.compat.task_state import get_priority
-from computemesh.scheduler_plugin.diagnostics.failures import FailureLog, cause_of
+from computemesh.scheduler_plugin.diagnostics.failures import FailureLog, describe_worker_loss
 from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
 from computemesh.scheduler_plugin.recovery.failure_attribution import FailureAttribution, is_exit_expected
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
@@ -70,7 +70,9 @@ class PreemptionHandler:
         info = self._roster.workers.get(removal.worker.address)
         if info is None or info.node is None:
             return
-        self._losses.add(info.name, cause_of(info.node, removal.expected), info.worker, self._duplicates.lost_attempts)
+        self._losses.record_worker_loss(
+            info.name, describe_worker_loss(info.node, removal.expected), info.worker, self._duplicates.lost_attempts
+        )
         removal.expected = removal.expected or is_exit_expected(info.node)
         if not removal.expected and info.worker.processing:
             self._blame.record_death(info)

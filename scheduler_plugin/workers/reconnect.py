@@ -117,7 +117,7 @@ class TaskReattachment:
         if now is not None and (now.processing_on is ws or ws in (now.who_has or ())):
             # Dask sent the task there by itself, and may have its result already.
             if now is ts and ts.processing_on is ws:
-                self._losses.goes_on(ts.key, str(ws.name))
+                self._losses.record_reattachment(ts.key, str(ws.name))
             return False
         if ts.processing_on is not ws:
             if not self._is_wanted(ts):
@@ -127,7 +127,7 @@ class TaskReattachment:
                 return True
             if ws.address not in self._shadows.by_key.get(ts.key, ()):
                 self._shadows.run_on(ts, ws)
-        self._losses.goes_on(ts.key, str(ws.name))
+        self._losses.record_reattachment(ts.key, str(ws.name))
         return False
 
     def _end(self, ws: WorkerState, keys: Iterable[Key]) -> None:

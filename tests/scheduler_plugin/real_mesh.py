@@ -58,7 +58,7 @@ class Mesh:
         return ts.state if ts is not None else "unknown"
 
     def why(self, future: Any) -> dict[str, Any]:
-        return self.plugin.diagnostics.queries.why(future.key)
+        return self.plugin.diagnostics.queries.explain(future.key)
 
 
 @asynccontextmanager

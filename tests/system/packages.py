@@ -15,7 +15,7 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from computemesh.driver.deploy.installer import packed
+from computemesh.driver.deploy.installer import pack_wheel
 
 EXTRA = "what_tasks_need"
 """A package that ComputeMesh does not need."""
@@ -36,7 +36,7 @@ def make_index(folder: Path) -> dict[str, str]:
         }
         if name == "dask":
             files["the-tests-packages.pth"] = "\n".join(OWN).encode()
-        wheel = packed(files)
+        wheel = pack_wheel(files)
         (folder / wheel.name).write_bytes(wheel.data)
     return {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(folder), "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from computemesh import __version__
-from computemesh.driver.deploy.installer import packed
+from computemesh.driver.deploy.installer import pack_wheel
 from computemesh.testing import MeshHarness, run_cli, wait_for
 from tests.system.conftest import new_cluster
 from tests.system.packages import EXTRA, OWN, as_version, make_index
@@ -116,7 +116,7 @@ def unzip_into(folder: Path, wheel: Path | io.BytesIO) -> None:
 def restart(cluster: MeshHarness, version: str, files: dict[str, bytes]) -> None:
     """Start the driver anew as another version, from that version's files."""
     cluster.stop("driver")
-    unzip_into(cluster.directory / version, io.BytesIO(packed(files).data))
+    unzip_into(cluster.directory / version, io.BytesIO(pack_wheel(files).data))
     cluster.start_driver(PYTHONPATH=str(cluster.directory / version), PYTHONSAFEPATH="1")
     cluster.wait_for_nodes("desk")
 

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from computemesh import config
 from computemesh.driver.accounting.savings import GROUPINGS, Prices, summarize
-from computemesh.driver.accounting.usage import Usage, UsageStore, place_of, usage_of
-from computemesh.driver.cli.tables import hours_in_words
+from computemesh.driver.accounting.usage import Usage, UsageStore, build_usage_key, compute_usage
+from computemesh.driver.cli.tables import format_hours
 from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import GpuInfo, GpuSample, NodeInfo, Sample
 
@@ -40,15 +40,15 @@ def total(ledger: UsageStore) -> Usage:
     ],
 )
 def test_what_a_sample_says_was_lent_and_used(one, usage):
-    assert usage_of(one, FACTS) == usage
+    assert compute_usage(one, FACTS) == usage
 
 
 def test_a_wrong_clock_moves_nothing_into_another_year():
-    assert place_of(sample(0), FACTS, NOW + 5).hour == 1_800_000_000 // 3600 * 3600
-    assert place_of(Sample(0.0), FACTS, NOW) == place_of(Sample(NOW), FACTS, NOW)
-    assert place_of(Sample(NOW + 10**9), FACTS, NOW) == place_of(Sample(NOW), FACTS, NOW)
+    assert build_usage_key(sample(0), FACTS, NOW + 5).hour == 1_800_000_000 // 3600 * 3600
+    assert build_usage_key(Sample(0.0), FACTS, NOW) == build_usage_key(Sample(NOW), FACTS, NOW)
+    assert build_usage_key(Sample(NOW + 10**9), FACTS, NOW) == build_usage_key(Sample(NOW), FACTS, NOW)
     # What waited while the driver was away is noted in its own hour.
-    assert place_of(Sample(NOW - 600), FACTS, NOW).hour == (1_800_000_000 - 600) // 3600 * 3600
+    assert build_usage_key(Sample(NOW - 600), FACTS, NOW).hour == (1_800_000_000 - 600) // 3600 * 3600
 
 
 @given(
@@ -73,15 +73,15 @@ def test_every_second_counts_once_whatever_dies(tmp_path_factory, beats, fates):
         unkept = [(each, samples) for each, samples in unkept if each > ledger.persisted_sequence("n1")]
         if fate in ("crash", "cut"):
             if fate == "crash":
-                ledger._base.close()
+                ledger._database.close()
                 ledger = UsageStore(file)
             ledger.reset_sequence("n1")
             waiting, unkept, sequence = [one for _, samples in unkept for one in samples], [], 0
     ledger.add_samples(FACTS, 1, sequence + 1, waiting, NOW)
     ledger.close()
     again = UsageStore(file)
-    assert total(again).lent == again.total.lent == number
-    assert sum((usage for _, usage in again.rows(by="site")), Usage()).lent == number
+    assert total(again).available == again.total.available == number
+    assert sum((usage for _, usage in again.rows(by="site")), Usage()).available == number
     again.close()
 
 
@@ -89,7 +89,7 @@ def test_an_agent_that_starts_anew_counts_on(tmp_path: Path):
     ledger = UsageStore(tmp_path / "ledger.sqlite")
     ledger.add_samples(FACTS, 1, 1, [sample(1), sample(2)], NOW)
     ledger.add_samples(FACTS, 2, 1, [sample(1)], NOW)
-    assert total(ledger).lent == 3
+    assert total(ledger).available == 3
     ledger.close()
 
 
@@ -100,7 +100,9 @@ def test_what_a_sum_does_not_tell_apart_comes_together(tmp_path: Path):
         ledger.add_samples(facts, 1, 1, [sample(1)], NOW)
         ledger.add_samples(facts, 1, 2, [sample(2)], NOW + 3600)
     ledger.flush()
-    found = {by: [(place.hour > 0, place.node, usage.lent) for place, usage in ledger.rows(by=by)] for by in GROUPINGS}
+    found = {
+        by: [(place.hour > 0, place.node, usage.available) for place, usage in ledger.rows(by=by)] for by in GROUPINGS
+    }
     assert found["node"] == [(False, "n1", 2), (False, "n2", 2)]
     assert found["day"] == [(True, "", 2), (True, "", 2)]
     assert found["site"] == found["pool"] == [(False, "", 4)]
@@ -112,16 +114,16 @@ def test_old_hours_are_dropped(tmp_path: Path):
     ledger.add_samples(FACTS, 1, 1, [sample(1)], NOW)
     ledger.flush()
     ledger.prune(NOW - 7200)
-    assert total(ledger).lent == 1
+    assert total(ledger).available == 1
     ledger.prune(NOW + 7200)
-    assert total(ledger).lent == 0
+    assert total(ledger).available == 0
     ledger.close()
 
 
 def rows() -> list:
     return [
-        (place_of(sample(0), FACTS, NOW), Usage(7200, 28800, 14400, 7200, 3600)),
-        (place_of(sample(0), NodeInfo("n2"), NOW), Usage(3600, 3600, 0, 0, 0)),
+        (build_usage_key(sample(0), FACTS, NOW), Usage(7200, 28800, 14400, 7200, 3600)),
+        (build_usage_key(sample(0), NodeInfo("n2"), NOW), Usage(3600, 3600, 0, 0, 0)),
     ]
 
 
@@ -153,7 +155,7 @@ def test_a_price_that_is_none_is_named(wrong):
 
 
 def test_what_was_lent_is_shown_to_the_second():
-    assert [hours_in_words(seconds / 3600) for seconds in (0, 31, 3599.6, 4334851)] == [
+    assert [format_hours(seconds / 3600) for seconds in (0, 31, 3599.6, 4334851)] == [
         "0:00:00",
         "0:00:31",
         "1:00:00",
@@ -172,7 +174,7 @@ def test_prometheus_reads_it():
         Node(NodeInfo("n2", owner="grace"), harvest=HarvestState.IN_USE),
         Node(NodeInfo("n3"), health=Health.DEAD),
     ]
-    text = render_metrics(ClusterCollector(nodes, Usage(lent=10800.0), 2)).decode()
+    text = render_metrics(ClusterCollector(nodes, Usage(available=10800.0), 2)).decode()
     found = {
         (one.name, *one.labels.values()): one.value
         for family in text_string_to_metric_families(text)

@@ -13,7 +13,7 @@ from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(draining, "LOOK", 0.001)
+    monkeypatch.setattr(draining, "POLL_INTERVAL", 0.001)
 
 
 def test_what_is_left_is_told_when_it_changes_and_the_answer_is_returned():
@@ -26,7 +26,7 @@ def test_what_is_left_is_told_when_it_changes_and_the_answer_is_returned():
             raise DriverUnreachableError("busy just now")
         return news
 
-    assert draining.wait_and_tell(lambda: done.wait(DEFAULT_TIMEOUT), look, told.append) is True
+    assert draining.run_with_progress(lambda: done.wait(DEFAULT_TIMEOUT), look, told.append) is True
     assert told == ["3 left", "1 left"]
 
 
@@ -35,9 +35,9 @@ def test_a_refusal_is_raised_where_it_is_waited_for():
         raise RequestRejectedError("desk still runs 2 tasks after 60 s", 504)
 
     with pytest.raises(RequestRejectedError, match="still runs 2 tasks"):
-        draining.wait_and_tell(act, lambda: "", print)
+        draining.run_with_progress(act, lambda: "", print)
 
 
 def test_progress_in_words():
     found = {"running": 1, "left": 12, "bytes": 2_500_000}
-    assert draining.progress_in_words(found) == "1 task to end or move, 12 results (2.5 MB) to copy"
+    assert draining.format_progress(found) == "1 task to end or move, 12 results (2.5 MB) to copy"

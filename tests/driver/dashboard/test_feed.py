@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from computemesh.driver.dashboard import feed as feed_module
-from computemesh.driver.dashboard.feed import Feed, Painter, Running, row_of
+from computemesh.driver.dashboard.feed import Feed, RowBuilder, TaskCounts, build_row
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import GpuInfo, GpuSample, HarvestState, Health, Node, NodeInfo, Sample
 from computemesh.placement.filters import EligibilityLimits
@@ -37,11 +37,11 @@ def node(name="desk", **about):
 
 
 def test_a_load_is_told_anew_when_that_can_be_seen():
-    row = row_of(node(), LIMITS, 3)
+    row = build_row(node(), LIMITS, 3)
     assert (row.load, row.gpu_load, row.tasks) == (42, 77, 3)
     assert row.worker is True
     assert row.reasons == ()
-    assert [row_of(node(sample=Sample(2.0, cpu=now)), LIMITS, 3, row).load for now in (39.1, 44.9, 45, 39)] == [
+    assert [build_row(node(sample=Sample(2.0, cpu=now)), LIMITS, 3, row).load for now in (39.1, 44.9, 45, 39)] == [
         42, 42, 45, 39
     ]  # fmt: skip
 
@@ -55,12 +55,12 @@ def test_a_load_is_told_anew_when_that_can_be_seen():
     ],
 )  # fmt: skip
 def test_whatever_is_other_of_a_node_is_in_the_next_picture(about):
-    painter, before, now = Painter(LIMITS), node(), replace(node(), **about)
-    assert painter.look([before], Running({"desk": 1}, 0)).nodes == (row_of(before, LIMITS, 1),)
-    assert not painter.look([replace(before)], Running({"desk": 1}, 0)), "nothing is told for nothing"
-    assert painter.look([now], Running({"desk": 1}, 0)).changes
-    assert painter.picture().nodes["desk"] == row_of(now, LIMITS, 1)
-    assert painter.look([now], Running({"desk": 2}, 0)).changes == {"desk": {"tasks": 2}}
+    painter, before, now = RowBuilder(LIMITS), node(), replace(node(), **about)
+    assert painter.update([before], TaskCounts({"desk": 1}, 0)).nodes == (build_row(before, LIMITS, 1),)
+    assert not painter.update([replace(before)], TaskCounts({"desk": 1}, 0)), "nothing is told for nothing"
+    assert painter.update([now], TaskCounts({"desk": 1}, 0)).changes
+    assert painter.get_state().nodes["desk"] == build_row(now, LIMITS, 1)
+    assert painter.update([now], TaskCounts({"desk": 2}, 0)).changes == {"desk": {"tasks": 2}}
 
 
 NODES = st.lists(
@@ -71,28 +71,28 @@ NODES = st.lists(
     unique_by=lambda each: each.name,
 )  # fmt: skip
 RUNNING = st.builds(
-    Running, st.dictionaries(st.sampled_from(["desk", "rack"]), st.integers(0, 2)), st.none() | st.just(1)
+    TaskCounts, st.dictionaries(st.sampled_from(["desk", "rack"]), st.integers(0, 2)), st.none() | st.just(1)
 )
 
 
 @given(st.lists(st.tuples(NODES, RUNNING), min_size=1, max_size=4))
 def test_what_is_told_leads_from_any_mesh_to_any_other(meshes):
-    painter, seen = Painter(LIMITS), FeedState()
+    painter, seen = RowBuilder(LIMITS), FeedState()
     for nodes, running in meshes:
-        sent = decode(encode(painter.look(nodes, running)), FeedMessage)
-        now = painter.picture()
+        sent = decode(encode(painter.update(nodes, running)), FeedMessage)
+        now = painter.get_state()
         assert bool(sent) == (seen != now)
         seen = apply_feed_message(seen, sent)
         assert seen == now
         assert now.totals == summarize_nodes(now.nodes.values(), running.waiting)
-        assert {each.name: running.at(each.name) for each in nodes if each.health is not Health.DEAD} == {
+        assert {each.name: running.running_on(each.name) for each in nodes if each.health is not Health.DEAD} == {
             name: row.tasks for name, row in now.nodes.items() if row.health is not Health.DEAD
         }
-        assert painter.look(nodes, running) == FeedDelta()
+        assert painter.update(nodes, running) == FeedDelta()
 
 
 def test_a_row_tells_no_addresses_owners_or_packages():
-    text = encode(Painter(LIMITS).look([node()], Running({}, 0))).decode()
+    text = encode(RowBuilder(LIMITS).update([node()], TaskCounts({}, 0))).decode()
     assert "desk" in text
     for secret in ("10.1.2.3", "ann", "internal.example", "numpy"):
         assert secret not in text
@@ -108,11 +108,11 @@ def test_a_row_tells_no_addresses_owners_or_packages():
     ],
 )
 def test_a_row_says_why_a_node_is_given_no_work(about, reason):
-    assert reason in row_of(node(**about), LIMITS, 0).reasons
+    assert reason in build_row(node(**about), LIMITS, 0).reasons
 
 
 def test_of_a_dead_node_nothing_old_is_told():
-    row = row_of(node(health=Health.DEAD), LIMITS, 3)
+    row = build_row(node(health=Health.DEAD), LIMITS, 3)
     assert (row.load, row.gpu_load, row.tasks) == (None, None, None)
 
 
@@ -143,9 +143,9 @@ class Mesh:
 
 @pytest.fixture
 def quick(monkeypatch):
-    monkeypatch.setattr(feed_module, "SHOW_SECONDS", 0.01)
-    monkeypatch.setattr(feed_module, "LOOK_SECONDS", 0.01)
-    monkeypatch.setattr(feed_module, "ASK_SECONDS", 0.01)
+    monkeypatch.setattr(feed_module, "TOPIC_POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(feed_module, "NODE_POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(feed_module, "SCHEDULER_POLL_INTERVAL", 0.01)
 
 
 class Screen:
@@ -188,9 +188,9 @@ async def test_nothing_is_looked_at_while_nobody_watches(quick):
     one, other = Screen(feed), Screen(feed)
     await one.next_matching(lambda message: message.totals and message.totals.running == 2)
     feed.unsubscribe(one.reader)
-    assert feed.watched
+    assert feed.active
     feed.unsubscribe(other.reader)
-    assert not feed.watched
+    assert not feed.active
     seen = (mesh.looks, mesh.asked)
     await asyncio.sleep(0.1)
     assert (mesh.looks, mesh.asked) == seen

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from computemesh.driver.auth.ca import ensure_identity, open_authority
-from computemesh.driver.deploy.installer import InstallerService, Wheel, name_of, pin_dask
+from computemesh.driver.deploy.installer import InstallerService, Wheel, format_wheel_name, pin_dask
 from computemesh.exceptions import ConfigurationError, RequestRejectedError
 from computemesh.net.api_client import local_versions
 from computemesh.security.certificates import Role
 
-WHEEL = Wheel(name_of("9.9.9"), b"what the driver runs")
+WHEEL = Wheel(format_wheel_name("9.9.9"), b"what the driver runs")
 
 
 def offer_in(folder: Path, make=lambda: WHEEL) -> InstallerService:

@@ -7,19 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from computemesh.driver.deploy.installer import Wheel, name_of
-from computemesh.driver.deploy.msi import build
+from computemesh.driver.deploy.installer import Wheel, format_wheel_name
+from computemesh.driver.deploy.msi import build_msi
 
 pytestmark = pytest.mark.packaging
 
 
-WHEEL = Wheel(name_of("1.2.3"), b"a wheel")
+WHEEL = Wheel(format_wheel_name("1.2.3"), b"a wheel")
 
 
 @pytest.fixture(scope="module")
 def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     file = tmp_path_factory.mktemp("msi") / "computemesh.msi"
-    build(file, WHEEL, "driver.example:8790", "sha256:abc", "3.11")
+    build_msi(file, WHEEL, "driver.example:8790", "sha256:abc", "3.11")
     return file
 
 

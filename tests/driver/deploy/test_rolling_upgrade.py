@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from computemesh.driver.deploy.installer import Wheel
-from computemesh.driver.deploy.rolling_upgrade import Outcome, UpgradeService, roll
-from computemesh.driver.nodes.history import History
+from computemesh.driver.deploy.rolling_upgrade import UpgradeOutcome, UpgradeService, run_rolling
+from computemesh.driver.nodes.history import SampleHistory
 from computemesh.driver.nodes.registry import NodeRuntime
 from computemesh.driver.state.model import JournalRecord
 from computemesh.exceptions import RequestRejectedError
@@ -24,26 +24,27 @@ async def test_so_many_at_once_and_the_next_when_one_serves_again(at_once):
     going: set[str] = set()
     most = 0
 
-    async def upgrade(name: str) -> Outcome:
+    async def upgrade(name: str) -> UpgradeOutcome:
         nonlocal most
         going.add(name)
         most = max(most, len(going))
         await asyncio.sleep(0)
         going.remove(name)
-        return Outcome.DONE
+        return UpgradeOutcome.DONE
 
-    assert await roll(NAMES, at_once, upgrade) == dict.fromkeys(NAMES, Outcome.DONE)
+    assert await run_rolling(NAMES, at_once, upgrade) == dict.fromkeys(NAMES, UpgradeOutcome.DONE)
     assert most == min(at_once, len(NAMES))
 
 
 @pytest.mark.parametrize(
-    ("second", "begun"), [(Outcome.DECLINED, NAMES), (Outcome.FAILED, ["a", "b"]), (Outcome.DONE, NAMES)]
+    ("second", "begun"),
+    [(UpgradeOutcome.DECLINED, NAMES), (UpgradeOutcome.FAILED, ["a", "b"]), (UpgradeOutcome.DONE, NAMES)],
 )
 async def test_a_version_that_fails_on_one_node_is_not_tried_on_the_next(second, begun):
-    async def upgrade(name: str) -> Outcome:
-        return second if name == "b" else Outcome.DONE
+    async def upgrade(name: str) -> UpgradeOutcome:
+        return second if name == "b" else UpgradeOutcome.DONE
 
-    assert list(await roll(NAMES, 1, upgrade)) == begun
+    assert list(await run_rolling(NAMES, 1, upgrade)) == begun
 
 
 class Mesh:
@@ -53,7 +54,7 @@ class Mesh:
         self._answers, self._empties = answers, empties
         self._listeners: list[Callable[[JournalRecord], None]] = []
         self.events: list[JournalRecord] = []
-        self.desk = NodeRuntime(History(0), connected=True, worker="tls://a", registered_worker="tls://a")
+        self.desk = NodeRuntime(SampleHistory(0), connected=True, worker="tls://a", registered_worker="tls://a")
         self.registry = self
 
     def runtime(self, name: str) -> NodeRuntime:

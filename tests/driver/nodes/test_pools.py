@@ -6,7 +6,7 @@ import datetime as dt
 
 import pytest
 
-from computemesh.driver.nodes.pools import match_pools, parse_pool_rules, pool_rows
+from computemesh.driver.nodes.pools import match_pools, parse_pool_rules, summarize_pools
 from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import GpuInfo, HarvestState, Health, Node, NodeInfo
 
@@ -67,7 +67,7 @@ def test_a_pools_row_counts_what_lends_now():
         return Node(facts, harvest=harvest, worker="tls://1", **about)  # type: ignore[arg-type]
 
     nodes = [node("a"), node("b", HarvestState.IN_USE), node("c", health=Health.DEAD)]
-    rows = {row["pool"]: row for row in pool_rows(RULES, nodes)}
+    rows = {row["pool"]: row for row in summarize_pools(RULES, nodes)}
     assert rows["office"] == {
         "pool": "office", "rule": "", "nodes": 3, "available": 1, "cores": 4, "ram": 10**9, "gpus": 0
     }  # fmt: skip

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from computemesh.driver.accounting.savings import Prices, by_day_and, day_of
-from computemesh.driver.accounting.usage import Place, Usage
-from computemesh.driver.dashboard.feed import POINTS, plotted
-from computemesh.driver.nodes.history import History
-from computemesh.driver.nodes.processes import WATCH_SECONDS, ProcessService, others, with_resource_usage
+from computemesh.driver.accounting.savings import Prices, compute_daily_savings, format_day
+from computemesh.driver.accounting.usage import Usage, UsageKey
+from computemesh.driver.dashboard.topics import MAX_PLOT_POINTS, downsample
+from computemesh.driver.nodes.history import SampleHistory
+from computemesh.driver.nodes.processes import WATCH_DURATION, ProcessService, list_other_processes, with_resource_usage
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Sample
 from computemesh.protocol.agent import CommandAck, ProcessInfo, ProcessList, ThrottleTask, WatchProcesses
@@ -46,8 +46,8 @@ def test_an_agent_is_asked_again_only_while_somebody_looks():
     for _ in range(4):
         agents.now += 1
         assert agents.processes.watch("desk") == SEEN
-    assert agents.told == [("desk", WatchProcesses(seconds=WATCH_SECONDS))] * 2
-    agents.now += 2 * WATCH_SECONDS
+    assert agents.told == [("desk", WatchProcesses(seconds=WATCH_DURATION))] * 2
+    agents.now += 2 * WATCH_DURATION
     assert agents.processes.watch("desk") == (), "what it said long ago is no news"
 
 
@@ -65,7 +65,7 @@ def test_a_running_task_has_what_all_of_its_processes_use():
         (None, None, 1),
     ]
     assert asked == ["desk"]
-    assert [each["pid"] for each in others(SEEN, rows)] == [1, 4]
+    assert [each["pid"] for each in list_other_processes(SEEN, rows)] == [1, 4]
 
 
 async def test_an_order_is_answered_by_the_agent_that_was_told():
@@ -86,18 +86,20 @@ async def test_an_order_is_answered_by_the_agent_that_was_told():
 
 
 def test_what_is_past_stays_as_it_was_drawn():
-    history = History(3600)
+    history = SampleHistory(3600)
     history.extend(Sample(float(second), cpu=second % 100, ram_free=second) for second in range(3501))
-    past = history.past()
-    before, after = plotted(past[:-1]), plotted(past)
-    assert 60 < len(before["time"]) <= POINTS + 1
+    past = history.points()
+    before, after = downsample(past[:-1]), downsample(past)
+    assert 60 < len(before["time"]) <= MAX_PLOT_POINTS + 1
     assert before["load"][:-1] == after["load"][: len(before["load"]) - 1]
-    assert plotted([])["load"] == []
+    assert downsample([])["load"] == []
 
 
 def test_savings_by_pool_count_a_node_in_each_of_its_pools_on_its_day():
     hours = [0, 86400, 2 * 86400]
-    rows = [(Place(hour, "desk", "london", "night,gpu", ""), Usage(cores_used=3600.0 * (hour > 0))) for hour in hours]
-    days = [day_of(hour) for hour in hours]
-    found = by_day_and(rows, "pool", Prices(core_hour=2.0), days)
+    rows = [
+        (UsageKey(hour, "desk", "london", "night,gpu", ""), Usage(cores_used=3600.0 * (hour > 0))) for hour in hours
+    ]
+    days = [format_day(hour) for hour in hours]
+    found = compute_daily_savings(rows, "pool", Prices(core_hour=2.0), days)
     assert found == {"gpu": [0.0, 2.0, 2.0], "night": [0.0, 2.0, 2.0]}

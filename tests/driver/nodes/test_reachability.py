@@ -22,5 +22,5 @@ async def test_it_is_asked_until_it_answers_or_is_gone(wanted: bool, heard: list
         told.append(fault)
         return wanted
 
-    await probe_until_reachable(ask, hear, again=0)
+    await probe_until_reachable(ask, hear, interval=0)
     assert told == heard

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from computemesh.driver.nodes.history import History, Past
+from computemesh.driver.nodes.history import HistoryPoint, SampleHistory
 from computemesh.driver.nodes.registry import HeartbeatConfig, NodeRegistry, compute_health
 from computemesh.driver.state.model import EnrolledNode
 from computemesh.models.node import GpuSample, HarvestState, Health, NetworkStats, Sample, TaskAllowlist
@@ -73,7 +73,7 @@ def test_stale_probe_is_ignored():
 
 
 def make_history(*samples):
-    history = History(10)
+    history = SampleHistory(10)
     history.extend(samples)
     return history
 
@@ -82,10 +82,10 @@ def test_history_is_bounded():
     gpus = (GpuSample(0, 20.0), GpuSample(0, 70.0))
     history = make_history(*(Sample(float(second), sequence=second) for second in range(1, 12)))
     history.extend([Sample(12.5, 3.0, 2.0, 5 * 10**9, net_in=1.0, net_out=2.0, gpus=gpus, sequence=12, available=True)])
-    *_, before, newest = history.past()
-    assert newest == Past(12.5, 12, 0.0, True, 3.0, 2.0, 70.0, 5e9, 3.0)
+    *_, before, newest = history.points()
+    assert newest == HistoryPoint(12.5, 12, 0.0, True, 3.0, 2.0, 70.0, 5e9, 3.0)
     assert (before.gpu, before.network) == (None, None)
-    assert [past.sequence for past in history.past()] == list(range(3, 13))
+    assert [past.sequence for past in history.points()] == list(range(3, 13))
     assert history.newest.gpus == gpus
 
 

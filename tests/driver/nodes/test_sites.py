@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from computemesh.driver.nodes.sites import SiteResolver, parse_site_rules, site_of
+from computemesh.driver.nodes.sites import SiteResolver, match_site, parse_site_rules
 from computemesh.exceptions import ConfigurationError
 from computemesh.models.node import NodeInfo
 from computemesh.testing import async_wait_for
@@ -34,7 +34,7 @@ RULES = parse_site_rules(
     ],
 )
 def test_a_tag_counts_over_a_subnet_and_the_narrowest_subnet_over_others(address, tags, site):
-    assert site_of(RULES, address, tags) == site
+    assert match_site(RULES, address, tags) == site
 
 
 def test_an_owners_word_wins():

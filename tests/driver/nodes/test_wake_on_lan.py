@@ -8,15 +8,15 @@ from dataclasses import replace
 import pytest
 
 from computemesh.driver.nodes.wake_on_lan import (
-    LONGEST_PAUSE,
-    PAUSE_SECONDS,
-    START_SECONDS,
-    Attempt,
+    BOOT_TIMEOUT,
+    MAX_RETRY_DELAY,
+    RETRY_DELAY,
     Demand,
+    WakeAttempt,
     WakeOnLan,
-    neighbours,
-    steady,
-    to_wake,
+    find_relays,
+    find_sustained_demand,
+    select_nodes_to_wake,
 )
 from computemesh.exceptions import RequestRejectedError
 from computemesh.models.node import Health, NetworkInterface, Node, NodeInfo, TaskAllowlist, WakeOnLanInfo
@@ -37,7 +37,7 @@ def asleep(name: str, cores: int = 4, calendar: str = "always", **about: object)
 
 
 def woken(nodes, demands, attempts=None, now=1000.0, wall=NIGHT):
-    return to_wake(nodes, demands, attempts or {}, now, wall)
+    return select_nodes_to_wake(nodes, demands, attempts or {}, now, wall)
 
 
 def test_as_many_machines_are_woken_as_the_tasks_fill():
@@ -67,19 +67,19 @@ def test_only_machines_are_woken_that_can_run_what_waits_and_whose_owners_let_th
 
 
 def test_a_machine_is_not_woken_again_for_minutes_and_each_time_later():
-    nodes, demand, first = [asleep("a"), asleep("b")], [Demand(3, NO_REQUIREMENT)], {"a": Attempt(1000.0)}
-    assert woken(nodes, demand, first, now=1000.0 + START_SECONDS - 1) == [], "a is on its way, with room for three"
-    assert woken(nodes, demand, first, now=1000.0 + START_SECONDS) == ["b"], "a does not come"
-    assert woken(nodes[:1], demand, first, now=1000.0 + PAUSE_SECONDS - 1) == []
-    assert woken(nodes[:1], demand, first, now=1000.0 + PAUSE_SECONDS) == ["a"]
-    assert Attempt(0.0, 2).next == 2 * PAUSE_SECONDS
-    assert Attempt(0.0, 50).next == LONGEST_PAUSE
+    nodes, demand, first = [asleep("a"), asleep("b")], [Demand(3, NO_REQUIREMENT)], {"a": WakeAttempt(1000.0)}
+    assert woken(nodes, demand, first, now=1000.0 + BOOT_TIMEOUT - 1) == [], "a is on its way, with room for three"
+    assert woken(nodes, demand, first, now=1000.0 + BOOT_TIMEOUT) == ["b"], "a does not come"
+    assert woken(nodes[:1], demand, first, now=1000.0 + RETRY_DELAY - 1) == []
+    assert woken(nodes[:1], demand, first, now=1000.0 + RETRY_DELAY) == ["a"]
+    assert WakeAttempt(0.0, 2).retry_at == 2 * RETRY_DELAY
+    assert WakeAttempt(0.0, 50).retry_at == MAX_RETRY_DELAY
 
 
 def test_a_short_queue_wakes_nobody():
     gpu = Requirement(gpu=1)
-    assert steady([], [Demand(5, NO_REQUIREMENT)]) == []
-    assert steady([Demand(2, NO_REQUIREMENT), Demand(1, gpu)], [Demand(5, NO_REQUIREMENT)]) == [
+    assert find_sustained_demand([], [Demand(5, NO_REQUIREMENT)]) == []
+    assert find_sustained_demand([Demand(2, NO_REQUIREMENT), Demand(1, gpu)], [Demand(5, NO_REQUIREMENT)]) == [
         Demand(2, NO_REQUIREMENT)
     ]
 
@@ -92,7 +92,7 @@ def test_nodes_that_are_awake_on_the_same_network_can_send_the_packet():
         Node(NodeInfo("away"), worker="tls://10.1.2.8:4000", health=Health.DEAD),
         Node(NodeInfo("idle")),
     ]
-    assert neighbours(CARD, awake) == ["near"]
+    assert find_relays(CARD, awake) == ["near"]
     said = []
     waking = WakeOnLan(
         lambda: [asleep("desk"), Node(NodeInfo("asleep", ram=1), health=Health.DEAD), *awake],

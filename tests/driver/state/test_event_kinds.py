@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from computemesh.driver.cli.tables import event_line
+from computemesh.driver.cli.tables import format_event
 from computemesh.driver.state.event_kinds import KNOWN_KINDS, STATE_CHANGES, resolve_node_kind, resolve_scheduler_kind
 from computemesh.driver.state.model import ClusterState
 from computemesh.driver.state.sqlite import Journal
@@ -46,4 +46,4 @@ def test_state_changes_match_handlers():
 
 
 def test_control_characters_escaped():
-    assert event_line({"time": 0, "kind": "node-event", "text": "é\x1b[2J\nforged"}).endswith(r"é\x1b[2J\nforged")
+    assert format_event({"time": 0, "kind": "node-event", "text": "é\x1b[2J\nforged"}).endswith(r"é\x1b[2J\nforged")

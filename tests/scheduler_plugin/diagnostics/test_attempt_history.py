@@ -10,8 +10,8 @@ import pytest
 
 from computemesh.exceptions import ComputeMeshError
 from computemesh.models.usage import USAGE_TOPIC, AttemptUsage, decode_usage, encode_usage
-from computemesh.scheduler_plugin.diagnostics.attempt_history import kind_of
-from computemesh.scheduler_plugin.diagnostics.tasks import beginning_alike
+from computemesh.scheduler_plugin.diagnostics.attempt_history import parse_error_type
+from computemesh.scheduler_plugin.diagnostics.tasks import match_prefix
 from computemesh.security.certificates import Peer, Role
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
@@ -19,7 +19,7 @@ from tests.scheduler_plugin.recovery.test_attempts import RUNS, named
 
 
 def ends(m: Mesh, key: Any) -> list[tuple[str, str]]:
-    return [(row["node"], row["outcome"]) for row in m.plugin.diagnostics.records.task(key)["attempts"]]
+    return [(row["node"], row["outcome"]) for row in m.plugin.diagnostics.records.describe(key)["attempts"]]
 
 
 async def test_a_task_is_on_record_while_it_waits_runs_is_done_and_long_after():
@@ -27,17 +27,19 @@ async def test_a_task_is_on_record_while_it_waits_runs_is_done_and_long_after():
     async with mesh(("desk", 1), nodes=(node("desk"),)) as m:
         future = m.client.submit(held, 1, key="work-1")
         await async_wait_for(lambda: m.workers["desk"].state.executing_count == 1)
-        [row] = m.plugin.diagnostics.records.task("work-1")["attempts"]
+        [row] = m.plugin.diagnostics.records.describe("work-1")["attempts"]
         assert (row["node"], row["outcome"]) in {("desk", "assigned"), ("desk", "running")}
-        await async_wait_for(lambda: m.plugin.diagnostics.records.task("work-1")["attempts"][0]["outcome"] == "running")
+        await async_wait_for(
+            lambda: m.plugin.diagnostics.records.describe("work-1")["attempts"][0]["outcome"] == "running"
+        )
         with dask.annotate(mesh={"gpu": 1}):
             waiting = m.client.submit(held, 2, key="work-2")
         await async_wait_for(lambda: m.state(waiting) == "no-worker")
-        assert m.plugin.diagnostics.records.task("work-2")["attempts"] == []
+        assert m.plugin.diagnostics.records.describe("work-2")["attempts"] == []
         began = time.time()
         gate.set()
         assert await future == 1
-        found = m.plugin.diagnostics.records.task("work-1")
+        found = m.plugin.diagnostics.records.describe("work-1")
         [row] = found["attempts"]
         assert (row["outcome"], found["state"], found["time_lost"]) == ("succeeded", "memory", 0)
         assert row["start_time"] < began <= row["start_time"] + row["seconds"] + 0.001 <= time.time() + 0.002, (
@@ -45,14 +47,14 @@ async def test_a_task_is_on_record_while_it_waits_runs_is_done_and_long_after():
         )
         future.release()
         await async_wait_for(lambda: "work-1" not in m.scheduler.tasks)
-        assert m.plugin.diagnostics.records.task("work-1")["attempts"] == [row]
+        assert m.plugin.diagnostics.records.describe("work-1")["attempts"] == [row]
 
 
 async def test_a_task_too_short_for_a_record_of_its_own_is_known_by_where_it_was_placed():
     async with mesh("desk", nodes=(node("desk"),)) as m:
         future = m.client.submit(int, 1, key="short-1")
         await future
-        [row] = m.plugin.diagnostics.records.task("short-1")["attempts"]
+        [row] = m.plugin.diagnostics.records.describe("short-1")["attempts"]
         assert (row["node"], row["outcome"], row["seconds"], row["reason"]) == (
             "desk",
             "succeeded",
@@ -84,7 +86,7 @@ async def test_an_error_that_retries_forgive_is_a_failure_with_the_time_that_it_
         submitted = time.time()
         future = m.client.submit(unsteady, "x", key="unsteady-1", retries=2)
         assert await future == "x"
-        found = m.plugin.diagnostics.records.task("unsteady-1")
+        found = m.plugin.diagnostics.records.describe("unsteady-1")
         lost, won = found["attempts"]
         assert (lost["outcome"], lost["recovery_node"], lost["recovery"], won["outcome"]) == (
             "lost",
@@ -132,7 +134,7 @@ async def test_what_a_task_raised_is_for_its_user_alone_also_when_its_future_is_
                 future.release()
                 await async_wait_for(lambda: "bad-1" not in m.scheduler.tasks)
             for who, reads in (("", True), ("ada", True), ("eve", False)):
-                found = await m.plugin.diagnostics.details.task("bad-1", who)
+                found = await m.plugin.diagnostics.details.describe_task("bad-1", who)
                 assert [row["outcome"] for row in found["attempts"]] == ["lost", "erred"]
                 assert all(("/home/ada" in row["reason"]) is reads for row in found["attempts"])
                 assert all("FileNotFoundError" in row["reason"] for row in found["attempts"])
@@ -151,7 +153,7 @@ async def test_what_a_task_raised_is_for_its_user_alone_also_when_its_future_is_
     ],
 )
 def test_of_an_error_others_are_told_its_type(written, kind):
-    assert kind_of(written) == kind
+    assert parse_error_type(written) == kind
 
 
 async def test_the_race_of_replicas_is_on_record_and_a_dead_one_has_lost_no_time():
@@ -168,7 +170,7 @@ async def test_the_race_of_replicas_is_on_record_and_a_dead_one_has_lost_no_time
         [loser] = {"a", "b", "c"} - {winner, first.name}
         gates[winner].set()
         assert await future == winner
-        found = m.plugin.diagnostics.records.task("race-1")
+        found = m.plugin.diagnostics.records.describe("race-1")
         assert set(ends(m, "race-1")) == {(first.name, "lost"), (winner, "succeeded"), (loser, "superseded")}
         lost = next(row for row in found["attempts"] if row["outcome"] == "lost")
         assert (lost["recovery_node"], lost["time_lost"], lost["recovery"], found["time_lost"]) == (
@@ -185,8 +187,10 @@ async def test_what_was_called_off_is_on_record():
     gate = latch("latch")
     async with mesh("desk", nodes=(node("desk"),)) as m:
         future = m.client.submit(held, 1, key="work-1")
-        await async_wait_for(lambda: m.plugin.diagnostics.records.task("work-1")["attempts"][-1:] != [])
-        await async_wait_for(lambda: m.plugin.diagnostics.records.task("work-1")["attempts"][0]["outcome"] == "running")
+        await async_wait_for(lambda: m.plugin.diagnostics.records.describe("work-1")["attempts"][-1:] != [])
+        await async_wait_for(
+            lambda: m.plugin.diagnostics.records.describe("work-1")["attempts"][0]["outcome"] == "running"
+        )
         await future.cancel()
         await async_wait_for(lambda: "work-1" not in m.scheduler.tasks)
         assert ends(m, "work-1") == [("desk", "cancelled")]
@@ -197,17 +201,19 @@ async def test_time_lost_is_what_has_to_be_run_again_less_what_a_checkpoint_kept
     gate = latch("latch")
     async with mesh(("laptop", 1), ("desk", 1), nodes=(node("laptop"), node("desk"))) as m:
         future = m.client.submit(held, 1, key="work-1", workers=["laptop"], allow_other_workers=True)
-        await async_wait_for(lambda: m.plugin.diagnostics.records.task("work-1")["attempts"][-1:] != [])
-        await async_wait_for(lambda: m.plugin.diagnostics.records.task("work-1")["attempts"][0]["outcome"] == "running")
+        await async_wait_for(lambda: m.plugin.diagnostics.records.describe("work-1")["attempts"][-1:] != [])
+        await async_wait_for(
+            lambda: m.plugin.diagnostics.records.describe("work-1")["attempts"][0]["outcome"] == "running"
+        )
         address = m.workers["laptop"].address
         await m.scheduler.remove_worker(address, stimulus_id="test")
-        [loss] = m.plugin.recovery.failures.of("work-1")
+        [loss] = m.plugin.recovery.failures.for_task("work-1")
         assert loss.seconds == loss.runtime > 0
         saved = time.time()
         assert m.plugin.recovery.checkpoints._record_resume("work-1", m.workers["desk"].address, saved, 0.001) == 0.001
         gate.set()
         await future
-        found = m.plugin.diagnostics.records.task("work-1")
+        found = m.plugin.diagnostics.records.describe("work-1")
         assert [(row["outcome"], row["checkpoint"]) for row in found["attempts"]] == [
             ("lost", None),
             ("succeeded", saved),
@@ -220,15 +226,15 @@ async def test_a_unique_beginning_names_a_task_and_others_get_one_clear_answer()
         futures = [m.client.submit(int, number, key=f"int-{number}") for number in range(12)]
         futures.append(m.client.submit(int, 5, key=("part-ab", 0, 1)))
         await m.client.gather(futures)
-        assert await m.plugin.diagnostics.records.named("int-1") == "int-1", (
+        assert await m.plugin.diagnostics.records.resolve_key("int-1") == "int-1", (
             "a whole key is one, though others begin with it"
         )
-        assert await m.plugin.diagnostics.records.named("int-7") == "int-7"
-        assert await m.plugin.diagnostics.records.named("part-a") == ("part-ab", 0, 1)
+        assert await m.plugin.diagnostics.records.resolve_key("int-7") == "int-7"
+        assert await m.plugin.diagnostics.records.resolve_key("part-a") == ("part-ab", 0, 1)
         with pytest.raises(ComputeMeshError, match="12 tasks have keys that begin with 'int', such as int-0, int-1"):
-            await m.plugin.diagnostics.records.named("int")
+            await m.plugin.diagnostics.records.resolve_key("int")
         with pytest.raises(ComputeMeshError, match="No task is known whose key begins with 'sum'"):
-            await m.plugin.diagnostics.records.named("sum")
+            await m.plugin.diagnostics.records.resolve_key("sum")
 
 
 async def test_the_record_has_a_bound():
@@ -237,7 +243,7 @@ async def test_the_record_has_a_bound():
             await m.client.gather(m.client.map(int, range(30)))
         assert len(m.plugin.recovery.history.keys()) == 8
         m.plugin.log_event(USAGE_TOPIC, encode_usage(AttemptUsage(run, 1.0, 1.0, 1) for run in range(100)))
-        assert len(m.plugin.recovery.history.used) == 8
+        assert len(m.plugin.recovery.history.usage) == 8
 
 
 @pytest.mark.parametrize("message", [None, 3, {}, {"used": 3}, {"used": [["x"]]}, {"used": [[1, 2, 3, None]]}])
@@ -251,5 +257,5 @@ def test_usage_comes_as_it_was_told():
 
 def test_keys_are_compared_as_they_are_written():
     keys = ["sum-1", "sum-2", ("sum-3", 0), "other"]
-    assert beginning_alike("sum-", keys) == {"sum-1": "sum-1", "sum-2": "sum-2", "('sum-3', 0)": ("sum-3", 0)}
-    assert beginning_alike("('sum-3', 0", keys) == {"('sum-3', 0)": ("sum-3", 0)}
+    assert match_prefix("sum-", keys) == {"sum-1": "sum-1", "sum-2": "sum-2", "('sum-3', 0)": ("sum-3", 0)}
+    assert match_prefix("('sum-3', 0", keys) == {"('sum-3', 0)": ("sum-3", 0)}

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from computemesh.models.node import HarvestState, Health
-from computemesh.scheduler_plugin.diagnostics.failures import cause_of, seconds_run
+from computemesh.scheduler_plugin.diagnostics.failures import describe_worker_loss, estimate_runtimes
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
 
@@ -26,7 +26,7 @@ LAPTOP = node("laptop")
     ],
 )
 def test_the_cause_is_told_in_words(about, expected, cause):
-    assert cause_of(about, expected) == cause
+    assert describe_worker_loss(about, expected) == cause
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ def test_the_cause_is_told_in_words(about, expected, cause):
     ids=["what queues has lost nothing", "given since its last word", "begun since it last spoke", "idle"],
 )
 def test_time_lost_is_what_its_tasks_had_run(processing, executing, silence, threads, lost):
-    assert seconds_run(processing, executing, silence, threads, 100.0) == lost
+    assert estimate_runtimes(processing, executing, silence, threads, 100.0) == lost
 
 
 async def test_a_lost_task_is_on_record_with_its_next_machine_and_the_cause_that_shows_later():

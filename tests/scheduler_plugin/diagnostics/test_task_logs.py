@@ -15,7 +15,13 @@ import pytest
 from computemesh.node_agent.executors.process.output import LogTail
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin, select_evictions
 from computemesh.runtime.output import MAX_LOG_CHARACTERS, make_log_event, parse_log_event
-from computemesh.scheduler_plugin.diagnostics.task_logs import EARLIER, AttemptLog, LogStatus, page_of, plain
+from computemesh.scheduler_plugin.diagnostics.task_logs import (
+    MAX_OLD_LOG_CHARACTERS,
+    AttemptLog,
+    LogStatus,
+    format_logs,
+    strip_terminal_codes,
+)
 from computemesh.security.certificates import Peer, Role
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
@@ -26,19 +32,22 @@ from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
     [
         ([], ""),
         ([AttemptLog("desk", "one\n")], "one\n"),
-        ([AttemptLog("desk", "", LogStatus.GONE)], "[What it printed went with the worker of desk]\n"),
-        ([AttemptLog("desk", "one", LogStatus.GONE)], "one\n[What else it printed went with the worker of desk]\n"),
-        ([AttemptLog("desk", "", LogStatus.FORGOTTEN)], "[What it printed on desk is not kept any more]\n"),
-        ([AttemptLog("desk", "", LogStatus.SILENT)], "[desk does not answer just now; what it printed is there]\n"),
+        ([AttemptLog("desk", "", LogStatus.LOST)], "[What it printed went with the worker of desk]\n"),
+        ([AttemptLog("desk", "one", LogStatus.LOST)], "one\n[What else it printed went with the worker of desk]\n"),
+        ([AttemptLog("desk", "", LogStatus.EVICTED)], "[What it printed on desk is not kept any more]\n"),
+        (
+            [AttemptLog("desk", "", LogStatus.UNREACHABLE)],
+            "[desk does not answer just now; what it printed is there]\n",
+        ),
         ([AttemptLog("desk", "one"), AttemptLog("rack", "two")], "[desk, 1 of 2]\none\n[rack, 2 of 2]\ntwo"),
         (
             [AttemptLog("desk", "x" * MAX_LOG_CHARACTERS), AttemptLog("desk", "")],
-            f"[desk, 1 of 2]\n{'x' * EARLIER}\n[desk, 2 of 2]\n",
+            f"[desk, 1 of 2]\n{'x' * MAX_OLD_LOG_CHARACTERS}\n[desk, 2 of 2]\n",
         ),
     ],
 )
 def test_a_page_shows_each_execution_and_says_what_is_missing(parts, shown):
-    assert page_of(parts) == shown
+    assert format_logs(parts) == shown
 
 
 @pytest.mark.parametrize(
@@ -49,7 +58,7 @@ def test_a_page_shows_each_execution_and_says_what_is_missing(parts, shown):
     ],
 )
 def test_text_is_shown_as_a_terminal_would_have_it_in_the_end(printed, shown):
-    assert plain(printed) == shown
+    assert strip_terminal_codes(printed) == shown
 
 
 @pytest.mark.parametrize(
@@ -122,7 +131,7 @@ async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_th
         m.plugin.users.register(m.client.id, Peer(Role.USER, "ada", 1), m.scheduler)
 
         async def log(key: Any, who: str = "ada") -> str:
-            return (await m.plugin.diagnostics.details.task(key, who))["log"]
+            return (await m.plugin.diagnostics.details.describe_task(key, who))["log"]
 
         one, two = (m.client.submit(talk, name, key=("talk", name)) for name in ("one", "two"))
 
@@ -144,7 +153,7 @@ async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_th
         lazy = dask.delayed(print)("short", dask_key_name="print-1")
         await m.client.compute(lazy)
         await async_wait_for(lambda: "print-1" not in m.scheduler.tasks)
-        page = await m.plugin.diagnostics.details.task("print-1", "ada")
+        page = await m.plugin.diagnostics.details.describe_task("print-1", "ada")
         assert (page["log"], page["is_owner"]) == ("short\n", True), "its result is gone, what it printed is there"
 
         # The same key means another person's task now.
@@ -160,7 +169,7 @@ async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_th
         assert await log("fails-1", "eve") == "before it failed\n", "and nothing of what Dask says about it"
         with pytest.raises(ValueError, match="no"):
             await m.client.submit(fails, key="fails-2")
-        await async_wait_for(lambda: "before it failed\n" in list(m.plugin.diagnostics.logs._shown.values())[-1:])
+        await async_wait_for(lambda: "before it failed\n" in list(m.plugin.diagnostics.logs._cache.values())[-1:])
 
         await desk.close()
         await async_wait_for(lambda: not m.scheduler.workers)

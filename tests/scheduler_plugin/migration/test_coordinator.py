@@ -34,9 +34,9 @@ from computemesh.scheduler_plugin.migration.state_machine import (
     MigrationAction,
     MigrationEvent,
     MigrationPhase,
-    may_follow,
-    step,
-    why_leave,
+    can_post_copy,
+    get_eviction_reason,
+    transition,
 )
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
@@ -50,7 +50,7 @@ class World:
 
     source: str = "runs"
     target: str = "none"
-    phase: MigrationPhase | None = MigrationPhase.TRAVELS
+    phase: MigrationPhase | None = MigrationPhase.TRANSFER
     official: str = "source"
     began_anew: bool = False
     ended: bool = False
@@ -66,19 +66,19 @@ class World:
             if event is MigrationEvent.ARRIVED:
                 self.to_target.append("end")
             return
-        self.phase, acts = step(self.phase, event)
+        self.phase, acts = transition(self.phase, event)
         for act in acts:
             match act:
-                case MigrationAction.HAND_OVER:
+                case MigrationAction.PROMOTE_TARGET:
                     self.official = "target"
                     self.to_target.append("adopt")
-                case MigrationAction.TAKE_BACK:
+                case MigrationAction.DEMOTE_TARGET:
                     self.official = "source"
-                case MigrationAction.SOURCE_GOES_ON:
+                case MigrationAction.RESUME_SOURCE:
                     self.to_source.append("go on")
-                case MigrationAction.SOURCE_ENDS:
+                case MigrationAction.KILL_SOURCE:
                     self.to_source.append("end")
-                case MigrationAction.TARGET_ENDS:
+                case MigrationAction.KILL_TARGET:
                     self.to_target.append("end")
 
     def at_source(self) -> None:
@@ -103,7 +103,7 @@ class World:
         elif word == "adopt" and self.target == "frozen":
             self.target, self.lacks = "runs", self.follows
             if not self.follows:
-                self.to_arbiter.append(MigrationEvent.RUNS)
+                self.to_arbiter.append(MigrationEvent.RESUMED)
         elif word == "end":
             self.target = "dead"
 
@@ -112,21 +112,21 @@ class World:
         if self.lacks and self.target == "runs":
             self.lacks = False
             if self.source == "frozen":
-                self.to_arbiter.append(MigrationEvent.RUNS)
+                self.to_arbiter.append(MigrationEvent.RESUMED)
             else:
                 self.target_dies()
 
     def source_dies(self) -> None:
         if self.source != "dead":
             self.source = "dead"
-            self.hear(MigrationEvent.SOURCE_GONE)
+            self.hear(MigrationEvent.SOURCE_LOST)
             if self.official == "source" and not self.ended:
                 self.began_anew = True
 
     def source_sleeps(self) -> None:
         """Its worker is given up, and the task begins anew unless it has left; on waking the machine is as it was."""
         if self.source != "dead" and self.phase is not None:
-            self.hear(MigrationEvent.SOURCE_GONE)
+            self.hear(MigrationEvent.SOURCE_LOST)
             self.began_anew = self.began_anew or self.official == "source"
 
     def target_dies(self) -> None:
@@ -144,13 +144,13 @@ class World:
             self.hear(self.to_arbiter.popleft())
 
     def takes_too_long(self) -> None:
-        if self.phase in (MigrationPhase.TRAVELS, MigrationPhase.TRAVELS_ALONE):
+        if self.phase in (MigrationPhase.TRANSFER, MigrationPhase.TRANSFER_ORPHANED):
             self.hear(MigrationEvent.FAILED)
 
     def task_ends(self) -> None:
         if not self.ended and "runs" in (self.source if self.official == "source" else self.target):
             self.ended = True
-            self.hear(MigrationEvent.ENDED)
+            self.hear(MigrationEvent.TASK_ENDED)
 
 
 MOMENTS: list[Callable[[World], None]] = [
@@ -193,7 +193,7 @@ def test_one_copy_runs_whoever_dies_and_none_is_left_standing(
     ],
 )
 def test_running_tasks_leave_whom_they_burden(about: dict[str, Any], drained: bool, why: str) -> None:
-    assert why_leave(node("a", **about), drained, EligibilityLimits()) == why
+    assert get_eviction_reason(node("a", **about), drained, EligibilityLimits()) == why
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ def test_running_tasks_leave_whom_they_burden(about: dict[str, Any], drained: bo
     ],
 )
 def test_memory_follows_only_from_a_machine_that_stays_for_a_while(about: dict[str, Any], follows: bool) -> None:
-    assert may_follow(node("a", **about), EligibilityLimits()) == follows
+    assert can_post_copy(node("a", **about), EligibilityLimits()) == follows
 
 
 # ---------------------------------------------------------------- on a real scheduler
@@ -218,7 +218,7 @@ class Carriers:
 
     def __init__(self, m: Mesh) -> None:
         self.m, self.told, self.events = m, [], []
-        m.plugin.lifecycle.migration.tell = self.hear
+        m.plugin.lifecycle.migration.send_to_driver = self.hear
         m.plugin.event_reported.connect(lambda kind, text, node, data: self.events.append((kind, text, data)))
         self.told: list[Message]
         self.events: list[tuple[str, str, dict[str, Any]]]
@@ -235,7 +235,7 @@ class Carriers:
     def say(self, node: str, what: str, text: str = "", **data: Any) -> None:
         wanted = self.wanted()
         assert wanted is not None
-        self.m.plugin.lifecycle.migration.hear(
+        self.m.plugin.lifecycle.migration.handle_status(
             MigrationStatusRelay(transfer_id=wanted.transfer_id, node=node, phase=what, text=text, data=data)
         )
 
@@ -323,7 +323,7 @@ async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
         assert "a goes back to its owner" in text
         assert (data["from"], data["to"]) == ("a", "b")
         assert 0.25 <= data["seconds"] < time.monotonic() - start + 1
-        rows = m.plugin.diagnostics.records.task(future.key)["attempts"]
+        rows = m.plugin.diagnostics.records.describe(future.key)["attempts"]
         assert [(row["node"], row["outcome"], row["reason"]) for row in rows[:1]] == [("a", "migrated", "b")]
         assert rows[1]["node"] == "b"
         assert m.why(future)["chosen"]["node"] == "b"
@@ -379,15 +379,15 @@ async def test_on_a_busy_mesh_it_takes_the_next_slot_of_short_tasks_and_waits_fo
 
 
 def test_of_a_task_that_moved_each_machine_has_its_own_time():
-    task, placements = SimpleNamespace(run_id=7), SimpleNamespace(half=10)
+    task, placements = SimpleNamespace(run_id=7), SimpleNamespace(generation_size=10)
     roster: Any = SimpleNamespace(workers={"tcp://b": SimpleNamespace(name="b")})
     executions = AttemptHistory(SimpleNamespace(tasks={"x": task}), roster, cast(Any, placements), str, str)
     executions.record_start(7)
     arrived = metrics.time()
     span = {"action": "compute", "start": arrived - 60, "stop": arrived + 5}
     executions.record_success("x", {"worker": "tcp://b", "startstops": [span]})
-    ((_, found),) = executions.of("x")
-    assert found.began == pytest.approx(arrived, abs=1)
+    ((_, found),) = executions.for_task("x")
+    assert found.start_time == pytest.approx(arrived, abs=1)
     assert found.seconds == pytest.approx(5, abs=1)
 
 
@@ -423,7 +423,7 @@ async def test_who_cannot_take_it_is_followed_by_the_next_and_who_uses_it_hears_
             m.plugin.lifecycle.migration.reconcile()
             assert m.plugin.lifecycle.migration.in_progress == {}, "nobody else is asked"
             capsule = m.plugin.lifecycle.migration.migratable[future.key]
-            capsule.again, capsule.avoid = 0.0, {}
+            capsule.retry_at, capsule.avoid_until = 0.0, {}
             m.plugin.lifecycle.migration.reconcile()
         await async_wait_for(lambda: heard)
         for gate in gates:
@@ -457,7 +457,7 @@ async def test_until_its_memory_has_followed_a_task_can_go_on_where_it_was(end: 
         move = m.plugin.lifecycle.migration.in_progress[future.key]
         for _ in range(2):  # it may be said again
             carriers.say("b", "arrived", post_copy=True)
-        await async_wait_for(lambda: move.runs)
+        await async_wait_for(lambda: move.resumed_at)
         assert carriers.settled("") == {}
         assert m.scheduler.tasks[future.key].processing_on.name == "b"
         if end == "its machine is lost":
@@ -495,7 +495,7 @@ async def test_what_arrives_too_late_ends_there():
 
 
 async def test_what_was_sent_and_does_not_arrive_goes_on_where_it_was(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("computemesh.scheduler_plugin.migration.coordinator.ARRIVAL_SECONDS", 0.0)
+    monkeypatch.setattr("computemesh.scheduler_plugin.migration.coordinator.ARRIVAL_TIMEOUT", 0.0)
     gate = latch("home")
     async with both() as m:
         future, carriers = await begun(m)

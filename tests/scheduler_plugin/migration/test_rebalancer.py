@@ -15,7 +15,7 @@ from computemesh.models.requirements import Requirement
 from computemesh.protocol.scheduler import MigrationRequest
 from computemesh.scheduler_plugin.migration import coordinator as moving
 from computemesh.scheduler_plugin.migration import rebalancer as rebalancing
-from computemesh.scheduler_plugin.migration.rebalancer import gain, in_the_way
+from computemesh.scheduler_plugin.migration.rebalancer import estimate_gain, find_blocking_tasks
 from computemesh.scheduler_plugin.placement.resources import Reservation, compute_free_resources, try_reserve
 from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.migration.test_coordinator import begun, both, carrying
@@ -27,8 +27,8 @@ NODE = NodeInfo(name="a", cores=8.0, ram=16 * GB)
 
 
 def test_a_task_gains_what_the_other_machine_is_faster():
-    assert gain(100.0, here=2.0, there=1.0) == 50.0
-    assert gain(100.0, here=1.0, there=1.0) == 0.0
+    assert estimate_gain(100.0, source_slowness=2.0, target_slowness=1.0) == 50.0
+    assert estimate_gain(100.0, source_slowness=1.0, target_slowness=1.0) == 0.0
 
 
 @pytest.mark.parametrize(
@@ -45,7 +45,7 @@ def test_as_few_leave_as_are_in_the_way(wanted: Requirement, gone: list[str]):
     holds = {
         name: Reservation(Requirement(ram=size * GB)) for name, size in {"large": 5, "small": 3, "stays": 8}.items()
     }
-    assert in_the_way(wanted, NODE, holds, ["large", "small"]) == gone
+    assert find_blocking_tasks(wanted, NODE, holds, ["large", "small"]) == gone
 
 
 @given(
@@ -64,7 +64,7 @@ def test_who_leaves_is_enough_and_nobody_leaves_in_vain(tasks: list[tuple[int, i
         left = [hold for key, hold in holds.items() if key not in gone]
         return try_reserve(wanted, compute_free_resources(NODE, left)) is not None
 
-    gone = in_the_way(wanted, NODE, holds, movable)
+    gone = find_blocking_tasks(wanted, NODE, holds, movable)
     assert set(gone) <= set(movable)
     if gone:
         assert fits(gone)
@@ -77,7 +77,7 @@ def test_who_leaves_is_enough_and_nobody_leaves_in_vain(tasks: list[tuple[int, i
 
 
 async def test_a_small_task_makes_room_for_a_large_one_that_waits(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(rebalancing, "PATIENCE", 0.1)
+    monkeypatch.setattr(rebalancing, "MIN_WAIT", 0.1)
     home, there = latch("home"), latch("b")
     async with mesh("a", nodes=(carrying("a", ram=16 * GB), carrying("b", ram=4 * GB))) as m:
         future, carriers = await begun(m, migrate=True, ram="2GB")
@@ -96,7 +96,7 @@ async def test_a_small_task_makes_room_for_a_large_one_that_waits(monkeypatch: p
 
 
 async def test_a_long_task_goes_to_an_idle_machine_that_is_much_faster(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(rebalancing, "WORTH", 0.0)
+    monkeypatch.setattr(rebalancing, "MIN_GAIN", 0.0)
     home, there = latch("home"), latch("b")
     async with mesh("a", nodes=(carrying("a", speed=1.0), carrying("b", speed=4.0))) as m:
         future, carriers = await begun(m)
@@ -124,7 +124,7 @@ async def test_without_a_gain_everybody_stays():
 async def test_a_running_task_leaves_a_machine_that_fell_silent_and_is_doubled_only_if_it_cannot(
     monkeypatch: pytest.MonkeyPatch, answers: bool
 ):
-    monkeypatch.setattr(moving, "HEARD_SECONDS", 0.1)
+    monkeypatch.setattr(moving, "ACK_TIMEOUT", 0.1)
     home, there = latch("home"), latch("b")
     async with both() as m:
         future, carriers = await begun(m)
@@ -135,7 +135,7 @@ async def test_a_running_task_leaves_a_machine_that_fell_silent_and_is_doubled_o
         assert m.plugin.recovery.duplicates.by_key == {}
         if answers:
             carriers.say("a", "started")
-            monkeypatch.setattr(moving, "HEARD_SECONDS", 0.0)
+            monkeypatch.setattr(moving, "ACK_TIMEOUT", 0.0)
             m.plugin.lifecycle.migration.reconcile()
             assert m.plugin.lifecycle.migration.in_progress
             carriers.say("a", "failed", "a is not connected")

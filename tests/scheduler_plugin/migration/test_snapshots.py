@@ -19,7 +19,13 @@ from computemesh.protocol.scheduler import (
     PruneSnapshotsRequest,
     SnapshotRequest,
 )
-from computemesh.scheduler_plugin.migration.snapshots import DEAREST, LONGEST, SHORTEST, between_losses, interval
+from computemesh.scheduler_plugin.migration.snapshots import (
+    MAX_INTERVAL,
+    MAX_OVERHEAD,
+    MIN_INTERVAL,
+    compute_interval,
+    estimate_mtbf,
+)
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.scheduler_plugin.migration.test_coordinator import Capsules, Carriers, begun, both
@@ -28,8 +34,8 @@ from tests.scheduler_plugin.real_mesh import Mesh, held, latch
 
 def test_a_node_that_is_lost_once_a_day_is_taken_for_that():
     daily = sum(0.5 ** (day * 86400 / RELIABILITY_HALF_LIFE) for day in range(1000))
-    assert between_losses(Reliability(failures=daily)) == pytest.approx(86400, rel=0.05)
-    assert between_losses(None) > 30 * 86400
+    assert estimate_mtbf(Reliability(failures=daily)) == pytest.approx(86400, rel=0.05)
+    assert estimate_mtbf(None) > 30 * 86400
 
 
 @pytest.mark.parametrize(
@@ -37,15 +43,15 @@ def test_a_node_that_is_lost_once_a_day_is_taken_for_that():
     [
         (300.0, 9.0, 1.0, 300.0),
         (0.0, 0.5, 4 * 3600, sqrt(2 * 0.5 * 4 * 3600)),
-        (0.0, 0.01, 60, SHORTEST),
-        (0.0, 0.5, inf, LONGEST),
-        (0.0, 10.0, 3600, 10.0 / DEAREST),
+        (0.0, 0.01, 60, MIN_INTERVAL),
+        (0.0, 0.5, inf, MAX_INTERVAL),
+        (0.0, 10.0, 3600, 10.0 / MAX_OVERHEAD),
     ],
 )
 def test_images_are_taken_as_often_as_asked_or_as_is_worth_it(
     asked: float, cost: float, between: float, seconds: float
 ) -> None:
-    assert interval(asked, cost, between) == pytest.approx(seconds)
+    assert compute_interval(asked, cost, between) == pytest.approx(seconds)
 
 
 def test_of_fused_tasks_the_more_careful_counts():
@@ -93,11 +99,11 @@ async def taken(m: Mesh, carriers: Carriers, key: Any) -> str:
     """Have an image taken at once, on a with a copy on b; return its name."""
     images = m.plugin.lifecycle.migration.snapshots
     images.by_key[key].due = 0.0
-    images.look()
+    images.reconcile()
     wanted = last(carriers, SnapshotRequest)
     assert (wanted.name, wanted.source, wanted.target) == ("m-1", "a", "b")
     for node, what, said in (("a", "saved", {"downtime": 0.2, "cpu_seconds": 0.5}), ("b", "replicated", {})):
-        m.plugin.lifecycle.migration.hear(
+        m.plugin.lifecycle.migration.handle_status(
             MigrationStatusRelay(transfer_id=wanted.transfer_id, node=node, phase=what, data=said)
         )
     return str(wanted.transfer_id)
@@ -123,12 +129,12 @@ async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
         said = MigrationStatusRelay(
             transfer_id=wanted.transfer_id, node="b", phase="arrived", data={"snapshot_id": names[1]}
         )
-        m.plugin.lifecycle.migration.hear(said)
-        m.plugin.lifecycle.migration.hear(said)
+        m.plugin.lifecycle.migration.handle_status(said)
+        m.plugin.lifecycle.migration.handle_status(said)
         await async_wait_for(lambda: [text for kind, text, _ in carriers.events if kind == "checkpoint-restored"])
         (text,) = (text for kind, text, _ in carriers.events if kind == "checkpoint-restored")
         assert "goes on from an image of its process on b" in text
-        rows = m.plugin.diagnostics.records.task(future.key)["attempts"]
+        rows = m.plugin.diagnostics.records.describe(future.key)["attempts"]
         assert rows[0]["recovery"] == "went on from a process snapshot"
         assert rows[1]["checkpoint"] is not None
         assert carriers.settled(wanted.transfer_id) == {}, "heard twice, it ends nothing"
@@ -139,7 +145,7 @@ async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
             "a": (),
             "b": (),
         }
-        m.plugin.lifecycle.migration.hear(
+        m.plugin.lifecycle.migration.handle_status(
             MigrationStatusRelay(transfer_id="", node="c", phase="inventory", data={"name": "m-1"})
         )
         assert last(carriers, PruneSnapshotsRequest) == PruneSnapshotsRequest(node="c", name="m-1", keep=()), (
@@ -151,14 +157,14 @@ async def test_where_no_image_can_be_used_it_begins_anew_and_says_why():
     gate = latch("home")
     async with both() as m:
         future, carriers, _, wanted = await lost_with_an_image(m)
-        m.plugin.lifecycle.migration.hear(
+        m.plugin.lifecycle.migration.handle_status(
             MigrationStatusRelay(
                 transfer_id=wanted.transfer_id, node="b", phase="failed", text="an image of it is damaged"
             )
         )
         await async_wait_for(lambda: last(carriers, MigrationRequest).source == "a")
         other = last(carriers, MigrationRequest).transfer_id
-        m.plugin.lifecycle.migration.hear(
+        m.plugin.lifecycle.migration.handle_status(
             MigrationStatusRelay(transfer_id=other, node="a", phase="failed", text="a is not connected")
         )
         gate.set()
@@ -175,9 +181,9 @@ async def test_what_cannot_be_saved_is_said_once_and_what_raised_does_not_go_on_
         images = m.plugin.lifecycle.migration.snapshots
         for _ in range(2):
             images.by_key[future.key].due = 0.0
-            images.look()
+            images.reconcile()
             transfer_id = last(carriers, SnapshotRequest).transfer_id
-            m.plugin.lifecycle.migration.hear(
+            m.plugin.lifecycle.migration.handle_status(
                 MigrationStatusRelay(transfer_id=transfer_id, node="a", phase="failed", text="it uses a GPU")
             )
         assert len([text for kind, text, _ in carriers.events if kind == "snapshot-failed" and "GPU" in text]) == 1
@@ -195,6 +201,6 @@ async def test_what_works_beside_a_task_for_its_image_is_a_part_of_the_cost():
         future, carriers = await begun(m, kind=Asking, checkpoint="auto")
         await taken(m, carriers, future.key)
         book = m.plugin.lifecycle.migration.snapshots.by_key[future.key]
-        assert book.due - book.since == pytest.approx(interval(0.0, 0.2 + 0.5, between_losses(None)))
+        assert book.due - book.pending_since == pytest.approx(compute_interval(0.0, 0.2 + 0.5, estimate_mtbf(None)))
         gate.set()
         await future

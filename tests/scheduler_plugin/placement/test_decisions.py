@@ -13,7 +13,7 @@ from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.node import GpuInfo, NodeInfo
 from computemesh.models.requirements import Requirement, parse_requirement
 from computemesh.models.task_options import DEFAULT_TASK_OPTIONS, TaskOptions, merge_task_options, parse_task_options
-from computemesh.scheduler_plugin.diagnostics.explain import asked_in_words, unschedulable_sentence
+from computemesh.scheduler_plugin.diagnostics.explain import explain_unschedulable, format_requirement
 from computemesh.scheduler_plugin.placement.policy import sample_candidates
 from computemesh.scheduler_plugin.placement.resources import (
     FreeResources,
@@ -230,7 +230,7 @@ def test_when_tasks_fuse_the_most_demanding_wins():
     ],
 )
 def test_what_is_missing_is_said_in_words(asked, nodes, words):
-    assert words in unschedulable_sentence(parse_requirement(asked), nodes)
+    assert words in explain_unschedulable(parse_requirement(asked), nodes)
 
 
 def test_everything_that_can_be_asked_has_words():
@@ -238,7 +238,7 @@ def test_everything_that_can_be_asked_has_words():
         {"cpu": 1.5, "ram": "4GB", "gpu": 0.5, "vram": "8GB", "cuda": "12.1", "network": "1Gbps", "battery": 50,
          "pool": "gpu", "packages": ["torch>=2"]}
     )  # fmt: skip
-    assert asked_in_words(everything) == (
+    assert format_requirement(everything) == (
         "1.5 cores, 4 GB RAM, 0.5 GPU with 8 GB, CUDA 12.1, 1000 Mbit/s, 50 % battery, a node of pool 'gpu', "
         "the packages torch>=2"
     )

@@ -60,7 +60,7 @@ async def test_results_agree_by_the_users_function_though_their_contents_differ(
         assert close(await future, 1.0)
         assert RUNS == {"a": 1, "b": 1}
         assert heard == []
-        ends = sorted(row["outcome"] for row in m.plugin.diagnostics.records.task(future.key)["attempts"])
+        ends = sorted(row["outcome"] for row in m.plugin.diagnostics.records.describe(future.key)["attempts"])
         assert ends == ["matched", "succeeded"]
 
 
@@ -73,7 +73,7 @@ async def test_disagreement_goes_to_a_third_node_and_names_the_odd_one():
         assert close(await future, 1.0)
         assert RUNS == {"a": 1, "b": 1, "c": 1}
         assert heard == [("quorum-mismatch", "b")]
-        ends = {row["node"]: row["outcome"] for row in m.plugin.diagnostics.records.task(future.key)["attempts"]}
+        ends = {row["node"]: row["outcome"] for row in m.plugin.diagnostics.records.describe(future.key)["attempts"]}
         assert ends["b"] == "mismatch"
 
 

@@ -1,0 +1,178 @@
+"""Optional topics of the dashboard feed: jobs, running tasks, failures, savings and node details."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import groupby
+from typing import Any
+
+from computemesh.driver.accounting.savings import DAY_SECONDS, Prices, compute_daily_savings, summarize
+from computemesh.driver.accounting.usage import UsageStore
+from computemesh.driver.nodes.history import HistoryPoint, SampleHistory
+from computemesh.driver.nodes.processes import ProcessService, list_other_processes, with_resource_usage
+from computemesh.driver.nodes.service import NodeService
+from computemesh.driver.scheduler.service import SchedulerService
+from computemesh.driver.state.event_log import EventLog
+from computemesh.driver.state.model import JournalRecord
+from computemesh.exceptions import RequestRejectedError
+from computemesh.utils.errors import log_and_suppress
+
+MAX_FAILURES = 200
+MAX_PLOT_POINTS = 120
+BUCKET_WIDTHS = (2, 5, 10, 30, 60, 120, 300)
+"""Possible durations of one plot point, in seconds."""
+MAX_NODE_EVENTS, MAX_NODE_FAILURES = 20, 10
+SAVINGS_DAYS = 30
+SAVINGS_MAX_AGE = 60.0
+SAVINGS_TOTAL_MAX_AGE = 600.0
+"""The total is cached longer, because every dashboard shows it in its header."""
+SAVINGS_TIMEOUT = 0.3
+"""Seconds for which computing the savings may delay other topics."""
+NODE_TOPIC_PREFIX = "node:"
+HIDDEN_EVENT_KINDS = frozenset({"worker-joined", "worker-left", "node-enrolled", "certificate-issued"})
+"""Events that contain network addresses, which the dashboard must not reveal."""
+
+
+class TopicBuilder:
+    """Builds the data of each feed topic."""
+
+    def __init__(
+        self,
+        events: EventLog,
+        nodes: NodeService,
+        scheduler: SchedulerService,
+        processes: ProcessService,
+        usage: UsageStore,
+        prices: Prices,
+    ) -> None:
+        self._events, self._nodes, self._scheduler = events, nodes, scheduler
+        self._processes, self._usage, self._prices = processes, usage, prices
+        self._savings: dict[str, Any] = {}
+        self._refreshed_at = 0.0
+        self._refresh: asyncio.Task[dict[str, Any]] | None = None
+
+    async def build(self, topic: str) -> dict[str, Any]:
+        """Return the current data of a topic.
+
+        Raises
+        ------
+        RequestRejectedError
+            If the topic or node is unknown, or the data is temporarily unavailable.
+        """
+        request = self._scheduler.request
+        match topic:
+            case "jobs":
+                return await request("stages")
+            case "running":
+                response = await request("running-tasks")
+                return {**response, "tasks": with_resource_usage(response["tasks"], self._processes.watch)}
+            case "failures":
+                return {"failures": (await request("failures", str(MAX_FAILURES)))["failures"][::-1]}
+            case "savings":
+                return await self._get_savings(SAVINGS_MAX_AGE)
+            case "savings-total":
+                savings = await self._get_savings(SAVINGS_TOTAL_MAX_AGE)
+                total = savings["by_day"]
+                return {"days": SAVINGS_DAYS, "currency": total["currency"], "saved": round(total["total"]["saved"], 2)}
+        if topic.startswith(NODE_TOPIC_PREFIX):
+            return await self._build_node(topic.removeprefix(NODE_TOPIC_PREFIX))
+        raise RequestRejectedError(f"The driver shows no {topic!r}: is the screen of another version?", 404)
+
+    async def _build_node(self, name: str) -> dict[str, Any]:
+        node, history = self._nodes.describe(name), self._nodes.registry.runtime(name).history
+        processes, tasks, failures = self._processes.watch(name), [], []
+        with log_and_suppress(RequestRejectedError):  # show the node even if the scheduler is unavailable
+            tasks = (await self._scheduler.request("running-tasks", node=name))["tasks"]
+            failures = (await self._scheduler.request("failures", str(MAX_FAILURES)))["failures"]
+        return {
+            **build_node_page(node, history, self._events.newest(MAX_NODE_EVENTS, name), failures),
+            "tasks": with_resource_usage(tasks, self._processes.watch),
+            "processes": list_other_processes(processes, tasks),
+        }
+
+    async def _get_savings(self, max_age: float) -> dict[str, Any]:
+        """Return the cached savings, and refresh them in the background if they are older than `max_age` seconds.
+
+        The first computation takes seconds on a large mesh. Until it finishes, this raises `RequestRejectedError`.
+        """
+        now = time.time()
+        if self._refresh is None and now - self._refreshed_at > max_age:
+            since = now - SAVINGS_DAYS * DAY_SECONDS
+            self._refreshed_at, self._refresh = (
+                now,
+                asyncio.create_task(asyncio.to_thread(self._compute_savings, since)),
+            )
+        if (refresh := self._refresh) is not None:
+            await asyncio.wait({refresh}, timeout=SAVINGS_TIMEOUT)
+            if refresh.done():
+                self._refresh = None
+                self._savings = refresh.result()
+        if not self._savings:
+            raise RequestRejectedError("The savings are being summed up…", 503)
+        return self._savings
+
+    def _compute_savings(self, since: float) -> dict[str, Any]:
+        rows, prices = self._usage.rows(since, "day"), self._prices
+        savings = {f"by_{kind}": summarize(rows, kind, prices) for kind in ("day", "pool", "site")}
+        days = [row["day"] for row in savings["by_day"]["rows"]]
+        over_time = {kind: compute_daily_savings(rows, kind, prices, days) for kind in ("pool", "site")}
+        return {"days": SAVINGS_DAYS, **savings, "over_time": over_time}
+
+
+def build_node_page(
+    node: Mapping[str, Any],
+    history: SampleHistory,
+    events: Iterable[JournalRecord],
+    failures: Iterable[Mapping[str, Any]],
+) -> dict[str, Any]:
+    """Return the details of a node that all users may see. IP addresses and packages are omitted."""
+    info, newest = node["info"], history.newest
+    return {
+        "name": info["name"],
+        "host": info["hostname"],
+        "system": info["os"],
+        "cores": info["cores"],
+        "ram": info["ram"],
+        "gpus": [gpu["name"] for gpu in info["gpus"]],
+        "site": info["site"],
+        "pools": info["pools"],
+        "state": node["harvest"],
+        "message": node["harvest_reason"],
+        "unschedulable_reasons": node["unschedulable_reasons"],
+        "score": node["score"],
+        "reliability": node["reliability"],
+        "ram_free": newest.ram_free if newest else None,
+        "battery": newest.battery if newest else None,
+        "charging": newest.charging if newest else None,
+        "temperature": newest.temperature if newest else None,
+        "history": downsample(history.points()),
+        "failures": [failure for failure in failures if failure["node"] == info["name"]][-MAX_NODE_FAILURES:][::-1],
+        "events": [
+            {"time": event.time, "text": event.text} for event in events if event.kind not in HIDDEN_EVENT_KINDS
+        ],
+    }
+
+
+def downsample(points: Sequence[HistoryPoint]) -> dict[str, list[float | None]]:
+    """Reduce a node's history to about `MAX_PLOT_POINTS` points per series.
+
+    Loads are in percent, free memory in bytes, and network traffic in bytes per second. Buckets are aligned to the
+    clock, so that old points do not change between updates.
+    """
+    duration = points[-1].time - points[0].time if points else 0.0
+    width = next((point for point in BUCKET_WIDTHS if duration <= MAX_PLOT_POINTS * point), BUCKET_WIDTHS[-1])
+    buckets = [list(bucket) for _, bucket in groupby(points, lambda point: point.time // width)]
+    return {
+        "time": [bucket[-1].time for bucket in buckets],
+        "load": [_mean([point.cpu for point in bucket]) for bucket in buckets],
+        "mesh_load": [_mean([point.cpu_mesh for point in bucket]) for bucket in buckets],
+        "gpu": [_mean([point.gpu for point in bucket if point.gpu is not None]) for bucket in buckets],
+        "ram_free": [_mean([point.ram_free for point in bucket]) for bucket in buckets],
+        "network": [_mean([point.network for point in bucket if point.network is not None]) for bucket in buckets],
+    }
+
+
+def _mean(values: Sequence[float]) -> float | None:
+    return round(sum(values) / len(values), 1) if values else None
