@@ -15,25 +15,25 @@ from computemesh.testing import MeshHarness, wait_for
 from tests.directories import REPOSITORY, make_accessible
 
 
-def waiting_for(file: str, bound: float = 300) -> str:
-    """Run as a task until `file` exists, for `bound` seconds at most."""
-    deadline = time.monotonic() + bound
+def wait_for_file(file: str, timeout: float = 300) -> str:
+    """Block a task until `file` exists, for at most `timeout` seconds."""
+    deadline = time.monotonic() + timeout
     while not Path(file).exists() and time.monotonic() < deadline:
         time.sleep(0.02)
     return file
 
 
-def warns(go: str) -> None:
-    """Print and warn as ordinary code does, and wait for the file `go`."""
+def warns(release_file: str) -> None:
+    """Print a line, issue a warning and wait for `release_file`."""
     print("half way")
     warnings.warn("mind the gap", stacklevel=1)
-    waiting_for(go)
+    wait_for_file(release_file)
 
 
-def new_cluster(folder: Path, kind: type[MeshHarness] = MeshHarness, **options: Any) -> MeshHarness:
+def new_cluster(directory: Path, harness_type: type[MeshHarness] = MeshHarness, **options: Any) -> MeshHarness:
     """Return a harness in one of pytest's directories. Its workers can import the task functions of these tests."""
-    make_accessible(folder)
-    return kind(folder, environment={"PYTHONPATH": str(REPOSITORY)}, **options)
+    make_accessible(directory)
+    return harness_type(directory, environment={"PYTHONPATH": str(REPOSITORY)}, **options)
 
 
 def wait_for_new_worker(cluster: MeshHarness, name: str, previous: str) -> None:

@@ -9,7 +9,7 @@ import pytest
 from computemesh.testing import network
 
 
-def wired() -> AbstractContextManager[network.VirtualNetwork]:
+def require_virtual_network() -> AbstractContextManager[network.VirtualNetwork]:
     """Return a context for new hosts and switches. Skip the test if this machine cannot create them."""
     if reason := network.unavailable_reason():
         pytest.skip(reason)

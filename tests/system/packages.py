@@ -1,7 +1,7 @@
-"""A package index without a network, and wheels of ComputeMesh in several versions.
+"""An offline package index, and ComputeMesh wheels with other version numbers.
 
-Each package that ComputeMesh needs is there, empty, in the version that these tests run with; one of them lets the
-environment import the tests' own packages. So pip really resolves and installs, in a second.
+The index has an empty wheel for each dependency. One of them adds the test environment's packages to `sys.path`, so pip
+resolves and installs a working environment in a second.
 """
 
 from __future__ import annotations
@@ -17,38 +17,45 @@ from packaging.requirements import Requirement
 
 from computemesh.driver.deploy.installer import pack_wheel
 
-EXTRA = "what_tasks_need"
+EXTRA_PACKAGE = "task_dependency"
 """A package that ComputeMesh does not need."""
-OWN = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
+SITE_PACKAGES = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
 
 
-def make_index(folder: Path) -> dict[str, str]:
-    """Fill `folder`, and return the environment variables that make pip look there and nowhere else."""
-    folder.mkdir()
+def make_index(directory: Path) -> dict[str, str]:
+    """Create the index and return the environment variables that restrict pip to it."""
+    directory.mkdir()
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text("utf-8"))["project"]
-    needed = map(Requirement, project["dependencies"])
-    names = {need.name for need in needed if need.marker is None or need.marker.evaluate()}
-    for name, number in {**{name: version(name) for name in names}, EXTRA: "1.0"}.items():
-        stem = f"{re.sub('[-.]+', '_', name)}-{number}"
+    requirements = map(Requirement, project["dependencies"])
+    names = {
+        requirement.name for requirement in requirements if requirement.marker is None or requirement.marker.evaluate()
+    }
+    for name, package_version in {**{name: version(name) for name in names}, EXTRA_PACKAGE: "1.0"}.items():
+        stem = f"{re.sub('[-.]+', '_', name)}-{package_version}"
         files = {
-            f"{stem}.dist-info/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {number}\n".encode(),
+            f"{stem}.dist-info/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {package_version}\n".encode(),
             f"{stem}.dist-info/WHEEL": b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
         }
         if name == "dask":
-            files["the-tests-packages.pth"] = "\n".join(OWN).encode()
+            files["test-environment.pth"] = "\n".join(SITE_PACKAGES).encode()
         wheel = pack_wheel(files)
-        (folder / wheel.name).write_bytes(wheel.data)
-    return {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(folder), "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+        (directory / wheel.name).write_bytes(wheel.data)
+    return {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(directory), "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
 
 
-def as_version(files: Mapping[str, bytes], wanted: str) -> dict[str, bytes]:
-    """Return the files of ComputeMesh's wheel as another version's."""
-    was = next(name for name in files if name.endswith(".dist-info/METADATA")).split("-")[1].removesuffix(".dist")
-    made = {name.replace(f"computemesh-{was}.", f"computemesh-{wanted}.", 1): data for name, data in files.items()}
+def with_version(files: Mapping[str, bytes], new_version: str) -> dict[str, bytes]:
+    """Return the files of a ComputeMesh wheel with the version number replaced."""
+    old_version = (
+        next(name for name in files if name.endswith(".dist-info/METADATA")).split("-")[1].removesuffix(".dist")
+    )
+    renamed = {
+        name.replace(f"computemesh-{old_version}.", f"computemesh-{new_version}.", 1): data
+        for name, data in files.items()
+    }
     for name, old, new in (
-        (f"computemesh-{wanted}.dist-info/METADATA", f"\nVersion: {was}\n", f"\nVersion: {wanted}\n"),
-        ("computemesh/__init__.py", f'__version__ = "{was}"', f'__version__ = "{wanted}"'),
+        (f"computemesh-{new_version}.dist-info/METADATA", f"\nVersion: {old_version}\n", f"\nVersion: {new_version}\n"),
+        ("computemesh/__init__.py", f'__version__ = "{old_version}"', f'__version__ = "{new_version}"'),
     ):
-        assert old.encode() in made[name]
-        made[name] = made[name].replace(old.encode(), new.encode(), 1)
-    return made
+        assert old.encode() in renamed[name]
+        renamed[name] = renamed[name].replace(old.encode(), new.encode(), 1)
+    return renamed

@@ -33,13 +33,13 @@ def issue(cluster, role, name):
     return load_identity(cluster.directory / name)
 
 
-def forge(cluster, folder, role, name, serial=12345):
+def forge(cluster, directory, role, name, serial=12345):
     now, key = datetime.datetime.now(datetime.UTC), generate_key()
     authority = open_authority(cluster.home / "driver", now)
     with mock.patch.object(x509, "random_serial_number", return_value=serial):
-        granted = authority.issue(create_csr(key, name), role, name, [], now, datetime.timedelta(days=1))
-    identity = Identity(folder, role, name, cluster.address)
-    save_identity(identity, authority.pem, granted.certificate, key_pem(key))
+        issued = authority.issue(create_csr(key, name), role, name, [], now, datetime.timedelta(days=1))
+    identity = Identity(directory, role, name, cluster.address)
+    save_identity(identity, authority.pem, issued.certificate, key_pem(key))
     return identity
 
 
@@ -47,7 +47,7 @@ def dask_addresses(cluster):
     return [cluster.api.status().scheduler, cluster.node("desk")["worker"]]
 
 
-async def accepted(identity, addresses, **handshake):
+async def try_connect(identity, addresses, **handshake):
     async def ping(address):
         with contextlib.suppress(CommClosedError):
             comm = await connect(address, ssl_context=identity.client_context(()), handshake_overrides=handshake)
@@ -69,7 +69,7 @@ async def test_forged_certificates_refused(shared_cluster, tmp_path):
             with pytest.raises(AuthenticationError, match="not on the driver's allowlist"):
                 DriverClient(identity).get(path)
     addresses = dask_addresses(shared_cluster)
-    assert await asyncio.gather(*(accepted(identity, addresses) for identity in forged)) == [[False, False]] * 3
+    assert await asyncio.gather(*(try_connect(identity, addresses) for identity in forged)) == [[False, False]] * 3
 
 
 async def test_client_refuses_forged_scheduler(shared_cluster, tmp_path):
@@ -90,21 +90,21 @@ def test_sessions_cannot_be_resumed(shared_cluster):
             assert not channel.session.has_ticket
 
 
-async def test_new_certificates_work_at_once(shared_cluster):
+async def test_new_certificates_work_immediately(shared_cluster):
     addresses = dask_addresses(shared_cluster)
     identity = issue(shared_cluster, "user", "carol")
-    assert all(await accepted(identity, addresses))
+    assert all(await try_connect(identity, addresses))
     renew(identity)
-    assert all(await accepted(identity, addresses))
+    assert all(await try_connect(identity, addresses))
 
 
 @pytest.mark.parametrize("role", ["node", "user"])
 async def test_handshake_runs_no_code(shared_cluster, role):
     identity, addresses = issue(shared_cluster, role, f"hostile-{role}"), dask_addresses(shared_cluster)
     exploit = Exploit(shared_cluster.shared / "unpickled")
-    assert not any(await accepted(identity, addresses, extra=ToPickle(exploit)))
+    assert not any(await try_connect(identity, addresses, extra=ToPickle(exploit)))
     shared_cluster.api.post("/v1/revoke", {"name": identity.name})
-    assert not any(await accepted(identity, addresses, extra=ToPickle(exploit)))
+    assert not any(await try_connect(identity, addresses, extra=ToPickle(exploit)))
     assert not exploit.path.exists()
     await async_wait_for(lambda: shared_cluster.events("pickle-rejected"))
 
@@ -149,7 +149,7 @@ async def test_scheduler_certificate_revoked(shared_cluster, tmp_path):
     await async_wait_for(lambda: len(shared_cluster.events("worker-joined")) >= joined + 2)
     async with Client(status.scheduler, security=security, asynchronous=True) as client:
         assert await client.submit(abs, -1) == 1
-        assert await accepted(stolen, await client.nthreads()) == [False, False]
+        assert await try_connect(stolen, await client.nthreads()) == [False, False]
 
 
 def test_work_continues_without_driver(shared_cluster):

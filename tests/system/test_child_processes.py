@@ -70,13 +70,13 @@ def check_basics():
         assert child.exitcode == 0, method
 
 def open_descriptors():
-    found = {}
+    descriptors = {}
     for number in range(3, 256):
         try:
-            found[number] = os.readlink(f"/proc/self/fd/{number}")
+            descriptors[number] = os.readlink(f"/proc/self/fd/{number}")
         except OSError:
             pass
-    return found
+    return descriptors
 
 def inherited_descriptors():
     before = open_descriptors()

@@ -22,7 +22,7 @@ def connection(shared_cluster):
 
 def test_display_creates_no_secret(shared_cluster, connection):
     client, url = connection.client, f"https://{shared_cluster.address}/ui/"
-    invitations = shared_cluster.events("login-link-created")
+    login_links = shared_cluster.events("login-link-created")
     assert "threads=2" in repr(client)
     assert re.search(r"Workers</th><td[^>]*>2<", client._repr_html_())
     assert f'href="{url}"' in client._repr_html_()
@@ -30,7 +30,7 @@ def test_display_creates_no_secret(shared_cluster, connection):
     assert sign_in_url(replace(connection.identity, delegated=True)) == url
     client.close()
     assert "closed" in client._repr_html_()
-    assert shared_cluster.events("login-link-created") == invitations
+    assert shared_cluster.events("login-link-created") == login_links
 
 
 @pytest.mark.browser

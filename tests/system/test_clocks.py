@@ -1,4 +1,4 @@
-"""A driver's clock that is set, and set right again, stops nothing of the mesh."""
+"""The mesh keeps working when the driver's wall clock jumps."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from tests.system.conftest import new_cluster
 pytestmark = pytest.mark.e2e
 
 
-def last_word(dask_scheduler=None) -> float:
-    """Return when the scheduler heard of its worker, by its own clock."""
+def get_last_seen(dask_scheduler=None) -> float:
+    """Return the time of the worker's last heartbeat on the scheduler's clock."""
     (worker,) = dask_scheduler.workers.values()
     return worker.last_seen
 
 
-def test_a_drivers_clock_that_is_set_stops_nothing(tmp_path: Path):
+def test_driver_clock_jumps(tmp_path: Path):
     clock = OffsetClock(tmp_path / "clock")
     with new_cluster(tmp_path) as cluster:
         cluster.start_driver(**clock.environment)
@@ -29,10 +29,12 @@ def test_a_drivers_clock_that_is_set_stops_nothing(tmp_path: Path):
         with cluster.dask_client() as client:
             for jump in (3600, 0, -3600, 0):
                 clock.set(jump)
-                # Whoever goes by the clock has its next hour planned by then.
+                # Let periodic callbacks schedule their next run with the shifted clock.
                 time.sleep(2)
                 assert client.submit(abs, jump, pure=False).result(timeout=30) == abs(jump)
-                heard = client.run_on_scheduler(last_word)
-                wait_for(lambda heard=heard: client.run_on_scheduler(last_word) > heard, "the worker's next word")
+                previous = client.run_on_scheduler(get_last_seen)
+                wait_for(
+                    lambda previous=previous: client.run_on_scheduler(get_last_seen) > previous, "the next heartbeat"
+                )
         assert cluster.node("desk")["health"] == "alive"
         assert cluster.scheduler_process().pid == scheduler

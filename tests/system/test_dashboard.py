@@ -27,7 +27,7 @@ from computemesh.protocol.dashboard import FeedState, NodeRow, summarize_nodes
 from computemesh.security.credentials import load_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
 from computemesh.testing.browser import BASE_URL, JupyterLab, chromium
-from tests.system.conftest import new_cluster, restore_nodes, waiting_for, warns
+from tests.system.conftest import new_cluster, restore_nodes, wait_for_file, warns
 from tests.system.lab import (
     accessibility_violations,
     click_and_confirm,
@@ -115,7 +115,7 @@ def test_panel_goes_live_after_login(lab: JupyterLab, mesh: MeshHarness):
 
         with mesh.dask_client() as client:
             release_file = mesh.shared / "go"
-            future = client.submit(waiting_for, str(release_file), workers=[mesh.node("rack")["worker"]])
+            future = client.submit(wait_for_file, str(release_file), workers=[mesh.node("rack")["worker"]])
             row(panel, "rack", "busy").wait_for(timeout=TIMEOUT)
             assert row(panel, "rack").get_by_role("cell").last.text_content() == "1"
             release_file.touch()
@@ -127,7 +127,7 @@ def test_inspect_and_control_tasks(lab: JupyterLab, mesh: MeshHarness, tmp_path:
     log_in(mesh, lab.home)
     with chromium() as page, mesh.dask_client(load_identity(lab.home / "user")) as client:
         with dask.annotate(executor="process"):
-            future = client.submit(waiting_for, str(tmp_path / "never"), pure=False)
+            future = client.submit(wait_for_file, str(tmp_path / "never"), pure=False)
         lab.open(page)
         panel = show_panel(page)
         panel.get_by_role("button", name="Map", exact=True).click(timeout=TIMEOUT)
@@ -140,14 +140,14 @@ def test_inspect_and_control_tasks(lab: JupyterLab, mesh: MeshHarness, tmp_path:
 
         panel.get_by_role("tab", name="Nodes").focus()
         page.keyboard.press("ArrowRight")
-        panel.get_by_role("progressbar", name="waiting_for").wait_for(timeout=TIMEOUT)
-        panel.get_by_role("button", name="waiting_for", exact=True).click()
-        tasks = panel.get_by_role("list", name="Tasks of waiting_for")
+        panel.get_by_role("progressbar", name="wait_for_file").wait_for(timeout=TIMEOUT)
+        panel.get_by_role("button", name="wait_for_file", exact=True).click()
+        tasks = panel.get_by_role("list", name="Tasks of wait_for_file")
         tasks.get_by_role("button", name=future.key).wait_for(timeout=TIMEOUT)
         assert accessibility_violations(page) == []
         tasks.get_by_role("button", name=future.key).click(timeout=TIMEOUT)
         panel.get_by_text("runs or waits on").wait_for(timeout=TIMEOUT)
-        click_and_confirm(panel, "^Pause waiting_for on", "Pause this task?")
+        click_and_confirm(panel, "^Pause wait_for_file on", "Pause this task?")
         panel.get_by_text("paused", exact=True).wait_for(timeout=TIMEOUT)
         page.keyboard.press("Escape")
         panel.get_by_role("tab", name="Tasks").click()
@@ -160,10 +160,10 @@ def test_inspect_and_control_tasks(lab: JupyterLab, mesh: MeshHarness, tmp_path:
         release_file.touch()
         ordinary.result(60)
         page.keyboard.press("Escape")
-        running = table.get_by_role("row", name=re.compile("^waiting_for"))
+        running = table.get_by_role("row", name=re.compile("^wait_for_file"))
         running.get_by_text("paused").wait_for(timeout=TIMEOUT)
         running.get_by_role("button").click()
-        click_and_confirm(panel, "^Stop waiting_for on", "Stop this task?")
+        click_and_confirm(panel, "^Stop wait_for_file on", "Stop this task?")
         with pytest.raises(TaskInterruptedError):
             future.result(60)
         panel.get_by_text("cancelled").or_(panel.get_by_text("erred")).first.wait_for(timeout=TIMEOUT)
@@ -318,7 +318,7 @@ def test_mesh_ui_actions_and_access_control(mesh: MeshHarness):
     with chromium(width=1500) as page, mesh.dask_client() as client:
         page.route_web_socket(re.compile("/ui/feed$"), tamper)
         rack = mesh.node("rack")["worker"]
-        future = client.submit(waiting_for, str(release_file), key=f"a{XSS_PAYLOAD}-1", workers=[rack])
+        future = client.submit(wait_for_file, str(release_file), key=f"a{XSS_PAYLOAD}-1", workers=[rack])
         page.goto(address)
         row(page, "desk", "ready").wait_for(timeout=TIMEOUT)
         page.get_by_role("progressbar", name=f"a{XSS_PAYLOAD}").wait_for(timeout=TIMEOUT)
@@ -411,7 +411,7 @@ def test_migration_and_node_failure_shown(lab: JupyterLab, mesh: MeshHarness):
         mesh.api.post("/v1/nodes/desk/cordon")
         row(main_view, "desk", "cordoned").wait_for()
         with dask.annotate(mesh={"migrate": True}):
-            future = client.submit(waiting_for, str(release_file), 600, pure=False)
+            future = client.submit(wait_for_file, str(release_file), 600, pure=False)
         tasks = main_view.get_by_role("table", name="Running tasks")
         tasks.get_by_text("rack").wait_for()
         mesh.start_node("laptop")
@@ -427,7 +427,7 @@ def test_migration_and_node_failure_shown(lab: JupyterLab, mesh: MeshHarness):
         mesh.api.post("/v1/nodes/desk/uncordon")
         lost = main_view.get_by_role("region", name="Failures").get_by_role("listitem").filter(has_text="laptop: ")
         lost.get_by_text("on desk after").wait_for()
-        tasks.get_by_role("button", name=re.compile("^waiting_for")).click()
+        tasks.get_by_role("button", name=re.compile("^wait_for_file")).click()
         main_view.get_by_text("runs or waits on").wait_for()
         assert accessibility_violations(page) == [], "checked with data in every view"
         release_file.touch()

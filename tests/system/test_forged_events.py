@@ -32,13 +32,15 @@ def send_from_scheduler(cluster, events):
 def send_from_node(cluster, events):
     token = cluster.api.post("/v1/tokens", {"lifetime": 60})["token"]
     node = enroll(cluster.address, cluster.api.status().mesh, token, cluster.directory / "n1", "n1")
-    ours = local_versions()
-    facts = NodeInfo(name="n1", computemesh=ours.computemesh, distributed=ours.distributed, python=ours.python)
+    versions = local_versions()
+    info = NodeInfo(
+        name="n1", computemesh=versions.computemesh, distributed=versions.distributed, python=versions.python
+    )
 
     async def send():
         request = HTTPRequest(f"wss://{cluster.address}/v1/agent", ssl_options=node.client_context((Role.DRIVER,)))
         connection = await websocket_connect(request)
-        await connection.write_message(encode(Hello(version=PROTOCOL_VERSION, incarnation=1, info=facts)))
+        await connection.write_message(encode(Hello(version=PROTOCOL_VERSION, incarnation=1, info=info)))
         for kind, data in events:
             await connection.write_message(encode(NodeEvent(kind=kind, text="forged", data=data)))
         await async_wait_for(lambda: cluster.events("pickle-rejected"), "the last event")

@@ -33,11 +33,15 @@ def test_lifecycle():
             assert "2 nodes" in second._repr_html_()
 
         processes = descendants() - before
-        own = {process.pid for process in processes}
-        listening = [each for each in psutil.net_connections() if each.pid in own and each.status == "LISTEN"]
-        assert {each.laddr.ip for each in listening} == {"127.0.0.1"}
+        pids = {process.pid for process in processes}
+        listening = [
+            connection
+            for connection in psutil.net_connections()
+            if connection.pid in pids and connection.status == "LISTEN"
+        ]
+        assert {connection.laddr.ip for connection in listening} == {"127.0.0.1"}
         # A token would let another account on this machine join the mesh.
-        assert not [each for each in map(command_line, processes) if "--token" in each]
+        assert not [command for command in map(command_line, processes) if "--token" in command]
         assert {log.stat().st_mode & 0o777 for log in cluster.home.parent.glob("*.log")} == {0o600}
 
         data = client.scatter("not recomputable", workers=["node-2"])
@@ -66,7 +70,7 @@ def test_client_controls_cluster(recwarn):
         client.shutdown()
         assert client.status == cluster.status.name == "closed"
         assert not cluster.home.parent.exists()
-    assert not [each for each in recwarn if "never awaited" in str(each.message)]
+    assert not [warning for warning in recwarn if "never awaited" in str(warning.message)]
 
 
 @pytest.mark.parametrize(

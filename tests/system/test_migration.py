@@ -1,5 +1,4 @@
-"""A cell that prints and computes goes from machine to machine while it runs, and outlives one from which it could not
-leave: real hosts, real mesh, real processes."""
+"""Live migration and snapshot restore of running cells and tasks on a virtual LAN."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from computemesh.security.credentials import HOME_VARIABLE
 from computemesh.testing import MeshHarness, run_cli, wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.system.conftest import new_cluster, restore_nodes
-from tests.system.hosts import wired
+from tests.system.hosts import require_virtual_network
 
 pytestmark = pytest.mark.criu
 
@@ -31,53 +30,53 @@ from pathlib import Path
 import numpy as np
 server = socket.create_server(("127.0.0.1", 0))
 random, total, line = np.random.default_rng(7), 0.0, 0
-with open("kept", "w") as kept:
-    while not Path(gate).exists():
+with open("lines.txt", "w") as file:
+    while not Path(release_file).exists():
         line, total = line + 1, total + random.random()
         print("line", line)
-        print(line, file=kept)
+        print(line, file=file)
         time.sleep(0.01)
 with socket.create_connection(server.getsockname()) as client:
-    assert server.accept()[0].getpeername() == client.getsockname(), "it listens on each machine"
-(line, total, len(Path("kept").read_text().split()), os.environ["COMPUTEMESH_NODE"])
+    assert server.accept()[0].getpeername() == client.getsockname(), "the listening socket must survive"
+(line, total, len(Path("lines.txt").read_text().split()), os.environ["COMPUTEMESH_NODE"])
 """
 NOTEBOOK = f"""
 import json, sys
 import computemesh as mesh
-gate, options = sys.argv[1:]
-print("came to", json.dumps(mesh.run({CELL!r}, options)))
+release_file, options = sys.argv[1:]
+print("result:", json.dumps(mesh.run({CELL!r}, options)))
 """
 
-PLAIN = """
+DASK_SCRIPT = """
 import os, sys, time
 from pathlib import Path
 import computemesh, dask
 
-def work(gate):
+def work(release_file):
     steps = 0
-    while not Path(gate).exists():
+    while not Path(release_file).exists():
         steps += 1
-        Path(gate + ".step").write_text(str(steps))
-        os.replace(gate + ".step", gate + ".steps")
+        Path(release_file + ".step").write_text(str(steps))
+        os.replace(release_file + ".step", release_file + ".steps")
         time.sleep(0.01)
     return steps, os.environ["COMPUTEMESH_NODE"]
 
 client = computemesh.connect().client
 task = dask.delayed(work)(sys.argv[1], dask_key_name="plain")
 with dask.annotate(workers=[sys.argv[2]], allow_other_workers=True):
-    print("came to", *client.compute(task).result())
+    print("result:", *client.compute(task).result())
 """
 
 
 @pytest.fixture(scope="module")
 def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshHarness]:
-    folder = tmp_path_factory.mktemp("moves")
-    with wired() as wiring:
+    directory = tmp_path_factory.mktemp("migrate")
+    with require_virtual_network() as network:
         try:
-            self_test.run(select_sandbox(folder / "trial", 1 << 30))
+            self_test.run(select_sandbox(directory / "self-test", 1 << 30))
         except MigrationError as error:
             pytest.skip(str(error))
-        with new_cluster(folder, hosts=wiring.add_lan("driver", *NODES)) as lan:
+        with new_cluster(directory, hosts=network.add_lan("driver", *NODES)) as lan:
             lan.start_driver()
             lan.start_nodes(*NODES)
             yield lan
@@ -89,88 +88,89 @@ def running_nodes(lan: MeshHarness) -> None:
     wait_for(lambda: all(node["accepts_migrations"] for node in lan.api.nodes()), "all nodes to support migration")
 
 
-def told(lan: MeshHarness, kind: str) -> list[dict[str, Any]]:
-    """Return what events of a kind tell."""
+def event_data(lan: MeshHarness, kind: str) -> list[dict[str, Any]]:
     return [event["data"] for event in lan.events(kind)]
 
 
-def moves(lan: MeshHarness, key: str) -> list[dict[str, Any]]:
-    """Return a task's moves so far."""
-    assert key not in [each["key"] for each in told(lan, "migration-failed")]
-    return [each for each in told(lan, "migration-completed") if each["key"] == key]
+def get_migrations(lan: MeshHarness, key: str) -> list[dict[str, Any]]:
+    """Return a task's completed migrations, and assert that none failed."""
+    assert key not in [event["key"] for event in event_data(lan, "migration-failed")]
+    return [event for event in event_data(lan, "migration-completed") if event["key"] == key]
 
 
-def begins(lan: MeshHarness, name: str, options: str) -> tuple[Path, Path, subprocess.Popen[bytes]]:
-    """Run the cell; return the gate that ends it, what it says, and the notebook."""
-    gate, said = lan.shared / f"{name}.gate", lan.directory / f"{name}.said"
-    with said.open("w") as out:
+def start_cell(lan: MeshHarness, name: str, options: str) -> tuple[Path, Path, subprocess.Popen[bytes]]:
+    """Start the cell. Return its release file, its output file and the client process."""
+    release_file, output = lan.shared / f"{name}.release", lan.directory / f"{name}.out"
+    with output.open("w") as out:
         notebook = subprocess.Popen(
-            [*lan.python("driver"), "-c", NOTEBOOK, str(gate), options],
+            [*lan.python("driver"), "-c", NOTEBOOK, str(release_file), options],
             stdout=out,
             env={**os.environ, HOME_VARIABLE: str(lan.home), "PYTHONUNBUFFERED": "1"},
         )
-    return gate, said, notebook
+    return release_file, output, notebook
 
 
-def came_to(said: Path) -> str:
-    """Check that nothing of what a cell said and did is lost or twice; return where it began."""
-    *lines, result = said.read_text().splitlines()
-    count, total, kept, began = json.loads(result.removeprefix("came to "))
+def verify_output(output: Path) -> str:
+    """Assert that no output or work was lost or duplicated. Return the node on which the cell started."""
+    *lines, result = output.read_text().splitlines()
+    count, total, file_lines, first_node = json.loads(result.removeprefix("result: "))
     assert lines == [f"line {number + 1}" for number in range(count)]
-    assert kept == count
-    random, right = np.random.default_rng(7), 0.0
+    assert file_lines == count
+    random, expected = np.random.default_rng(7), 0.0
     for _ in range(count):
-        right += random.random()
-    assert total == right
-    return str(began)
+        expected += random.random()
+    assert total == expected
+    return str(first_node)
 
 
-def test_a_cell_whose_machine_falls_silent_goes_on_from_its_image(lan: MeshHarness):
-    gate, said, notebook = begins(lan, "silent", "--checkpoint 2")
+def test_snapshot_restore_after_node_failure(lan: MeshHarness):
+    release_file, output, notebook = start_cell(lan, "snapshot", "--checkpoint 2")
     try:
-        wait_for(lambda: "line 20\n" in said.read_text(), "the cell's first lines")
-        placed = lan.api.get("/v1/placements?count=1")[0]
-        first = placed["node"]
-        images = [lan.directory / name / "node" / "images" for name in NODES]
-        wait_for(lambda: sum(bool(list(each.glob("m-*/*/*/index"))) for each in images) == 2, "an image and its copy")
+        wait_for(lambda: "line 20\n" in output.read_text(), "the cell's first lines")
+        placement = lan.api.get("/v1/placements?count=1")[0]
+        first = placement["node"]
+        stores = [lan.directory / name / "node" / "images" for name in NODES]
+        wait_for(
+            lambda: sum(bool(list(path.glob("m-*/*/*/index"))) for path in stores) == 2, "a snapshot and its replica"
+        )
         lan.hosts[first].unplug()
-        wait_for(lambda: told(lan, "checkpoint-restored"), "that it goes on from its image")
-        known = len(said.read_text())
-        wait_for(lambda: len(said.read_text()) > known + 100, "its words from elsewhere")
-        gate.touch()
+        wait_for(lambda: event_data(lan, "checkpoint-restored"), "the snapshot to be restored")
+        previous = len(output.read_text())
+        wait_for(lambda: len(output.read_text()) > previous + 100, "output from the new node")
+        release_file.touch()
         assert notebook.wait(DEFAULT_TIMEOUT) == 0
     finally:
         for name in NODES:
             lan.hosts[name].plug_in()
         notebook.kill()
         notebook.wait()
-    assert came_to(said) == first
-    lost, won = lan.api.post("/v1/task", {"key": placed["key"]})["attempts"]
+    assert verify_output(output) == first
+    lost, succeeded = lan.api.post("/v1/task", {"key": placement["key"]})["attempts"]
     assert (lost["node"], lost["recovery"]) == (first, "went on from a process snapshot")
     assert 0 < lost["time_lost"] < lost["seconds"] + 1
-    assert won["node"] != first
-    wait_for(lambda: not [each for image in images for each in image.glob("*")], "no image of a task that is done")
+    assert succeeded["node"] != first
+    wait_for(lambda: not [path for store in stores for path in store.glob("*")], "the snapshots to be deleted")
     lan.wait_for_nodes(first)
 
 
-def test_a_plain_task_leaves_a_machine_whose_policy_wants_all_to(lan: MeshHarness):
-    set_so = run_cli("policy", "set", "migratable", "yes", "--home", str(lan.directory / "two"))
-    assert set_so.returncode == 0, set_so.stderr
-    wait_for(lambda: told(lan, "policy-changed"), "that its agent has read it")
-    gate = lan.shared / "plain.gate"
-    steps = Path(f"{gate}.steps")
+def test_policy_makes_dask_task_migratable(lan: MeshHarness):
+    result = run_cli("policy", "set", "migratable", "yes", "--home", str(lan.directory / "two"))
+    assert result.returncode == 0, result.stderr
+    wait_for(lambda: event_data(lan, "policy-changed"), "the agent to reload the policy")
+    release_file = lan.shared / "plain.release"
+    steps = Path(f"{release_file}.steps")
     notebook = subprocess.Popen(
-        [*lan.python("driver"), "-c", PLAIN, str(gate), "two"],
+        [*lan.python("driver"), "-c", DASK_SCRIPT, str(release_file), "two"],
         stdout=subprocess.PIPE, text=True, env={**os.environ, HOME_VARIABLE: str(lan.home)},
     )  # fmt: skip
     try:
-        wait_for(steps.exists, "its first step")
+        wait_for(steps.exists, "the first step")
         lan.api.post("/v1/nodes/two/drain", {"timeout": 60}, timeout=70)
-        wait_for(lambda: moves(lan, "plain"), "its move")
-        known = int(steps.read_text())
-        wait_for(lambda: int(steps.read_text()) > known, "that it goes on there")
-        gate.touch()
-        assert notebook.communicate(timeout=DEFAULT_TIMEOUT)[0].split() == ["came", "to", steps.read_text(), "two"]
+        wait_for(lambda: get_migrations(lan, "plain"), "the migration")
+        previous = int(steps.read_text())
+        wait_for(lambda: int(steps.read_text()) > previous, "progress on the new node")
+        release_file.touch()
+        assert notebook.communicate(timeout=DEFAULT_TIMEOUT)[0].split() == ["result:", steps.read_text(), "two"]
     finally:
         notebook.kill()
         notebook.wait()
@@ -180,33 +180,33 @@ def test_a_plain_task_leaves_a_machine_whose_policy_wants_all_to(lan: MeshHarnes
 
 
 @pytest.mark.component
-def test_a_cell_leaves_two_machines_while_it_runs_and_nothing_of_it_is_lost_or_twice(lan: MeshHarness):
-    gate, said, notebook = begins(lan, "moves", "--migrate")
+def test_cell_migrates_twice(lan: MeshHarness):
+    release_file, output, notebook = start_cell(lan, "migrate", "--migrate")
     try:
-        wait_for(lambda: "line 20\n" in said.read_text(), "the cell's first lines")
-        placed = lan.api.get("/v1/placements?count=1")[0]
-        first, key = placed["node"], placed["key"]
+        wait_for(lambda: "line 20\n" in output.read_text(), "the cell's first lines")
+        placement = lan.api.get("/v1/placements?count=1")[0]
+        first, key = placement["node"], placement["key"]
         lan.api.post(f"/v1/nodes/{first}/drain", {"timeout": 60}, timeout=70)
-        wait_for(lambda: moves(lan, key), "its first move")
+        wait_for(lambda: get_migrations(lan, key), "the first migration")
         lan.kill(first)
-        second = moves(lan, key)[0]["to"]
-        known = len(said.read_text())
-        wait_for(lambda: len(said.read_text()) > known + 100, "its words from there")
+        second = get_migrations(lan, key)[0]["to"]
+        previous = len(output.read_text())
+        wait_for(lambda: len(output.read_text()) > previous + 100, "output from the new node")
         paused = run_cli("pause", "--home", str(lan.directory / second))
         assert paused.returncode == 0, paused.stderr
-        wait_for(lambda: len(moves(lan, key)) == 2, "its second move")
-        third = moves(lan, key)[1]["to"]
-        # All others are gone or paused; it stays, and says why.
-        asked = ["-m", "computemesh", "migrate", key, "--home", str(lan.home)]
-        refused = subprocess.run([*lan.python("driver"), *asked], capture_output=True, text=True, check=False)
+        wait_for(lambda: len(get_migrations(lan, key)) == 2, "the second migration")
+        third = get_migrations(lan, key)[1]["to"]
+        # The other nodes are dead or paused, so a third migration is rejected.
+        command = ["-m", "computemesh", "migrate", key, "--home", str(lan.home)]
+        refused = subprocess.run([*lan.python("driver"), *command], capture_output=True, text=True, check=False)
         assert refused.returncode == 1
         assert "No other node can take" in refused.stderr
-        gate.touch()
+        release_file.touch()
         assert notebook.wait(DEFAULT_TIMEOUT) == 0
     finally:
         notebook.kill()
         notebook.wait()
-    assert came_to(said) == first
+    assert verify_output(output) == first
     assert {first, second, third} == set(NODES)
     task = lan.api.post("/v1/task", {"key": key})
     assert [(row["node"], row["outcome"]) for row in task["attempts"]] == [

@@ -15,14 +15,14 @@ from tests.system.test_allowlist import issue
 
 def test_restore_and_recover(cluster, tmp_path):
     bob, eve = issue(cluster, "user", "bob"), issue(cluster, "user", "eve")
-    spare = cluster.api.post("/v1/tokens", {"role": "user", "name": "eve", "lifetime": 600})["token"]
+    unused_token = cluster.api.post("/v1/tokens", {"role": "user", "name": "eve", "lifetime": 600})["token"]
     journal, backup = cluster.home / "driver" / "journal.sqlite", tmp_path / "backup.sqlite"
     with closing(sqlite3.connect(journal)) as source, closing(sqlite3.connect(backup)) as target:
         source.backup(target)
     late = issue(cluster, "user", "late")
     cluster.api.post("/v1/revoke", {"name": "eve"})
     with pytest.raises(RequestRejectedError):
-        enroll(cluster.address, cluster.api.status().mesh, spare, tmp_path / "again")
+        enroll(cluster.address, cluster.api.status().mesh, unused_token, tmp_path / "again")
 
     cluster.stop("driver", signal.SIGKILL)
     for file in list(journal.parent.glob("journal.sqlite*")):
@@ -39,7 +39,7 @@ def test_restore_and_recover(cluster, tmp_path):
         with pytest.raises(AuthenticationError):
             DriverClient(identity).status()
     with pytest.raises(RequestRejectedError):
-        enroll(cluster.address, cluster.api.status().mesh, spare, tmp_path / "again")
+        enroll(cluster.address, cluster.api.status().mesh, unused_token, tmp_path / "again")
     with cluster.dask_client(bob) as client:
         assert client.nthreads() == {}
     assert cluster.api.post("/v1/revoke", {"name": "bob"})["certificates"] == 1

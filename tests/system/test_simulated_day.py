@@ -1,8 +1,7 @@
-"""A day of a thousand machines in fast motion: work follows the machines that are lent, and nothing of it is lost.
+"""A simulated day of 1,000 machines: tasks follow node availability and no result is lost.
 
-The scheduler, the plugin, the driver's registry, the owners' policies and the agents' decision are the real ones. The
-clock is simulated, and so are the machines: each fake worker speaks Dask's protocol, and ends a task when its time on
-that clock is over.
+The scheduler, plugin, node registry, policies and availability state machine are real. The clock is simulated, and fake
+workers finish their tasks according to it.
 """
 
 from __future__ import annotations
@@ -39,14 +38,14 @@ pytestmark = pytest.mark.e2e
 BERLIN = ZoneInfo("Europe/Berlin")
 STEP = dt.timedelta(minutes=30)
 HOUR = 3600.0
-LOOKS = (0, 120, 1)
-"""Seconds between the agents' looks at the end of each step: what an owner takes back is given back by the last."""
-TASK = 110 * 60.0
-"""Seconds that each task takes."""
+POLL_DELAYS = (0, 120, 1)
+"""Seconds between the agents' polls at the end of each step. Evictions finish by the last poll."""
+TASK_DURATION = 110 * 60.0
+"""In seconds."""
 TASKS = 6_500
 DESKTOP = 'calendar = ["weekdays 18:00-09:00"]\nidle-after = "15 min"\ntimezone = "Europe/Berlin"\n'
 WORKSTATION = 'calendar = ["daily 23:00-07:00"]\nidle-after = "15 min"\ntimezone = "Europe/Berlin"\n'
-KINDS = (("server", 100, ""), ("desktop", 400, DESKTOP), ("workstation", 500, WORKSTATION))
+MACHINE_TYPES = (("server", 100, ""), ("desktop", 400, DESKTOP), ("workstation", 500, WORKSTATION))
 SETTINGS = {
     "distributed.scheduler.worker-saturation": 1.0,
     "distributed.scheduler.worker-ttl": None,
@@ -54,18 +53,18 @@ SETTINGS = {
     "distributed.scheduler.active-memory-manager.start": False,
     "distributed.admin.tick.limit": "600s",
 }
-INTEGER = pickle.dumps(int)
+RESULT_TYPE = pickle.dumps(int)
 
 
-class Worker:
-    """Answers a scheduler as a Dask worker with one thread does. `ends` is when each of its tasks is over."""
+class FakeWorker:
+    """A fake single-threaded Dask worker. `tasks` maps each key to its end time and run ID."""
 
     def __init__(self, name: str, number: int, clock: Clock) -> None:
         self.name, self._clock = name, clock
         self.address = f"tcp://10.0.{number // 250}.{number % 250 + 1}:8786"
-        self.ends: dict[Any, tuple[float, int]] = {}
+        self.tasks: dict[Any, tuple[float, int]] = {}
         self._comm: Any = None
-        self._reading: asyncio.Task[None] | None = None
+        self._reader: asyncio.Task[None] | None = None
 
     async def start(self, scheduler: str) -> None:
         self._comm = await connect(scheduler)
@@ -83,54 +82,54 @@ class Worker:
                 },
             }
         )  # fmt: skip
-        welcome = await self._comm.read()
-        assert welcome["status"] == "OK", welcome
-        self._reading = asyncio.create_task(self._read())
+        response = await self._comm.read()
+        assert response["status"] == "OK", response
+        self._reader = asyncio.create_task(self._read())
 
     async def _read(self) -> None:
         try:
             while True:
-                heard = [self._hear(message) for message in await self._comm.read()]
-                if answers := [answer for answer in heard if answer is not None]:
-                    await self._comm.write(answers)
+                handled = [self._handle_message(message) for message in await self._comm.read()]
+                if replies := [reply for reply in handled if reply is not None]:
+                    await self._comm.write(replies)
         except OSError:
             pass
 
-    def _hear(self, message: dict[str, Any]) -> dict[str, Any] | None:
+    def _handle_message(self, message: dict[str, Any]) -> dict[str, Any] | None:
         match message["op"]:
             case "compute-task":
-                self.ends[message["key"]] = (self._clock.seconds + TASK, message["run_id"])
+                self.tasks[message["key"]] = (self._clock.seconds + TASK_DURATION, message["run_id"])
             case "free-keys":
                 for key in message["keys"]:
-                    self.ends.pop(key, None)
+                    self.tasks.pop(key, None)
             case "steal-request":
-                state = "executing" if message["key"] in self.ends else None
-                answer = {"op": "steal-response", "key": message["key"], "state": state}
-                return {**answer, "stimulus_id": message["stimulus_id"]}
+                state = "executing" if message["key"] in self.tasks else None
+                reply = {"op": "steal-response", "key": message["key"], "state": state}
+                return {**reply, "stimulus_id": message["stimulus_id"]}
         return None
 
-    async def work(self) -> int:
-        """End what is over; return how much that is."""
+    async def finish_due_tasks(self) -> int:
+        """Report the due tasks as finished and return their number."""
         now = self._clock.seconds
-        over = {key: run for key, (end, run) in self.ends.items() if end <= now}
-        for key in over:
-            del self.ends[key]
-        if over:
+        due = {key: run_id for key, (end, run_id) in self.tasks.items() if end <= now}
+        for key in due:
+            del self.tasks[key]
+        if due:
             await self._comm.write(
                 [
                     {
-                        "op": "task-finished", "key": key, "nbytes": 28, "type": INTEGER, "typename": "int",
-                        "metadata": {}, "thread": 1, "status": "OK", "stimulus_id": "day", "run_id": run,
-                        "startstops": [{"action": "compute", "start": now - TASK, "stop": now}],
+                        "op": "task-finished", "key": key, "nbytes": 28, "type": RESULT_TYPE, "typename": "int",
+                        "metadata": {}, "thread": 1, "status": "OK", "stimulus_id": "day", "run_id": run_id,
+                        "startstops": [{"action": "compute", "start": now - TASK_DURATION, "stop": now}],
                     }
-                    for key, run in over.items()
+                    for key, run_id in due.items()
                 ]
             )  # fmt: skip
-        return len(over)
+        return len(due)
 
     def kill(self) -> None:
-        if self._reading is not None:
-            self._reading.cancel()
+        if self._reader is not None:
+            self._reader.cancel()
         self._comm.abort()
 
 
@@ -141,9 +140,9 @@ class Clock:
     wall: dt.datetime
     seconds: float = 0.0
 
-    def move(self, by: dt.timedelta) -> None:
-        self.wall += by
-        self.seconds += by.total_seconds()
+    def advance(self, delta: dt.timedelta) -> None:
+        self.wall += delta
+        self.seconds += delta.total_seconds()
 
     @property
     def now(self) -> Timestamp:
@@ -152,212 +151,216 @@ class Clock:
 
 @dataclass
 class Machine:
-    """One machine: its owner's policy and habits, and what its agent decided."""
+    """A machine with its sharing policy, its owner's working hours and its availability state."""
 
     name: str
     number: int
     policy: Policy
     dedicated: bool
-    leaves: float
-    """Hour of the day at which its owner goes home; nobody is there before 8."""
-    standing: AvailabilityStatus = field(default_factory=AvailabilityStatus)
-    worker: Worker | None = None
-    visited: bool = False
+    departure_hour: float
+    """The hour at which the owner leaves. All owners arrive at 8:00."""
+    status: AvailabilityStatus = field(default_factory=AvailabilityStatus)
+    worker: FakeWorker | None = None
+    owner_present: bool = False
 
     def input_age(self, wall: dt.datetime) -> float | None:
         if self.dedicated:
             return None
         local = wall.astimezone(BERLIN)
         hour = local.hour + local.minute / 60
-        if self.visited or 8 <= hour < self.leaves:
+        if self.owner_present or 8 <= hour < self.departure_hour:
             return 0.0
-        since = hour - self.leaves if hour >= self.leaves else hour + 24 - self.leaves
+        since = hour - self.departure_hour if hour >= self.departure_hour else hour + 24 - self.departure_hour
         return since * HOUR
 
-    def gives_back(self, now: float) -> bool:
-        """Return whether its agent ends the worker now: what is frozen stays, what may end by itself has its grace."""
-        standing = self.standing
-        if self.worker is None or standing.state in (HarvestState.AVAILABLE, HarvestState.SUSPENDED):
+    def should_stop_worker(self, now: float) -> bool:
+        """Suspended workers are kept, and evicting workers get their grace period."""
+        status = self.status
+        if self.worker is None or status.state in (HarvestState.AVAILABLE, HarvestState.SUSPENDED):
             return False
-        return standing.state is not HarvestState.EVICTING or now - standing.since >= standing.grace
+        return status.state is not HarvestState.EVICTING or now - status.since >= status.grace
 
-    def decides(self, now: Timestamp) -> HarvestState:
-        signs = Observation(
+    def update_state(self, now: Timestamp) -> HarvestState:
+        signals = Observation(
             sample=Sample(now.wall.timestamp(), ram_free=8 * 10**9, disk_free=10**11),
             input_age=self.input_age(now.wall),
             desktop=not self.dedicated,
             dedicated=self.dedicated,
             evicted=self.worker is None,
         )
-        self.standing = decide(self.policy, signs, self.standing, now)
-        return self.standing.state
+        self.status = decide(self.policy, signals, self.status, now)
+        return self.status.state
 
 
-def machines(random: Random) -> list[Machine]:
-    found = []
-    for kind, count, text in KINDS:
+def make_machines(random: Random) -> list[Machine]:
+    machines = []
+    for kind, count, text in MACHINE_TYPES:
         policy = build_policy(resolve_settings(parse_policy(text), {}, {}))
         for number in range(count):
-            leaves = random.uniform(16.0, 17.5) if kind == "desktop" else random.uniform(18.0, 22.5)
-            found.append(Machine(f"{kind}-{number}", len(found), policy, kind == "server", leaves))
-    return found
+            departure_hour = random.uniform(16.0, 17.5) if kind == "desktop" else random.uniform(18.0, 22.5)
+            machines.append(Machine(f"{kind}-{number}", len(machines), policy, kind == "server", departure_hour))
+    return machines
 
 
-class Counts(SchedulerPlugin):
-    """Takes every result as its user does: once, and lets it go."""
+class ResultCounter(SchedulerPlugin):
+    """Counts finished tasks and collects their keys for release."""
 
     def __init__(self) -> None:
-        self.taken: Counter[Any] = Counter()
-        self.where: Counter[str] = Counter()
-        self.fresh: list[Any] = []
+        self.by_key: Counter[Any] = Counter()
+        self.by_worker: Counter[str] = Counter()
+        self.unreleased: list[Any] = []
 
     def transition(self, key: Any, start: str, finish: str, *args: Any, **kwargs: Any) -> None:
         if finish == "memory":
-            self.taken[key] += 1
-            self.where[str(kwargs["worker"])] += 1
-            self.fresh.append(key)
+            self.by_key[key] += 1
+            self.by_worker[str(kwargs["worker"])] += 1
+            self.unreleased.append(key)
 
 
-class Day:
-    """Turns the clock, and does what agents and driver do."""
+class Simulation:
+    """Advances the clock and acts as the agents and the driver."""
 
-    def __init__(self, scheduler: Scheduler, plugin: MeshPlugin, counts: Counts, random: Random) -> None:
+    def __init__(self, scheduler: Scheduler, plugin: MeshPlugin, counts: ResultCounter, random: Random) -> None:
         self.scheduler, self.plugin, self.counts, self._random = scheduler, plugin, counts, random
-        self.clock = Clock(dt.datetime(2026, 12, 1, 8, 0, tzinfo=BERLIN) + dt.timedelta(seconds=sum(LOOKS)))
-        self.machines = machines(random)
+        self.clock = Clock(dt.datetime(2026, 12, 1, 8, 0, tzinfo=BERLIN) + dt.timedelta(seconds=sum(POLL_DELAYS)))
+        self.machines = make_machines(random)
         self._registry = NodeRegistry(HeartbeatConfig(), 1)
-        self._told: dict[str, Node] = {}
+        self._sent_nodes: dict[str, Node] = {}
         self._enrolled = {
-            each.name: EnrolledNode(each.name, 0.0, info=NodeInfo(each.name, cores=1, ram=8 * 10**9))
-            for each in self.machines
+            machine.name: EnrolledNode(machine.name, 0.0, info=NodeInfo(machine.name, cores=1, ram=8 * 10**9))
+            for machine in self.machines
         }
-        for each in self.machines:
-            self._registry.mark_connected(each.name, 1, 0.0)
+        for machine in self.machines:
+            self._registry.mark_connected(machine.name, 1, 0.0)
         self.futures: dict[Any, Any] = {}
 
     @property
-    def lending(self) -> int:
-        return sum(each.worker is not None for each in self.machines)
+    def available(self) -> int:
+        return sum(machine.worker is not None for machine in self.machines)
 
     @property
     def running(self) -> int:
         return sum(len(ws.processing) for ws in self.scheduler.workers.values())
 
     async def step(self) -> None:
-        """Let half an hour pass: tasks end, owners come and go, and the mesh follows."""
-        self.clock.move(STEP - dt.timedelta(seconds=sum(LOOKS)))
-        for each in self.machines:
-            if each.worker is not None:
-                await each.worker.work()
-        for seconds in LOOKS:
-            self.clock.move(dt.timedelta(seconds=seconds))
-            leaving = [worker for each in self.machines if (worker := await self._agent(each)) is not None]
-            self._driver()
-            await self._given_back(leaving)
-            await self._settled()
+        """Simulate half an hour."""
+        self.clock.advance(STEP - dt.timedelta(seconds=sum(POLL_DELAYS)))
+        for machine in self.machines:
+            if machine.worker is not None:
+                await machine.worker.finish_due_tasks()
+        for seconds in POLL_DELAYS:
+            self.clock.advance(dt.timedelta(seconds=seconds))
+            leaving = [worker for machine in self.machines if (worker := await self._step_agent(machine)) is not None]
+            self._step_driver()
+            await self._stop_workers(leaving)
+            await self._wait_until_scheduled()
 
-    async def _agent(self, machine: Machine) -> Worker | None:
-        """Decide, start a worker, and tell the driver; return a worker that is given back."""
-        state, leaving = machine.decides(self.clock.now), None
+    async def _step_agent(self, machine: Machine) -> FakeWorker | None:
+        """Apply the policy and send a heartbeat. Return the worker if it must stop."""
+        state, leaving = machine.update_state(self.clock.now), None
         if state is HarvestState.AVAILABLE and machine.worker is None:
-            machine.worker = Worker(machine.name, machine.number, self.clock)
+            machine.worker = FakeWorker(machine.name, machine.number, self.clock)
             await machine.worker.start(self.scheduler.address)
-        elif machine.gives_back(self.clock.seconds):
+        elif machine.should_stop_worker(self.clock.seconds):
             leaving, machine.worker = machine.worker, None
-        beat = Heartbeat(sequence=1, harvest=state, worker=machine.worker.address if machine.worker is not None else "")
-        self._registry.record_heartbeat(machine.name, self.clock.seconds, beat)
+        heartbeat = Heartbeat(
+            sequence=1, harvest=state, worker=machine.worker.address if machine.worker is not None else ""
+        )
+        self._registry.record_heartbeat(machine.name, self.clock.seconds, heartbeat)
         return leaving
 
-    async def _given_back(self, leaving: list[Worker]) -> None:
-        """End workers once the driver has been told, as an agent does."""
-        addresses = {each.address for each in leaving}
+    async def _stop_workers(self, leaving: list[FakeWorker]) -> None:
+        """Stop workers after the scheduler has removed them."""
+        addresses = {worker.address for worker in leaving}
         await async_wait_for(lambda: not addresses & set(self.scheduler.workers))
         for worker in leaving:
             worker.kill()
 
-    def _driver(self) -> None:
+    def _step_driver(self) -> None:
         self._registry.check(self.clock.seconds, 1e9)
-        now = [self._registry.node(each) for each in self._enrolled.values()]
-        change = diff_nodes(self._told, now)
-        self._told = {each.name: each for each in now}
+        nodes = [self._registry.node(enrolled) for enrolled in self._enrolled.values()]
+        change = diff_nodes(self._sent_nodes, nodes)
+        self._sent_nodes = {node.name: node for node in nodes}
         self.plugin.update_nodes(apply_nodes_delta(self.plugin.registry.nodes, change), change.removed)
 
-    async def _settled(self) -> None:
-        """Wait until the scheduler has sent out as much as there is room for, and results are taken."""
+    async def _wait_until_scheduled(self) -> None:
+        """Release finished results and wait until the scheduler has filled all free slots."""
 
-        def all_is_out() -> bool:
-            for key in self.counts.fresh:
+        def is_scheduled() -> bool:
+            for key in self.counts.unreleased:
                 self.futures.pop(key).release()
-            self.counts.fresh.clear()
-            there = {str(ws.name) for ws in self.scheduler.workers.values()}
-            workers = {each.name: each.worker for each in self.machines if each.worker is not None}
-            if there != workers.keys() or sum(len(worker.ends) for worker in workers.values()) != self.running:
+            self.counts.unreleased.clear()
+            registered = {str(ws.name) for ws in self.scheduler.workers.values()}
+            workers = {machine.name: machine.worker for machine in self.machines if machine.worker is not None}
+            if registered != workers.keys() or sum(len(worker.tasks) for worker in workers.values()) != self.running:
                 return False
-            lent = [
-                each.worker for each in self.machines if each.worker and each.standing.state is HarvestState.AVAILABLE
+            available = [
+                machine.worker
+                for machine in self.machines
+                if machine.worker and machine.status.state is HarvestState.AVAILABLE
             ]
-            return self.running == len(self.futures) or all(len(worker.ends) == 1 for worker in lent)
+            return self.running == len(self.futures) or all(len(worker.tasks) == 1 for worker in available)
 
-        await async_wait_for(all_is_out, "all tasks to be placed", timeout=120)
+        await async_wait_for(is_scheduled, "all tasks to be placed", timeout=120)
 
     async def advance_to(self, hour: float) -> None:
-        """Let the time pass until the clock on the wall shows `hour`."""
+        """Step until the local time is `hour`."""
         while True:
-            local = self.clock.wall.astimezone(BERLIN) - dt.timedelta(seconds=sum(LOOKS))
+            local = self.clock.wall.astimezone(BERLIN) - dt.timedelta(seconds=sum(POLL_DELAYS))
             if (local.hour, local.minute) == (int(hour), int(hour % 1 * 60)):
                 return
             await self.step()
 
-    async def visit(self, count: int) -> int:
-        """Some owners come back for half an hour; return how many machines that takes away."""
-        lent = [each for each in self.machines if each.worker is not None and not each.dedicated]
-        chosen = self._random.sample(lent, count)
-        for each in chosen:
-            each.visited = True
+    async def reclaim(self, count: int) -> int:
+        """Let `count` random owners use their machines for one step."""
+        available = [machine for machine in self.machines if machine.worker is not None and not machine.dedicated]
+        chosen = self._random.sample(available, count)
+        for machine in chosen:
+            machine.owner_present = True
         await self.step()
-        for each in chosen:
-            each.visited = False
+        for machine in chosen:
+            machine.owner_present = False
         return len(chosen)
 
 
-async def test_a_day_of_a_thousand_machines_loses_nothing() -> None:
+async def test_day_with_thousand_nodes() -> None:
     async with in_process_cluster(config=SETTINGS, inproc=True) as cluster:
         scheduler, client = cluster.scheduler, cluster.client
-        plugin, counts = MeshPlugin(monitor_workers=False, random=Random(1)), Counts()
+        plugin, counts = MeshPlugin(monitor_workers=False, random=Random(1)), ResultCounter()
         await scheduler.register_scheduler_plugin(plugin, idempotent=True)
         scheduler.add_plugin(counts, name="counts")
-        day = Day(scheduler, plugin, counts, Random(7))
-        await day.step()
-        day.futures = {each.key: each for each in client.map(abs, range(TASKS), pure=False)}
-        await day.step()
-        assert (day.lending, day.running) == (100, 100), "at 9:00"
-        await day.advance_to(17.5)
-        assert (day.lending, day.running) == (100, 100)
-        await day.advance_to(18.0)
-        assert (day.lending, day.running) == (500, 500), "at 18:00"
-        await day.advance_to(22.5)
-        assert (day.lending, day.running) == (500, 500)
-        await day.advance_to(23.0)
-        assert (day.lending, day.running) == (1000, 1000), "at 23:00"
-        await day.advance_to(2.0)
-        await day.visit(40)
-        assert (day.lending, day.running) == (960, 960), "forty owners could not sleep"
-        assert not any(ts.suspicious for ts in scheduler.tasks.values()), "and nobody is to blame"
-        await day.advance_to(6.5)
-        assert (day.lending, day.running) == (1000, 1000)
-        await day.advance_to(7.0)
-        assert (day.lending, day.running) == (500, 500), "at 7:00"
-        # Early birds sit at their desks from eight; their calendars alone would lend until nine.
-        await day.advance_to(8.0)
-        assert day.lending == 100
+        simulation = Simulation(scheduler, plugin, counts, Random(7))
+        await simulation.step()
+        simulation.futures = {future.key: future for future in client.map(abs, range(TASKS), pure=False)}
+        await simulation.step()
+        assert (simulation.available, simulation.running) == (100, 100), "at 9:00"
+        await simulation.advance_to(17.5)
+        assert (simulation.available, simulation.running) == (100, 100)
+        await simulation.advance_to(18.0)
+        assert (simulation.available, simulation.running) == (500, 500), "at 18:00"
+        await simulation.advance_to(22.5)
+        assert (simulation.available, simulation.running) == (500, 500)
+        await simulation.advance_to(23.0)
+        assert (simulation.available, simulation.running) == (1000, 1000), "at 23:00"
+        await simulation.advance_to(2.0)
+        await simulation.reclaim(40)
+        assert (simulation.available, simulation.running) == (960, 960), "after 40 owners returned"
+        assert not any(ts.suspicious for ts in scheduler.tasks.values()), "evictions must not mark tasks as suspicious"
+        await simulation.advance_to(6.5)
+        assert (simulation.available, simulation.running) == (1000, 1000)
+        await simulation.advance_to(7.0)
+        assert (simulation.available, simulation.running) == (500, 500), "at 7:00"
+        # Owners arrive at 8:00, although the desktop calendar allows sharing until 9:00.
+        await simulation.advance_to(8.0)
+        assert simulation.available == 100
         for _ in range(400):
-            if not day.futures:
+            if not simulation.futures:
                 break
-            await day.step()
-        assert not day.futures
-        assert len(counts.taken) == TASKS
-        assert set(counts.taken.values()) == {1}, "no result was counted twice"
-        assert len(counts.where) >= 1000, "all machines had a part in it"
-        for each in day.machines:
-            if each.worker is not None:
-                each.worker.kill()
+            await simulation.step()
+        assert not simulation.futures
+        assert len(counts.by_key) == TASKS
+        assert set(counts.by_key.values()) == {1}, "no result was counted twice"
+        assert len(counts.by_worker) >= 1000, "every machine must have run a task"
+        for machine in simulation.machines:
+            if machine.worker is not None:
+                machine.worker.kill()

@@ -63,38 +63,40 @@ def environment(cluster: MeshHarness, tmp_path: Path) -> dict[str, str]:
 class BlockedTask:
     """A running task that returns its node's name once it is released."""
 
-    def __init__(self, client: Client, folder: Path) -> None:
+    def __init__(self, client: Client, directory: Path) -> None:
         def block() -> str:
             node = os.environ["COMPUTEMESH_NODE"]
-            (folder / f"{node}.{time.monotonic_ns()}.started").touch()
-            while not (folder / "release").exists():
+            (directory / f"{node}.{time.monotonic_ns()}.started").touch()
+            while not (directory / "release").exists():
                 time.sleep(0.02)
             return node
 
-        self.folder = folder
+        self.directory = directory
         self.future: Future = client.submit(block, pure=False)
         (self.node,) = wait_for(self.starts, "the task to start")
         (self.other_node,) = set(NODES) - {self.node}
 
     def starts(self) -> list[str]:
-        return [file.name.partition(".")[0] for file in self.folder.glob("*.started")]
+        return [file.name.partition(".")[0] for file in self.directory.glob("*.started")]
 
     def release(self) -> str:
-        (self.folder / "release").touch()
+        (self.directory / "release").touch()
         return self.future.result(timeout=90)
 
 
 @pytest.fixture
 def task(cluster: MeshHarness, client: Client, request: pytest.FixtureRequest) -> Iterator[BlockedTask]:
-    folder = cluster.shared / request.node.name
-    folder.mkdir()
-    folder.chmod(0o777)
-    yield BlockedTask(client, folder)
-    (folder / "release").touch()
+    directory = cluster.shared / request.node.name
+    directory.mkdir()
+    directory.chmod(0o777)
+    yield BlockedTask(client, directory)
+    (directory / "release").touch()
 
 
-def output_of(cell: nbformat.NotebookNode, kind: str) -> str:
-    return "".join(each.get("text") or each.data["text/plain"] for each in cell.outputs if each.output_type == kind)
+def output_text(cell: nbformat.NotebookNode, kind: str) -> str:
+    return "".join(
+        output.get("text") or output.data["text/plain"] for output in cell.outputs if output.output_type == kind
+    )
 
 
 def test_nodes_are_listed(cluster: MeshHarness):
@@ -113,15 +115,17 @@ def test_readme_snippets(cluster: MeshHarness, environment: dict[str, str], tmp_
 
     _, walks, digits, why, array, local, _, walk, plugin, other_why = notebook.cells
     expected = [sum(rng.choice((-1, 1)) for _ in range(100_000)) for rng in map(random.Random, range(8))]
-    assert output_of(walk, "execute_result") == str(expected)
+    assert output_text(walk, "execute_result") == str(expected)
     for seed, end in enumerate(expected):
-        assert re.search(rf"\[(desk|rack)\] walk {seed} ends at {end}\n", output_of(walks, "stream"))
+        assert re.search(rf"\[(desk|rack)\] walk {seed} ends at {end}\n", output_text(walks, "stream"))
     for cell, value in ((digits, [7, 115, 1366]), (array, sum(range(1_000_000))), (local, 6)):
-        assert output_of(cell, "execute_result") == cell.source.rpartition("# ")[2] == str(value)
-    assert re.search("ran on (desk|rack)", output_of(why, "execute_result"))
+        assert output_text(cell, "execute_result") == cell.source.rpartition("# ")[2] == str(value)
+    assert re.search("ran on (desk|rack)", output_text(why, "execute_result"))
     assert any("arange" in placement["key"] for placement in cluster.api.get("/v1/placements?count=1000"))
-    assert output_of(plugin, "execute_result") == "True"
-    assert re.match(r"abs-\w+ (ran on|is memory)", output_of(other_why, "execute_result")), "its cluster knows it"
+    assert output_text(plugin, "execute_result") == "True"
+    assert re.match(r"abs-\w+ (ran on|is memory)", output_text(other_why, "execute_result")), (
+        "the local cluster must know the task"
+    )
 
 
 def test_papermill_runs_on_node(environment: dict[str, str], tmp_path: Path):
@@ -134,15 +138,15 @@ def test_papermill_runs_on_node(environment: dict[str, str], tmp_path: Path):
     command = [sys.executable, "-m", "papermill", "--engine", "mesh", "in.ipynb", "out.ipynb", "-p", "n", "21"]
     subprocess.run(command, cwd=tmp_path, env=environment, check=True)
     result = nbformat.read(tmp_path / "out.ipynb", as_version=4)
-    assert output_of(result.cells[-1], "stream") in ("desk 42\n", "rack 42\n")
+    assert output_text(result.cells[-1], "stream") in ("desk 42\n", "rack 42\n")
 
 
 def test_parquet_on_shared_storage(cluster: MeshHarness, client: Client):
-    folder = cluster.shared / "table"
-    folder.mkdir()
+    directory = cluster.shared / "table"
+    directory.mkdir()
     for part in range(3):
-        pd.DataFrame({"x": range(10 * part, 10 * part + 10), "y": part}).to_parquet(folder / f"{part}.parquet")
-    table = dd.read_parquet(folder)
+        pd.DataFrame({"x": range(10 * part, 10 * part + 10), "y": part}).to_parquet(directory / f"{part}.parquet")
+    table = dd.read_parquet(directory)
     assert client.compute(table[table.y > 0].x.sum()).result(timeout=90) == sum(range(10, 30))
 
 
@@ -187,5 +191,5 @@ def test_revocation_disconnects_user(cluster: MeshHarness, client: Client):
 def test_task_survives_node_failure(cluster: MeshHarness, task: BlockedTask):
     cluster.kill(task.node)
     assert task.release() == task.other_node
-    failures = [each["node"] for each in cluster.api.get("/v1/failures") if each["key"] == task.future.key]
+    failures = [failure["node"] for failure in cluster.api.get("/v1/failures") if failure["key"] == task.future.key]
     assert failures == [task.node]

@@ -1,5 +1,4 @@
-"""A cell moves between two machines' agents that are not root, as most people's are, and outlives one of them: a whole
-mesh, real processes."""
+"""Live migration and snapshot restore on a mesh whose agents do not run as root."""
 
 from __future__ import annotations
 
@@ -30,7 +29,7 @@ CELL = """
 import time
 from pathlib import Path
 line = 0
-while not Path(gate).exists():
+while not Path(release_file).exists():
     line += 1
     print("line", line)
     time.sleep(0.01)
@@ -39,44 +38,45 @@ line
 NOTEBOOK = f"""
 import json, sys
 import computemesh as mesh
-gate, options = sys.argv[1:]
-print("came to", json.dumps(mesh.run({CELL!r}, options)))
+release_file, options = sys.argv[1:]
+print("result:", json.dumps(mesh.run({CELL!r}, options)))
 """
 
 
-class Ordinary(MeshHarness):
-    """A mesh whose nodes are agents of an ordinary user, each on a machine of its own."""
+class UnprivilegedMesh(MeshHarness):
+    """A mesh whose agents run as an unprivileged user, each on its own simulated machine."""
 
     machines: dict[str, Machine]
 
     def python(self, name: str) -> list[str]:
         return self.machines[name].python(USER) if name in self.machines else super().python(name)
 
-    def seen(self, name: str, place: Path | str) -> Path:
-        """Return where `place` on a node's machine is seen from here."""
-        return Path(f"/proc/{self.machines[name].process.pid}/root{place}")
+    def host_path(self, name: str, path: Path | str) -> Path:
+        """Translate a path in a node's mount namespace to one that the test can access."""
+        return Path(f"/proc/{self.machines[name].process.pid}/root{path}")
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ordinary]:
-    folder = tmp_path_factory.mktemp("cluster")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UnprivilegedMesh]:
+    directory = tmp_path_factory.mktemp("cluster")
     with ExitStack() as machines:
-        cluster = new_cluster(folder, Ordinary)
+        cluster = new_cluster(directory, UnprivilegedMesh)
         cluster.machines = {}
         for name in NODES:
-            (folder / f"machine-{name}").mkdir()
-            cluster.machines[name] = machines.enter_context(start_host(folder / f"machine-{name}", USER, KEY))
+            (directory / f"machine-{name}").mkdir()
+            cluster.machines[name] = machines.enter_context(start_host(directory / f"machine-{name}", USER, KEY))
         try:
             cluster.start_driver()
             for name in NODES:
-                made = cluster.token()
+                token = cluster.token()
                 cluster.start_cli(
-                    name, "join", cluster.address, "--token", made["token"], "--ca", made["ca"], "--name", name,
+                    name, "join", cluster.address, "--token", token["token"], "--ca", token["ca"], "--name", name,
                     "--dedicated", "--threads", "1", "--memory", "1GB", "--plain-logs", "--home", f"/home/{USER}/{name}",
                     HOME=f"/home/{USER}", DASK_COMPUTEMESH__AGENT__TASK_LIMITS__WRITE=repr([str(SHARED)]),
                 )  # fmt: skip
             wait_for(
-                lambda: [node.get("accepts_migrations") for node in cluster.api.nodes()] == [True, True], "carriers"
+                lambda: [node.get("accepts_migrations") for node in cluster.api.nodes()] == [True, True],
+                "both nodes to support migration",
             )
             cluster.wait_for_nodes(*NODES)
             yield cluster
@@ -85,58 +85,57 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ordinary]:
 
 
 @contextmanager
-def cell(cluster: Ordinary, options: str) -> Iterator[tuple[str, Path]]:
-    """Run the cell; yield its key, and what it says. At the end it may end, and nothing is lost or twice."""
-    gate, said = SHARED / options.split()[0], cluster.directory / f"said{options.split()[0]}"
-    with said.open("w") as out:
+def running_cell(cluster: UnprivilegedMesh, options: str) -> Iterator[tuple[str, Path]]:
+    """Yield a running cell's key and output file. On exit, finish it and check for lost or duplicate output."""
+    release_file, output = SHARED / options.split()[0], cluster.directory / f"output{options.split()[0]}"
+    with output.open("w") as out:
         notebook = subprocess.Popen(
-            [sys.executable, "-c", NOTEBOOK, str(gate), options], stdout=out,
+            [sys.executable, "-c", NOTEBOOK, str(release_file), options], stdout=out,
             env={**os.environ, HOME_VARIABLE: str(cluster.home), "PYTHONUNBUFFERED": "1"},
         )  # fmt: skip
     try:
-        wait_for(lambda: "line 20\n" in said.read_text(), "the cell's first lines")
-        yield cluster.api.get("/v1/placements?count=1")[0]["key"], said
+        wait_for(lambda: "line 20\n" in output.read_text(), "the cell's first lines")
+        yield cluster.api.get("/v1/placements?count=1")[0]["key"], output
         for name in cluster.machines:
-            cluster.seen(name, gate).touch()
+            cluster.host_path(name, release_file).touch()
         assert notebook.wait(60) == 0
     finally:
         notebook.kill()
         notebook.wait()
-    *lines, result = said.read_text().splitlines()
-    assert lines == [f"line {number + 1}" for number in range(json.loads(result.removeprefix("came to ")))]
+    *lines, result = output.read_text().splitlines()
+    assert lines == [f"line {number + 1}" for number in range(json.loads(result.removeprefix("result: ")))]
 
 
-def test_a_running_cell_leaves_an_ordinary_users_machine(cluster: Ordinary) -> None:
-    with cell(cluster, "--migrate") as (key, _):
-        moved = run_cli("migrate", key, "--home", str(cluster.home))
-        assert moved.returncode == 0, moved.stderr
+def test_migration(cluster: UnprivilegedMesh) -> None:
+    with running_cell(cluster, "--migrate") as (key, _):
+        result = run_cli("migrate", key, "--home", str(cluster.home))
+        assert result.returncode == 0, result.stderr
 
 
-def kill_all(cluster: Ordinary, name: str) -> None:
-    """Take a machine its power: its agent, its service, and all below them."""
+def power_off(cluster: UnprivilegedMesh, name: str) -> None:
+    """Kill a node's agent, its migration service and all their descendants."""
     agent, machine = cluster.processes.pop(name), cluster.machines.pop(name)
-    both = [psutil.Process(each.pid) for each in (agent, machine.process)]
-    for process in [*both, *(below for each in both for below in each.children(recursive=True))]:
-        with suppress(psutil.NoSuchProcess):  # it went with the one before it
+    roots = [psutil.Process(root.pid) for root in (agent, machine.process)]
+    for process in [*roots, *(child for root in roots for child in root.children(recursive=True))]:
+        with suppress(psutil.NoSuchProcess):  # It may have exited with its parent.
             process.kill()
     agent.wait()
 
 
-def executions(cluster: Ordinary, key: str) -> list[dict[str, Any]]:
-    """Return where a task has run, and what became of that."""
-    found: list[dict[str, Any]] = cluster.api.post("/v1/task", {"key": key})["attempts"]
-    return found
+def get_attempts(cluster: UnprivilegedMesh, key: str) -> list[dict[str, Any]]:
+    attempts: list[dict[str, Any]] = cluster.api.post("/v1/task", {"key": key})["attempts"]
+    return attempts
 
 
-def test_a_running_cell_outlives_an_ordinary_users_machine(cluster: Ordinary) -> None:
-    with cell(cluster, "--checkpoint 2") as (key, said):
-        images = [cluster.seen(name, f"/home/{USER}/{name}/node/images") for name in NODES]
-        wait_for(lambda: all(list(each.glob("m-*/*/*/index")) for each in images), "an image and its copy")
-        first = executions(cluster, key)[0]["node"]
-        kill_all(cluster, first)
-        wait_for(lambda: cluster.events("checkpoint-restored"), "that it goes on from its image")
-        known = len(said.read_text())
-        wait_for(lambda: len(said.read_text()) > known + 100, "its words from elsewhere")
-    lost, won = executions(cluster, key)
+def test_snapshot_restore(cluster: UnprivilegedMesh) -> None:
+    with running_cell(cluster, "--checkpoint 2") as (key, output):
+        stores = [cluster.host_path(name, f"/home/{USER}/{name}/node/images") for name in NODES]
+        wait_for(lambda: all(list(store.glob("m-*/*/*/index")) for store in stores), "a snapshot and its replica")
+        first = get_attempts(cluster, key)[0]["node"]
+        power_off(cluster, first)
+        wait_for(lambda: cluster.events("checkpoint-restored"), "the snapshot to be restored")
+        previous = len(output.read_text())
+        wait_for(lambda: len(output.read_text()) > previous + 100, "output from the new node")
+    lost, succeeded = get_attempts(cluster, key)
     assert (lost["node"], lost["recovery"]) == (first, "went on from a process snapshot")
-    assert won["node"] != first
+    assert succeeded["node"] != first

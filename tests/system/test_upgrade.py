@@ -1,7 +1,6 @@
-"""A machine gets ComputeMesh from its driver, changes its version with it, goes back when that fails, and is rid of it.
+"""Install a node from its driver, upgrade it, roll back a failed upgrade, and uninstall it.
 
-All of it is real but for the network and the service manager: pip installs from a folder (`packages`), and a script of
-ten lines does what `systemctl` is told.
+Only the package index (see `packages`) and `systemctl` are simulated.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from computemesh import __version__
 from computemesh.driver.deploy.installer import pack_wheel
 from computemesh.testing import MeshHarness, run_cli, wait_for
 from tests.system.conftest import new_cluster
-from tests.system.packages import EXTRA, OWN, as_version, make_index
+from tests.system.packages import EXTRA_PACKAGE, SITE_PACKAGES, make_index, with_version
 
 pytestmark = pytest.mark.packaging
 
@@ -34,87 +33,87 @@ case "$*" in
 *disable*)
     [ -e "$here/pid" ] || exit 1
     pid=$(cat "$here/pid")
-    rm "$here/pid"  # once it is gone, the number may be another's
+    rm "$here/pid"  # The PID may be reused.
     kill "$pid" && tail -s 0.1 --pid="$pid" -f /dev/null ;;
 esac
 """
-NEXT = "0.2.0"
+NEXT_VERSION = "0.2.0"
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[MeshHarness]:
-    with new_cluster(tmp_path) as found:
-        yield found
+    with new_cluster(tmp_path) as cluster:
+        yield cluster
 
 
-ITS_OWN_UNITS = 'mount --bind "$UNITS" /etc/systemd/system && exec sh -c "$1"'
-"""What root installs there is this machine's alone: the one that runs the tests may have a service of ComputeMesh."""
+PRIVATE_UNITS_SCRIPT = 'mount --bind "$UNITS" /etc/systemd/system && exec sh -c "$1"'
+"""Hides the host's systemd units, which may include a real ComputeMesh service."""
 
 
 class Machine:
-    """One without ComputeMesh, on which services run."""
+    """A machine with a service manager and without ComputeMesh."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.home = folder, folder / "home"
-        (folder / "units").mkdir(parents=True)
-        (folder / "bin").mkdir()
-        (folder / "bin" / "systemctl").write_text(SYSTEMCTL)
-        (folder / "bin" / "systemctl").chmod(0o755)
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.home = directory, directory / "home"
+        (directory / "units").mkdir(parents=True)
+        (directory / "bin").mkdir()
+        (directory / "bin" / "systemctl").write_text(SYSTEMCTL)
+        (directory / "bin" / "systemctl").chmod(0o755)
         self.environment = {
             **os.environ,
-            **make_index(folder / "index"),
-            "PATH": f"{folder / 'bin'}:{os.environ['PATH']}",
-            "HOME": str(folder),
-            "UNITS": str(folder / "units"),
+            **make_index(directory / "index"),
+            "PATH": f"{directory / 'bin'}:{os.environ['PATH']}",
+            "HOME": str(directory),
+            "UNITS": str(directory / "units"),
             "COMPUTEMESH_HOME": str(self.home),
-            "COMPUTEMESH_INSTALLATION": str(folder / "installation"),
-            "DASK_COMPUTEMESH__AGENT__TASK_LIMITS__READ": repr(OWN),
+            "COMPUTEMESH_INSTALLATION": str(directory / "installation"),
+            "DASK_COMPUTEMESH__AGENT__TASK_LIMITS__READ": repr(SITE_PACKAGES),
         }
 
     def run(self, command: str) -> str:
-        alone = ["unshare", "--mount", "sh", "-c", ITS_OWN_UNITS, "sh"] if os.geteuid() == 0 else ["sh", "-c"]
-        ran = subprocess.run(
-            [*alone, command],
-            cwd=self.folder,
+        shell = ["unshare", "--mount", "sh", "-c", PRIVATE_UNITS_SCRIPT, "sh"] if os.geteuid() == 0 else ["sh", "-c"]
+        result = subprocess.run(
+            [*shell, command],
+            cwd=self.directory,
             env=self.environment,
             capture_output=True,
             text=True,
             timeout=240,
             check=False,
         )
-        assert ran.returncode == 0, ran.stderr
-        return ran.stdout + ran.stderr
+        assert result.returncode == 0, result.stderr
+        return result.stdout + result.stderr
 
     def mesh(self, *arguments: str) -> str:
-        return self.run(" ".join([str(self.folder / "installation" / "bin" / "mesh"), *arguments]))
+        return self.run(" ".join([str(self.directory / "installation" / "bin" / "mesh"), *arguments]))
 
     def environments(self) -> list[Path]:
-        return [marked.parent for marked in self.folder.glob("installation/*/computemesh-is-complete")]
+        return [marker.parent for marker in self.directory.glob("installation/*/computemesh-is-complete")]
 
-    def left(self) -> list[str]:
-        own = {"index", "bin", "units", ".cache", ".rustup"}  # the last two are pip's: it asks for Rust's version
-        found = [*self.folder.iterdir(), *self.folder.glob("units/*"), *self.folder.glob(".config/**/*")]
-        systemd = self.folder / ".config/systemd/user"  # Other services share this directory and its parents.
-        return [path.name for path in found if path.name not in own and not systemd.is_relative_to(path)]
+    def leftover_files(self) -> list[str]:
+        ignored = {"index", "bin", "units", ".cache", ".rustup"}  # pip creates the last two.
+        paths = [*self.directory.iterdir(), *self.directory.glob("units/*"), *self.directory.glob(".config/**/*")]
+        systemd = self.directory / ".config/systemd/user"  # Other services share this directory and its parents.
+        return [path.name for path in paths if path.name not in ignored and not systemd.is_relative_to(path)]
 
 
-def offered(cluster: MeshHarness) -> dict[str, bytes]:
-    """Fetch the driver's wheel as anybody can, and return its files."""
-    anybody = ssl.create_default_context()
-    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+def download_wheel(cluster: MeshHarness) -> dict[str, bytes]:
+    """Download the driver's wheel without credentials and return its files."""
+    context = ssl.create_default_context()
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     name = f"computemesh-{__version__}-py3-none-any.whl"
-    with urllib.request.urlopen(f"https://{cluster.address}/install/{name}", context=anybody) as response:
+    with urllib.request.urlopen(f"https://{cluster.address}/install/{name}", context=context) as response:
         archive = zipfile.ZipFile(io.BytesIO(response.read()))
     return {name: archive.read(name) for name in archive.namelist()}
 
 
-def unzip_into(folder: Path, wheel: Path | io.BytesIO) -> None:
+def unzip_into(directory: Path, wheel: Path | io.BytesIO) -> None:
     with zipfile.ZipFile(wheel) as archive:
-        archive.extractall(folder)
+        archive.extractall(directory)
 
 
-def restart(cluster: MeshHarness, version: str, files: dict[str, bytes]) -> None:
-    """Start the driver anew as another version, from that version's files."""
+def restart_driver(cluster: MeshHarness, version: str, files: dict[str, bytes]) -> None:
+    """Restart the driver from the wheel contents of another version."""
     cluster.stop("driver")
     unzip_into(cluster.directory / version, io.BytesIO(pack_wheel(files).data))
     cluster.start_driver(PYTHONPATH=str(cluster.directory / version), PYTHONSAFEPATH="1")
@@ -122,46 +121,51 @@ def restart(cluster: MeshHarness, version: str, files: dict[str, bytes]) -> None
 
 
 @pytest.mark.timeout(400)
-def test_a_machine_is_installed_upgraded_goes_back_from_what_does_not_start_and_is_left_clean(cluster, tmp_path):
+def test_install_upgrade_rollback_uninstall(cluster, tmp_path):
     cluster.start_driver()
     machine = Machine(tmp_path / "desk")
     command = cluster.token(name="desk")["install"]
     machine.run(f"{command} --dedicated --threads 1 --memory 1GB")
     try:
         cluster.wait_for_nodes("desk")
-        ours = offered(cluster)
+        files = download_wheel(cluster)
         (first,) = machine.environments()
-        # What is installed puts together the very wheel that it came from, so this node could be a driver.
-        again = "from computemesh.driver.deploy.installer import own_wheel; print(own_wheel().digest[:8])"
-        assert machine.run(f"{first}/bin/python -c '{again}'").strip() == first.name.partition("-")[2]
-        # Somebody has installed what tasks need there.
-        unzip_into(next(first.glob("lib/*/site-packages")), machine.folder / "index" / f"{EXTRA}-1.0-py3-none-any.whl")
+        # An installation reproduces the wheel that it came from, so this node could act as a driver.
+        script = "from computemesh.driver.deploy.installer import own_wheel; print(own_wheel().digest[:8])"
+        assert machine.run(f"{first}/bin/python -c '{script}'").strip() == first.name.partition("-")[2]
+        # Packages that were installed for tasks must survive the upgrade.
+        unzip_into(
+            next(first.glob("lib/*/site-packages")),
+            machine.directory / "index" / f"{EXTRA_PACKAGE}-1.0-py3-none-any.whl",
+        )
 
-        # The driver is upgraded first, and its nodes go on under it.
-        restart(cluster, NEXT, as_version(ours, NEXT))
+        # The driver is upgraded first. Nodes with the previous version keep working.
+        restart_driver(cluster, NEXT_VERSION, with_version(files, NEXT_VERSION))
         assert cluster.node("desk")["info"]["computemesh"] == __version__
-        done = run_cli("upgrade", "--home", str(cluster.home), timeout=240)
-        assert done.returncode == 0, done.stdout + done.stderr
-        assert cluster.node("desk")["info"]["computemesh"] == NEXT
-        assert cluster.node("desk")["worker"], "it was said to serve again"
-        assert NEXT in machine.mesh("--version")
-        assert list(machine.folder.glob(f"installation/{NEXT}-*/lib/*/site-packages/{EXTRA}-1.0.dist-info"))
+        result = run_cli("upgrade", "--home", str(cluster.home), timeout=240)
+        assert result.returncode == 0, result.stdout + result.stderr
+        assert cluster.node("desk")["info"]["computemesh"] == NEXT_VERSION
+        assert cluster.node("desk")["worker"], "the worker must be running after the upgrade"
+        assert NEXT_VERSION in machine.mesh("--version")
+        assert list(
+            machine.directory.glob(f"installation/{NEXT_VERSION}-*/lib/*/site-packages/{EXTRA_PACKAGE}-1.0.dist-info")
+        )
 
-        # Back to the version before, of which something is broken by now that only an agent's start shows.
+        # Downgrade to an installation whose agent fails at startup.
         assert first in machine.environments()
         (module,) = first.glob("lib/*/site-packages/computemesh/node_agent/agent.py")
-        module.write_text("raise RuntimeError('broken since then')\n")
-        restart(cluster, __version__, ours)
-        done = run_cli("upgrade", "--home", str(cluster.home), timeout=240)
-        assert done.returncode == 1, done.stdout
+        module.write_text("raise RuntimeError('corrupt installation')\n")
+        restart_driver(cluster, __version__, files)
+        result = run_cli("upgrade", "--home", str(cluster.home), timeout=240)
+        assert result.returncode == 1, result.stdout
         (failed,) = cluster.events("upgrade-failed")
-        assert f"{__version__} is not welcome, {NEXT} runs again" in failed["text"]
-        assert "RuntimeError: broken since then" in failed["text"]
+        assert f"{__version__} is not welcome, {NEXT_VERSION} runs again" in failed["text"]
+        assert "RuntimeError: corrupt installation" in failed["text"]
         cluster.wait_for_nodes("desk")
-        assert cluster.node("desk")["info"]["computemesh"] == NEXT
+        assert cluster.node("desk")["info"]["computemesh"] == NEXT_VERSION
         assert first not in machine.environments()
     finally:
-        said = machine.mesh("leave", "--uninstall")
-    assert "gone from this machine" in said
-    assert machine.left() == []
-    wait_for(lambda: cluster.events("node-left"), "its goodbye")
+        output = machine.mesh("leave", "--uninstall")
+    assert "gone from this machine" in output
+    assert machine.leftover_files() == []
+    wait_for(lambda: cluster.events("node-left"), "the node to leave")

@@ -15,7 +15,7 @@ import pytest
 from computemesh.testing import wait_for
 from computemesh.testing.network import Host
 from computemesh.testing.relay import LinkConditions, delivery_delay, frame_matches
-from tests.system.hosts import wired
+from tests.system.hosts import require_virtual_network
 
 SERVER, CLIENT = "10.55.0.1", "10.55.0.2"
 
@@ -64,7 +64,7 @@ def test_delivery_delay():
 @pytest.fixture(scope="module")
 def echo_connection() -> Iterator[tuple[Host, socket.socket]]:
     """Yield a host and its connection to an echo server on another host."""
-    with wired() as network:
+    with require_virtual_network() as network:
         switch = network.add_switch()
         one, other = network.add_host(switch, f"{SERVER}/24"), network.add_host(switch, f"{CLIENT}/24")
         with one.call(lambda: socket.create_server((SERVER, 8791))) as server:

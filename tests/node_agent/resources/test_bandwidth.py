@@ -10,7 +10,7 @@ import pytest
 from computemesh.node_agent.resources.bandwidth import OWNER_TRAFFIC_DELAY, BandwidthLimiter, update_debt
 from computemesh.node_agent.resources.cpu import duty_cycle
 from computemesh.testing import async_wait_for
-from tests.system.hosts import wired
+from tests.system.hosts import require_virtual_network
 
 FLOOD = """
 import socket
@@ -65,7 +65,7 @@ def test_owner_traffic_counts_as_activity():
 @pytest.mark.netns
 async def test_udp_flood_is_limited():
     rate = 40e6
-    with wired() as network:
+    with require_virtual_network() as network:
         switch = network.add_switch()
         host, _ = network.add_host(switch, "10.55.0.1/24"), network.add_host(switch, "10.55.0.2/24")
         flood = await asyncio.create_subprocess_exec(*host.command, sys.executable, "-c", FLOOD)
