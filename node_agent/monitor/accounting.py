@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from computemesh.node_agent.platforms.base import ProcessUsage
+from computemesh.node_agent.platforms.base import ProcessStats
 from computemesh.node_agent.platforms.processes import LINUX, get_usage, walk_tree
 
 
@@ -17,7 +17,7 @@ class TrackedProcess:
     """A process in a tracked tree."""
 
     pid: int
-    usage: ProcessUsage
+    usage: ProcessStats
 
 
 class ProcessAccounting:

@@ -25,7 +25,7 @@ DEDICATED_NICE, SHARED_NICE = 5, 19
 
 
 @dataclass(frozen=True, slots=True)
-class ProcessUsage:
+class ProcessStats:
     """A process's CPU seconds including reaped children, its RSS in bytes, and its process group ID."""
 
     cpu: float
@@ -61,7 +61,7 @@ class ProcessBackend:
             return [child.pid for child in psutil.Process(pid).children()]
         return []
 
-    def get_usage(self, pid: int) -> ProcessUsage | None:
+    def get_usage(self, pid: int) -> ProcessStats | None:
         """Return the resource usage of a process, or None if it has exited."""
         import psutil
 
@@ -69,7 +69,7 @@ class ProcessBackend:
             process = psutil.Process(pid)
             times = process.cpu_times()
             cpu = times.user + times.system + times.children_user + times.children_system
-            return ProcessUsage(cpu, process.memory_info().rss, os.getpgid(pid) if hasattr(os, "getpgid") else pid)
+            return ProcessStats(cpu, process.memory_info().rss, os.getpgid(pid) if hasattr(os, "getpgid") else pid)
         except (psutil.Error, OSError):
             return None
 
@@ -127,7 +127,7 @@ def make_terminal_source(
 
 
 @dataclass(frozen=True, slots=True)
-class AgentService:
+class ServiceConfig:
     """How a service starts the agent."""
 
     python: str

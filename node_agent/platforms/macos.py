@@ -11,9 +11,9 @@ from pathlib import Path
 from computemesh.node_agent.platforms.base import (
     SCREEN_KEPT_ON,
     ActivitySource,
-    AgentService,
     Desktop,
     InputSource,
+    ServiceConfig,
     ServiceDefinition,
     make_terminal_source,
 )
@@ -55,7 +55,7 @@ def parse_assertions(output: str) -> str:
     return ""
 
 
-def define_service(service: AgentService, user_home: Path) -> ServiceDefinition:
+def define_service(service: ServiceConfig, user_home: Path) -> ServiceDefinition:
     """Define a launchd agent in the owner's GUI session. See launchd.plist(5)."""
     file = user_home / "Library" / "LaunchAgents" / f"{LABEL}.plist"
     domain = f"gui/{os.getuid()}"

@@ -11,7 +11,7 @@ from pathlib import Path
 from computemesh.exceptions import ConfigurationError, NotConnectedError
 from computemesh.node_agent.deploy.install import current_installation, is_root
 from computemesh.node_agent.platforms import macos, windows
-from computemesh.node_agent.platforms.base import AgentService, ServiceDefinition
+from computemesh.node_agent.platforms.base import ServiceConfig, ServiceDefinition
 from computemesh.node_agent.platforms.linux import systemd
 
 CommandRunner = Callable[[Sequence[str]], tuple[int, str]]
@@ -29,13 +29,13 @@ def run_command(command: Sequence[str]) -> tuple[int, str]:
     return result.returncode, (result.stdout + result.stderr).strip()
 
 
-def define_service(service: AgentService, platform: str, user_home: Path) -> ServiceDefinition:
+def define_service(service: ServiceConfig, platform: str, user_home: Path) -> ServiceDefinition:
     """Return the service definition for a value of `sys.platform`."""
     backends = {"win32": windows.define_service, "darwin": macos.define_service}
     return backends.get(platform, systemd.define_service)(service, user_home)
 
 
-def install(service: AgentService, definition: ServiceDefinition, execute: CommandRunner = run_command) -> None:
+def install(service: ServiceConfig, definition: ServiceDefinition, execute: CommandRunner = run_command) -> None:
     """Install and start the service.
 
     Raises
@@ -90,17 +90,17 @@ def get_status(definition: ServiceDefinition, execute: CommandRunner = run_comma
     )
 
 
-def get_service(home: Path, *, system: bool) -> tuple[AgentService, ServiceDefinition]:
+def get_service(home: Path, *, system: bool) -> tuple[ServiceConfig, ServiceDefinition]:
     """Return the service for this interpreter and `home`, and its definition on this platform."""
     if system and sys.platform != "linux":
         raise ConfigurationError("--system requires Linux with systemd. Omit it to install a per-user service.")
     installation = current_installation()
     launcher = str(installation.command) if installation is not None else ""
-    service = AgentService(sys.executable, home, system, getpass.getuser() if system else "", launcher)
+    service = ServiceConfig(sys.executable, home, system, getpass.getuser() if system else "", launcher)
     return service, define_service(service, sys.platform, Path.home())
 
 
-def get_default_service(home: Path, execute: CommandRunner = run_command) -> tuple[AgentService, ServiceDefinition]:
+def get_default_service(home: Path, execute: CommandRunner = run_command) -> tuple[ServiceConfig, ServiceDefinition]:
     """Return a system-wide service for root on Linux, otherwise a per-user service.
 
     Raises

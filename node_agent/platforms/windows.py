@@ -10,10 +10,10 @@ from pathlib import Path
 
 from computemesh.node_agent.platforms.base import (
     ActivitySource,
-    AgentService,
     Desktop,
     InputSource,
     ProcessBackend,
+    ServiceConfig,
     ServiceDefinition,
 )
 
@@ -76,7 +76,7 @@ def _get_notification_state() -> str:
     return NOTIFICATION_STATES.get(state.value, "")
 
 
-def define_service(service: AgentService, user_home: Path) -> ServiceDefinition:
+def define_service(service: ServiceConfig, user_home: Path) -> ServiceDefinition:
     """Define a logon task. A Windows service would run in its own session and could not detect the owner's input."""
     command = subprocess.list2cmdline(service.command)
     create = ("schtasks", "/Create", "/TN", TASK, "/TR", command, "/SC", "ONLOGON", "/RL", "LIMITED", "/F")

@@ -8,12 +8,12 @@ import pytest
 SCRIPT = """
 import logging, pathlib
 from computemesh import cli, config
-from computemesh.node_agent.platforms.base import AgentService
+from computemesh.node_agent.platforms.base import ServiceConfig
 
 @cli.mesh.command()
 def probe():
     logging.getLogger("computemesh.probe").debug("details")
-    print(config.get("log-level"), *AgentService("python", pathlib.Path("home")).command)
+    print(config.get("log-level"), *ServiceConfig("python", pathlib.Path("home")).command)
 
 cli.main()
 """

@@ -263,7 +263,7 @@ if "join" in sys.orig_argv:
 
 WITHOUT_CGROUP = """
 from computemesh.node_agent.resources import cpu, manager
-manager.make_group = lambda name, wanted: (None, None)
+manager.create_cgroup = lambda name, limits: (None, None)
 def logged(root, fraction, *arguments, duty_cycle=cpu.duty_cycle):
     cpu.logger.info("duty cycle %.2f", fraction)
     return duty_cycle(root, fraction, *arguments)

@@ -33,7 +33,7 @@ from computemesh.node_agent.executors.process.outcomes import (
 from computemesh.node_agent.logs import OutputLog
 from computemesh.node_agent.monitor.accounting import ProcessAccounting, TrackedProcess, select_oom_victim
 from computemesh.node_agent.monitor.sampler import cpu_percent
-from computemesh.node_agent.platforms.base import ProcessUsage
+from computemesh.node_agent.platforms.base import ProcessStats
 from computemesh.node_agent.resources.allocation import parse_cpu_share, parse_memory_limit
 from computemesh.node_agent.status import StatusSnapshot, format_status
 
@@ -138,7 +138,7 @@ def test_backoff_is_bounded(first: float, maximum: float, attempts: int, seed: i
 
 
 def member(pid: int, cpu: float = 0.0, memory: int = 0, group: int | None = None) -> TrackedProcess:
-    return TrackedProcess(pid, ProcessUsage(cpu, memory, pid if group is None else group))
+    return TrackedProcess(pid, ProcessStats(cpu, memory, pid if group is None else group))
 
 
 def test_cpu_time_includes_exited_processes() -> None:

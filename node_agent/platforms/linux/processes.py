@@ -7,7 +7,7 @@ import ctypes
 import os
 from pathlib import Path
 
-from computemesh.node_agent.platforms.base import DEDICATED_NICE, SHARED_NICE, ProcessBackend, ProcessUsage
+from computemesh.node_agent.platforms.base import DEDICATED_NICE, SHARED_NICE, ProcessBackend, ProcessStats
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
@@ -44,7 +44,7 @@ class LinuxProcessBackend(ProcessBackend):
                     children.extend(map(int, (thread / "children").read_bytes().split()))
         return children
 
-    def get_usage(self, pid: int) -> ProcessUsage | None:
+    def get_usage(self, pid: int) -> ProcessStats | None:
         try:
             line = Path(f"/proc/{pid}/stat").read_bytes()
         except OSError:
@@ -52,7 +52,7 @@ class LinuxProcessBackend(ProcessBackend):
         # Skip the command name, which may contain spaces and parentheses.
         fields = line[line.rindex(b")") + 2 :].split()
         cpu = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
-        return ProcessUsage(cpu, int(fields[21]) * os.sysconf("SC_PAGE_SIZE"), int(fields[2]))
+        return ProcessStats(cpu, int(fields[21]) * os.sysconf("SC_PAGE_SIZE"), int(fields[2]))
 
     def get_peak_memory(self, pid: int | str = "self") -> int:
         # getrusage() would include the parent's peak from before the fork.

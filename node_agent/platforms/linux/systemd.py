@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from computemesh.node_agent.platforms.base import AgentService, ServiceDefinition
+from computemesh.node_agent.platforms.base import ServiceConfig, ServiceDefinition
 
 UNIT = "computemesh-agent.service"
 SYSTEM_UNITS = Path("/etc/systemd/system")
 
 
-def define_service(service: AgentService, user_home: Path) -> ServiceDefinition:
+def define_service(service: ServiceConfig, user_home: Path) -> ServiceDefinition:
     """Define a system or user unit."""
     control = ("systemctl",) if service.system else ("systemctl", "--user")
     directory = SYSTEM_UNITS if service.system else user_home / ".config" / "systemd" / "user"
@@ -25,7 +25,7 @@ def define_service(service: AgentService, user_home: Path) -> ServiceDefinition:
     )
 
 
-def render_unit(service: AgentService) -> str:
+def render_unit(service: ServiceConfig) -> str:
     """Return the unit file. ``Delegate`` allows the agent to create child cgroups."""
     # The runtime directory holds `control_server.SHARED_SOCKET`.
     user = f"User={service.user}\nRuntimeDirectory=computemesh\n" if service.system else ""

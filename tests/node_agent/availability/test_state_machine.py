@@ -240,7 +240,8 @@ def test_explain_multiple_causes():
     paused = Machine(EVENING)
     paused.update(paused=True)
     assert paused.explain(START.replace(hour=14)) == (
-        f"Unavailable: paused by its owner until {local_time(14)}, and outside the sharing calendar (daily 18:00-20:00); "
+        f"Unavailable: paused by its owner until {local_time(14)}, "
+        "and outside the sharing calendar (daily 18:00-20:00); "
         f"available again at {local_time(18)}."
     )
     assert paused.explain(START.replace(hour=19)) == f"Unavailable: paused by its owner until {local_time(19)}."

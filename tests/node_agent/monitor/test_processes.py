@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from computemesh.models.node import HarvestState
 from computemesh.node_agent.monitor.accounting import TrackedProcess
 from computemesh.node_agent.monitor.processes import ProcessDetails, build_process_list
-from computemesh.node_agent.platforms.base import ProcessUsage
+from computemesh.node_agent.platforms.base import ProcessStats
 from computemesh.protocol.agent import (
     CommandAck,
     Heartbeat,
@@ -125,7 +125,7 @@ async def check_remote_pause(mesh: Mesh, agent: AgentProcess) -> None:
 
 
 def member(process: int) -> TrackedProcess:
-    return TrackedProcess(process, ProcessUsage(0.0, 10, process))
+    return TrackedProcess(process, ProcessStats(0.0, 10, process))
 
 
 def test_process_roles() -> None:

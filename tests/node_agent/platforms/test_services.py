@@ -12,7 +12,7 @@ import pytest
 
 from computemesh.exceptions import ConfigurationError, NotConnectedError
 from computemesh.node_agent.control_server import SHARED_SOCKET
-from computemesh.node_agent.platforms.base import AgentService, ServiceDefinition
+from computemesh.node_agent.platforms.base import ServiceConfig, ServiceDefinition
 from computemesh.node_agent.platforms.linux.systemd import render_unit
 from computemesh.node_agent.platforms.services import define_service, get_status, install, uninstall
 
@@ -46,7 +46,7 @@ def parse_unit(unit: str) -> configparser.ConfigParser:
 
 def test_systemd_unit():
     unit = parse_unit(
-        render_unit(AgentService("/opt/venv/bin/python", Path("/home/ada/50% $mine"), system=True, user="ada"))
+        render_unit(ServiceConfig("/opt/venv/bin/python", Path("/home/ada/50% $mine"), system=True, user="ada"))
     )
     assert shlex.split(unit["Service"]["ExecStart"]) == [
         "/opt/venv/bin/python", "-m", "computemesh", "join", "--plain-logs", "--home", "/home/ada/50%% $$mine"
@@ -55,7 +55,7 @@ def test_systemd_unit():
     assert unit["Service"]["User"] == "ada"
     assert f"/run/{unit['Service']['RuntimeDirectory']}" == str(SHARED_SOCKET.parent)
     assert unit["Install"]["WantedBy"] == "multi-user.target"
-    user_unit = parse_unit(render_unit(AgentService("python", Path("/h"))))
+    user_unit = parse_unit(render_unit(ServiceConfig("python", Path("/h"))))
     assert "User" not in user_unit["Service"]
     assert user_unit["Install"]["WantedBy"] == "default.target"
 
@@ -67,8 +67,8 @@ INSTALL_COMMANDS = {
 }
 
 
-def make_service(platform: str, tmp_path: Path) -> tuple[AgentService, ServiceDefinition]:
-    service = AgentService("/venv/bin/python", make_home(tmp_path))
+def make_service(platform: str, tmp_path: Path) -> tuple[ServiceConfig, ServiceDefinition]:
+    service = ServiceConfig("/venv/bin/python", make_home(tmp_path))
     return service, define_service(service, platform, tmp_path)
 
 
@@ -98,7 +98,7 @@ def test_failed_install_rolls_back(platform, word, tmp_path):
 
 
 def test_install_requires_join(tmp_path):
-    service = AgentService("python", tmp_path)
+    service = ServiceConfig("python", tmp_path)
     with pytest.raises(NotConnectedError, match="--install-service` joins and installs the service"):
         install(service, define_service(service, "linux", tmp_path), FakeRunner())
 
