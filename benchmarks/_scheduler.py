@@ -14,8 +14,8 @@ import sys
 from distributed import Scheduler
 
 from computemesh.scheduler_plugin import MeshPlugin
-from computemesh.scheduler_plugin.server.__main__ import collect_in_pauses
-from computemesh.scheduler_plugin.server.driver_connection import Link
+from computemesh.scheduler_plugin.server.driver_connection import DriverLink
+from computemesh.scheduler_plugin.server.garbage_collection import collect_when_idle
 
 
 async def main(link_socket: str) -> None:
@@ -23,11 +23,11 @@ async def main(link_socket: str) -> None:
         background_tasks: list[asyncio.Task[None]] = []
         if link_socket:
             plugin = MeshPlugin(monitor_workers=False)
-            link = Link(plugin, lambda update: None)
+            link = DriverLink(plugin, lambda update: None)
             listener = socket.create_server(link_socket, family=socket.AF_UNIX)
             await link.open(listener)
             await scheduler.register_scheduler_plugin(plugin, idempotent=True)
-            background_tasks = [asyncio.create_task(link.run()), asyncio.create_task(collect_in_pauses())]
+            background_tasks = [asyncio.create_task(link.run()), asyncio.create_task(collect_when_idle())]
         else:
             gc.set_threshold(*(3 * threshold for threshold in gc.get_threshold()))
         print(scheduler.address, flush=True)

@@ -27,7 +27,7 @@ INVALID_STATE_PATTERN = re.compile(
 PLUGIN_TASK_INDEXES = (
     "placement.constraints.by_key",
     "placement.constraints.waiting",
-    "recovery.attribution.held",
+    "recovery.attribution.blocked",
     "recovery.checkpoints.by_key",
     "recovery.duplicates.by_key",
     "recovery.failures.unrecovered",

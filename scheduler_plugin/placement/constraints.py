@@ -1,6 +1,6 @@
-"""Constrained tasks: which places each kind of task may go to, what it holds there, and who waits for what.
+"""Index of constrained tasks: their eligible workers, resource reservations and wait queues.
 
-Tasks with the same options share one `ConstraintClass`, which holds their eligible workers and those with free
+Tasks with the same options share one `ConstraintClass`, which caches their eligible workers and those with free
 capacity. Both sets are updated incrementally, without a scan of all tasks.
 """
 
@@ -20,258 +20,268 @@ from computemesh.protocol.dask_extensions import MIGRATABLE_EXECUTOR
 from computemesh.scheduler_plugin.placement.resources import Reservation, try_reserve
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
-HEADS = 64
-"""Most kinds of waiting tasks that are tried when room has appeared."""
+MAX_CLASSES_PER_PASS = 64
+"""Maximum number of constraint classes that are tried when resources become free."""
 
 
 @dataclass(slots=True, eq=False)
 class ConstraintClass:
-    """All tasks of one spec. `slotted` ones wait for a free thread, as Dask's own root tasks do.
-
-    `user` is whose they are where some owner's terms name that person, else empty.
-    """
+    """State shared by all tasks with the same options and user."""
 
     options: TaskOptions
     needs_slot: bool
+    """Whether the tasks wait for a free slot, like Dask's root tasks."""
     user: str = ""
+    """The submitter, if any node's allowlist names this user."""
     version: int = -1
+    """The registry version for which `eligible`, `free` and `satisfiable` were computed."""
     eligible: set[WorkerState] = field(default_factory=set)
-    """Workers that have what the spec asks when nothing else runs there."""
+    """Workers that meet the requirements when idle."""
     free: set[WorkerState] = field(default_factory=set)
-    """Those of them that have it now."""
+    """Eligible workers that have enough free resources now."""
     satisfiable: bool = False
-    """Whether any node could ever run it, with a worker on it or not."""
+    """Whether any known node meets the requirements, even one without a worker."""
     task_count: int = 0
     waiting: list[tuple[tuple[float, ...], int, Key]] = field(default_factory=list)
     """Heap of (priority, arrival, key)."""
     reported: bool = False
-    """Whether it was said that no node can ever run it."""
+    """Whether the tasks have been reported as unschedulable."""
 
 
 @dataclass(slots=True, eq=False)
 class BlockedTask:
-    """A task that is run nowhere, and why."""
+    """A task that must not be placed on any worker."""
 
     error: Exception | None
-    """What makes no sense in its spec; None: it may have ended too many workers, and that is being found out."""
+    """The error in the task's options, or None if `FailureAttribution` blocked the task."""
     constraint: ConstraintClass | None = None
-    """What it asked for before."""
+    """The class to restore when the task is unblocked."""
 
     def __str__(self) -> str:
         if self.error is None:
-            return "waits until it is known how the workers ended that had it"
-        return f"was refused: {self.error}"
+            return "is blocked until the cause of its worker failures is known"
+        return f"was rejected: {self.error}"
 
 
 class ConstraintIndex:
-    """The books of constrained tasks."""
+    """Tracks the constraint class, reservations and queue position of each constrained task."""
 
-    def __init__(self, roster: WorkerRegistry) -> None:
-        self._roster = roster
+    def __init__(self, registry: WorkerRegistry) -> None:
+        self._registry = registry
         self._classes: dict[tuple[TaskOptions, bool, str], ConstraintClass] = {}
         self._arrivals = 0
         self._reserved_on: dict[Key, list[WorkerInfo]] = {}
         self.by_key: dict[Key, ConstraintClass | BlockedTask] = {}
-        """By key, constrained and refused tasks only."""
+        """Constrained and blocked tasks. Other tasks have no entry."""
         self.waiting: dict[Key, ConstraintClass] = {}
-        """Constrained tasks that wait for room, by key."""
+        """Tasks that wait for free resources."""
 
-    # ------------------------------------------------------------ tasks come and go
+    # Tasks
 
-    def add(self, key: Key, spec: TaskOptions, slotted: bool, user: str = "") -> ConstraintClass:
-        """Note that `key` asks for `spec`; one that asked for it already keeps its place among those that wait."""
-        known = self.by_key.get(key)
-        if isinstance(known, ConstraintClass) and (known.options, known.needs_slot, known.user) == (
-            spec,
-            slotted,
+    def add(self, key: Key, options: TaskOptions, needs_slot: bool, user: str = "") -> ConstraintClass:
+        """Assign a task to its class. If the class is unchanged, the task keeps its queue position."""
+        current = self.by_key.get(key)
+        if isinstance(current, ConstraintClass) and (current.options, current.needs_slot, current.user) == (
+            options,
+            needs_slot,
             user,
         ):
-            return known
+            return current
         self.remove(key)
-        need = self._classes.get((spec, slotted, user))
-        if need is None:
-            need = self._classes[spec, slotted, user] = ConstraintClass(spec, slotted, user)
-        need.task_count += 1
-        self.by_key[key] = need
-        return need
+        constraint = self._classes.get((options, needs_slot, user))
+        if constraint is None:
+            constraint = self._classes[options, needs_slot, user] = ConstraintClass(options, needs_slot, user)
+        constraint.task_count += 1
+        self.by_key[key] = constraint
+        return constraint
 
     def reject(self, key: Key, error: Exception) -> None:
-        """Note that what `key` asks makes no sense."""
+        """Block a task whose options are invalid."""
         self.remove(key)
         self.by_key[key] = BlockedTask(error)
 
     def block(self, key: Key) -> None:
-        """Have `key` run nowhere until `let_go`."""
-        asked = self.by_key.get(key)
+        """Prevent a task from being placed until `unblock` is called."""
+        previous = self.by_key.get(key)
         self.remove(key)
-        self.by_key[key] = BlockedTask(None, asked if isinstance(asked, ConstraintClass) else None)
+        self.by_key[key] = BlockedTask(None, previous if isinstance(previous, ConstraintClass) else None)
 
     def unblock(self, key: Key) -> ConstraintClass | None:
-        """Let `key` run again; return what it asks for, None for nothing."""
-        held = self.by_key.get(key)
-        if not isinstance(held, BlockedTask):
-            # A later graph has named it meanwhile.
-            return held
+        """Allow a task to be placed again. Return its class, or None if it is unconstrained."""
+        entry = self.by_key.get(key)
+        if not isinstance(entry, BlockedTask):
+            # A later graph has already reclassified the task.
+            return entry
         self.remove(key)
-        asked = held.constraint
-        return None if asked is None else self.add(key, asked.options, asked.needs_slot, asked.user)
+        previous = entry.constraint
+        return None if previous is None else self.add(key, previous.options, previous.needs_slot, previous.user)
 
     def remove(self, key: Key) -> None:
-        """Forget `key`."""
-        need = self.by_key.pop(key, None)
+        """Remove a task, and its class if that becomes empty."""
+        constraint = self.by_key.pop(key, None)
         self.waiting.pop(key, None)
-        if isinstance(need, ConstraintClass):
-            need.task_count -= 1
-            if not need.task_count:
-                self._classes.pop((need.options, need.needs_slot, need.user), None)
+        if isinstance(constraint, ConstraintClass):
+            constraint.task_count -= 1
+            if not constraint.task_count:
+                self._classes.pop((constraint.options, constraint.needs_slot, constraint.user), None)
 
     def get_classes(self) -> Iterable[ConstraintClass]:
-        """Return the kinds of tasks there are."""
+        """Return all classes that have tasks."""
         return self._classes.values()
 
-    # ------------------------------------------------------------ where they may go
+    # Eligible workers
 
-    def get_free_workers(self, need: ConstraintClass) -> set[WorkerState]:
-        """Return the workers that have room for one more task of this kind; not to be changed."""
-        if need.version != self._roster.version:
-            self._refresh(need)
-        return need.free
+    def get_free_workers(self, constraint: ConstraintClass) -> set[WorkerState]:
+        """Return the workers with resources for another task of this class. Do not modify the set."""
+        if constraint.version != self._registry.version:
+            self._refresh(constraint)
+        return constraint.free
 
-    def is_satisfiable(self, need: ConstraintClass) -> bool:
-        """Return whether any node that is known could ever run it."""
-        if need.version != self._roster.version:
-            self._refresh(need)
-        return need.satisfiable
+    def is_satisfiable(self, constraint: ConstraintClass) -> bool:
+        """Return whether any known node meets the requirements."""
+        if constraint.version != self._registry.version:
+            self._refresh(constraint)
+        return constraint.satisfiable
 
-    def get_eligible_workers(self, need: ConstraintClass) -> set[WorkerState]:
-        """Return the workers that could ever run it; not to be changed."""
-        if need.version != self._roster.version:
-            self._refresh(need)
-        return need.eligible
+    def get_eligible_workers(self, constraint: ConstraintClass) -> set[WorkerState]:
+        """Return the workers that meet the requirements when idle. Do not modify the set."""
+        if constraint.version != self._registry.version:
+            self._refresh(constraint)
+        return constraint.eligible
 
-    def _refresh(self, need: ConstraintClass) -> None:
-        places = self._roster.workers.values()
-        capsules = need.options.executor == "process" and any("process" in place.executors for place in places)
-        able = [place for place in places if _able(place, need) and (not capsules or "process" in place.executors)]
-        if need.options.needs_migratable_process:
-            # Where none of them has capsules that travel, it runs all the same.
-            able = [place for place in able if MIGRATABLE_EXECUTOR in place.executors] or able
-        need.eligible = {place.worker for place in able}
-        need.free = {place.worker for place in able if try_reserve(need.options.requirement, place.free) is not None}
-        need.satisfiable = bool(able) or any(
-            not unmet_requirements(need.options.requirement, node) and not check_allowlist(need, node)
-            for node in self._roster.nodes.values()
+    def _refresh(self, constraint: ConstraintClass) -> None:
+        workers = self._registry.workers.values()
+        needs_process = constraint.options.executor == "process" and any(
+            "process" in info.executors for info in workers
         )
-        need.version = self._roster.version
+        eligible = [
+            info
+            for info in workers
+            if _is_eligible(info, constraint) and (not needs_process or "process" in info.executors)
+        ]
+        if constraint.options.needs_migratable_process:
+            # Migration support is only a preference.
+            eligible = [info for info in eligible if MIGRATABLE_EXECUTOR in info.executors] or eligible
+        constraint.eligible = {info.worker for info in eligible}
+        constraint.free = {
+            info.worker for info in eligible if try_reserve(constraint.options.requirement, info.free) is not None
+        }
+        constraint.satisfiable = bool(eligible) or any(
+            not unmet_requirements(constraint.options.requirement, node) and not check_allowlist(constraint, node)
+            for node in self._registry.nodes.values()
+        )
+        constraint.version = self._registry.version
 
-    # ------------------------------------------------------------ what they hold
+    # Reservations
 
-    def reserve(self, key: Key, place: WorkerInfo) -> None:
-        """Take what `key` needs at `place`, even beyond what is free: Dask has decided."""
-        need = self.by_key.get(key)
-        if not isinstance(need, ConstraintClass) or key in place.reservations:
+    def reserve(self, key: Key, info: WorkerInfo) -> None:
+        """Reserve a task's resources on a worker. This may overcommit, because the placement is already final."""
+        constraint = self.by_key.get(key)
+        if not isinstance(constraint, ConstraintClass) or key in info.reservations:
             return
-        requirement = need.options.requirement
-        place.reservations[key] = try_reserve(requirement, place.free) or Reservation(requirement)
-        self._reserved_on.setdefault(key, []).append(place)
-        self._recount(place)
+        requirement = constraint.options.requirement
+        info.reservations[key] = try_reserve(requirement, info.free) or Reservation(requirement)
+        self._reserved_on.setdefault(key, []).append(info)
+        self._update_free_workers(info)
 
-    def release(self, key: Key, but: WorkerInfo | None = None) -> list[WorkerInfo]:
-        """Give back what `key` holds anywhere, except at `but`; return where."""
-        places = self._reserved_on.pop(key, None)
-        if places is None:
-            return []
-        freed = [place for place in places if place is not but]
-        if len(freed) < len(places) and but is not None:
-            self._reserved_on[key] = [but]
-        for place in freed:
-            if place.reservations.pop(key, None) is not None:
-                self._recount(place)
-        return freed
+    def release(self, key: Key) -> list[WorkerInfo]:
+        """Release all reservations of a task. Return the affected workers."""
+        workers = self._reserved_on.pop(key, [])
+        for info in workers:
+            if info.reservations.pop(key, None) is not None:
+                self._update_free_workers(info)
+        return workers
 
-    def release_at(self, key: Key, place: WorkerInfo) -> None:
-        """Give back what `key` holds at `place` alone."""
-        if place.reservations.pop(key, None) is None:
+    def release_at(self, key: Key, info: WorkerInfo) -> None:
+        """Release a task's reservation on one worker."""
+        if info.reservations.pop(key, None) is None:
             return
-        left = [other for other in self._reserved_on.pop(key, ()) if other is not place]
-        if left:
-            self._reserved_on[key] = left
-        self._recount(place)
+        remaining = [other for other in self._reserved_on.pop(key, ()) if other is not info]
+        if remaining:
+            self._reserved_on[key] = remaining
+        self._update_free_workers(info)
 
     def has_reservations(self) -> bool:
-        """Return whether anything is held anywhere."""
+        """Return whether any task has reserved resources."""
         return bool(self._reserved_on)
 
-    def _recount(self, place: WorkerInfo) -> None:
-        place.update_free_resources()
-        worker = place.worker
-        for need in self._classes.values():
-            if need.version == self._roster.version and worker in need.eligible:
-                if try_reserve(need.options.requirement, place.free) is not None:
-                    need.free.add(worker)
+    def _update_free_workers(self, info: WorkerInfo) -> None:
+        info.update_free_resources()
+        worker = info.worker
+        for constraint in self._classes.values():
+            if constraint.version == self._registry.version and worker in constraint.eligible:
+                if try_reserve(constraint.options.requirement, info.free) is not None:
+                    constraint.free.add(worker)
                 else:
-                    need.free.discard(worker)
+                    constraint.free.discard(worker)
 
-    # ------------------------------------------------------------ who waits
+    # Wait queues
 
     def enqueue(self, key: Key, priority: tuple[float, ...]) -> None:
-        """`key` found no room."""
-        need = self.by_key.get(key)
-        if isinstance(need, ConstraintClass) and key not in self.waiting:
+        """Queue a task until resources become free."""
+        constraint = self.by_key.get(key)
+        if isinstance(constraint, ConstraintClass) and key not in self.waiting:
             self._arrivals += 1
-            heapq.heappush(need.waiting, (priority, self._arrivals, key))
-            self.waiting[key] = need
+            heapq.heappush(constraint.waiting, (priority, self._arrivals, key))
+            self.waiting[key] = constraint
 
     def dequeue(self, key: Key) -> None:
-        """`key` waits no longer."""
+        """Mark a task as no longer waiting. Its heap entry is removed lazily."""
         self.waiting.pop(key, None)
 
-    def iter_startable(self, startable: Callable[[Key], bool]) -> Iterator[Key]:
-        """Yield waiting keys to try, best priority first, while room lasts.
+    def iter_startable(self, is_startable: Callable[[Key], bool]) -> Iterator[Key]:
+        """Yield waiting tasks in priority order while their classes have free workers.
 
-        A kind whose head could not be started (it still waits after its turn) is left alone this time. Each turn
-        costs as much as there are kinds with room, at most `HEADS`.
+        The caller tries to start each task. If the task still waits afterward, the rest of its class is skipped.
         """
-        open_kinds: list[tuple[tuple[float, ...], int, ConstraintClass]] = []
-        for need in set(self.waiting.values()) if len(self.waiting) < HEADS else list(self._classes.values()):
-            head = self._head(need, startable)
-            if head is not None and self.get_free_workers(need):
-                open_kinds.append((head[0], head[1], need))
-        open_kinds = heapq.nsmallest(HEADS, open_kinds, key=lambda entry: entry[:2])
-        heapq.heapify(open_kinds)
-        while open_kinds:
-            _, _, need = heapq.heappop(open_kinds)
-            head = self._head(need, startable)
+        ready: list[tuple[tuple[float, ...], int, ConstraintClass]] = []
+        for constraint in (
+            set(self.waiting.values()) if len(self.waiting) < MAX_CLASSES_PER_PASS else list(self._classes.values())
+        ):
+            head = self._peek(constraint, is_startable)
+            if head is not None and self.get_free_workers(constraint):
+                ready.append((head[0], head[1], constraint))
+        ready = heapq.nsmallest(MAX_CLASSES_PER_PASS, ready, key=lambda entry: entry[:2])
+        heapq.heapify(ready)
+        while ready:
+            _, _, constraint = heapq.heappop(ready)
+            head = self._peek(constraint, is_startable)
             if head is None:
                 continue
             key = head[2]
             yield key
-            if key not in self.waiting and (following := self._head(need, startable)) and self.get_free_workers(need):
-                heapq.heappush(open_kinds, (following[0], following[1], need))
+            if (
+                key not in self.waiting
+                and (next_head := self._peek(constraint, is_startable))
+                and self.get_free_workers(constraint)
+            ):
+                heapq.heappush(ready, (next_head[0], next_head[1], constraint))
 
-    def _head(
-        self, need: ConstraintClass, startable: Callable[[Key], bool]
+    def _peek(
+        self, constraint: ConstraintClass, is_startable: Callable[[Key], bool]
     ) -> tuple[tuple[float, ...], int, Key] | None:
-        while need.waiting:
-            key = need.waiting[0][2]
-            if self.waiting.get(key) is need and startable(key):
-                return need.waiting[0]
-            heapq.heappop(need.waiting)
+        while constraint.waiting:
+            key = constraint.waiting[0][2]
+            if self.waiting.get(key) is constraint and is_startable(key):
+                return constraint.waiting[0]
+            heapq.heappop(constraint.waiting)
         return None
 
 
-def check_allowlist(need: ConstraintClass | None, node: Node | None) -> str:
-    """Return in words why a node's owner keeps this kind of task away; `need` None is a task that asks for nothing."""
+def check_allowlist(constraint: ConstraintClass | None, node: Node | None) -> str:
+    """Return why the node's allowlist rejects a class (None for unconstrained tasks), or an empty string."""
     if node is None or not node.task_allowlist:
         return ""
-    if need is None:
+    if constraint is None:
         return allowlist_violation(node.task_allowlist, "", "", "")
-    return allowlist_violation(node.task_allowlist, need.options.requirement.pool, need.options.executor, need.user)
+    return allowlist_violation(
+        node.task_allowlist, constraint.options.requirement.pool, constraint.options.executor, constraint.user
+    )
 
 
-def _able(place: WorkerInfo, need: ConstraintClass) -> bool:
-    if check_allowlist(need, place.node):
+def _is_eligible(info: WorkerInfo, constraint: ConstraintClass) -> bool:
+    if check_allowlist(constraint, info.node):
         return False
-    if not need.options.requirement:
+    if not constraint.options.requirement:
         return True
-    return place.node is not None and not unmet_requirements(need.options.requirement, place.node)
+    return info.node is not None and not unmet_requirements(constraint.options.requirement, info.node)

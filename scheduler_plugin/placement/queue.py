@@ -1,5 +1,7 @@
-"""What happens to tasks that ask for something: read when their graph comes, started when there is room, refused at
-once when what they ask makes no sense, and spoken of when no node can ever run them.
+"""Admission and queuing of constrained tasks.
+
+Task options are parsed when a graph is submitted. Tasks with invalid options fail immediately. The others wait in the
+``no-worker`` state until resources are free, and are reported if no known node meets their requirements.
 """
 
 from __future__ import annotations
@@ -29,147 +31,155 @@ logger = logging.getLogger("computemesh.scheduler_plugin")
 
 
 EventReporter = Callable[[str, str, str, dict[str, Any]], None]
-"""Called with kind, text, node and data of what belongs into the journal."""
+"""Records an event in the journal. The arguments are kind, text, node name and data."""
 
+MAX_DEMAND_CLASSES = 100
 _UNPLACED = frozenset({"released", "waiting", "no-worker"})
 
 
 class ConstrainedQueue:
-    """Constrained tasks on one scheduler."""
+    """Classifies new tasks, and starts constrained ones when resources become free."""
 
     def __init__(
         self,
         adapter: SchedulerAdapter,
-        roster: WorkerRegistry,
-        needs: ConstraintIndex,
-        people: ClientUsers,
+        registry: WorkerRegistry,
+        constraints: ConstraintIndex,
+        users: ClientUsers,
         report: EventReporter,
     ) -> None:
-        self._scheduler, self._roster, self._needs, self._people = adapter.scheduler, roster, needs, people
+        self._scheduler, self._registry, self._constraints, self._users = (
+            adapter.scheduler,
+            registry,
+            constraints,
+            users,
+        )
         self._report = report
         self._reader = TaskOptionsReader()
-        self._usual = config.get_task_options("placement.task-defaults").to_spec()
+        self._defaults = config.get_task_options("placement.task-defaults").to_spec()
         self._original = adapter.original
         self.start_waiting_soon = adapter.defer(self.start_waiting)
         self.start_unconstrained_soon = adapter.defer(self.start_unconstrained)
         self._fail_invalid_soon = adapter.defer(self.fail_invalid)
 
-    # ------------------------------------------------------------ a graph comes
+    # Admission
 
     def add_tasks(self, keys: Iterable[Key], user: str = "") -> None:
-        """Read what tasks of `user` that are not placed yet ask for; empty: nobody knows whose they are."""
-        known = self._scheduler.tasks
-        user = user if user in self._roster.allowlisted_users else ""
-        spec_of = self._reader.read
+        """Parse the options of the unplaced tasks among `keys`. `user` is the submitter, or empty if unknown."""
+        tasks = self._scheduler.tasks
+        user = user if user in self._registry.allowlisted_users else ""
+        read_options = self._reader.read
         for key in keys:
-            ts = known[key]
+            ts = tasks[key]
             if ts.run_spec is None or ts.state not in _UNPLACED:
                 continue
             try:
-                spec = spec_of(ts.run_spec, ts.annotations)
-                if self._usual and not ts.actor:
-                    spec = self._reader.apply_defaults(spec, ts.run_spec, self._usual)
+                options = read_options(ts.run_spec, ts.annotations)
+                if self._defaults and not ts.actor:
+                    options = self._reader.apply_defaults(options, ts.run_spec, self._defaults)
             except InvalidRequirementError as error:
-                self._needs.reject(key, error)
+                self._constraints.reject(key, error)
                 self._fail_invalid_soon()
                 continue
-            if spec or user:
-                self._take(ts, spec, user)
+            if options or user:
+                self._admit(ts, options, user)
 
     def reclassify_by_user(self) -> None:
-        """An owner's terms name somebody anew: what is not placed yet of that person's tasks may go there too."""
-        asked: dict[str, frozenset[str]] = {}
-        steps: Recs = {}
+        """Reclassify unplaced tasks after a user was added to a node's allowlist."""
+        users_by_group: dict[str, frozenset[str]] = {}
+        recommendations: Recs = {}
         for key, ts in self._scheduler.tasks.items():
-            known = self._needs.by_key.get(key)
-            if ts.run_spec is None or ts.state not in _UNPLACED | {"queued"} or isinstance(known, BlockedTask):
+            constraint = self._constraints.by_key.get(key)
+            if ts.run_spec is None or ts.state not in _UNPLACED | {"queued"} or isinstance(constraint, BlockedTask):
                 continue
-            people = asked.get(ts.group.name)
-            if people is None:
-                people = asked[ts.group.name] = self._people.find_all_users(ts)
-            if len(people) != 1 or not people <= self._roster.allowlisted_users:
+            users = users_by_group.get(ts.group.name)
+            if users is None:
+                users = users_by_group[ts.group.name] = self._users.find_all_users(ts)
+            if len(users) != 1 or not users <= self._registry.allowlisted_users:
                 continue
-            self._take(ts, known.options if known is not None else DEFAULT_TASK_OPTIONS, next(iter(people)))
+            self._admit(ts, constraint.options if constraint is not None else DEFAULT_TASK_OPTIONS, next(iter(users)))
             if ts.state == "queued":
-                # It goes through the queue of its kind from now on.
-                steps[key] = "released"
-        self._scheduler.transitions(steps, f"mesh-named-{time.time()}")
+                # Move the task from Dask's queue to the queue of its class.
+                recommendations[key] = "released"
+        self._scheduler.transitions(recommendations, f"mesh-reclassify-{time.time()}")
 
-    def _take(self, ts: TaskState, spec: TaskOptions, user: str) -> None:
-        if spec.retries:
-            task_state.set_default_retries(ts, spec.retries)
-        if spec.timeout or spec.needs_migratable_process:
-            # The capsule executor reads it there.
+    def _admit(self, ts: TaskState, options: TaskOptions, user: str) -> None:
+        if options.retries:
+            task_state.set_default_retries(ts, options.retries)
+        if options.timeout or options.needs_migratable_process:
+            # The process executor reads these options from the annotations.
             annotations = ts.annotations or {}
-            told = {"timeout": spec.timeout} if spec.timeout else {}
-            told |= {"migrate": True} if spec.needs_migratable_process else {}
-            task_state.annotate(ts, {"mesh": {**annotations.get("mesh", {}), **told}})
-        if spec.requirement or spec.executor == "process" or user or spec.copies > 1:
-            self._say_if_unschedulable(self._needs.add(ts.key, spec, not ts.dependencies, user))
+            executor_options = {"timeout": options.timeout} if options.timeout else {}
+            executor_options |= {"migrate": True} if options.needs_migratable_process else {}
+            task_state.annotate(ts, {"mesh": {**annotations.get("mesh", {}), **executor_options}})
+        if options.requirement or options.executor == "process" or user or options.copies > 1:
+            self._report_if_unschedulable(self._constraints.add(ts.key, options, not ts.dependencies, user))
             if ts.state == "no-worker":
-                # A later graph names it and asks for something else: its old place in a queue is gone.
-                self._needs.enqueue(ts.key, get_priority(ts))
+                # If a later graph changed the task's options, the task lost its queue entry.
+                self._constraints.enqueue(ts.key, get_priority(ts))
                 self.start_waiting_soon()
 
     def report_unschedulable(self) -> None:
-        """Nodes have changed: say what can run nowhere now."""
-        for need in self._needs.get_classes():
-            self._say_if_unschedulable(need)
+        """Report each class whose requirements can no longer be met by any known node."""
+        for constraint in self._constraints.get_classes():
+            self._report_if_unschedulable(constraint)
 
-    def _say_if_unschedulable(self, need: ConstraintClass) -> None:
-        if not need.options.requirement or self._needs.is_satisfiable(need):
-            need.reported = False
-        elif not need.reported:
-            need.reported = True
-            text = f"A task {explain_unschedulable(need.options.requirement, self._roster.nodes.values())}"
-            logger.warning("%s; it waits until such a node joins", text)
-            self._report("tasks-unschedulable", text, "", {"requirement": need.options.to_display_dict()})
+    def _report_if_unschedulable(self, constraint: ConstraintClass) -> None:
+        if not constraint.options.requirement or self._constraints.is_satisfiable(constraint):
+            constraint.reported = False
+        elif not constraint.reported:
+            constraint.reported = True
+            text = f"A task {explain_unschedulable(constraint.options.requirement, self._registry.nodes.values())}"
+            logger.warning("%s. It will start when a suitable node joins.", text)
+            self._report("tasks-unschedulable", text, "", {"requirement": constraint.options.to_display_dict()})
 
-    # ------------------------------------------------------------ a task takes a step
+    # Transitions
 
     def on_transition(self, key: Key, start: str, finish: str) -> None:
-        """A constrained task went from `start` to `finish`."""
+        """Update the reservations and the queue entry of a constrained task."""
         ts = self._scheduler.tasks[key]
-        # An actor lives on where it was made, and so does what it holds.
+        # An actor keeps its reservation while it is in memory.
         if finish not in ("processing", "memory") or (start == "processing" and not ts.actor):
-            for place in self._needs.release(key):
-                self._scheduler.check_idle_saturated(place.worker)
+            for info in self._constraints.release(key):
+                self._scheduler.check_idle_saturated(info.worker)
         if start == "no-worker":
-            self._needs.dequeue(key)
+            self._constraints.dequeue(key)
         if finish == "no-worker":
-            if isinstance(self._needs.by_key[key], BlockedTask):
+            if isinstance(self._constraints.by_key[key], BlockedTask):
                 self._fail_invalid_soon()
             else:
-                self._needs.enqueue(key, get_priority(ts))
+                self._constraints.enqueue(key, get_priority(ts))
         elif finish == "forgotten":
-            self._needs.remove(key)
+            self._constraints.remove(key)
 
     def start_waiting(self) -> None:
-        """Start what waits and has room now, by priority."""
-        s = self._scheduler
-        stimulus = f"mesh-room-{time.time()}"
+        """Start waiting tasks whose resources are free, in priority order."""
+        scheduler = self._scheduler
+        stimulus_id = f"mesh-resources-freed-{time.time()}"
 
-        def startable(key: Key) -> bool:
-            ts = s.tasks.get(key)
+        def is_startable(key: Key) -> bool:
+            ts = scheduler.tasks.get(key)
             return ts is not None and ts.state == "no-worker"
 
-        if self._needs.waiting:
-            for key in self._needs.iter_startable(startable):
-                s.transitions({key: "processing"}, stimulus)
+        if self._constraints.waiting:
+            for key in self._constraints.iter_startable(is_startable):
+                scheduler.transitions({key: "processing"}, stimulus_id)
 
     def start_unconstrained(self) -> None:
-        """An owner takes any task again: start what asks for nothing and found nobody."""
-        s = self._scheduler
-        steps: Recs = {ts.key: "processing" for ts in s.unrunnable if ts.key not in self._needs.by_key}
-        s.transitions(steps, f"mesh-terms-{time.time()}")
+        """Retry unconstrained tasks that found no worker, for example after an allowlist was removed."""
+        scheduler = self._scheduler
+        recommendations: Recs = {
+            ts.key: "processing" for ts in scheduler.unrunnable if ts.key not in self._constraints.by_key
+        }
+        scheduler.transitions(recommendations, f"mesh-retry-unconstrained-{time.time()}")
 
     def fail_invalid(self) -> None:
-        """Let tasks fail whose spec makes no sense; in the hook that read it Dask does not allow that yet."""
-        s = self._scheduler
-        for key, refused in list(self._needs.by_key.items()):
-            ts = s.tasks.get(key)
-            if isinstance(refused, BlockedTask) and refused.error is not None and ts is not None:
-                self.fail(ts, refused.error)
+        """Fail tasks with invalid options. This is deferred because Dask forbids it during ``update_graph``."""
+        scheduler = self._scheduler
+        for key, entry in list(self._constraints.by_key.items()):
+            ts = scheduler.tasks.get(key)
+            if isinstance(entry, BlockedTask) and entry.error is not None and ts is not None:
+                self.fail(ts, entry.error)
 
     def fail(self, ts: TaskState, error: Exception) -> None:
         """Fail a task that is blocked from running."""
@@ -177,57 +187,50 @@ class ConstrainedQueue:
             task_state.fail(self._scheduler, ts, error)
 
     def block(self, key: Key) -> None:
-        """Have a task run nowhere until `let_go`."""
-        self._needs.block(key)
+        """Prevent a task from being placed until `unblock` is called."""
+        self._constraints.block(key)
 
     def unblock(self, ts: TaskState) -> None:
-        """Let a task that was held back run again, if it has not failed."""
-        need = self._needs.unblock(ts.key)
-        if need is not None and ts.state == "no-worker":
-            self._needs.enqueue(ts.key, get_priority(ts))
-        if need is None:
+        """Place a blocked task again, unless it has failed."""
+        constraint = self._constraints.unblock(ts.key)
+        if constraint is not None and ts.state == "no-worker":
+            self._constraints.enqueue(ts.key, get_priority(ts))
+        if constraint is None:
             self.start_unconstrained_soon()
         else:
             self.start_waiting_soon()
 
     def bulk_schedule(self, ws: WorkerState) -> Recs:
-        """Override: which waiting tasks a new worker may take; constrained ones start from their own heaps."""
-        if not self._needs.waiting:
+        """Recommend unrunnable tasks for a new worker. Constrained tasks start through `start_waiting` instead."""
+        if not self._constraints.waiting:
             return self._original.bulk_schedule(ws)
         self.start_waiting_soon()
-        s = self._scheduler
-        if len(self._needs.waiting) == len(s.unrunnable):
+        scheduler = self._scheduler
+        if len(self._constraints.waiting) == len(scheduler.unrunnable):
             return {}
-        runnable = [ts for ts in s.unrunnable if ts.key not in self._needs.by_key]
-        runnable = [ts for ts in runnable if (valid := s.valid_workers(ts)) is None or ws in valid]
+        runnable = [ts for ts in scheduler.unrunnable if ts.key not in self._constraints.by_key]
+        runnable = [ts for ts in runnable if (valid := scheduler.valid_workers(ts)) is None or ws in valid]
         runnable.sort(key=get_priority, reverse=True)
         return {ts.key: "processing" for ts in runnable}
 
 
-# What waits for a machine, summed up by kind: the driver may wake some that sleep.
+def summarize_demand(scheduler: Scheduler, constraints: ConstraintIndex) -> list[dict[str, Any]]:
+    """Count the waiting tasks of the largest constraint classes. The driver uses this to wake sleeping nodes.
 
-
-KINDS = 100
-"""Most kinds that are told, those with most tasks."""
-
-
-def summarize_demand(scheduler: Scheduler, needs: ConstraintIndex) -> list[dict[str, Any]]:
-    """Return how many tasks of each kind wait: requirement, executor and user, as the owners of machines see them.
-
-    Tasks that ask for nothing wait in Dask's queue, or on workers that have more of them than threads.
+    Unconstrained tasks count if they wait on the scheduler, or on a worker that has more tasks than threads.
     """
-    constrained: Counter[ConstraintClass] = Counter(needs.waiting.values())
-    queued = sum(ts.key not in needs.waiting for ts in (*scheduler.queued, *scheduler.unrunnable))
-    behind = sum(max(0, len(ws.processing) - ws.nthreads) for ws in scheduler.workers.values())
-    kinds = [
+    constrained: Counter[ConstraintClass] = Counter(constraints.waiting.values())
+    queued = sum(ts.key not in constraints.waiting for ts in (*scheduler.queued, *scheduler.unrunnable))
+    queued_on_workers = sum(max(0, len(ws.processing) - ws.nthreads) for ws in scheduler.workers.values())
+    demand = [
         {
             "tasks": tasks,
-            "requirement": need.options.requirement.to_spec(),
-            "executor": need.options.executor,
-            "user": need.user,
+            "requirement": constraint.options.requirement.to_spec(),
+            "executor": constraint.options.executor,
+            "user": constraint.user,
         }
-        for need, tasks in constrained.most_common(KINDS)
+        for constraint, tasks in constrained.most_common(MAX_DEMAND_CLASSES)
     ]
-    if plain := queued + behind:
-        kinds.append({"tasks": plain, "requirement": {}, "executor": "", "user": ""})
-    return kinds
+    if unconstrained := queued + queued_on_workers:
+        demand.append({"tasks": unconstrained, "requirement": {}, "executor": "", "user": ""})
+    return demand

@@ -1,6 +1,6 @@
-"""Counted resources of one node: what is free, whether a task fits, and on which GPUs.
+"""Resource accounting for one node, as pure functions.
 
-Pure arithmetic on frozen data. CPU in cores, memory in bytes, a GPU's share in 0…1.
+CPU is measured in cores, memory in bytes, and a GPU share as a fraction from 0 to 1.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from computemesh.models.node import NodeInfo
 from computemesh.models.requirements import Requirement
 from computemesh.placement.filters import format_size
 
-_ROUNDING = 1e-9
+_EPSILON = 1e-9
 
 
 @dataclass(frozen=True, slots=True)
 class FreeGpu:
-    """What is free of one GPU."""
+    """The unreserved part of one GPU."""
 
     share: float
     vram: int
@@ -26,7 +26,7 @@ class FreeGpu:
 
 @dataclass(frozen=True, slots=True)
 class FreeResources:
-    """What is free of one node; negative when its owner now lends less than tasks hold."""
+    """The unreserved resources of a node. Values are negative if the owner now shares less than is reserved."""
 
     cpu: float = 0.0
     ram: int = 0
@@ -35,72 +35,72 @@ class FreeResources:
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """What one task holds on a node; `gpus` are (index, share) pairs."""
+    """The resources reserved for one task. `gpus` contains (index, share) pairs."""
 
     requirement: Requirement
     gpus: tuple[tuple[int, float], ...] = ()
 
     @property
     def extra_slots(self) -> int:
-        """Worker threads beyond its own that the task's cores occupy."""
-        return max(0, math.ceil(self.requirement.cpu - _ROUNDING) - 1)
+        """Number of worker slots that the task's cores occupy, in addition to its own slot."""
+        return max(0, math.ceil(self.requirement.cpu - _EPSILON) - 1)
 
 
-def compute_free_resources(facts: NodeInfo, holds: Iterable[Reservation] = ()) -> FreeResources:
-    """Return what is free of all that the node lends, less `holds`."""
-    free = FreeResources(facts.cores, facts.ram, tuple(FreeGpu(1.0, gpu.vram) for gpu in facts.gpus))
-    for hold in holds:
-        free = _taken(free, hold)
+def compute_free_resources(node_info: NodeInfo, reservations: Iterable[Reservation] = ()) -> FreeResources:
+    """Return the node's shared resources minus `reservations`."""
+    free = FreeResources(node_info.cores, node_info.ram, tuple(FreeGpu(1.0, gpu.vram) for gpu in node_info.gpus))
+    for reservation in reservations:
+        free = _subtract(free, reservation)
     return free
 
 
 def try_reserve(requirement: Requirement, free: FreeResources) -> Reservation | None:
-    """Return how a task fits into what is free, or None."""
-    if requirement.cpu > free.cpu + _ROUNDING or requirement.ram > free.ram:
+    """Return a reservation for `requirement`, or None if it does not fit into `free`."""
+    if requirement.cpu > free.cpu + _EPSILON or requirement.ram > free.ram:
         return None
-    gpus = _allocated(requirement, free.gpus)
+    gpus = _allocate_gpus(requirement, free.gpus)
     return None if gpus is None else Reservation(requirement, gpus)
 
 
 def describe_shortage(requirement: Requirement, free: FreeResources) -> str:
-    """Return in words what is taken just now, for a task that does not fit."""
-    if requirement.cpu > free.cpu + _ROUNDING:
+    """Describe the resource that prevents `requirement` from fitting into `free`."""
+    if requirement.cpu > free.cpu + _EPSILON:
         return f"has {max(0.0, free.cpu):g} of {requirement.cpu:g} cores free now"
     if requirement.ram > free.ram:
         return f"has {format_size(max(0, free.ram))} of {format_size(requirement.ram)} RAM free now"
     return "has its GPUs taken by other tasks now"
 
 
-def _taken(free: FreeResources, hold: Reservation) -> FreeResources:
+def _subtract(free: FreeResources, reservation: Reservation) -> FreeResources:
     gpus = list(free.gpus)
-    for index, share in hold.gpus:
+    for index, share in reservation.gpus:
         if index < len(gpus):
-            gpus[index] = FreeGpu(gpus[index].share - share, gpus[index].vram - hold.requirement.vram)
+            gpus[index] = FreeGpu(gpus[index].share - share, gpus[index].vram - reservation.requirement.vram)
     return replace(
         free,
-        cpu=free.cpu - hold.requirement.cpu,
-        ram=free.ram - hold.requirement.ram,
+        cpu=free.cpu - reservation.requirement.cpu,
+        ram=free.ram - reservation.requirement.ram,
         gpus=tuple(gpus),
     )
 
 
-def _allocated(requirement: Requirement, gpus: tuple[FreeGpu, ...]) -> tuple[tuple[int, float], ...] | None:
-    """Whole GPUs first, then the fraction; each the tightest fit, so that large GPUs stay free for large tasks."""
-    whole = math.floor(requirement.gpu + _ROUNDING)
-    fraction = requirement.gpu - whole if requirement.gpu - whole > _ROUNDING else 0.0
+def _allocate_gpus(requirement: Requirement, gpus: tuple[FreeGpu, ...]) -> tuple[tuple[int, float], ...] | None:
+    """Allocate whole GPUs, then the fraction. Best fit keeps large GPUs free for large tasks."""
+    whole = math.floor(requirement.gpu + _EPSILON)
+    fraction = requirement.gpu - whole if requirement.gpu - whole > _EPSILON else 0.0
     shares = [1.0] * whole + [fraction] * bool(fraction)
     if not shares and requirement.vram:
         shares = [0.0]
-    found: list[tuple[int, float]] = []
+    allocation: list[tuple[int, float]] = []
     for share in shares:
         candidates = [
             (gpu.share, gpu.vram, index)
             for index, gpu in enumerate(gpus)
-            if gpu.share + _ROUNDING >= share
+            if gpu.share + _EPSILON >= share
             and gpu.vram >= requirement.vram
-            and all(index != taken for taken, _ in found)
+            and all(index != used_index for used_index, _ in allocation)
         ]
         if not candidates:
             return None
-        found.append((min(candidates)[2], share))
-    return tuple(found)
+        allocation.append((min(candidates)[2], share))
+    return tuple(allocation)

@@ -1,7 +1,10 @@
-"""How many more tasks a worker should be sent: Dask's count, less the cores of large tasks, and no long over-commit.
+"""Slot accounting, which decides whether a worker can be sent another task.
 
-Dask counts a worker's free slots in `check_idle_saturated`, twice for every task. The override here is that method with
-the mesh's count in it, written out in one piece: it decides of a plain worker what Dask's decides, and costs less.
+Unlike Dask's accounting, it includes multi-core tasks and duplicate attempts. If node speeds differ, it oversaturates
+workers only with short tasks.
+
+Dask calls `check_idle_saturated` twice per task, so the override reimplements it instead of wrapping it. The result for
+a plain worker is the same as Dask's.
 """
 
 from __future__ import annotations
@@ -16,94 +19,94 @@ from computemesh.scheduler_plugin.compat.adapter import SchedulerAdapter
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 SHORT_TASK_DURATION = 0.1
-"""Seconds of work on a thread up to which a worker may be sent a task more than it has threads: that one hides the
-way from the scheduler, which is a hundredth of this."""
+"""Seconds of work per thread up to which oversaturation pays off. This is about 100 times the scheduling latency."""
 
 _RUNNING = Status.running
 
 
 class SlotTracker:
-    """Keeps Dask's sets of idle, saturated and open workers on one scheduler."""
+    """Maintains the scheduler's ``idle``, ``saturated`` and ``idle_task_count`` collections.
 
-    def __init__(self, adapter: SchedulerAdapter, roster: WorkerRegistry, reserved: set[WorkerState]) -> None:
-        """`reserved` holds the workers with a slot that Dask is not to see, since their owners are choosy."""
-        self._scheduler, self._places = adapter.scheduler, roster.workers
-        self._choosy, self._reserved = roster.restricted, reserved
+    A worker with a task allowlist is added to `reserved` instead of ``idle_task_count``, which hides its free slots.
+    """
+
+    def __init__(self, adapter: SchedulerAdapter, registry: WorkerRegistry, reserved: set[WorkerState]) -> None:
+        self._scheduler, self._workers = adapter.scheduler, registry.workers
+        self._restricted, self._reserved = registry.restricted, reserved
         self._original = adapter.original.check_idle_saturated
-        self._by_threads: dict[int, float] = {}
+        self._slot_limits: dict[int, float] = {}
 
     def check_idle_saturated(self, ws: WorkerState, occ: float = -1.0) -> None:
-        """Note whether `ws` is idle or saturated, and whether it may be sent a task from the queue.
+        """Update whether `ws` is idle or saturated, and whether it has a free slot.
 
-        `occ` is its occupancy in seconds where the caller knows it; what it costs to find out is half of this method's
-        time, so it is asked for where it decides something alone.
+        `occ` is the occupancy in seconds, or negative if unknown. Computing it doubles the cost of this method, so that
+        is done only when needed.
         """
-        s = self._scheduler
-        # Dask's Status compares in Python; its members are single objects.
-        if ws.status is not _RUNNING or not s.total_nthreads:
+        scheduler = self._scheduler
+        # Compare by identity, because Status.__eq__ is implemented in Python and slow.
+        if ws.status is not _RUNNING or not scheduler.total_nthreads:
             self._original(ws, occ)
             return
         assigned, threads, address = len(ws.processing), ws.nthreads, ws.address
         saturated, idle = False, assigned < threads
         if not idle:
             occ = ws.occupancy if occ < 0 else occ
-            mean = s.total_occupancy / s.total_nthreads
+            mean = scheduler.total_occupancy / scheduler.total_nthreads
             idle = occ < threads * mean / 2
             if not idle and assigned > threads:
                 saturated = 0.4 < occ * (assigned - threads) / (assigned * threads) > 1.9 * mean
         if idle:
-            if address not in s.idle:
-                s.idle[address] = ws
-        elif address in s.idle:
-            del s.idle[address]
+            if address not in scheduler.idle:
+                scheduler.idle[address] = ws
+        elif address in scheduler.idle:
+            del scheduler.idle[address]
         if saturated:
-            s.saturated.add(ws)
-        elif s.saturated:
-            s.saturated.discard(ws)
-        place = self._places.get(address)
+            scheduler.saturated.add(ws)
+        elif scheduler.saturated:
+            scheduler.saturated.discard(ws)
+        info = self._workers.get(address)
         busy = assigned - len(ws.long_running)
-        if place is not None:
-            busy += place.extra_slots + place.duplicate_slots
-        most = self._by_threads.get(threads) or self._most(threads)
-        free = busy < most
+        if info is not None:
+            busy += info.extra_slots + info.duplicate_slots
+        limit = self._slot_limits.get(threads) or self._compute_slot_limit(threads)
+        free = busy < limit
         if free and busy >= threads:
-            # One task more than threads hides the way from here; on uneven nodes only while it is short.
+            # Oversaturation hides scheduling latency. If node speeds differ, allow it only for short tasks.
             free = (
-                most == math.inf
-                or place is None
-                or not place.heterogeneous
-                or ((ws.occupancy if occ < 0 else occ) * place.slowness <= SHORT_TASK_DURATION * threads)
+                limit == math.inf
+                or info is None
+                or not info.heterogeneous
+                or ((ws.occupancy if occ < 0 else occ) * info.slowness <= SHORT_TASK_DURATION * threads)
             )
-        if self._choosy or self._reserved:
-            free = self._shown(ws, free)
+        if self._restricted or self._reserved:
+            free = self._hide_if_restricted(ws, free)
         if free:
-            s.idle_task_count.add(ws)
+            scheduler.idle_task_count.add(ws)
         else:
-            s.idle_task_count.discard(ws)
+            scheduler.idle_task_count.discard(ws)
 
-    def _most(self, threads: int) -> float:
-        """Find out how many tasks a worker of so many threads is sent at most."""
+    def _compute_slot_limit(self, threads: int) -> float:
         saturation = self._scheduler.WORKER_SATURATION
-        most = math.inf if saturation == math.inf else max(math.ceil(saturation * threads), 1)
-        self._by_threads[threads] = most
-        return most
+        limit = math.inf if saturation == math.inf else max(math.ceil(saturation * threads), 1)
+        self._slot_limits[threads] = limit
+        return limit
 
-    def _shown(self, ws: WorkerState, free: bool) -> bool:
-        """Return whether Dask may see the free slot of `ws`; a choosy owner's is kept aside."""
-        choosy = ws in self._choosy
-        if free and choosy:
+    def _hide_if_restricted(self, ws: WorkerState, free: bool) -> bool:
+        """Hide the free slot of a worker with an allowlist. Return whether a slot remains visible to Dask."""
+        restricted = ws in self._restricted
+        if free and restricted:
             self._reserved.add(ws)
         else:
             self._reserved.discard(ws)
-        return free and not choosy
+        return free and not restricted
 
-    def update_reserved(self, places: Iterable[WorkerInfo]) -> bool:
-        """Hide or show the slots of workers whose owners have changed their terms; return whether any is shown."""
-        shown = False
-        for place in places:
-            ws = place.worker
-            was, choosy = ws in self._reserved, ws in self._choosy
-            if was is not choosy and (was or ws in self._scheduler.idle_task_count):
+    def update_reserved(self, workers: Iterable[WorkerInfo]) -> bool:
+        """Hide or reveal free slots after allowlists changed. Return whether any slot was revealed."""
+        revealed = False
+        for info in workers:
+            ws = info.worker
+            was_reserved, restricted = ws in self._reserved, ws in self._restricted
+            if was_reserved is not restricted and (was_reserved or ws in self._scheduler.idle_task_count):
                 self.check_idle_saturated(ws)
-                shown = shown or was
-        return shown
+                revealed = revealed or was_reserved
+        return revealed

@@ -1,8 +1,8 @@
-"""How fast each node really is, learned from the tasks that it ran; and when a slow node should be left alone.
+"""Node speeds learned from task runtimes, and the rule for leaving slow nodes idle.
 
-A task of prefix *p* is work *w(p)*; a node of speed *v* takes *w(p) / v* seconds for it. Both are learned from the
-same observations: the work as a mean over nodes with their speeds taken out, a node's correction as a mean over
-prefixes of (expected ÷ observed) time. Means forget: the newest `MEMORY` observations carry most of the weight.
+A task with prefix *p* takes *w(p) / v* seconds on a node of speed *v*. Both terms are moving averages over the same
+observations. The work *w(p)* averages runtime times speed. The speed is the node's benchmark result times a correction,
+which averages the ratio of expected to observed runtime.
 """
 
 from __future__ import annotations
@@ -11,87 +11,87 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-MEMORY = 20
-"""Observations that a mean remembers."""
+WINDOW_SIZE = 20
+"""Number of recent observations that dominate a moving average."""
 MIN_OBSERVED_RUNTIME = 0.02
-"""Seconds under which a run says more about the machinery than about the node."""
-WIDEST = 16.0
-"""A correction lies between 1/16 and 16: what is outside is no speed but a fault."""
+"""Seconds below which a runtime reflects overhead rather than node speed."""
+MAX_CORRECTION = 16.0
+"""Corrections are clamped to this factor in both directions. Larger deviations indicate a fault."""
 
 
 @dataclass(frozen=True, slots=True)
 class MovingAverage:
-    """A mean that forgets."""
+    """The arithmetic mean of the first `WINDOW_SIZE` values, and an exponential moving average afterward."""
 
     value: float = 0.0
     count: int = 0
 
     def with_value(self, value: float) -> MovingAverage:
         """Return the mean after one more observation."""
-        count = min(self.count + 1, MEMORY)
+        count = min(self.count + 1, WINDOW_SIZE)
         return MovingAverage(self.value + (value - self.value) / count, count)
 
 
 @dataclass(slots=True)
 class SpeedModel:
-    """What was learned. `promised` is each node's speed from its benchmark, in any unit."""
+    """Estimates of node speeds. `benchmarks` maps node names to measured speeds, in any unit."""
 
     benchmarks: Mapping[str, float] = field(default_factory=dict)
     default_speed: float = 1.0
-    """What a node without a benchmark counts as."""
+    """Speed assumed for a node without a benchmark result."""
     work: dict[str, MovingAverage] = field(default_factory=dict)
-    """By task prefix; seconds on a node of speed 1."""
+    """Runtime in seconds on a node of speed 1, by task prefix."""
     corrections: dict[str, MovingAverage] = field(default_factory=dict)
-    """By node; logarithm of real ÷ promised speed."""
+    """Logarithm of the ratio of observed to benchmarked speed, by node."""
 
     def correction(self, node: str) -> float:
-        """Return real ÷ promised speed of `node`; 1 while unobserved."""
-        found = self.corrections.get(node)
-        return math.exp(found.value) if found is not None else 1.0
+        """Return the ratio of observed to benchmarked speed, or 1 without observations."""
+        average = self.corrections.get(node)
+        return math.exp(average.value) if average is not None else 1.0
 
     def speed(self, node: str) -> float:
-        """Return the speed of `node` in the unit of `promised`."""
+        """Return the speed of `node` in the unit of `benchmarks`."""
         return self.benchmarks.get(node, self.default_speed) * self.correction(node)
 
     def observe(self, prefix: str, node: str, seconds: float) -> None:
         """Learn from one task that ran for `seconds` on `node`."""
         if seconds < MIN_OBSERVED_RUNTIME:
             return
-        known = self.work.get(prefix, MovingAverage())
-        if known.count:
-            ratio = known.value / (seconds * self.benchmarks.get(node, self.default_speed))
-            bounded = max(-math.log(WIDEST), min(math.log(WIDEST), math.log(ratio)))
-            self.corrections[node] = self.corrections.get(node, MovingAverage()).with_value(bounded)
-        self.work[prefix] = known.with_value(seconds * self.speed(node))
+        work = self.work.get(prefix, MovingAverage())
+        if work.count:
+            ratio = work.value / (seconds * self.benchmarks.get(node, self.default_speed))
+            log_ratio = max(-math.log(MAX_CORRECTION), min(math.log(MAX_CORRECTION), math.log(ratio)))
+            self.corrections[node] = self.corrections.get(node, MovingAverage()).with_value(log_ratio)
+        self.work[prefix] = work.with_value(seconds * self.speed(node))
 
     def seed(self, corrections: Mapping[str, float]) -> None:
-        """Start from what an earlier scheduler had observed, for nodes not observed here yet."""
+        """Initialize nodes without observations from the corrections of a previous scheduler."""
         for node, correction in corrections.items():
             if correction > 0 and node not in self.corrections:
                 self.corrections[node] = MovingAverage(math.log(correction), 1)
 
-    def prune(self, nodes: Mapping[str, object], prefixes: int = 10_000) -> None:
-        """Forget nodes that left, and the oldest prefixes above `prefixes`."""
+    def prune(self, nodes: Mapping[str, object], max_prefixes: int = 10_000) -> None:
+        """Keep only the entries for `nodes` and for the newest `max_prefixes` prefixes."""
         for node in [node for node in self.corrections if node not in nodes]:
             del self.corrections[node]
-        for prefix in list(self.work)[: max(0, len(self.work) - prefixes)]:
+        for prefix in list(self.work)[: max(0, len(self.work) - max_prefixes)]:
             del self.work[prefix]
 
 
 def estimate_makespan_without(total_work: float, own_work: float, total_speed: float, own_speed: float) -> float:
-    """Return when all other nodes together would be done with everything, in seconds.
+    """Return the seconds that all other nodes would need for the remaining work, or infinity if there are none.
 
-    `total_work` is what runs and waits in the mesh and `own_work` what this node has of it, in seconds at mean speed;
-    speeds are relative to that mean. Infinite for a lone node.
+    `total_work` is all running and queued work, and `own_work` is the part assigned to this node. Both are in seconds
+    at mean speed. Speeds are relative to that mean.
     """
-    others = total_speed - own_speed
-    return (total_work - own_work) / others if others > 1e-9 else math.inf
+    other_speed = total_speed - own_speed
+    return (total_work - own_work) / other_speed if other_speed > 1e-9 else math.inf
 
 
-def should_start(finish_here: float, rest: float, finish_elsewhere: float) -> bool:
-    """Return whether a node should be given the next queued task although it is slow.
+def should_start(finish_here: float, makespan: float, finish_elsewhere: float) -> bool:
+    """Return whether a slow node should get the next queued task.
 
-    It should if it would be done with it before the rest of the mesh is done with everything, or before any other
-    node could be. In the tail of a run a slow node is thus left idle rather than holding the whole run up.
+    The node must finish the task before the other nodes finish all work, or before any of them could finish this task.
+    This keeps slow nodes from delaying the end of a computation.
     """
-    return finish_here <= max(rest, finish_elsewhere)
+    return finish_here <= max(makespan, finish_elsewhere)

@@ -1,4 +1,4 @@
-"""Work stealing as the mesh wants it: thieves that may run the task, are good nodes, and would be done sooner."""
+"""Work stealing that respects task requirements, node scores and node speeds."""
 
 from __future__ import annotations
 
@@ -21,33 +21,33 @@ class StealingPolicy:
         self,
         scheduler: Scheduler,
         stealing: StealingAdapter,
-        roster: WorkerRegistry,
-        needs: ConstraintIndex,
-        decisions: PlacementPolicy,
+        registry: WorkerRegistry,
+        constraints: ConstraintIndex,
+        policy: PlacementPolicy,
         on_freed: Callable[[], None],
         on_placed: Callable[[Key], None],
     ) -> None:
         self._on_freed, self._on_placed = on_freed, on_placed
         self._scheduler, self._stealing = scheduler, stealing
-        self._roster, self._needs, self._decisions = roster, needs, decisions
+        self._registry, self._constraints, self._policy = registry, constraints, policy
 
     def combined_occupancy(self, ws: WorkerState, *, occupancies: Occupancies) -> float:
-        """Return the seconds of work at `ws`, longer on a slow node."""
+        """Return the seconds of work assigned to `ws`, adjusted for its speed."""
         seconds: float = self._stealing.original_combined_occupancy(ws, occupancies=occupancies)
-        place = self._roster.workers.get(ws.address)
-        return seconds * place.slowness if place is not None else seconds
+        info = self._registry.workers.get(ws.address)
+        return seconds * info.slowness if info is not None else seconds
 
     def stealing_objective(self, ts: TaskState, ws: WorkerState, *, occupancies: Occupancies) -> tuple[float, ...]:
-        """Return what the best thief has least of."""
-        if not self._roster.has_nodes:
+        """Return the sort key of a potential thief. Lower is better."""
+        if not self._registry.has_nodes:
             return self._stealing.original_stealing_objective(ts, ws, occupancies=occupancies)
-        cost, tie = self._cost(ts, ws, occupancies)
-        return (len(ws.actors), cost, tie, ws.nbytes) if ts.actor else (cost, tie, ws.nbytes)
+        cost, tiebreaker = self._estimate_cost(ts, ws, occupancies)
+        return (len(ws.actors), cost, tiebreaker, ws.nbytes) if ts.actor else (cost, tiebreaker, ws.nbytes)
 
-    def _cost(self, ts: TaskState, ws: WorkerState, occupancies: Occupancies) -> tuple[float, float]:
+    def _estimate_cost(self, ts: TaskState, ws: WorkerState, occupancies: Occupancies) -> tuple[float, float]:
         backlog = self.combined_occupancy(ws, occupancies=occupancies) / ws.nthreads
         transfer = self._scheduler.get_comm_cost(ts, ws)
-        return self._decisions.estimate_cost(ts, ws, backlog, transfer, self._decisions.estimate_duration(ts))
+        return self._policy.estimate_cost(ts, ws, backlog, transfer, self._policy.estimate_duration(ts))
 
     def get_thief(
         self,
@@ -57,41 +57,41 @@ class StealingPolicy:
         *,
         occupancies: Occupancies,
     ) -> WorkerState | None:
-        """Return who should take `ts` over, or None."""
-        need = self._needs.by_key.get(ts.key)
-        if need is None and not self._roster.has_nodes:
+        """Return the worker that should steal `ts`, or None to leave the task where it is."""
+        constraint = self._constraints.by_key.get(ts.key)
+        if constraint is None and not self._registry.has_nodes:
             return self._stealing.original_get_thief(scheduler, ts, potential_thieves, occupancies=occupancies)
         valid = self._scheduler.valid_workers(ts)
         pool: set[WorkerState] = potential_thieves
         if valid is not None:
             pool = potential_thieves & valid
-            if not pool and need is None and ts.loose_restrictions:
-                pool = potential_thieves - self._roster.restricted
+            if not pool and constraint is None and ts.loose_restrictions:
+                pool = potential_thieves - self._registry.restricted
         if not pool:
             return None
         objective = partial(self.stealing_objective, ts, occupancies=occupancies)
-        thief = min(self._decisions.sample_workers(pool), key=objective)
+        thief = min(self._policy.sample_workers(pool), key=objective)
         victim = ts.processing_on
-        if self._roster.heterogeneous and victim is not None and not ts.actor:
-            there = self.combined_occupancy(victim, occupancies=occupancies) / victim.nthreads
-            if self._cost(ts, thief, occupancies)[0] >= there:
+        if self._registry.heterogeneous and victim is not None and not ts.actor:
+            victim_backlog = self.combined_occupancy(victim, occupancies=occupancies) / victim.nthreads
+            if self._estimate_cost(ts, thief, occupancies)[0] >= victim_backlog:
                 return None
         return thief
 
     def on_steal_request(self, ts: TaskState, thief: WorkerState) -> None:
         """Reserve the task's resources on the thief."""
-        if (info := self._roster.workers.get(thief.address)) is not None:
-            self._needs.reserve(ts.key, info)
+        if (info := self._registry.workers.get(thief.address)) is not None:
+            self._constraints.reserve(ts.key, info)
 
     def on_steal_response(self, ts: TaskState, victim: WorkerState, thief: WorkerState) -> None:
         """Release the reservation on the worker that does not have the task."""
         if ts.processing_on is not None and ts.processing_on is not victim:
             self._on_placed(ts.key)
-        if not isinstance(self._needs.by_key.get(ts.key), ConstraintClass):
+        if not isinstance(self._constraints.by_key.get(ts.key), ConstraintClass):
             return
         for ws in (victim, thief):
-            info = self._roster.workers.get(ws.address)
+            info = self._registry.workers.get(ws.address)
             if ws is not ts.processing_on and info is not None:
-                self._needs.release_at(ts.key, info)
+                self._constraints.release_at(ts.key, info)
                 self._scheduler.check_idle_saturated(ws)
         self._on_freed()

@@ -1,7 +1,8 @@
-"""Shadows: further executions of a task under its own key, on other machines. The first to end well counts.
+"""Duplicate attempts, which run one task on several workers. The first successful attempt wins.
 
-Dask knows one execution of a task, the official one. A shadow is a second ``compute-task`` for the same key with a run
-id of its own; when it wins it is made the official one, and Dask goes on as ever. Users see one task and one future.
+Dask tracks only one attempt per task, the primary. A duplicate is an additional ``compute-task`` message with the same
+key and a new run ID. If it finishes first, it is promoted to primary before Dask handles the result. Users see one task
+and one future.
 """
 
 from __future__ import annotations
@@ -26,43 +27,39 @@ from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 RunIds = dict[str, int]
-"""Run ids by worker address."""
-FIRST = (-(10**9), 0, 0)
-"""Dask's priority of what goes before all else."""
+"""Run IDs by worker address."""
+HIGHEST_PRIORITY = (-(10**9), 0, 0)
 
 
 class DuplicateAttempts:
-    """The shadows on one scheduler.
-
-    `freed` is called when a worker has a slot more.
-    """
+    """Starts, promotes and cancels duplicate attempts. `on_slot_freed` is called when one releases its slot."""
 
     def __init__(
         self,
         scheduler: Scheduler,
-        roster: WorkerRegistry,
-        needs: ConstraintIndex,
-        decisions: PlacementPolicy,
-        executions: AttemptHistory,
+        registry: WorkerRegistry,
+        constraints: ConstraintIndex,
+        policy: PlacementPolicy,
+        history: AttemptHistory,
         stealing: StealingAdapter,
-        freed: Callable[[], None],
+        on_slot_freed: Callable[[], None],
     ) -> None:
-        self._scheduler, self._roster, self._needs, self._decisions = scheduler, roster, needs, decisions
-        self.history = executions
-        self._stealing, self._freed = stealing, freed
+        self._scheduler, self._registry, self._constraints, self._policy = scheduler, registry, constraints, policy
+        self.history = history
+        self._stealing, self._on_slot_freed = stealing, on_slot_freed
         self.by_key: dict[Key, RunIds] = {}
-        """The shadows of each task, by key."""
+        """The duplicates of each task, excluding the primary attempt."""
         self.attempt_failed: Hook[Key, str] = Hook()
-        """Told of each execution that came to nothing while another of its task goes on."""
+        """Called with the key and worker address when an attempt fails while another one continues."""
         self._cancelled: dict[Key, RunIds] = {}
-        """Executions that were called off and whose last word may be under way."""
+        """Cancelled attempts whose final message may still arrive."""
         self._abandoned_threads: dict[tuple[Key, str], float] = {}
-        """Threads that nobody can stop, by key and address, and since when their results are not wanted."""
+        """Cancellation times by key and address. A thread cannot be stopped, so it keeps its slot until it ends."""
         self.lost_attempts: list[tuple[TaskState, int]] = []
-        """What the worker that went last was running of tasks that run elsewhere too, with Dask's run ids."""
+        """Tasks and run IDs of the duplicates that were lost with the most recently removed worker."""
 
     def get_run_ids(self, ts: TaskState) -> RunIds:
-        """Return all executions of `ts` that go on, the official one first."""
+        """Return all running attempts of `ts`, starting with the primary."""
         return (
             {ts.processing_on.address: get_run_id(ts), **self.by_key.get(ts.key, {})}
             if ts.processing_on is not None
@@ -70,7 +67,7 @@ class DuplicateAttempts:
         )
 
     def get_readers(self, ts: TaskState) -> set[WorkerState]:
-        """Return the workers on which a shadow reads the result of `ts`."""
+        """Return the workers that run a duplicate of a task that depends on `ts`."""
         workers = self._scheduler.workers
         return {
             workers[address]
@@ -88,30 +85,30 @@ class DuplicateAttempts:
         for key in list(self.by_key):
             self.cancel_duplicates(key)
 
-    # ------------------------------------------------------------ one more execution
+    # Starting duplicates
 
     def add(self, ts: TaskState, idle_only: bool = False) -> bool:
-        """Run `ts` on one more machine as well, on a free one if `idle_only`; return whether there was one."""
+        """Start a duplicate on the best other worker. Return whether one was started."""
         if ts.state != "processing" or ts.actor or self.is_being_stolen(ts):
             return False
-        ws = self._best(ts, idle_only)
+        ws = self._choose_worker(ts, idle_only)
         if ws is None:
             return False
         self.run_on(ts, ws)
         return True
 
     def is_being_stolen(self, ts: TaskState) -> bool:
-        """Return whether Dask is just asking for `ts` to be run on another worker."""
+        """Return whether a steal request for `ts` is in flight."""
         return self._stealing.is_in_flight(ts)
 
     def run_on(self, ts: TaskState, ws: WorkerState) -> None:
-        """Run `ts`, which runs elsewhere, on this worker as well."""
+        """Start a duplicate of `ts` on `ws`."""
         self.reserve_slot(ts, ws.address)
         self._send(ts, ws.address, {DUPLICATE_ANNOTATION: True})
 
-    def _send(self, ts: TaskState, address: str, annotations: dict[str, Any], **otherwise: Any) -> None:
-        """Send a further execution to a worker with room for it."""
-        message = task_state.build_compute_message(self._scheduler, ts) | otherwise
+    def _send(self, ts: TaskState, address: str, annotations: dict[str, object], **overrides: object) -> None:
+        """Send a duplicate to a worker on which a slot is already reserved."""
+        message: WorkerMessage = task_state.build_compute_message(self._scheduler, ts) | overrides
         message["annotations"] = {**message["annotations"], **annotations}
         self.by_key.setdefault(ts.key, {})[address] = message["run_id"]
         self.history.record_start(message["run_id"])
@@ -119,172 +116,178 @@ class DuplicateAttempts:
         self._scheduler.worker_send(address, message)
 
     def reserve_slot(self, ts: TaskState, address: str) -> None:
-        """Keep a slot of a worker, and what `ts` needs there, for an execution that is about to come."""
-        place = self._roster.workers.get(address)
-        if place is not None:
-            self._needs.reserve(ts.key, place)
-        self._occupy(address, 1)
+        """Reserve a slot and the task's resources for an upcoming attempt."""
+        info = self._registry.workers.get(address)
+        if info is not None:
+            self._constraints.reserve(ts.key, info)
+        self._adjust_slots(address, 1)
 
     def release_slot(self, key: Key, address: str) -> None:
-        """Give back what `hold_room` kept: nothing came."""
-        place, ts = self._roster.workers.get(address), self._scheduler.tasks.get(key)
-        if place is not None:
-            if ts is None or ts.processing_on is not place.worker:
-                self._needs.release_at(key, place)
-            self._occupy(address, -1)
-            self._freed()
+        """Undo `reserve_slot` for an attempt that never started."""
+        info, ts = self._registry.workers.get(address), self._scheduler.tasks.get(key)
+        if info is not None:
+            if ts is None or ts.processing_on is not info.worker:
+                self._constraints.release_at(key, info)
+            self._adjust_slots(address, -1)
+            self._on_slot_freed()
 
-    def adopt(self, ts: TaskState, address: str, capsule: dict[str, Any]) -> None:
-        """Have a worker with room kept for it go on with a capsule that came there; it is official from now on."""
-        # It has all that it needs, and is not to wait behind others.
+    def adopt(self, ts: TaskState, address: str, process: dict[str, Any]) -> None:
+        """Make a migrated task process the primary attempt. Its slot must already be reserved."""
+        # The process already has its code and inputs, and must not wait behind other tasks.
         self._send(
             ts,
             address,
-            {ADOPT_ANNOTATION: capsule, "executor": "process"},
-            priority=FIRST,
+            {ADOPT_ANNOTATION: process, "executor": "process"},
+            priority=HIGHEST_PRIORITY,
             **task_state.build_placeholder_fields(ts),
         )
         self.promote(ts, address)
 
-    def _best(self, ts: TaskState, idle_only: bool) -> WorkerState | None:
-        places = self._roster.workers
+    def _choose_worker(self, ts: TaskState, idle_only: bool) -> WorkerState | None:
+        workers = self._registry.workers
         addresses = {get_worker(ts).address, *self.by_key.get(ts.key, ())}
-        there = [place.node.info for address in addresses if (place := places.get(address)) and place.node]
-        hosts = {facts.hostname for facts in there} - {""}
-        sites = {facts.site for facts in there} - {""}
-        pool = self._decisions.get_candidates(ts)
+        used_nodes = [info.node.info for address in addresses if (info := workers.get(address)) and info.node]
+        hosts = {node_info.hostname for node_info in used_nodes} - {""}
+        sites = {node_info.site for node_info in used_nodes} - {""}
+        pool = self._policy.get_candidates(ts)
         if idle_only:
             pool = pool & self._scheduler.idle_task_count
-        confined = uses_process_executor(ts)
-        fitting = {
+        needs_process = uses_process_executor(ts)
+        candidates = {
             ws
             for ws in pool
             if ws.address not in addresses
-            and (not confined or (place := places.get(ws.address)) is None or "process" in place.executors)
+            and (not needs_process or (info := workers.get(ws.address)) is None or "process" in info.executors)
         }
 
         def cost(ws: WorkerState) -> tuple[float, ...]:
-            place = places.get(ws.address)
-            facts = place.node.info if place is not None and place.node is not None else None
-            near = facts is not None and (facts.hostname in hosts, facts.site in sites)
-            busy = len(ws.processing) + (place.duplicate_slots if place is not None else 0) >= ws.nthreads
-            return (*(near or (False, False)), busy, *self._decisions.worker_objective(ts, ws))
+            info = workers.get(ws.address)
+            node_info = info.node.info if info is not None and info.node is not None else None
+            colocated = node_info is not None and (node_info.hostname in hosts, node_info.site in sites)
+            busy = len(ws.processing) + (info.duplicate_slots if info is not None else 0) >= ws.nthreads
+            return (*(colocated or (False, False)), busy, *self._policy.worker_objective(ts, ws))
 
-        return min(self._decisions.sample_workers(fitting), key=cost, default=None)
+        return min(self._policy.sample_workers(candidates), key=cost, default=None)
 
-    # ------------------------------------------------------------ who counts
+    # Promotion and cancellation
 
     def promote(self, ts: TaskState, address: str) -> None:
-        """Make the execution at `address` the official one, and the official one a shadow."""
+        """Swap the roles of the primary attempt and the duplicate at `address`."""
         # A pending steal request refers to the previous primary attempt.
         if (thief := self._stealing.cancel_request(ts)) is not None:
-            place = self._roster.workers.get(thief.address)
-            if place is not None and thief.address not in self.by_key[ts.key]:
-                self._needs.release_at(ts.key, place)
-        old = get_worker(ts)
-        runs = self.by_key[ts.key]
-        run = runs.pop(address)
-        runs[old.address] = get_run_id(ts)
-        task_state.reassign(self._scheduler, ts, self._scheduler.workers[address], run)
-        self._occupy(old.address, 1)
-        self._occupy(address, -1)
+            info = self._registry.workers.get(thief.address)
+            if info is not None and thief.address not in self.by_key[ts.key]:
+                self._constraints.release_at(ts.key, info)
+        previous = get_worker(ts)
+        run_ids = self.by_key[ts.key]
+        run_id = run_ids.pop(address)
+        run_ids[previous.address] = get_run_id(ts)
+        task_state.reassign(self._scheduler, ts, self._scheduler.workers[address], run_id)
+        self._adjust_slots(previous.address, 1)
+        self._adjust_slots(address, -1)
 
     def cancel_duplicates(self, key: Key) -> None:
-        """`key` is not being processed any more: call off what else runs of it."""
+        """Cancel all duplicates of a task that has left the ``processing`` state."""
         ts = self._scheduler.tasks.get(key)
-        end = AttemptOutcome.SUPERSEDED if ts is not None and ts.state == "memory" else AttemptOutcome.CANCELLED
-        for address, run in self.by_key.pop(key, {}).items():
+        outcome = AttemptOutcome.SUPERSEDED if ts is not None and ts.state == "memory" else AttemptOutcome.CANCELLED
+        for address, run_id in self.by_key.pop(key, {}).items():
             if ts is not None:
-                self.history.record_outcome(ts, address, run, end)
-            self._cancel_on_worker(key, address, run)
+                self.history.record_outcome(ts, address, run_id, outcome)
+            self._cancel_on_worker(key, address, run_id)
 
-    def _cancel_on_worker(self, key: Key, address: str, run: int) -> None:
-        """End one execution whose result nobody wants: a capsule at once; a thread's result is dropped."""
-        s = self._scheduler
-        if address not in s.workers:
+    def _cancel_on_worker(self, key: Key, address: str, run_id: int) -> None:
+        """Cancel one attempt. A task process is terminated. A thread runs to completion and its result is dropped."""
+        scheduler = self._scheduler
+        if address not in scheduler.workers:
             return
-        self._cancelled.setdefault(key, {})[address] = run
-        s.worker_send(address, {"op": "free-keys", "keys": [key], "stimulus_id": f"mesh-shadow-{time.time()}"})
-        place = self._roster.workers.get(address)
-        if place is not None:
-            self._needs.release_at(key, place)
-        ts = s.tasks.get(key)
+        self._cancelled.setdefault(key, {})[address] = run_id
+        scheduler.worker_send(
+            address, {"op": "free-keys", "keys": [key], "stimulus_id": f"mesh-duplicate-{time.time()}"}
+        )
+        info = self._registry.workers.get(address)
+        if info is not None:
+            self._constraints.release_at(key, info)
+        ts = scheduler.tasks.get(key)
         if ts is None or uses_process_executor(ts):
-            self._occupy(address, -1)
-            self._freed()
+            self._adjust_slots(address, -1)
+            self._on_slot_freed()
         else:
             self._abandoned_threads[key, address] = metrics.time()
 
     def abandon_primary(self, ts: TaskState, address: str) -> None:
-        """Make another execution official if the one at `address` is, which comes to nothing."""
+        """If the primary attempt runs at `address` and has a duplicate, cancel it and promote the duplicate."""
         if ts.processing_on is not None and ts.processing_on.address == address:
-            self._goes_on(ts.key, address, get_run_id(ts))
+            self._drop_failed(ts.key, address, get_run_id(ts))
 
-    def cancel_duplicate(self, ts: TaskState, address: str, end: AttemptOutcome, why: str) -> None:
-        """End one that is not the official execution."""
-        runs = self.by_key.get(ts.key, {})
-        run = runs.pop(address, None)
-        if run is None:
+    def cancel_duplicate(self, ts: TaskState, address: str, outcome: AttemptOutcome, reason: str) -> None:
+        """Cancel the duplicate at `address` and record its outcome."""
+        run_ids = self.by_key.get(ts.key, {})
+        run_id = run_ids.pop(address, None)
+        if run_id is None:
             return
-        if not runs:
+        if not run_ids:
             del self.by_key[ts.key]
-        self.history.record_outcome(ts, address, run, end, why)
-        self._cancel_on_worker(ts.key, address, run)
+        self.history.record_outcome(ts, address, run_id, outcome, reason)
+        self._cancel_on_worker(ts.key, address, run_id)
 
-    def replace(self, ts: TaskState, why: str) -> bool:
-        """Have a free machine run `ts` in the place of the one that does; return whether there was one."""
-        before = get_worker(ts).address
+    def replace(self, ts: TaskState, reason: str) -> bool:
+        """Restart `ts` on an idle worker and cancel the primary attempt. Return whether a worker was available."""
+        previous_address = get_worker(ts).address
         if not self.add(ts, idle_only=True):
             return False
         self.promote(ts, next(reversed(self.by_key[ts.key])))
-        self.cancel_duplicate(ts, before, AttemptOutcome.LOST, why)
+        self.cancel_duplicate(ts, previous_address, AttemptOutcome.LOST, reason)
         return True
 
     def mark_matched(self, key: Key, address: str) -> None:
-        """Count one execution no more: it has ended, and its result stays where it is."""
-        run = self.by_key.get(key, {}).pop(address, None)
-        if run is not None:
-            self.history.record_outcome(self._scheduler.tasks[key], address, run, AttemptOutcome.MATCHED)
-            self._occupy(address, -1)
+        """Stop tracking a finished duplicate whose result matches the quorum. Its worker keeps the result."""
+        run_id = self.by_key.get(key, {}).pop(address, None)
+        if run_id is not None:
+            self.history.record_outcome(self._scheduler.tasks[key], address, run_id, AttemptOutcome.MATCHED)
+            self._adjust_slots(address, -1)
 
-    def _occupy(self, address: str, slots: int) -> None:
-        place = self._roster.workers.get(address)
-        if place is not None:
-            place.duplicate_slots += slots
-            self._scheduler.check_idle_saturated(place.worker)
+    def _adjust_slots(self, address: str, delta: int) -> None:
+        info = self._registry.workers.get(address)
+        if info is not None:
+            info.duplicate_slots += delta
+            self._scheduler.check_idle_saturated(info.worker)
 
     def before_worker_removal(self, removal: WorkerRemoval) -> None:
-        """A worker is about to go: tasks with a living shadow go on there, and lose no time."""
+        """Promote duplicates of the worker's tasks, so that Dask does not restart those tasks."""
         ws, address = removal.worker, removal.worker.address
         for ts in list(ws.processing) if self.by_key else ():
-            living = [other for other in self.by_key.get(ts.key, ()) if other in self._scheduler.workers]
-            if living:
-                self.promote(ts, min(living, key=self._is_gated))
+            survivors = [other for other in self.by_key.get(ts.key, ()) if other in self._scheduler.workers]
+            if survivors:
+                self.promote(ts, min(survivors, key=self._is_unschedulable))
         tasks = self._scheduler.tasks
-        self.lost_attempts = [(tasks[key], runs.pop(address)) for key, runs in self.by_key.items() if address in runs]
-        self.by_key = {key: runs for key, runs in self.by_key.items() if runs}
-        for runs in self._cancelled.values():
-            runs.pop(address, None)
+        self.lost_attempts = [
+            (tasks[key], run_ids.pop(address)) for key, run_ids in self.by_key.items() if address in run_ids
+        ]
+        self.by_key = {key: run_ids for key, run_ids in self.by_key.items() if run_ids}
+        for run_ids in self._cancelled.values():
+            run_ids.pop(address, None)
 
-    def _is_gated(self, address: str) -> bool:
-        place: WorkerInfo | None = self._roster.workers.get(address)
-        return place is not None and bool(place.unschedulable_reasons)
+    def _is_unschedulable(self, address: str) -> bool:
+        info: WorkerInfo | None = self._registry.workers.get(address)
+        return info is not None and bool(info.unschedulable_reasons)
 
     def prune_cancelled(self) -> None:
-        """Called once a second: see which threads have ended at last, and forget whose last word has come."""
-        s = self._scheduler
-        for (key, address), since in list(self._abandoned_threads.items()):
-            ws, ts = s.workers.get(address), s.tasks.get(key)
+        """Free the slots of cancelled threads that have ended, and drop stale records. Called once per second."""
+        scheduler = self._scheduler
+        for (key, address), cancelled_at in list(self._abandoned_threads.items()):
+            ws, ts = scheduler.workers.get(address), scheduler.tasks.get(key)
             if ws is None:
                 del self._abandoned_threads[key, address]
-            elif ws.last_seen > since and (ts is None or ts not in ws.executing):
+            elif ws.last_seen > cancelled_at and (ts is None or ts not in ws.executing):
                 del self._abandoned_threads[key, address]
-                self._occupy(address, -1)
-                self._freed()
+                self._adjust_slots(address, -1)
+                self._on_slot_freed()
         if self._cancelled:
-            self._cancelled = {key: runs for key, runs in self._cancelled.items() if runs and key in s.tasks}
+            self._cancelled = {
+                key: run_ids for key, run_ids in self._cancelled.items() if run_ids and key in scheduler.tasks
+            }
 
-    # ------------------------------------------------------------ what workers say of executions
+    # Worker messages
 
     def drop_if_cancelled(self, message: WorkerMessage) -> bool:
         """Consume the last report of a cancelled attempt.
@@ -310,34 +313,34 @@ class DuplicateAttempts:
         if self.by_key.get(key) and (ts := self._scheduler.tasks.get(key)) is not None:
             error = message.get("exception_text", "")
             self.history.record_outcome(ts, worker, run_id, AttemptOutcome.ERRED, error, get_compute_span(message))
-        return self._goes_on(key, worker, run_id)
+        return self._drop_failed(key, worker, run_id)
 
     def absorb_reschedule(self, message: WorkerMessage) -> bool:
         """Consume the reschedule request of an attempt if another one still runs."""
         ts, worker = self._scheduler.tasks.get(message["key"]), message.get("worker", "")
         run_id = self.get_run_ids(ts).get(worker) if ts is not None else None
-        return run_id is not None and self._goes_on(message["key"], worker, run_id)
+        return run_id is not None and self._drop_failed(message["key"], worker, run_id)
 
-    def _goes_on(self, key: Key, worker: str, run: int) -> bool:
-        """Drop one execution that came to nothing; return whether another of the same task goes on."""
-        ts, runs = self._scheduler.tasks.get(key), self.by_key.get(key)
-        if ts is None or ts.state != "processing" or not runs:
+    def _drop_failed(self, key: Key, worker: str, run_id: int) -> bool:
+        """Drop a failed attempt if another attempt of the task is running. Return whether it was dropped."""
+        ts, run_ids = self._scheduler.tasks.get(key), self.by_key.get(key)
+        if ts is None or ts.state != "processing" or not run_ids:
             return False
-        if ts.run_id == run:
-            living = [other for other in runs if other in self._scheduler.workers]
-            if not living:
+        if ts.run_id == run_id:
+            survivors = [other for other in run_ids if other in self._scheduler.workers]
+            if not survivors:
                 return False
-            self.promote(ts, min(living, key=self._is_gated))
-        elif runs.get(worker) != run:
+            self.promote(ts, min(survivors, key=self._is_unschedulable))
+        elif run_ids.get(worker) != run_id:
             return False
-        del runs[worker]
-        if not runs:
+        del run_ids[worker]
+        if not run_ids:
             del self.by_key[key]
-        self._cancel_on_worker(key, worker, run)
+        self._cancel_on_worker(key, worker, run_id)
         self.attempt_failed(key, worker)
         return True
 
 
 def uses_process_executor(ts: TaskState) -> bool:
-    """Return whether `ts` runs in a process of its own."""
+    """Return whether `ts` runs in a task process instead of a worker thread."""
     return (ts.annotations or {}).get("executor") == "process"

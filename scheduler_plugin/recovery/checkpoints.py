@@ -1,8 +1,8 @@
-"""Which worker holds which checkpoint of a task: the books, and the few decisions that follow from them.
+"""Tracking, replication and cleanup of task checkpoints.
 
-The scheduler knows nothing of what is in a checkpoint. It hears from workers that they keep one, has another machine
-copy the newest, names both to whoever runs the task next, and says what can go. A task costs nothing here until it asks
-for its checkpoints.
+The scheduler never reads a checkpoint. Workers report the checkpoints they store. The scheduler has the newest one
+copied to a second node, gives the locations to the task's next attempt, and tells workers which ones to retain. A task
+is tracked only after it has looked up its checkpoints.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from dask.typing import Key
 from distributed.comm import Comm
@@ -25,20 +25,30 @@ from computemesh.scheduler_plugin.hooks import Hook
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 from computemesh.security.certificates import get_comm_peer
 
-MOST = 10_000
-"""Tasks whose checkpoints are known; of more, the oldest are let go."""
+MAX_TRACKED_TASKS = 10_000
+"""Above this number of tracked tasks, the checkpoints of the oldest task are discarded."""
 GENERATIONS = 2
-"""Checkpoints of a task that are kept: the newest, and one in case that cannot be read."""
-NOTHING = ("", "", "")
+"""Checkpoints retained per task: the newest, and a fallback in case it is unreadable."""
+
+
+class CheckpointTransfer(NamedTuple):
+    """A checkpoint that is being copied between two worker addresses."""
+
+    name: str
+    target: str
+    source: str
+
+
+NO_TRANSFER = CheckpointTransfer("", "", "")
 
 
 @dataclass(slots=True)
 class CheckpointRecord:
-    """One checkpoint."""
+    """The name and locations of one checkpoint."""
 
     name: str
     holders: set[str]
-    """Addresses of the workers that have it; none where all share one store."""
+    """Addresses of the workers that store it. Empty for a shared store."""
     saved_at: float
     """Monotonic seconds."""
 
@@ -49,278 +59,282 @@ class TrackedCheckpoints:
 
     key: Key
     ts: TaskState
-    """Dask's own; a task that is sent anew under the same key is another one, with other code or arguments."""
+    """Compared by identity, because a task resubmitted under the same key may have different code or arguments."""
     token: str
-    """The word under which workers keep them. Nobody can guess it, so that no other task comes by them."""
+    """Random ID under which workers store the checkpoints. Other tasks cannot guess it."""
     runner: str = ""
     """Address of the worker that runs the task, or ran it last."""
     records: list[CheckpointRecord] = field(default_factory=list)
     """Newest first."""
-    transfer: tuple[str, str, str] = NOTHING
-    """The name of one that is being copied, to which worker, and from which."""
+    transfer: CheckpointTransfer = NO_TRANSFER
     failed_targets: set[str] = field(default_factory=set)
-    """Workers that could not take a copy."""
+    """Workers that failed to store a replica."""
     retained_by_worker: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    """By address, what each worker was last told to keep."""
+    """The checkpoint names that each worker was last told to retain, by address."""
     shared: bool = False
     sequence: int = 0
-    """How often workers were told what to keep: what is overtaken on the way is void."""
+    """Number of the last retention message. Workers use it to ignore outdated messages."""
     interrupted_at: float = 0.0
-    """When its runner was lost, in monotonic seconds."""
+    """Monotonic time at which the last attempt failed."""
 
 
-def select_retained(saved: Sequence[CheckpointRecord], runner: str, copying: str) -> tuple[str, ...]:
-    """Return the names of the checkpoints that are still of use, newest first.
+def select_retained(records: Sequence[CheckpointRecord], runner: str, in_transfer: str) -> tuple[str, ...]:
+    """Return the names of the checkpoints to retain, newest first.
 
-    Beside the newest ones those are the newest on other machines than the runner's: a network that is slower than the
-    task copies only some, and these are all that a lost node leaves.
+    These are the newest ones overall, the newest ones on workers other than `runner`, and the one being copied.
+    On a slow network, replicas lag behind, but only they survive the loss of the task's node.
     """
-    elsewhere = [each for each in saved if each.holders - {runner}]
-    wanted = {each.name for each in (*saved[:GENERATIONS], *elsewhere[:GENERATIONS])}
-    return tuple(each.name for each in saved if each.name in wanted or each.name == copying)
+    replicated = [record for record in records if record.holders - {runner}]
+    retained = {record.name for record in (*records[:GENERATIONS], *replicated[:GENERATIONS])}
+    return tuple(record.name for record in records if record.name in retained or record.name == in_transfer)
 
 
 def authenticate_worker(scheduler: Scheduler, comm: Comm, worker: str) -> WorkerState | None:
-    """Return the worker at an address if it is the one that speaks; where there are no certificates, believe it."""
+    """Return the worker at address `worker`, or None if the certificate of `comm` belongs to another peer."""
     ws = scheduler.workers.get(worker)
     peer = get_comm_peer(comm)
     return ws if ws is not None and (peer is None or str(ws.name) == peer.name) else None
 
 
 class CheckpointTracker:
-    """The books of one scheduler.
+    """Tracks the locations of checkpoints, and directs their replication and deletion.
 
-    `sampled` returns the workers of a pool that a decision looks at, `shadows` the addresses of those that run a task
-    beside its official execution and may go on from the same checkpoints.
+    `get_duplicates` returns the addresses of the duplicate attempts that may use a task's checkpoints. For
+    `record_resume`, see `RecoverySubsystem.record_resume`.
     """
 
     def __init__(
         self,
         adapter: SchedulerAdapter,
-        roster: WorkerRegistry,
-        sampled: Callable[[Collection[WorkerState]], Collection[WorkerState]],
-        shadows: Callable[[Key], Iterable[str]],
+        registry: WorkerRegistry,
+        sample_workers: Callable[[Collection[WorkerState]], Collection[WorkerState]],
+        get_duplicates: Callable[[Key], Iterable[str]],
         report: Callable[[str, str, str, dict[str, Any]], None],
-        resumed: Callable[[Key, str, float, float], float],
+        record_resume: Callable[[Key, str, float, float], float],
     ) -> None:
-        self._scheduler, self._roster, self._sampled = adapter.scheduler, roster, sampled
-        self._shadows, self._report = shadows, report
+        self._scheduler, self._registry, self._sample_workers = adapter.scheduler, registry, sample_workers
+        self._get_duplicates, self._report = get_duplicates, report
         self.by_key: dict[Key, TrackedCheckpoints] = {}
-        """By key, only tasks that have asked."""
-        self._record_resume = resumed
-        """Told of each task that goes on: where, from when its checkpoint is (seconds since the epoch), and how long
-        before the task was given up that was. Returns the time lost."""
+        self._record_resume = record_resume
         self.checkpoint_replicated: Hook[Key] = Hook()
-        """Told of each task whose newest checkpoint outlives its machine."""
+        """Called when a checkpoint of a task is stored outside the task's node."""
         self._unreplicated: set[Key] = set()
-        """Tasks whose newest checkpoint nobody else could take."""
+        """Tasks whose newest checkpoint has no replica because no worker was available."""
         adapter.add_handlers({"mesh_checkpoints": self.handle_lookup, "mesh_checkpoint_told": self.handle_status})
 
-    # ------------------------------------------------------------ what workers ask and tell
+    # RPC handlers
 
     async def handle_lookup(self, comm: Comm, worker: str, key: Key) -> dict[str, Any]:
-        """Answer a worker that runs `key`: the word for its checkpoints, and those that there are, with holders.
+        """Return the task's token and its checkpoints with their holders.
 
-        Empty for anybody else.
+        The response is empty unless the calling worker runs the task.
         """
         key = tuple(key) if isinstance(key, list) else key
         ts = self._scheduler.tasks.get(key)
         ws = authenticate_worker(self._scheduler, comm, worker)
-        if ts is None or ws is None or (ts.processing_on is not ws and worker not in self._shadows(key)):
+        if ts is None or ws is None or (ts.processing_on is not ws and worker not in self._get_duplicates(key)):
             return {}
-        book = self.by_key.get(key)
-        if book is None or book.ts is not ts:
+        tracked = self.by_key.get(key)
+        if tracked is None or tracked.ts is not ts:
             self.discard(key)
-            book = self.by_key[key] = TrackedCheckpoints(key, ts, secrets.token_hex(16))
-            if len(self.by_key) > MOST:
+            tracked = self.by_key[key] = TrackedCheckpoints(key, ts, secrets.token_hex(16))
+            if len(self.by_key) > MAX_TRACKED_TASKS:
                 self.discard(next(iter(self.by_key)))
         if ts.processing_on is ws:
-            book.runner = worker
-            book.failed_targets.clear()
-        # Its own copy first: the task may have come to where one lies.
-        found = [[each.name, sorted(each.holders, key=lambda holder: holder != worker)] for each in book.records]
-        return {"task": book.token, "kept": [[name, holders or [""]] for name, holders in found]}
+            tracked.runner = worker
+            tracked.failed_targets.clear()
+        # List the caller first, so that it prefers a local replica.
+        locations = [
+            [record.name, sorted(record.holders, key=lambda holder: holder != worker)] for record in tracked.records
+        ]
+        return {"task": tracked.token, "kept": [[name, holders or [""]] for name, holders in locations]}
 
     async def handle_status(
         self, comm: Comm, worker: str, what: str, key: Key, task: str, name: str, shared: bool = False
     ) -> dict[str, Any] | None:
-        """Note what became of a checkpoint at a worker.
+        """Record that a worker has stored a checkpoint, failed to copy it, or resumed from it.
 
-        ``kept``: it is there. ``missing``: it was to be copied, and was not where it should be. ``unable``: it cannot
-        be copied there. ``goes-on``: its task goes on from it.
-
-        Returns:
-            What that worker is to ``keep`` of the task, in names: none once the task has ended. None: as it is.
+        Return the names that the worker must retain, or None for no change. The list is empty if the task has ended.
         """
-        book = self.by_key.get(tuple(key) if isinstance(key, list) else key)
+        tracked = self.by_key.get(tuple(key) if isinstance(key, list) else key)
         if authenticate_worker(self._scheduler, comm, worker) is None:
             return None
-        if book is None or book.token != task:
+        if tracked is None or tracked.token != task:
             return {"keep": [], "order": FINAL_SEQUENCE_NUMBER}
-        book.shared = shared
-        if book.ts.processing_on is not None:
-            # A shadow may have taken the place of the one that began.
-            book.runner = book.ts.processing_on.address
+        tracked.shared = shared
+        if tracked.ts.processing_on is not None:
+            # A duplicate may have been promoted since the lookup.
+            tracked.runner = tracked.ts.processing_on.address
         if what == "goes-on":
-            self._say_that_it_goes_on(book, worker, name)
+            self._report_resume(tracked, worker, name)
             return None
         if what in ("missing", "unable"):
-            self._not_copied(book, worker, what)
-        elif not self._kept(book, worker, name) and shared:
-            # It is behind the times, and could remove what the task's new worker is just writing.
+            self._record_transfer_failure(tracked, worker, what)
+        elif not self._record_stored(tracked, worker, name) and shared:
+            # An outdated worker must not clean up: it could delete a checkpoint that its successor is writing.
             return None
-        keep = select_retained(book.records, book.runner, book.transfer[0])
-        book.records = [each for each in book.records if each.name in keep]
-        book.retained_by_worker[worker] = keep
-        book.sequence += 1
-        answer = {"keep": list(keep), "order": book.sequence}
-        self._arrange(book, keep)
-        if what == "kept" and (shared or worker != book.runner):
-            self.checkpoint_replicated(book.key)
-        return answer
+        retained = select_retained(tracked.records, tracked.runner, tracked.transfer.name)
+        tracked.records = [record for record in tracked.records if record.name in retained]
+        tracked.retained_by_worker[worker] = retained
+        tracked.sequence += 1
+        response = {"keep": list(retained), "order": tracked.sequence}
+        self._reconcile(tracked, retained)
+        if what == "kept" and (shared or worker != tracked.runner):
+            self.checkpoint_replicated(tracked.key)
+        return response
 
-    def _kept(self, book: TrackedCheckpoints, worker: str, name: str) -> bool:
-        """Note a checkpoint; return False for a new one of a worker that does not run the task any more."""
-        if book.transfer[:2] == (name, worker):
-            book.transfer = NOTHING
-        known = next((each for each in book.records if each.name == name), None)
-        if known is None:
-            if worker != book.runner:
+    def _record_stored(self, tracked: TrackedCheckpoints, worker: str, name: str) -> bool:
+        """Record a stored checkpoint. Return False if it is new and the worker no longer runs the task."""
+        if tracked.transfer.name == name and tracked.transfer.target == worker:
+            tracked.transfer = NO_TRANSFER
+        checkpoint = next((record for record in tracked.records if record.name == name), None)
+        if checkpoint is None:
+            if worker != tracked.runner:
                 return False
-            known = CheckpointRecord(name, set(), time.monotonic())
-            book.records.insert(0, known)
-            task_state.annotate(book.ts, {HAS_CHECKPOINT_ANNOTATION: True})
-        if not book.shared:
-            known.holders.add(worker)
+            checkpoint = CheckpointRecord(name, set(), time.monotonic())
+            tracked.records.insert(0, checkpoint)
+            task_state.annotate(tracked.ts, {HAS_CHECKPOINT_ANNOTATION: True})
+        if not tracked.shared:
+            checkpoint.holders.add(worker)
         return True
 
-    def _not_copied(self, book: TrackedCheckpoints, worker: str, what: str) -> None:
-        name, to, source = book.transfer
-        if to != worker:
+    def _record_transfer_failure(self, tracked: TrackedCheckpoints, worker: str, what: str) -> None:
+        name, target, source = tracked.transfer
+        if target != worker:
             return
-        book.transfer = NOTHING
+        tracked.transfer = NO_TRANSFER
         if what == "unable":
-            book.failed_targets.add(worker)
+            tracked.failed_targets.add(worker)
             return
-        for each in book.records:
-            if each.name == name:
-                each.holders.discard(source)
-        book.records = [each for each in book.records if each.holders]
+        for record in tracked.records:
+            if record.name == name:
+                record.holders.discard(source)
+        tracked.records = [record for record in tracked.records if record.holders]
 
-    def _say_that_it_goes_on(self, book: TrackedCheckpoints, worker: str, name: str) -> None:
-        since = next((each.saved_at for each in book.records if each.name == name), book.interrupted_at)
-        saved = time.time() - (time.monotonic() - since)
-        lost = self._record_resume(
-            book.key, worker, saved, max(0.0, book.interrupted_at - since) if book.interrupted_at else 0.0
+    def _report_resume(self, tracked: TrackedCheckpoints, worker: str, name: str) -> None:
+        saved_at = next((record.saved_at for record in tracked.records if record.name == name), tracked.interrupted_at)
+        saved_unix_time = time.time() - (time.monotonic() - saved_at)
+        time_lost = self._record_resume(
+            tracked.key,
+            worker,
+            saved_unix_time,
+            max(0.0, tracked.interrupted_at - saved_at) if tracked.interrupted_at else 0.0,
         )
         node = str(self._scheduler.workers[worker].name)
-        text = f"{book.key} goes on from its last checkpoint on {node}; {lost:.1f} s of its work are lost"
-        self._report("checkpoint-restored", text, node, {"key": str(book.key), "lost_seconds": round(lost, 3)})
+        text = f"{tracked.key} resumed from its last checkpoint on {node}; {time_lost:.1f} s of work lost"
+        self._report("checkpoint-restored", text, node, {"key": str(tracked.key), "lost_seconds": round(time_lost, 3)})
 
-    # ------------------------------------------------------------ what follows
+    # Replication and cleanup
 
-    def _arrange(self, book: TrackedCheckpoints, keep: tuple[str, ...]) -> None:
-        """Have the newest on two machines, and what is of no more use removed."""
-        self._unreplicated.discard(book.key)
-        newest = book.records[0] if book.records and not book.shared else None
-        if newest is not None and len(newest.holders) == 1 and not book.transfer[1]:
-            buddy = self._buddy(book, newest.holders)
-            if buddy:
+    def _reconcile(self, tracked: TrackedCheckpoints, retained: tuple[str, ...]) -> None:
+        """Replicate the newest checkpoint to a second worker, and have obsolete checkpoints deleted."""
+        self._unreplicated.discard(tracked.key)
+        newest = tracked.records[0] if tracked.records and not tracked.shared else None
+        if newest is not None and len(newest.holders) == 1 and not tracked.transfer.target:
+            target = self._choose_target(tracked, newest.holders)
+            if target:
                 source = next(iter(newest.holders))
-                book.transfer = (newest.name, buddy, source)
-                book.retained_by_worker[buddy] = keep
-                self._tell(book, buddy, keep, copy=newest.name, source=source)
+                tracked.transfer = CheckpointTransfer(newest.name, target, source)
+                tracked.retained_by_worker[target] = retained
+                self._send(tracked, target, retained, copy=newest.name, source=source)
             else:
-                self._unreplicated.add(book.key)
-        for address, told in list(book.retained_by_worker.items()):
-            if told != keep and not book.shared:
-                book.retained_by_worker[address] = keep
-                self._tell(book, address, keep)
+                self._unreplicated.add(tracked.key)
+        for address, last_sent in list(tracked.retained_by_worker.items()):
+            if last_sent != retained and not tracked.shared:
+                tracked.retained_by_worker[address] = retained
+                self._send(tracked, address, retained)
 
     def retry_replication(self) -> None:
-        """Called once a second: have copied what nobody could take before."""
+        """Retry checkpoints for which no replica target was available. Called once per second."""
         for key in list(self._unreplicated):
-            book = self.by_key.get(key)
-            if book is None:
+            tracked = self.by_key.get(key)
+            if tracked is None:
                 self._unreplicated.discard(key)
             else:
-                self._arrange(book, select_retained(book.records, book.runner, book.transfer[0]))
+                self._reconcile(tracked, select_retained(tracked.records, tracked.runner, tracked.transfer.name))
 
-    def _buddy(self, book: TrackedCheckpoints, holders: set[str]) -> str:
-        """Return the worker that is to have a copy: who has the last one, else one on another machine with room."""
-        runner = self._scheduler.workers.get(book.runner)
-        places = self._roster.workers
-        known = {ws for address in book.retained_by_worker if (ws := self._scheduler.workers.get(address))}
-        able = {
+    def _choose_target(self, tracked: TrackedCheckpoints, holders: set[str]) -> str:
+        """Return the address for a replica, if any. Prefer another host, then a previous holder, then low usage."""
+        runner = self._scheduler.workers.get(tracked.runner)
+        workers = self._registry.workers
+        previous_holders = {
+            ws for address in tracked.retained_by_worker if (ws := self._scheduler.workers.get(address))
+        }
+        candidates = {
             ws
-            for ws in {*self._sampled(self._scheduler.running), *(known & self._scheduler.running)}
+            for ws in {*self._sample_workers(self._scheduler.running), *(previous_holders & self._scheduler.running)}
             if ws is not runner
             and ws.address not in holders
             and EXTENSION in ws.metrics
-            and ws.address not in book.failed_targets
-            and (ws.address not in places or not places[ws.address].unschedulable_reasons)
+            and ws.address not in tracked.failed_targets
+            and (ws.address not in workers or not workers[ws.address].unschedulable_reasons)
         }
-        if not able:
+        if not candidates:
             return ""
         host = runner.host if runner is not None else ""
         best = min(
-            able, key=lambda ws: (ws.host == host, ws.address not in book.retained_by_worker, _bytes_at(ws), ws.address)
+            candidates,
+            key=lambda ws: (
+                ws.host == host,
+                ws.address not in tracked.retained_by_worker,
+                _get_stored_bytes(ws),
+                ws.address,
+            ),
         )
-        address: str = best.address
-        return address
+        return best.address
 
-    def _tell(self, book: TrackedCheckpoints, worker: str, keep: Sequence[str], **further: Any) -> None:
+    def _send(self, tracked: TrackedCheckpoints, worker: str, retained: Sequence[str], **fields: object) -> None:
         if worker in self._scheduler.workers:
-            book.sequence += 1
-            about = {"key": book.key, "task": book.token, "keep": list(keep), "order": book.sequence}
-            self._scheduler.worker_send(worker, {"op": CHECKPOINT_OP, **about, **further})
+            tracked.sequence += 1
+            message = {"key": tracked.key, "task": tracked.token, "keep": list(retained), "order": tracked.sequence}
+            self._scheduler.worker_send(worker, {"op": CHECKPOINT_OP, **message, **fields})
 
     def discard(self, key: Key) -> None:
-        """The task has its result, or nobody wants it: its checkpoints go."""
-        book = self.by_key.pop(key, None)
-        if book is None:
+        """Delete the checkpoints of a finished or released task."""
+        tracked = self.by_key.pop(key, None)
+        if tracked is None:
             return
-        holders = {address for address in book.retained_by_worker if address in self._scheduler.workers}
-        if book.shared and not holders:
-            # Whoever kept them has gone; anybody can remove them from a shared store.
+        holders = {address for address in tracked.retained_by_worker if address in self._scheduler.workers}
+        if tracked.shared and not holders:
+            # The workers that wrote them have left, but any worker can delete from a shared store.
             holders = {ws.address for ws in self._scheduler.running if EXTENSION in ws.metrics}
-        for address in sorted(holders)[: 1 if book.shared else None]:
-            self._tell(book, address, (), order=FINAL_SEQUENCE_NUMBER)
+        for address in sorted(holders)[: 1 if tracked.shared else None]:
+            self._send(tracked, address, (), order=FINAL_SEQUENCE_NUMBER)
 
     def record_interruption(self, key: Key) -> None:
-        """The task has raised, and runs again."""
-        book = self.by_key.get(key)
-        if book is not None:
-            book.interrupted_at = time.monotonic()
+        """Record the time at which a task failed before a retry."""
+        tracked = self.by_key.get(key)
+        if tracked is not None:
+            tracked.interrupted_at = time.monotonic()
 
     def on_worker_removed(self, address: str) -> None:
-        """A worker has gone, with all that it kept."""
-        for book in self.by_key.values():
-            if book.runner == address:
-                book.interrupted_at = time.monotonic()
-            if book.retained_by_worker.pop(address, None) is None and book.transfer[1] != address:
+        """Forget the worker's checkpoints and replace the lost replicas."""
+        for tracked in self.by_key.values():
+            if tracked.runner == address:
+                tracked.interrupted_at = time.monotonic()
+            if tracked.retained_by_worker.pop(address, None) is None and tracked.transfer.target != address:
                 continue
-            if book.transfer[1] == address or book.runner == address:
-                book.transfer = NOTHING
-            for each in book.records:
-                each.holders.discard(address)
-            if not book.shared:
-                book.records = [each for each in book.records if each.holders]
-            # Also where it was the runner: the task may wait for long, and the one machine left may go too.
-            self._arrange(book, select_retained(book.records, book.runner, book.transfer[0]))
+            if tracked.transfer.target == address or tracked.runner == address:
+                tracked.transfer = NO_TRANSFER
+            for record in tracked.records:
+                record.holders.discard(address)
+            if not tracked.shared:
+                tracked.records = [record for record in tracked.records if record.holders]
+            # Replicate even if the task is no longer running. The last holder may leave before it restarts.
+            self._reconcile(tracked, select_retained(tracked.records, tracked.runner, tracked.transfer.name))
 
 
-def _bytes_at(ws: WorkerState) -> int:
+def _get_stored_bytes(ws: WorkerState) -> int:
     return int(ws.metrics.get(EXTENSION, {}).get("bytes", 0))
 
 
 def get_progress(ws: WorkerState, ts: TaskState) -> Sequence[Any]:
-    """Return how far a task says that it is on a worker: done, total and a note; empty when it says nothing."""
-    told: Sequence[Any] = ws.metrics.get(EXTENSION, {}).get("progress", {}).get(str(ts.key)) or ()
-    return told
+    """Return the (done, total, note) that a task has reported on `ws`, or an empty sequence."""
+    progress: Sequence[Any] = ws.metrics.get(EXTENSION, {}).get("progress", {}).get(str(ts.key)) or ()
+    return progress
 
 
 def describe_progress(ts: TaskState | None) -> str:
-    """Return how far a running task says that it is, in words; empty when it says nothing."""
-    told = get_progress(ts.processing_on, ts) if ts is not None and ts.processing_on is not None else ()
-    return format_progress(*told) if told else ""
+    """Format the progress of a running task. Return an empty string if it has reported none."""
+    progress = get_progress(ts.processing_on, ts) if ts is not None and ts.processing_on is not None else ()
+    return format_progress(*progress) if progress else ""

@@ -1,7 +1,7 @@
-"""Two workers that cannot reach one another, though both reach the scheduler: Dask's would try for ever.
+"""Handling of network partitions between workers that can both reach the scheduler.
 
-A worker that cannot fetch a result from who has it asks the scheduler again where it is, and hears the same. Most often
-it has just moved, and is there a moment later. If not, the tasks that wait for it go to where they can have it.
+A Dask worker that cannot fetch a dependency asks the scheduler for its location and retries forever. Usually the data
+has only moved and arrives shortly afterward. If it does not, the dependent tasks are moved to another worker.
 """
 
 from __future__ import annotations
@@ -16,34 +16,38 @@ from computemesh.scheduler_plugin.compat.task_state import get_priority
 from computemesh.scheduler_plugin.workers.drain import NodeDrainer
 from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
-PATIENCE = 2.0
-"""Seconds that a result may take to come after its worker has asked where it is."""
-MISSING = "find-missing"
-"""What Dask's worker calls the question; it asks too while those who have a result are merely busy."""
+FETCH_TIMEOUT = 2.0
+"""Seconds that a dependency may take to arrive after a worker has asked for its location."""
+MISSING_STIMULUS_PREFIX = "find-missing"
+"""Identifies requests for missing data. Workers also ask for locations when the holders are only busy."""
 
 
 class PartitionHandler:
-    """Moves tasks whose worker cannot have what they need, on one scheduler."""
+    """Moves tasks away from workers that cannot fetch their dependencies."""
 
-    def __init__(self, scheduler: Scheduler, roster: WorkerRegistry, draining: NodeDrainer) -> None:
-        self._scheduler, self._roster, self._draining = scheduler, roster, draining
+    def __init__(self, scheduler: Scheduler, registry: WorkerRegistry, drainer: NodeDrainer) -> None:
+        self._scheduler, self._registry, self._drainer = scheduler, registry, drainer
         self.pending_fetches: set[tuple[str, Key]] = set()
-        """Workers with the results that they asked for a moment ago."""
+        """The (worker address, dependency) pairs whose timeout is running."""
 
     def on_who_has_request(self, keys: Iterable[Key], worker: str, stimulus_id: str) -> None:
-        """A worker asks where results are."""
-        if self._roster.has_nodes and stimulus_id.startswith(MISSING):
-            new = {(worker, key) for key in keys} - self.pending_fetches
-            if new:
-                self.pending_fetches |= new
-                asyncio.get_running_loop().call_later(PATIENCE, self._look, worker, new)
+        """Start the timeout for dependencies that a worker reports as missing."""
+        if self._registry.has_nodes and stimulus_id.startswith(MISSING_STIMULUS_PREFIX):
+            fetches = {(worker, key) for key in keys} - self.pending_fetches
+            if fetches:
+                self.pending_fetches |= fetches
+                asyncio.get_running_loop().call_later(FETCH_TIMEOUT, self._on_timeout, worker, fetches)
 
-    def _look(self, worker: str, asked: set[tuple[str, Key]]) -> None:
-        self.pending_fetches -= asked
-        place, tasks = self._roster.workers.get(worker), self._scheduler.tasks
-        if place is None:
+    def _on_timeout(self, worker: str, fetches: set[tuple[str, Key]]) -> None:
+        self.pending_fetches -= fetches
+        info, tasks = self._registry.workers.get(worker), self._scheduler.tasks
+        if info is None:
             return
-        ws = place.worker
-        missed = [ts for _, key in asked if (ts := tasks.get(key)) is not None and ts.who_has and ws not in ts.who_has]
-        waiting = {each for ts in missed for each in ts.dependents if each.processing_on is ws} - set(ws.executing)
-        self._draining.move(place, sorted(waiting, key=get_priority))
+        ws = info.worker
+        missing = [
+            ts for _, key in fetches if (ts := tasks.get(key)) is not None and ts.who_has and ws not in ts.who_has
+        ]
+        waiting = {dependent for ts in missing for dependent in ts.dependents if dependent.processing_on is ws} - set(
+            ws.executing
+        )
+        self._drainer.move(info, sorted(waiting, key=get_priority))

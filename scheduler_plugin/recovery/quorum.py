@@ -1,8 +1,8 @@
-"""Quorum: a result counts once as many machines as asked have come to the same one (after BOINC's validator).
+"""Quorum validation: a result is accepted once enough nodes agree on it, as in BOINC.
 
-The results stay where they are. Each worker says a digest of its own; the scheduler compares digests and never reads a
-result. Where the user has a function by which results agree, a node asks it about those whose digests differ
-(`agreeing`). A machine that disagrees is reported, and its result dropped.
+Results stay on the workers, and the scheduler compares only their digests. If digests differ and the task has an
+``agree=`` function, a worker calls that function on the results. A node that disagrees with the quorum is reported and
+its result is dropped.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from dask.typing import Key
 from distributed.scheduler import Scheduler, TaskState
@@ -32,267 +31,277 @@ from computemesh.scheduler_plugin.workers.registry import WorkerRegistry
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
-# Has results compared by a user's function (``agree=``), on a node that has one of them: the scheduler reads none.
-
-
-COMPARING_SECONDS = 120.0
-"""How long one comparison may take, the copying of a result included."""
+COMPARE_TIMEOUT = 120.0
+"""Seconds allowed for one comparison, including the transfer of a result."""
+DIGEST_TIMEOUT = 60.0
+"""Seconds allowed for computing a digest."""
+MAX_EXTRA_ATTEMPTS = 3
+"""Maximum number of additional attempts if results disagree."""
+NO_DIGEST_PREFIX = "unavailable: "
+"""Prefix of the placeholder for a digest that a worker failed to provide."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaResult:
-    """One machine's."""
+    """The result of one attempt."""
 
     worker: str
-    """Its address."""
+    """Address of the worker that holds the result."""
     size: int
     """Bytes."""
     group: str = ""
-    """The results that agree have the same; empty while it is in none."""
+    """ID shared by results that agree. Empty until the result has been compared."""
 
 
 class ResultComparator:
-    """Compares results on one scheduler. At most `largest` bytes are copied for it."""
+    """Runs ``agree=`` functions on workers. Results larger than `max_size` bytes are never transferred."""
 
-    def __init__(self, scheduler: Scheduler, largest: int) -> None:
-        self._scheduler, self._largest = scheduler, largest
+    def __init__(self, scheduler: Scheduler, max_size: int) -> None:
+        self._scheduler, self._max_size = scheduler, max_size
 
-    async def group_of(
+    async def find_group(
         self, key: Key, new: ReplicaResult, others: Iterable[ReplicaResult], agree: Comparator | SerializedComparator
     ) -> str | None:
-        """Return the group of the first of `others` that agrees with `new`; empty: none does; None: nobody could tell.
+        """Return the group of the first result in `others` that agrees with `new`.
 
-        Raises:
-            QuorumError: the function cannot compare such results, or they are too large to be copied.
+        Return an empty string if all of them disagree, or None if a comparison was inconclusive.
+
+        Raises
+        ------
+        QuorumError
+            If `agree` fails, or the results are too large to transfer.
         """
         name, function = serialize_comparator(agree)
-        apart, unsure = set[str](), False
+        mismatched_groups, inconclusive = set[str](), False
         for other in others:
-            if other.group in apart:
+            if other.group in mismatched_groups:
                 continue
-            said = await self._compared(key, new, other, name, function)
-            if said:
+            matches = await self._compare(key, new, other, name, function)
+            if matches:
                 return other.group
-            if said is None:
-                unsure = True
+            if matches is None:
+                inconclusive = True
             else:
-                apart.add(other.group)
-        return None if unsure else ""
+                mismatched_groups.add(other.group)
+        return None if inconclusive else ""
 
-    async def _compared(
-        self, key: Key, one: ReplicaResult, other: ReplicaResult, name: str, function: bytes
+    async def _compare(
+        self, key: Key, new: ReplicaResult, other: ReplicaResult, name: str, function: bytes
     ) -> bool | None:
-        """Return whether two results agree; None when neither machine could have the other's."""
-        small, large = sorted((one, other), key=lambda result: result.size)
-        if small.size > self._largest:
+        """Return whether two results agree, or None if neither worker could compare them."""
+        small, large = sorted((new, other), key=lambda result: result.size)
+        if small.size > self._max_size:
             raise QuorumError(
-                f"agree={name} would need a copy of {format_size(small.size)} to compare what {key} came to, "
-                f"and at most {format_size(self._largest)} are copied for that "
-                "(computemesh.quorum.max-compare-size): return something smaller, or leave agree out, "
-                " which compares without copying"
+                f"Comparing the results of {key} with agree={name} requires transferring {format_size(small.size)}, "
+                f"but the limit is {format_size(self._max_size)} (computemesh.quorum.max-compare-size). "
+                "Return a smaller result, or omit agree= to compare digests without a transfer."
             )
-        # The smaller one travels; where it cannot, the other.
-        for there, source in ((large, small), (small, large)):
-            if source.size > self._largest:
+        # Try to transfer the smaller result first.
+        for target, source in ((large, small), (small, large)):
+            if source.size > self._max_size:
                 continue
             try:
-                async with asyncio.timeout(COMPARING_SECONDS + 5):
-                    rpc = self._scheduler.rpc(there.worker)
-                    answer = await rpc.mesh_agree(
-                        key=key, other=source.worker, function=function, seconds=COMPARING_SECONDS
+                async with asyncio.timeout(COMPARE_TIMEOUT + 5):
+                    rpc = self._scheduler.rpc(target.worker)
+                    response = await rpc.mesh_agree(
+                        key=key, other=source.worker, function=function, seconds=COMPARE_TIMEOUT
                     )
-            except Exception as failure:  # of the network, or of a worker that cannot say: the other is asked
-                logger.info("%s could not be compared at %s: %r", key, there.worker, failure)
+            except Exception as failure:  # After a network or worker error, try the other direction.
+                logger.info("Cannot compare the results of %s on %s: %r", key, target.worker, failure)
                 continue
-            answer = answer or {}  # of a worker that does not know the question
-            if error := answer.get("error"):
+            response = response or {}  # A worker without this handler returns None.
+            if error := response.get("error"):
                 raise QuorumError(
-                    f"agree={name} cannot compare what {key} came to: {error}. It is called with two results, and "
-                    "returns True or False"
+                    f"agree={name} cannot compare the results of {key}: {error}. "
+                    "The function must accept two results and return True or False."
                 )
-            if "agree" in answer:
-                return bool(answer["agree"])
+            if "agree" in response:
+                return bool(response["agree"])
         return None
-
-
-FURTHER = 3
-"""How many executions beyond the quorum a task may take until its results agree."""
-UNREAD = "none: "
-"""How the digest of a result begins that its worker could not tell."""
-ASKING_SECONDS = 60.0
-"""How long a worker may take to read its result through."""
 
 
 @dataclass(frozen=True, slots=True)
 class QuorumDecision:
-    """What follows from the digests so far: the `agreed` one; or else whether `more` executions are needed."""
+    """The digest that reached the quorum, or else whether another attempt is needed."""
 
     agreed: str = ""
     needs_attempt: bool = False
 
 
 def decide_quorum(digests: Mapping[str, str], quorum: int, running: int) -> QuorumDecision:
-    """Judge the digests by machine, an empty one being still asked for, while `running` executions go on."""
-    known = Counter(digest for digest in digests.values() if digest)
-    if known:
-        digest, count = known.most_common(1)[0]
+    """Evaluate the digests by worker. An empty digest is pending. `running` counts the unfinished attempts."""
+    counts = Counter(digest for digest in digests.values() if digest)
+    if counts:
+        digest, count = counts.most_common(1)[0]
         if count >= quorum:
             return QuorumDecision(agreed=digest)
-    most = max(known.values(), default=0)
-    coming = running + sum(not digest for digest in digests.values())
-    return QuorumDecision(needs_attempt=most + coming < quorum)
+    top_count = max(counts.values(), default=0)
+    pending = running + sum(not digest for digest in digests.values())
+    return QuorumDecision(needs_attempt=top_count + pending < quorum)
 
 
 @dataclass(slots=True)
 class _Vote:
-    message: dict[str, Any]
+    message: WorkerMessage
     group: str = ""
-    """Of the first result that agrees with this one; empty while that is being found out."""
+    """Digest of the first result that agrees with this one. Empty until the comparison is complete."""
     own_digest: str = ""
-    """Its own digest."""
     inconclusive: bool = False
-    """Whether nobody could compare it with another."""
+    """Whether the result could not be compared."""
 
 
 class QuorumValidator:
-    """Holds results back until enough machines agree."""
+    """Delays ``task-finished`` messages until enough nodes agree on the result."""
 
     def __init__(
         self,
         adapter: SchedulerAdapter,
-        roster: WorkerRegistry,
-        needs: ConstraintIndex,
-        shadows: DuplicateAttempts,
-        replication: SpeculationPolicy,
-        agreeing: ResultComparator,
+        registry: WorkerRegistry,
+        constraints: ConstraintIndex,
+        duplicates: DuplicateAttempts,
+        speculation: SpeculationPolicy,
+        comparator: ResultComparator,
         report: EventReporter,
     ) -> None:
-        self._scheduler, self._roster, self._needs = adapter.scheduler, roster, needs
-        self._shadows, self._replication, self._report = shadows, replication, report
-        self._agreeing = agreeing
-        self._turns: dict[Key, asyncio.Lock] = {}
-        """By key: results are compared by functions one after another, so that each meets all before it."""
+        self._scheduler, self._registry, self._constraints = adapter.scheduler, registry, constraints
+        self._duplicates, self._speculation, self._report = duplicates, speculation, report
+        self._comparator = comparator
+        self._locks: dict[Key, asyncio.Lock] = {}
+        """Serializes the comparisons of each task, so that every result is compared with all earlier ones."""
         self._votes: dict[Key, dict[str, _Vote]] = {}
         """By key and worker address."""
-        self._asking: set[asyncio.Task[None]] = set()
+        self._vote_tasks: set[asyncio.Task[None]] = set()
         self._finish_task = adapter.original.handle_task_finished
 
     def on_transition(self, key: Key, start: str) -> None:
         """Discard the votes of a task that is no longer processing."""
         if start == "processing":
             self._votes.pop(key, None)
-            self._turns.pop(key, None)
+            self._locks.pop(key, None)
 
     def hold_result(self, message: WorkerMessage) -> bool:
         """Consume a ``task-finished`` message whose result needs a quorum, and request the result's digest."""
-        need = self._needs.by_key.get(message["key"]) if self._needs.by_key else None
-        if not isinstance(need, ConstraintClass) or need.options.quorum < 2:
+        constraint = self._constraints.by_key.get(message["key"]) if self._constraints.by_key else None
+        if not isinstance(constraint, ConstraintClass) or constraint.options.quorum < 2:
             return False
         ts, worker = self._scheduler.tasks.get(message["key"]), message["worker"]
-        if ts is None or self._shadows.get_run_ids(ts).get(worker) != message["run_id"]:
+        if ts is None or self._duplicates.get_run_ids(ts).get(worker) != message["run_id"]:
             return False
         self._votes.setdefault(ts.key, {})[worker] = _Vote(message)
-        ws, place = self._scheduler.workers[worker], self._roster.workers.get(worker)
-        if place is not None:
-            # It runs no more: what it held there is free for others, whose results may be waited for.
-            self._needs.release_at(ts.key, place)
+        ws, info = self._scheduler.workers[worker], self._registry.workers.get(worker)
+        if info is not None:
+            # Free the resources now, because the attempts of other quorums may be waiting for them.
+            self._constraints.release_at(ts.key, info)
         task_state.release_slot(self._scheduler, ts, ws)
-        asking = asyncio.create_task(self._ask(ts.key, worker, message["run_id"]))
-        self._asking.add(asking)
-        asking.add_done_callback(self._asking.discard)
+        vote_task = asyncio.create_task(self._collect_vote(ts.key, worker, message["run_id"]))
+        self._vote_tasks.add(vote_task)
+        vote_task.add_done_callback(self._vote_tasks.discard)
         return True
 
-    async def _ask(self, key: Key, worker: str, run: int) -> None:
+    async def _collect_vote(self, key: Key, worker: str, run_id: int) -> None:
         try:
-            async with asyncio.timeout(ASKING_SECONDS):
-                answer = await self._scheduler.rpc(worker).mesh_digest(key=key)
-            digest = str(answer["digest"])
-        except Exception as error:  # of the network, or of a worker that cannot say: the task runs once more elsewhere
-            digest = f"{UNREAD}{worker}: {error!r}"
+            async with asyncio.timeout(DIGEST_TIMEOUT):
+                response = await self._scheduler.rpc(worker).mesh_digest(key=key)
+            digest = str(response["digest"])
+        except Exception as error:  # The placeholder matches no digest, so the task gets another attempt.
+            logger.debug("Cannot get the digest of %s from %s", key, worker, exc_info=True)
+            digest = f"{NO_DIGEST_PREFIX}{worker}: {error!r}"
         vote = self._votes.get(key, {}).get(worker)
-        if vote is None or vote.message["run_id"] != run:
+        if vote is None or vote.message["run_id"] != run_id:
             return
-        vote.own_digest, vote.inconclusive = digest, digest.startswith(UNREAD)
-        need = self._needs.by_key.get(key)
-        if not isinstance(need, ConstraintClass) or need.options.agree is None or vote.inconclusive:
+        vote.own_digest, vote.inconclusive = digest, digest.startswith(NO_DIGEST_PREFIX)
+        constraint = self._constraints.by_key.get(key)
+        if not isinstance(constraint, ConstraintClass) or constraint.options.agree is None or vote.inconclusive:
             vote.group = digest
         else:
-            async with self._turns.setdefault(key, asyncio.Lock()):
+            async with self._locks.setdefault(key, asyncio.Lock()):
                 if self._votes.get(key, {}).get(worker) is not vote:
                     return
                 try:
-                    await self._find_group(key, worker, vote, need.options.agree)
+                    await self._assign_group(key, worker, vote, constraint.options.agree)
                 except ComputeMeshError as error:
                     self._fail(key, QuorumError(str(error)))
                     return
-        self._judge(key)
+        self._evaluate(key)
 
-    async def _find_group(self, key: Key, worker: str, vote: _Vote, agree: Comparator | SerializedComparator) -> None:
-        """Find a result that agrees with that of `vote`: one of the same contents, else one by the user's function."""
-        known = self._votes.get(key, {})
-        votes = {other: each for other, each in known.items() if each.group and not each.own_digest.startswith(UNREAD)}
-        same = next((each.group for each in votes.values() if each.own_digest == vote.own_digest), "")
-        if not same:
-            there = self._scheduler.workers
-            others = [ReplicaResult(each, *_size(votes[each])) for each in votes if each in there]
-            group = await self._agreeing.group_of(key, ReplicaResult(worker, *_size(vote)), others, agree)
+    async def _assign_group(self, key: Key, worker: str, vote: _Vote, agree: Comparator | SerializedComparator) -> None:
+        """Assign `vote` to the group of a matching result. Compare digests first, then call `agree`."""
+        all_votes = self._votes.get(key, {})
+        votes = {
+            other: candidate
+            for other, candidate in all_votes.items()
+            if candidate.group and not candidate.own_digest.startswith(NO_DIGEST_PREFIX)
+        }
+        match = next((candidate.group for candidate in votes.values() if candidate.own_digest == vote.own_digest), "")
+        if not match:
+            workers = self._scheduler.workers
+            others = [
+                ReplicaResult(candidate, *_get_size_and_group(votes[candidate]))
+                for candidate in votes
+                if candidate in workers
+            ]
+            group = await self._comparator.find_group(
+                key, ReplicaResult(worker, *_get_size_and_group(vote)), others, agree
+            )
             vote.inconclusive = group is None
-            same = group or vote.own_digest
-        vote.group = same
+            match = group or vote.own_digest
+        vote.group = match
 
-    def _judge(self, key: Key) -> None:
-        ts, need, votes = self._scheduler.tasks.get(key), self._needs.by_key.get(key), self._votes.get(key)
-        if ts is None or ts.state != "processing" or not isinstance(need, ConstraintClass) or not votes:
+    def _evaluate(self, key: Key) -> None:
+        ts, constraint, votes = self._scheduler.tasks.get(key), self._constraints.by_key.get(key), self._votes.get(key)
+        if ts is None or ts.state != "processing" or not isinstance(constraint, ConstraintClass) or not votes:
             return
-        there = set(self._shadows.get_run_ids(ts))
-        found = decide_quorum(
-            {worker: vote.group for worker, vote in votes.items()}, need.options.quorum, len(there - votes.keys())
+        active = set(self._duplicates.get_run_ids(ts))
+        decision = decide_quorum(
+            {worker: vote.group for worker, vote in votes.items()},
+            constraint.options.quorum,
+            len(active - votes.keys()),
         )
-        if found.agreed:
-            self._deliver(ts, found.agreed, there)
-        elif found.needs_attempt and len(there) < self._replication.get_replica_target(key):
-            # One has left, and another is to take its place.
-            self._replication.request_replica(key)
-        elif found.needs_attempt and self._replication.extra_attempts.get(key, 0) < FURTHER:
-            self._replication.extra_attempts[key] = self._replication.extra_attempts.get(key, 0) + 1
-            self._replication.request_replica(key)
-        elif found.needs_attempt:
-            self._give_up(ts, need.options.quorum)
+        if decision.agreed:
+            self._deliver(ts, decision.agreed, active)
+        elif decision.needs_attempt and len(active) < self._speculation.get_replica_target(key):
+            # Replace a lost attempt. This does not count as an extra attempt.
+            self._speculation.request_replica(key)
+        elif decision.needs_attempt and self._speculation.extra_attempts.get(key, 0) < MAX_EXTRA_ATTEMPTS:
+            self._speculation.extra_attempts[key] = self._speculation.extra_attempts.get(key, 0) + 1
+            self._speculation.request_replica(key)
+        elif decision.needs_attempt:
+            self._fail_without_quorum(ts, constraint.options.quorum)
 
-    def _deliver(self, ts: TaskState, digest: str, there: set[str]) -> None:
+    def _deliver(self, ts: TaskState, digest: str, active: set[str]) -> None:
         key, votes = ts.key, self._votes[ts.key]
-        agreeing = [worker for worker in votes if votes[worker].group == digest and worker in there]
+        agreeing = [worker for worker in votes if votes[worker].group == digest and worker in active]
         if not agreeing:
-            # Those who agreed have left, and their results with them: whoever comes next needs to agree with them.
-            self._replication.request_replica(key)
+            # The agreeing workers have left with their results. A new attempt must match their digest.
+            self._speculation.request_replica(key)
             return
         for worker, vote in votes.items():
             if vote.group != digest and vote.group and not vote.inconclusive:
-                self._say_odd(ts, worker, vote.message["run_id"])
-        official = get_worker(ts).address
-        winner = official if official in agreeing else agreeing[0]
-        if winner != official:
-            self._shadows.promote(ts, winner)
-        copies = [worker for worker in agreeing if worker != winner]
-        for worker in copies:
-            self._shadows.mark_matched(key, worker)
+                self._report_mismatch(ts, worker, vote.message["run_id"])
+        primary = get_worker(ts).address
+        winner = primary if primary in agreeing else agreeing[0]
+        if winner != primary:
+            self._duplicates.promote(ts, winner)
+        replica_holders = [worker for worker in agreeing if worker != winner]
+        for worker in replica_holders:
+            self._duplicates.mark_matched(key, worker)
         self._finish_task(**votes[winner].message)
-        for worker in copies:
-            # Their results are good: the mesh has copies of this one at once.
+        for worker in replica_holders:
+            # Matching results serve as replicas.
             self._scheduler.add_keys(worker=worker, keys=[key])
 
-    def _say_odd(self, ts: TaskState, worker: str, run: int) -> None:
-        place = self._roster.workers.get(worker)
-        self._shadows.history.record_outcome(ts, worker, run, AttemptOutcome.MISMATCH)
-        text = f"{self._name(worker)} came to another result than the others for {ts.key}"
-        self._report("quorum-mismatch", text, place.name if place is not None else "", {"key": str(ts.key)})
+    def _report_mismatch(self, ts: TaskState, worker: str, run_id: int) -> None:
+        info = self._registry.workers.get(worker)
+        self._duplicates.history.record_outcome(ts, worker, run_id, AttemptOutcome.MISMATCH)
+        text = f"The result of {ts.key} on {self._get_node_name(worker)} differs from the quorum"
+        self._report("quorum-mismatch", text, info.name if info is not None else "", {"key": str(ts.key)})
 
-    def _give_up(self, ts: TaskState, quorum: int) -> None:
-        names = ", ".join(sorted(self._name(worker) for worker in self._votes[ts.key]))
+    def _fail_without_quorum(self, ts: TaskState, quorum: int) -> None:
+        names = ", ".join(sorted(self._get_node_name(worker) for worker in self._votes[ts.key]))
         text = (
-            f"{ts.key} ran on {len(self._votes[ts.key])} machines ({names}), and no {quorum} of them came to the same "
-            "result: does it use randomness, time or the machine's name? Seed it, say by agree= what is close enough, "
-            "or leave quorum out"
+            f"{ts.key} ran on {len(self._votes[ts.key])} nodes ({names}), but no {quorum} results agree. "
+            "Check whether the task depends on random numbers, the time or the hostname. "
+            "Make it deterministic, pass agree= to allow a tolerance, or omit quorum=."
         )
         self._fail(ts.key, QuorumError(text))
 
@@ -301,11 +310,10 @@ class QuorumValidator:
         if ts is not None and ts.state == "processing":
             task_state.fail(self._scheduler, ts, error)
 
-    def _name(self, worker: str) -> str:
-        place = self._roster.workers.get(worker)
-        return place.name if place is not None else worker
+    def _get_node_name(self, worker: str) -> str:
+        info = self._registry.workers.get(worker)
+        return info.name if info is not None else worker
 
 
-def _size(vote: _Vote) -> tuple[int, str]:
-    """Return how large a result is, and its group."""
+def _get_size_and_group(vote: _Vote) -> tuple[int, str]:
     return int(vote.message.get("nbytes", 0)), vote.group

@@ -1,21 +1,17 @@
-"""The scheduler process: ``python -m computemesh.scheduler_plugin.server --link-fd … --listen … --identity …``.
+"""Run a Dask scheduler with mutual TLS, RPC authorization and the ComputeMesh plugin.
 
-A Dask scheduler with the mesh's TLS, the role guard and the plugin in it. It outlives a driver that dies, for the next
-one to go on with it, and ends by itself when none comes.
+The driver starts this process. It survives a driver crash, and exits if no new driver connects in time.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import gc
 import logging
 import signal
 import socket
 import sys
-import time
 from pathlib import Path
-from typing import Any
 
 import dask
 from distributed import Scheduler
@@ -25,7 +21,8 @@ from computemesh.exceptions import ComputeMeshError
 from computemesh.scheduler_plugin.plugin import MeshPlugin
 from computemesh.scheduler_plugin.server.auth import DelegationHandler
 from computemesh.scheduler_plugin.server.dashboard import DaskDashboardServer
-from computemesh.scheduler_plugin.server.driver_connection import LOG_FORMAT, Link
+from computemesh.scheduler_plugin.server.driver_connection import LOG_FORMAT, DriverLink
+from computemesh.scheduler_plugin.server.garbage_collection import collect_when_idle
 from computemesh.scheduler_plugin.workers.reconnect import ReconnectHandler
 from computemesh.security.allowlist import Allowlist
 from computemesh.security.certificates import Role
@@ -37,75 +34,41 @@ from computemesh.utils.time import install_steady_clock
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
-# Python's search for garbage with cycles, done while nobody waits for the scheduler.  What a scheduler makes for a
-# task goes by itself when the task is forgotten, and has hardly any cycles. Python's own search would go through
-# these objects once while they live, which is some percent of all that a short task costs.
-
-
-MOST = 500_000, 10, 10
-"""Python's thresholds here: so many new objects are looked through at once if no pause comes. That takes a tenth of a
-second, as long as others wait."""
-WORTH = 20_000
-"""New objects for which a pause is used."""
-BUSY = 0.2
-"""Share of a core above which a second is no pause."""
-
-
-def generation(counts: tuple[int, int, int], spent: float) -> int | None:
-    """Return which generation to look through after a second with `spent` CPU seconds; None: none.
-
-    `counts` are those of `gc.get_count`; an older generation has its turn as often as Python would give it one.
-    """
-    if spent > BUSY or counts[0] < WORTH:
-        return None
-    return 2 if counts[2] > MOST[2] else 1 if counts[1] > MOST[1] else 0
-
-
-async def collect_in_pauses() -> None:
-    """Look for garbage once a second where there is a pause, and never through what is there already."""
-    gc.freeze()
-    gc.set_threshold(*MOST)
-    before = time.process_time()
-    while True:
-        await asyncio.sleep(1)
-        now = time.process_time()
-        found = generation(gc.get_count(), now - before)
-        if found is not None:
-            gc.collect(found)
-        before = time.process_time()
-
 
 class SchedulerWithoutHttp(Scheduler):
-    """Dask's scheduler without its plain HTTP port, which it opens even when its dashboard is off."""
+    """A scheduler without the unencrypted HTTP port, which Dask opens even if the dashboard is disabled."""
 
-    def start_http_server(self, *_: Any, **__: Any) -> None:
-        """Open nothing; called by Dask."""
+    def start_http_server(self, *_: object, **__: object) -> None:
+        """Do nothing."""
 
 
 async def serve(
     link_socket: socket.socket,
     listen: str,
-    identity_folder: Path,
+    identity_directory: Path,
     plots_socket: socket.socket | None = None,
     dashboard: int | None = None,
 ) -> None:
-    """Run the scheduler until it is told to end, or has no driver any more.
+    """Run the scheduler until it receives SIGTERM or SIGINT, or loses its driver permanently.
 
-    Raises:
-        ComputeMeshError: the identity cannot be used, or the Dask installed is another one.
-        OSError: the address cannot be listened on, or no driver connects.
+    Raises
+    ------
+    ComputeMeshError
+        If the credentials are invalid or the installed Dask version is unsupported.
+    OSError
+        If the address cannot be bound or no driver connects.
     """
     install_steady_clock()
     plugin = MeshPlugin(monitor_workers=False)
-    guard = RpcAuthorizer("scheduler", lambda kind, node, text: link.report(kind, text, node, {}))
-    verifier = PeerVerifier(Allowlist(), guard.report, unpickle_from=(Role.USER, Role.ADMIN))
-    security = MeshSecurity(load_identity(identity_folder), verifier)
-    link = Link(plugin, verifier.update)
+    authorizer = RpcAuthorizer("scheduler", lambda kind, node, text: link.report(kind, text, node, {}))
+    verifier = PeerVerifier(Allowlist(), authorizer.report, unpickle_from=(Role.USER, Role.ADMIN))
+    security = MeshSecurity(load_identity(identity_directory), verifier)
+    link = DriverLink(plugin, verifier.update)
     await link.open(link_socket)
-    protocol, _, where = listen.partition("://")
-    host, _, port = where.rpartition(":")
-    kind = SchedulerWithoutHttp if dashboard is None else Scheduler
-    scheduler = kind(
+    protocol, _, location = listen.partition("://")
+    host, _, port = location.rpartition(":")
+    scheduler_class = SchedulerWithoutHttp if dashboard is None else Scheduler
+    scheduler = scheduler_class(
         protocol=protocol,
         host=host.strip("[]") or None,
         port=int(port),
@@ -114,65 +77,57 @@ async def serve(
         dashboard_address=f"127.0.0.1:{dashboard or 0}",
         preload=[],
     )
-    delegating = DelegationHandler(scheduler, plugin.users, link.delegate)
-    guard.on_client = delegating.on_client
-    guard.install(scheduler)
+    delegation = DelegationHandler(scheduler, plugin.users, link.delegate)
+    authorizer.on_client = delegation.on_client
+    authorizer.install(scheduler)
     plots = None if plots_socket is None else DaskDashboardServer(scheduler, plots_socket)
     if plots is not None:
-        link.plots = plots.names
+        link.list_plots = plots.list_plots
     async with scheduler:
         await scheduler.register_scheduler_plugin(plugin, idempotent=True)
-        plugin.adapter.add_handlers({"mesh_delegate": delegating.delegate})
+        plugin.adapter.add_handlers({"mesh_delegate": delegation.delegate})
         ReconnectHandler(plugin.adapter, plugin.lifecycle.reattachment.can_reattach_any)
-        collecting = asyncio.create_task(collect_in_pauses())
-        link.started(scheduler.address)
-        ending = asyncio.create_task(_until_told())
-        conversing = asyncio.create_task(link.run())
+        gc_task = asyncio.create_task(collect_when_idle())
+        link.on_scheduler_started(scheduler.address)
+        signal_task = asyncio.create_task(_wait_for_signal())
+        link_task = asyncio.create_task(link.run())
         try:
-            await asyncio.wait({conversing, ending}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({link_task, signal_task}, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            ending.cancel()
-            conversing.cancel()
-            collecting.cancel()
-        logger.info("The driver has ended the scheduler, or no other has come after it")
+            signal_task.cancel()
+            link_task.cancel()
+            gc_task.cancel()
+        logger.info("Stopping the scheduler: shutdown was requested or no driver reconnected")
 
 
-async def _until_told() -> None:
-    told = asyncio.Event()
+async def _wait_for_signal() -> None:
+    received = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, told.set)
-    await told.wait()
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, received.set)
+    await received.wait()
 
 
-def main(arguments: list[str] | None = None) -> int:
-    """Read the command line and serve; 0 when the driver has gone, 1 when it could not serve."""
+def main(argv: list[str] | None = None) -> int:
+    """Run the scheduler and return the exit code."""
     parser = argparse.ArgumentParser(prog="computemesh.scheduler_plugin.server", description=__doc__)
     parser.add_argument("--link-fd", type=int, required=True, help="listening socket that the driver connects to")
-    parser.add_argument("--listen", required=True, help="where to listen, such as tls://0.0.0.0:8791")
-    parser.add_argument("--identity", type=Path, required=True, help="folder of the scheduler's identity")
+    parser.add_argument("--listen", required=True, help="address to listen on, such as tls://0.0.0.0:8791")
+    parser.add_argument("--identity", type=Path, required=True, help="directory with the scheduler's credentials")
     parser.add_argument("--plots-fd", type=int, help="listening socket for Dask's plots")
-    parser.add_argument("--local-directory", type=Path, help="folder for Dask's temporary files")
-    parser.add_argument(
-        "--dashboard",
-        type=int,
-        help="port of Dask's own pages, on loopback only; off by default",
-    )
-    given = parser.parse_args(arguments)
-    logging.basicConfig(
-        stream=sys.stderr,
-        level=logging.INFO,
-        format=LOG_FORMAT,
-    )
+    parser.add_argument("--local-directory", type=Path, help="directory for Dask's temporary files")
+    parser.add_argument("--dashboard", type=int, help="loopback port for the Dask dashboard (default: disabled)")
+    args = parser.parse_args(argv)
+    logging.basicConfig(stream=sys.stderr, level=logging.INFO, format=LOG_FORMAT)
     config.apply_log_level()
-    if given.local_directory is not None:
-        dask.config.set(temporary_directory=str(given.local_directory))
+    if args.local_directory is not None:
+        dask.config.set(temporary_directory=str(args.local_directory))
     try:
-        link = socket.socket(fileno=given.link_fd)
-        plots = None if given.plots_fd is None else socket.socket(fileno=given.plots_fd)
-        asyncio.run(serve(link, given.listen, given.identity, plots, given.dashboard))
+        link = socket.socket(fileno=args.link_fd)
+        plots = None if args.plots_fd is None else socket.socket(fileno=args.plots_fd)
+        asyncio.run(serve(link, args.listen, args.identity, plots, args.dashboard))
     except (ComputeMeshError, OSError) as error:
-        logger.error("The scheduler cannot serve at %s: %s", given.listen, error)  # noqa: TRY400 - one plain line
+        logger.error("Cannot start the scheduler at %s: %s", args.listen, error)  # noqa: TRY400 - no traceback
         return 1
     return 0
 

@@ -1,4 +1,4 @@
-"""Who is behind Dask's clients, and so for whom a task runs."""
+"""Mapping of clients and tasks to users, and delegation of user credentials to running tasks."""
 
 from __future__ import annotations
 
@@ -15,123 +15,117 @@ from computemesh.protocol.dask_extensions import SECEDE_OP
 from computemesh.runtime.output import output_topic
 from computemesh.security.certificates import Peer, Role, get_comm_peer
 
-LOOKED_AT = 10_000
-"""Tasks that are looked through for somebody who wants the one that is asked about."""
-BRANCHES = 10
-"""Dependents of one task that are followed where any of them will do."""
+MAX_VISITED_TASKS = 10_000
+"""Maximum number of tasks visited in the search for a task's users."""
+MAX_BRANCHES = 10
+"""Maximum number of dependents followed per task if finding one user is enough."""
+
+CertificateIssuer = Callable[[str, str, str, str], Awaitable[dict[str, Any]]]
+"""Takes a user, node, task key and signing request. Returns ``certificate`` and ``serial``."""
 
 
 def notify_clients(scheduler: Scheduler, ts: TaskState, text: str) -> None:
-    """Say something of a task in the notebooks that want its result."""
+    """Show a message about a task in the clients that hold its future."""
     for client in ts.who_wants or ():
         scheduler.log_event(output_topic(client.client_key), {"task_key": str(ts.key), "text": text})
 
 
 class ClientUsers:
-    """The people of one scheduler's clients; nobody is known where there are no certificates."""
+    """Maps clients to authenticated users. On a cluster without certificates, all users are unknown."""
 
     def __init__(self) -> None:
-        self._behind: dict[str, Peer] = {}
+        self._peers: dict[str, Peer] = {}
         self.get_submitter: Callable[[TaskState], str] = lambda ts: ""
-        """Returns who sent a task, asked where nobody wants it: the notebook of a job that is kept may have ended."""
+        """Fallback for tasks that no client wants, such as those of a detached job."""
 
     def register(self, client: str, peer: Peer, scheduler: Scheduler) -> None:
-        """A client is being registered by `peer`."""
-        if len(self._behind) > 2 * len(scheduler.clients) + 100:
-            self._behind = {key: who for key, who in self._behind.items() if key in scheduler.clients}
-        known = self._behind.get(client)
-        if known is not None and known.name != peer.name and client in scheduler.clients:
-            # Whose a client is does not change while it is there.
+        """Associate a new client with the peer that opened its connection."""
+        if len(self._peers) > 2 * len(scheduler.clients) + 100:
+            self._peers = {key: client_peer for key, client_peer in self._peers.items() if key in scheduler.clients}
+        existing = self._peers.get(client)
+        if existing is not None and existing.name != peer.name and client in scheduler.clients:
+            # Another user must not take over a connected client.
             return
-        self._behind[client] = peer
+        self._peers[client] = peer
 
     def get_client_user(self, client: str) -> str:
-        """Return the name of the person behind a client; empty when nobody is known."""
-        peer = self._behind.get(client)
+        """Return the user name of a client, or an empty string if it is unknown."""
+        peer = self._peers.get(client)
         return peer.name if peer is not None and peer.role in (Role.USER, Role.ADMIN) else ""
 
     def find_all_users(self, ts: TaskState) -> frozenset[str]:
-        """Return the names of those who want the task's result or one that depends on it."""
-        seen, waiting = {ts}, [ts]
-        found: set[str] = set()
-        while waiting and len(seen) < LOOKED_AT:
-            wanted = waiting.pop()
-            found |= {name for client in wanted.who_wants or () if (name := self.get_client_user(client.client_key))}
-            further = set(wanted.dependents) - seen
-            seen |= further
-            waiting += further
-        return frozenset(found or filter(None, [self.get_submitter(ts)]))
+        """Return all users who want the result of `ts` or of a downstream task."""
+        seen, stack = {ts}, [ts]
+        users: set[str] = set()
+        while stack and len(seen) < MAX_VISITED_TASKS:
+            current = stack.pop()
+            users |= {name for client in current.who_wants or () if (name := self.get_client_user(client.client_key))}
+            unvisited = set(current.dependents) - seen
+            seen |= unvisited
+            stack += unvisited
+        return frozenset(users or filter(None, [self.get_submitter(ts)]))
 
     def find_direct_users(self, ts: TaskState) -> frozenset[str]:
-        """Return the names of those who want the task's own result; where nobody does, of one who wants a later one."""
+        """Return the users who want the result of `ts` itself. Fall back to `find_task_user`."""
         direct = {name for client in ts.who_wants or () if (name := self.get_client_user(client.client_key))}
         return frozenset(direct or filter(None, [self.find_task_user(ts)]))
 
     def find_task_user(self, ts: TaskState) -> str:
-        """Return the name of one who wants what the task leads to; the nearest is found in a few steps."""
-        seen, waiting = {ts}, [ts]
-        while waiting and len(seen) < LOOKED_AT:
-            wanted = waiting.pop()
-            for client in wanted.who_wants or ():
+        """Return the first user found for `ts` or a downstream task. This is cheaper than `find_all_users`."""
+        seen, stack = {ts}, [ts]
+        while stack and len(seen) < MAX_VISITED_TASKS:
+            current = stack.pop()
+            for client in current.who_wants or ():
                 if name := self.get_client_user(client.client_key):
                     return name
-            further = [each for each in itertools.islice(wanted.dependents, BRANCHES) if each not in seen]
-            seen.update(further)
-            waiting += further
+            unvisited = [
+                dependent for dependent in itertools.islice(current.dependents, MAX_BRANCHES) if dependent not in seen
+            ]
+            seen.update(unvisited)
+            stack += unvisited
         return self.get_submitter(ts)
 
 
-# Lets a node ask for its running task's right to use the mesh, and makes room for others while the task waits.
-
-
-Grant = Callable[[str, str, str, str], Awaitable[dict[str, Any]]]
-"""Called with user, node, key and signing request; returns `certificate` and `serial`."""
-
-
 class DelegationHandler:
-    """Scheduler handler ``mesh_delegate``."""
+    """Serves ``mesh_delegate``, which gives a running task a certificate of its user."""
 
-    def __init__(self, scheduler: Scheduler, people: ClientUsers, grant: Grant) -> None:
-        self._scheduler, self._people, self._grant = scheduler, people, grant
+    def __init__(self, scheduler: Scheduler, users: ClientUsers, issue_certificate: CertificateIssuer) -> None:
+        self._scheduler, self._users, self._issue_certificate = scheduler, users, issue_certificate
         self._tasks: dict[int, Key] = {}
-        """Keys of running tasks that were granted a certificate, by its serial number."""
+        """Task keys by the serial number of their delegated certificate."""
 
     def on_client(self, client: str, peer: Peer) -> None:
-        """A client is being registered by `peer`; one of a running task gives that task's slot to others."""
-        self._people.register(client, peer, self._scheduler)
+        """Register a client. If a running task opened it, that task secedes to free its slot."""
+        self._users.register(client, peer, self._scheduler)
         ts = self._scheduler.tasks.get(self._tasks[peer.serial]) if peer.serial in self._tasks else None
         if ts is not None and (ws := ts.processing_on) is not None:
             self._scheduler.stream_comms[ws.address].send({"op": SECEDE_OP, "key": ts.key})
 
     async def delegate(self, comm: Comm, key: Key, request: str) -> dict[str, Any]:
-        """Answer a node: the user's name and a certificate for the key in `request`, or ``error`` in words."""
+        """Answer a signing request with ``user`` and ``certificate``, or with an ``error`` message."""
         try:
             node = get_comm_peer(comm)
             if not isinstance(request, str):
-                raise ComputeMeshError("A signing request is text")  # noqa: TRY301 - answered like all refusals
-            user = self._user_of(key, node)
-            granted = await self._grant(user, node.name if node is not None else "", str(key), request)
-        except ComputeMeshError as refusal:
-            return {"error": str(refusal)}
-        known = self._scheduler.tasks
-        self._tasks = {serial: task for serial, task in self._tasks.items() if task in known}
-        self._tasks[int(granted["serial"])] = key
-        return {"user": user, "certificate": granted["certificate"], "error": ""}
+                raise ComputeMeshError("The signing request must be a string")  # noqa: TRY301 - returned to the node
+            user = self._authorize(key, node)
+            response = await self._issue_certificate(user, node.name if node is not None else "", str(key), request)
+        except ComputeMeshError as error:
+            return {"error": str(error)}
+        existing = self._scheduler.tasks
+        self._tasks = {serial: task for serial, task in self._tasks.items() if task in existing}
+        self._tasks[int(response["serial"])] = key
+        return {"user": user, "certificate": response["certificate"], "error": ""}
 
-    def _user_of(self, key: Key, node: Peer | None) -> str:
-        """Return for whom `node` runs the task.
-
-        Raises:
-            ComputeMeshError: it does not run it, or nobody wants it.
-        """
+    def _authorize(self, key: Key, node: Peer | None) -> str:
+        """Return the task's user. Raise unless the task runs on `node` and has exactly one user."""
         ts = self._scheduler.tasks.get(key)
         ws = ts.processing_on if ts is not None else None
         if ts is None or node is None or node.role is not Role.NODE or ws is None or str(ws.name) != node.name:
             raise ComputeMeshError(f"{key} does not run on this node")
-        people = self._people.find_all_users(ts)
-        if len(people) > 1:
-            raise ComputeMeshError(f"{key} runs for {' and '.join(sorted(people))}: it can borrow the name of one only")
-        if not people:
-            raise ComputeMeshError(f"Nobody is known for whom {key} runs")
-        (user,) = people
+        users = self._users.find_all_users(ts)
+        if len(users) > 1:
+            raise ComputeMeshError(f"Cannot delegate to {key}: it is shared by {' and '.join(sorted(users))}")
+        if not users:
+            raise ComputeMeshError(f"Cannot delegate to {key}: its user is unknown")
+        (user,) = users
         return user

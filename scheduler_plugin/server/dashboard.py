@@ -1,13 +1,11 @@
-"""Dask's own plots, drawn by the scheduler for those who look: on a Unix socket that the driver alone can reach.
-
-Nothing of them is loaded before: drawing needs bokeh, whose import takes a second or two.
-"""
+"""Dask's dashboard plots and Prometheus metrics. The scheduler has no HTTP port, so the driver exposes them."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
 from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 from distributed.scheduler import Scheduler
@@ -15,56 +13,60 @@ from tornado.httpserver import HTTPServer
 
 from computemesh.exceptions import ComputeMeshError
 
-PREFIX = "/individual-"
-"""Of the pages that show one plot each."""
+PLOT_PREFIX = "/individual-"
+"""URL prefix of the pages that show a single plot."""
 
 
 class DaskDashboardServer:
-    """The plots of one scheduler, served on `listener` from the first question on."""
+    """Serves Dask's plots on a Unix socket that only the driver can access.
+
+    The server starts on first use, because importing bokeh takes one or two seconds.
+    """
 
     def __init__(self, scheduler: Scheduler, listener: socket.socket) -> None:
         self._scheduler, self._socket = scheduler, listener
         listener.setblocking(False)
-        self._opening = asyncio.Lock()
+        self._start_lock = asyncio.Lock()
         self._names: list[str] = []
 
-    async def names(self) -> dict[str, Any]:
-        """Return what the plots are called; from then on they are served.
+    async def list_plots(self) -> dict[str, list[str]]:
+        """Start the server if necessary and return the plot names.
 
-        Raises:
-            ComputeMeshError: bokeh is not installed here.
+        Raises
+        ------
+        ComputeMeshError
+            If bokeh is not installed.
         """
-        async with self._opening:
+        async with self._start_lock:
             if not self._names:
                 try:
-                    # In a thread: the scheduler goes on meanwhile.
+                    # Import in a thread to keep the event loop responsive.
                     dashboard = await asyncio.to_thread(import_module, "distributed.dashboard.scheduler")
                 except ImportError as error:
                     raise ComputeMeshError(
-                        f"Dask's plots need bokeh where the driver runs ({error}): "
-                        "run `pip install bokeh` there, and restart `mesh up`"
+                        f"The Dask dashboard requires bokeh on the driver's machine ({error}). "
+                        "Run `pip install bokeh` there and restart `mesh up`."
                     ) from None
                 self._serve(dashboard)
         return {"plots": self._names}
 
-    def _serve(self, dashboard: Any) -> None:
+    def _serve(self, dashboard: ModuleType) -> None:
         from distributed.http.routing import RoutingApplication
 
         application = RoutingApplication([])
         server: Any = HTTPServer(application)
-        # Dask asks its server for a port, to compare browsers' origins with; none comes here by a port.
+        # Dask reads the port for its origin check, but a Unix socket has none.
         server.port = 0
         self._scheduler.http_server = server
         dashboard.connect(application, server, self._scheduler)
         server.add_socket(self._socket)
-        self._names = [path.removeprefix(PREFIX) for path in dashboard.applications if path.startswith(PREFIX)]
-
-
-# What Dask tells Prometheus of its scheduler. The mesh's opens no HTTP port, so the driver's page shows it too.
+        self._names = [
+            path.removeprefix(PLOT_PREFIX) for path in dashboard.applications if path.startswith(PLOT_PREFIX)
+        ]
 
 
 def render_dask_metrics(scheduler: Scheduler) -> str:
-    """Return Dask's own metrics of `scheduler` in Prometheus' text format."""
+    """Return Dask's scheduler metrics in the Prometheus text format."""
     from distributed.http.scheduler.prometheus.core import COLLECTORS
     from prometheus_client import CollectorRegistry, generate_latest
 

@@ -1,7 +1,7 @@
-"""The scheduler's side of its conversation with the driver: one JSON document a line over a Unix socket.
+"""The scheduler's connection to the driver, over a Unix socket.
 
-The driver tells the nodes and the certificates that no longer count, and asks; this side answers, and reports events
-and workers. When the driver's end closes, the driver is gone: the scheduler waits a while for the next one.
+The driver sends node updates, certificate updates and requests. The scheduler sends responses, events and worker
+updates. If the connection closes, the scheduler waits ``driver.scheduler-orphan-timeout`` for a new driver.
 """
 
 from __future__ import annotations
@@ -40,58 +40,60 @@ from computemesh.security.allowlist import AllowlistUpdate
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
-EVENTS = 1_000
-"""Reports that wait to be written; the oldest are dropped above, and their number is reported."""
-DELEGATION_SECONDS = 10.0
+MAX_QUEUED_MESSAGES = 1_000
+"""Size of the send queue at which further events and log records are dropped and counted."""
+DELEGATION_TIMEOUT = 10.0
 LOG_FORMAT = "%(levelname)s %(name)s: %(message)s"
-SPEED_SECONDS = 10.0
-"""How often learned speeds are reported."""
-SPEED_CHANGE = 0.05
-"""Relative change of a learned speed that is worth a report."""
+SPEED_REPORT_INTERVAL = 10.0
+"""Seconds between reports of learned node speeds."""
+MIN_SPEED_CHANGE = 0.05
+"""Minimum relative change of a speed that is reported."""
 
 
-class _ToDriver(logging.Handler):
-    """Has the driver write down what this process logs."""
+class _DriverLogHandler(logging.Handler):
+    """Forwards log records to the driver."""
 
     def __init__(self, send: Callable[[Message], None]) -> None:
         super().__init__()
-        self._tell = send
+        self._send = send
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._tell(SchedulerLog(text=self.format(record)))
+        self._send(SchedulerLog(text=self.format(record)))
 
     def replace_stderr(self) -> None:
-        """Write what went there: Dask's own loggers have handlers of their own."""
+        """Replace the stream handlers of all loggers, because Dask's loggers do not use the root handler."""
         self.setFormatter(logging.Formatter(LOG_FORMAT))
-        for each in (logging.root, *logging.root.manager.loggerDict.values()):
-            if isinstance(each, logging.Logger):
-                to_stderr = (logging.StreamHandler, _ToDriver)
-                each.handlers[:] = [self if type(one) in to_stderr else one for one in each.handlers]
+        for target in (logging.root, *logging.root.manager.loggerDict.values()):
+            if isinstance(target, logging.Logger):
+                replaced_types = (logging.StreamHandler, _DriverLogHandler)
+                target.handlers[:] = [
+                    self if type(handler) in replaced_types else handler for handler in target.handlers
+                ]
 
 
-class Link:
-    """Connects one plugin with the driver. `update_allowlist` receives changes of the valid certificates."""
+class DriverLink:
+    """Connects the plugin to the driver. `update_allowlist` receives changes to the set of valid certificates."""
 
     def __init__(self, plugin: MeshPlugin, update_allowlist: Callable[[AllowlistUpdate], None]) -> None:
         self._plugin, self._update_allowlist = plugin, update_allowlist
         self._channel: AsyncChannel
         self._connected = asyncio.Event()
         self._outgoing: deque[Message] = deque()
-        self._wake = asyncio.Event()
+        self._has_outgoing = asyncio.Event()
         self._dropped = 0
-        self._told: dict[str, float] = {}
+        self._reported_speeds: dict[str, float] = {}
         self._listener: socket.socket
-        self._address, self._since = "", 0.0
-        self.plots: Callable[[], Awaitable[dict[str, Any]]] = _no_plots
-        """Has Dask's own plots served, and returns their names."""
+        self._address, self._started_at = "", 0.0
+        self.list_plots: Callable[[], Awaitable[dict[str, list[str]]]] = _reject_plots_request
+        """Starts the Dask dashboard server and returns the plot names."""
 
     async def open(self, listener: socket.socket) -> None:
-        """Accept the driver's connection and begin to report."""
+        """Accept the driver's connection and subscribe to the plugin's events."""
         self._listener = listener
         listener.setblocking(False)
         await self._accept()
         self._plugin.event_reported.connect(self.report)
-        self._plugin.membership_changed.connect(self._on_worker)
+        self._plugin.membership_changed.connect(self._send_worker_update)
 
     async def _accept(self) -> None:
         timeout = config.get_seconds("driver.scheduler-orphan-timeout")
@@ -102,70 +104,74 @@ class Link:
             raise TimeoutError(f"no driver connected within {timeout:g} s") from None
         self._channel = AsyncChannel(*await asyncio.open_unix_connection(sock=connection), DriverToScheduler, "driver")
 
-    def started(self, address: str) -> None:
-        """Say where the scheduler listens; from now on tasks can move."""
+    def on_scheduler_started(self, address: str) -> None:
+        """Send the scheduler's address, and enable the features that need a driver."""
         self._plugin.recovery.attribution.has_driver = True
         self._plugin.lifecycle.migration.send_to_driver = self._send
-        self._address, self._since = address, time.time()
-        self._send(SchedulerStarted(address=address, started_at=self._since))
+        self._address, self._started_at = address, time.time()
+        self._send(SchedulerStarted(address=address, started_at=self._started_at))
 
     def report(self, kind: str, text: str, node: str, data: dict[str, Any]) -> None:
         """Report an event for the journal."""
         self._send(SchedulerEvent(kind=kind, text=text, node=node, data=data))
 
     async def delegate(self, user: str, node: str, key: str, request: str) -> dict[str, Any]:
-        """Ask the driver for a certificate of `user` for a task.
+        """Request a certificate of `user` for a task.
 
-        Raises:
-            ComputeMeshError: it refuses, or does not answer.
+        Raises
+        ------
+        ComputeMeshError
+            If the driver rejects the request or does not respond in time.
         """
         message = DelegateRequest(user=user, node=node, key=key, request=request)
         try:
-            async with asyncio.timeout(DELEGATION_SECONDS):
+            async with asyncio.timeout(DELEGATION_TIMEOUT):
                 await self._connected.wait()
-                answer = await self._channel.request(message, DelegateResponse)
+                response = await self._channel.request(message, DelegateResponse)
         except TimeoutError:
-            raise ComputeMeshError(f"The driver did not answer within {DELEGATION_SECONDS:g} s: try again") from None
-        if answer.error:
-            raise ComputeMeshError(answer.error)
-        return {"certificate": answer.certificate, "serial": answer.serial}
+            raise ComputeMeshError(f"The driver did not respond within {DELEGATION_TIMEOUT:g} s. Try again.") from None
+        if response.error:
+            raise ComputeMeshError(response.error)
+        return {"certificate": response.certificate, "serial": response.serial}
 
     async def run(self) -> None:
-        """Converse with the driver, and with the next one should it die, until none comes in time."""
+        """Serve the driver and its successors. Return if no new driver connects in time."""
         while True:
-            await self._converse()
+            await self._serve()
             self._plugin.lifecycle.migration.driver_offline = True
-            if not await self._found_again():
+            if not await self._wait_for_driver():
                 return
-            self._outgoing.appendleft(SchedulerStarted(address=self._address, started_at=self._since, orphaned=True))
-            for place in list(self._plugin.registry.workers.values()):
-                self._on_worker(place, gone=False)
+            self._outgoing.appendleft(
+                SchedulerStarted(address=self._address, started_at=self._started_at, orphaned=True)
+            )
+            for info in list(self._plugin.registry.workers.values()):
+                self._send_worker_update(info, removed=False)
             self._plugin.lifecycle.migration.on_driver_reconnected()
 
-    async def _found_again(self) -> bool:
-        """Wait for the next driver; return whether one has come."""
-        _ToDriver(self._send).replace_stderr()
-        patience = config.get_seconds("driver.scheduler-orphan-timeout")
-        logger.warning("The driver has gone; what runs goes on, and waits %g s for the next one", patience)
+    async def _wait_for_driver(self) -> bool:
+        """Return whether a new driver connects before the timeout."""
+        _DriverLogHandler(self._send).replace_stderr()
+        timeout = config.get_seconds("driver.scheduler-orphan-timeout")
+        logger.warning("Lost the connection to the driver. Tasks continue. Waiting %g s for a new driver.", timeout)
         with contextlib.suppress(TimeoutError):
             await self._accept()
             return True
         return False
 
-    async def _converse(self) -> None:
-        writing = asyncio.create_task(self._write())
-        speeds = asyncio.create_task(self._tell_speeds())
+    async def _serve(self) -> None:
+        write_task = asyncio.create_task(self._write_loop())
+        speed_task = asyncio.create_task(self._report_speeds())
         self._connected.set()
         try:
-            await self._channel.serve(self._hear)
+            await self._channel.serve(self._handle_message)
         finally:
             self._connected.clear()
-            writing.cancel()
-            speeds.cancel()
+            write_task.cancel()
+            speed_task.cancel()
 
-    # ------------------------------------------------------------ hearing
+    # Incoming messages
 
-    def _hear(self, message: Message) -> object:
+    def _handle_message(self, message: Message) -> object:
         match message:
             case NodesSnapshot():
                 self._plugin.set_nodes(message.nodes)
@@ -178,115 +184,113 @@ class Link:
             case MigrationStatusRelay():
                 self._plugin.lifecycle.migration.handle_status(message)
             case SchedulerRequest():
-                return self._answer(message)
+                return self._handle_request(message)
         return None
 
-    async def _answer(self, ask: SchedulerRequest) -> dict[str, Any]:
+    async def _handle_request(self, request: SchedulerRequest) -> dict[str, Any]:
         try:
-            return await self._found(ask)
+            return await self._dispatch(request)
         finally:
             # The driver must see the events that a request caused before it sees the response.
             while self._outgoing:
                 self._channel.notify(self._outgoing.popleft())
 
-    async def _found(self, ask: SchedulerRequest) -> dict[str, Any]:
-        match ask.method:
+    async def _dispatch(self, request: SchedulerRequest) -> dict[str, Any]:
+        diagnostics, lifecycle = self._plugin.diagnostics, self._plugin.lifecycle
+        resolve_key = diagnostics.records.resolve_key
+        match request.method:
             case "why":
-                return self._plugin.diagnostics.queries.explain(
-                    await self._plugin.diagnostics.records.resolve_key(ask.argument)
-                )
+                return diagnostics.queries.explain(await resolve_key(request.argument))
             case "task":
-                return self._plugin.diagnostics.records.describe(
-                    await self._plugin.diagnostics.records.resolve_key(ask.argument), ask.user
-                )
+                return diagnostics.records.describe(await resolve_key(request.argument), request.user)
             case "migrate":
-                return await self._plugin.lifecycle.migration.migrate(
-                    await self._plugin.diagnostics.records.resolve_key(ask.argument), ask.node, ask.user
+                return await lifecycle.migration.migrate(
+                    await resolve_key(request.argument), request.node, request.user
                 )
-            case "stop" | "kill" as how:
-                key = await self._plugin.diagnostics.records.resolve_key(ask.argument)
-                return self._plugin.diagnostics.running.stop(key, ask.user, "interrupt" if how == "stop" else how)
-            case "throttle" | "unthrottle" as what:
-                key = await self._plugin.diagnostics.records.resolve_key(ask.argument)
-                return self._plugin.diagnostics.running.set_throttled(key, ask.user, what == "throttle")
+            case "stop" | "kill" as method:
+                key = await resolve_key(request.argument)
+                return diagnostics.running.stop(key, request.user, "interrupt" if method == "stop" else method)
+            case "throttle" | "unthrottle" as method:
+                key = await resolve_key(request.argument)
+                return diagnostics.running.set_throttled(key, request.user, method == "throttle")
             case "task-details":
-                return await self._plugin.diagnostics.details.describe_task(
-                    await self._plugin.diagnostics.records.resolve_key(ask.argument), ask.user
-                )
+                return await diagnostics.details.describe_task(await resolve_key(request.argument), request.user)
             case "stage":
-                return self._plugin.diagnostics.details.describe_stage(ask.argument)
+                return diagnostics.details.describe_stage(request.argument)
             case "placements":
-                return {"placements": self._plugin.diagnostics.queries.placements(int(ask.argument))}
+                return {"placements": diagnostics.queries.placements(int(request.argument))}
             case "failures":
-                return {"failures": self._plugin.recovery.failures.newest(int(ask.argument))}
+                return {"failures": self._plugin.recovery.failures.newest(int(request.argument))}
             case "tasks":
-                return self._plugin.diagnostics.queries.tasks()
+                return diagnostics.queries.tasks()
             case "running":
-                return self._plugin.diagnostics.queries.running()
+                return diagnostics.queries.running()
             case "stages":
-                return await self._plugin.diagnostics.progress.report()
+                return await diagnostics.progress.report()
             case "titles":
-                return self._plugin.jobs.get_titles(ask.user)
+                return self._plugin.jobs.get_titles(request.user)
             case "running-tasks":
-                return self._plugin.diagnostics.running.describe_all(ask.node)
+                return diagnostics.running.describe_all(request.node)
             case "running-for":
-                return self._plugin.diagnostics.running.count_for_user(ask.user)
+                return diagnostics.running.count_for_user(request.user)
             case "plots":
-                return await self.plots()
+                return await self.list_plots()
             case "demand":
-                return {"kinds": self._plugin.diagnostics.queries.demand()}
+                return {"kinds": diagnostics.queries.demand()}
             case "nodes":
-                return {"nodes": self._plugin.diagnostics.queries.nodes()}
+                return {"nodes": diagnostics.queries.nodes()}
             case "metrics":
-                return {"text": self._plugin.diagnostics.queries.metrics()}
+                return {"text": diagnostics.queries.metrics()}
             case "drain":
-                return await self._plugin.lifecycle.drainer.drain(ask.argument, ask.seconds or None)
+                return await lifecycle.drainer.drain(request.argument, request.seconds or None)
             case "draining":
-                return self._plugin.lifecycle.drainer.get_remaining(ask.argument)
-        raise ComputeMeshError(f"The scheduler knows no question {ask.method!r}: is the driver of another version?")
+                return lifecycle.drainer.get_remaining(request.argument)
+        raise ComputeMeshError(
+            f"Unknown scheduler request {request.method!r}. Check that the driver has the same version."
+        )
 
-    # ------------------------------------------------------------ saying
+    # Outgoing messages
 
     def _send(self, message: Message) -> None:
-        if len(self._outgoing) >= EVENTS and isinstance(message, SchedulerEvent | SchedulerLog):
+        if len(self._outgoing) >= MAX_QUEUED_MESSAGES and isinstance(message, SchedulerEvent | SchedulerLog):
             self._dropped += 1
         else:
             self._outgoing.append(message)
-        self._wake.set()
+        self._has_outgoing.set()
 
-    async def _write(self) -> None:
+    async def _write_loop(self) -> None:
         try:
             while True:
-                await self._wake.wait()
-                self._wake.clear()
+                await self._has_outgoing.wait()
+                self._has_outgoing.clear()
                 while self._outgoing:
                     self._channel.notify(self._outgoing.popleft())
                     await self._channel.drain()
                 if self._dropped:
-                    text = f"{self._dropped} events were dropped since the driver did not read them"
+                    text = f"Dropped {self._dropped} events because the driver did not read them in time"
                     self._dropped = 0
                     self._send(SchedulerEvent(kind="events-dropped", text=text))
         except ConnectionError:
-            pass  # the reading side sees the same end and says so
+            logger.debug("Cannot write to the driver", exc_info=True)  # The read loop handles the disconnect.
 
-    def _on_worker(self, place: WorkerInfo, gone: bool) -> None:
-        speed = self._observed(place.name)
-        self._told[place.name] = speed
-        self._send(WorkerUpdate(node=place.name, address=place.address, removed=gone, speed=speed))
+    def _send_worker_update(self, info: WorkerInfo, removed: bool) -> None:
+        speed = self._get_speed_correction(info.name)
+        self._reported_speeds[info.name] = speed
+        self._send(WorkerUpdate(node=info.name, address=info.address, removed=removed, speed=speed))
 
-    def _observed(self, node: str) -> float:
+    def _get_speed_correction(self, node: str) -> float:
         speeds = self._plugin.registry.speeds
         return round(speeds.correction(node), 4) if node in speeds.corrections else 0.0
 
-    async def _tell_speeds(self) -> None:
+    async def _report_speeds(self) -> None:
         while True:
-            await asyncio.sleep(SPEED_SECONDS)
-            for place in list(self._plugin.registry.workers.values()):
-                speed = self._observed(place.name)
-                before = self._told.get(place.name, 0.0)
-                if abs(speed - before) > SPEED_CHANGE * max(speed, before):
-                    self._on_worker(place, gone=False)
+            await asyncio.sleep(SPEED_REPORT_INTERVAL)
+            for info in list(self._plugin.registry.workers.values()):
+                speed = self._get_speed_correction(info.name)
+                previous = self._reported_speeds.get(info.name, 0.0)
+                if abs(speed - previous) > MIN_SPEED_CHANGE * max(speed, previous):
+                    self._send_worker_update(info, removed=False)
 
 
-async def _no_plots() -> dict[str, Any]:
-    raise ComputeMeshError("This scheduler draws no plots")
+async def _reject_plots_request() -> dict[str, list[str]]:
+    raise ComputeMeshError("This scheduler was started without the Dask dashboard")

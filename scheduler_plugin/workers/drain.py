@@ -1,4 +1,4 @@
-"""Taking work and data off a node: what only queues there moves at once, what runs may end, results go elsewhere."""
+"""Draining of nodes: queued tasks move immediately, running tasks finish, and results are copied to other nodes."""
 
 from __future__ import annotations
 
@@ -16,152 +16,144 @@ from computemesh.scheduler_plugin.compat.task_state import get_priority
 from computemesh.scheduler_plugin.placement.policy import PlacementPolicy
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
-POLL = 0.1
-"""Seconds between looks at whether a draining worker's results have been copied, which Dask does not announce."""
-AGAIN = 2.0
-"""Seconds after which copies of results are asked for again."""
-REFUSALS = 5
-"""Rounds in a row without anybody to take a result after which it is left where it is, and counted."""
+POLL_INTERVAL = 0.1
+"""Seconds between checks whether results have been copied. Dask has no event for this."""
+RETRY_INTERVAL = 2.0
+"""Seconds after which replicas are requested again."""
+MAX_RETRIES = 5
+"""Number of retries if no worker accepts the results. After that, they are reported as remaining."""
 
 
 class NodeDrainer:
-    """Empties nodes."""
+    """Moves tasks and results away from workers."""
 
     def __init__(
         self,
         scheduler: Scheduler,
-        roster: WorkerRegistry,
-        decisions: PlacementPolicy,
+        registry: WorkerRegistry,
+        policy: PlacementPolicy,
         stealing: StealingAdapter,
     ) -> None:
-        self._scheduler, self._roster, self._decisions = scheduler, roster, decisions
+        self._scheduler, self._registry, self._policy = scheduler, registry, policy
         self._stealing = stealing
-        self._noticed = asyncio.Event()
+        self._changed = asyncio.Event()
         self.active_drains = 0
-        """Drains that wait for tasks to end."""
         self.pending_moves: dict[Key, WorkerInfo] = {}
-        """Tasks on gated nodes that nobody had room for, or that could not be moved just then, by key."""
-        self._choosy: set[WorkerState] = set()
-        """Workers whose owners' terms were acted on."""
+        """Tasks that could not be moved yet, with the worker that they must leave."""
+        self._restricted: set[WorkerState] = set()
+        """Workers whose allowlist has already been enforced."""
 
     def notify(self) -> None:
-        """A task has left some worker, or a worker the mesh."""
-        self._noticed.set()
+        """Wake active drains after a task has left a worker or a worker has left the cluster."""
+        self._changed.set()
 
-    def move_queued(self, place: WorkerInfo) -> int:
-        """Ask the worker for every task that it has not begun, each for the best other one; return how many.
+    def move_queued(self, info: WorkerInfo) -> int:
+        """Move all tasks that have not started to other workers. Return the number of requested moves.
 
-        The worker refuses what it already executes, so nothing runs twice.
+        The worker rejects the request for a running task, so no task runs twice.
         """
-        tasks = sorted(place.worker.processing, key=get_priority)
-        return self.move(
-            place,
-            [ts for ts in tasks if ts not in place.worker.long_running and not ts.actor],
-        )
+        tasks = sorted(info.worker.processing, key=get_priority)
+        return self.move(info, [ts for ts in tasks if ts not in info.worker.long_running and not ts.actor])
 
-    def enforce_allowlists(self, places: list[WorkerInfo]) -> None:
-        """Move what has not begun from where its owner lets it run no longer."""
-        for place in places:
-            ws = place.worker
-            if ws not in self._roster.restricted:
-                self._choosy.discard(ws)
-            elif ws not in self._choosy:
-                self._choosy.add(ws)
-                unwanted = [ts for ts in ws.processing if ts not in ws.long_running and not ts.actor]
-                self.move(place, [ts for ts in unwanted if ws not in self._decisions.get_candidates(ts)])
+    def enforce_allowlists(self, workers: list[WorkerInfo]) -> None:
+        """Move queued tasks away from workers whose new allowlist rejects them."""
+        for info in workers:
+            ws = info.worker
+            if ws not in self._registry.restricted:
+                self._restricted.discard(ws)
+            elif ws not in self._restricted:
+                self._restricted.add(ws)
+                movable = [ts for ts in ws.processing if ts not in ws.long_running and not ts.actor]
+                self.move(info, [ts for ts in movable if ws not in self._policy.get_candidates(ts)])
 
     def retry_moves(self) -> None:
-        """Room has appeared somewhere: move what was left behind for want of it."""
-        left, self.pending_moves = self.pending_moves, {}
-        for key, place in left.items():
+        """Retry the pending moves after resources have become free."""
+        pending, self.pending_moves = self.pending_moves, {}
+        for key, info in pending.items():
             ts = self._scheduler.tasks.get(key)
-            if ts is None or ts.processing_on is not place.worker:
+            if ts is None or ts.processing_on is not info.worker:
                 continue
-            if place.unschedulable_reasons or place.worker not in self._decisions.get_candidates(ts):
-                self.move(place, [ts])
+            if info.unschedulable_reasons or info.worker not in self._policy.get_candidates(ts):
+                self.move(info, [ts])
 
-    def move(self, place: WorkerInfo, tasks: list[TaskState]) -> int:
-        """Ask the worker for `tasks`, each for the best other one; return how many may move."""
-        ws, moved = place.worker, 0
-        coming: dict[WorkerState, int] = {}
+    def move(self, info: WorkerInfo, tasks: list[TaskState]) -> int:
+        """Request that each task moves to the best other worker. Return the number of requested moves."""
+        ws, moved = info.worker, 0
+        incoming: dict[WorkerState, int] = {}
         for ts in tasks:
-            thief = self._thief(ts, ws, coming)
+            thief = self._choose_thief(ts, ws, incoming)
             if thief is None or not self._stealing.request_move(ts, ws, thief):
-                self.pending_moves[ts.key] = place
+                self.pending_moves[ts.key] = info
                 continue
-            coming[thief] = coming.get(thief, 0) + 1
+            incoming[thief] = incoming.get(thief, 0) + 1
             moved += 1
         return moved
 
-    def _thief(self, ts: TaskState, victim: WorkerState, coming: Mapping[WorkerState, int]) -> WorkerState | None:
-        pool = self._decisions.get_candidates(ts, exclude=victim)
-        looked_at = self._decisions.sample_workers(pool)
+    def _choose_thief(
+        self, ts: TaskState, victim: WorkerState, incoming: Mapping[WorkerState, int]
+    ) -> WorkerState | None:
+        pool = self._policy.get_candidates(ts, exclude=victim)
+        candidates = self._policy.sample_workers(pool)
 
         def cost(ws: WorkerState) -> tuple[float, ...]:
-            first, *rest = self._decisions.worker_objective(ts, ws)
-            return (
-                first + coming.get(ws, 0) * self._decisions.estimate_duration(ts) / ws.nthreads,
-                *rest,
-            )
+            base_cost, *tiebreakers = self._policy.worker_objective(ts, ws)
+            return (base_cost + incoming.get(ws, 0) * self._policy.estimate_duration(ts) / ws.nthreads, *tiebreakers)
 
-        return min(looked_at, key=cost, default=None)
+        return min(candidates, key=cost, default=None)
 
     def get_remaining(self, name: str) -> dict[str, Any]:
-        """Return what is to be taken off node `name`: tasks that are `running` or queued, results that are `left` there
-        alone, and their `bytes`.
-        """
-        place = self._roster.get_by_name(name)
-        if place is None or not self._there(place):
+        """Count a node's assigned tasks (``running``), unreplicated results (``left``) and their size (``bytes``)."""
+        info = self._registry.get_by_name(name)
+        if info is None or not self._is_connected(info):
             return {"node": name, "running": 0, "left": 0, "bytes": 0}
-        alone = [ts for ts in place.worker.has_what if len(ts.who_has or ()) < 2]
-        size = sum(ts.get_nbytes() for ts in alone)
-        return {"node": name, "running": len(place.worker.processing), "left": len(alone), "bytes": size}
+        unreplicated = [ts for ts in info.worker.has_what if len(ts.who_has or ()) < 2]
+        size = sum(ts.get_nbytes() for ts in unreplicated)
+        return {"node": name, "running": len(info.worker.processing), "left": len(unreplicated), "bytes": size}
 
-    async def drain(self, name: str, seconds: float | None = None) -> dict[str, Any]:
-        """Empty node `name` and return when nothing runs there and no result is there alone, or after `seconds`.
+    async def drain(self, name: str, timeout: float | None = None) -> dict[str, Any]:
+        """Drain a node until it has no tasks and no unreplicated results, or until `timeout` seconds have passed.
 
-        Returns what `left_at` does, and `empty`. After a drain that was in time nothing runs there, and what is left
-        nobody could take.
+        Return the counts of `get_remaining` and an ``empty`` flag. Results remain if no other worker accepts them.
         """
-        place = self._roster.get_by_name(name)
-        if place is None:
+        info = self._registry.get_by_name(name)
+        if info is None:
             return {**self.get_remaining(name), "empty": True}
-        self._roster.set_unschedulable(name, "is draining")
+        self._registry.set_unschedulable(name, "is draining")
         self.active_drains += 1
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    self.move_queued(place)
-                    while place.worker.processing and self._there(place):
-                        self._noticed.clear()
-                        await self._noticed.wait()
-                    await self._copy_results(place)
+                async with asyncio.timeout(timeout):
+                    self.move_queued(info)
+                    while info.worker.processing and self._is_connected(info):
+                        self._changed.clear()
+                        await self._changed.wait()
+                    await self._copy_results(info)
         finally:
             self.active_drains -= 1
-            # From here on the node's own data say that it drains; while they do not, the administrator took it back.
-            self._roster.set_unschedulable(name, "")
-        found = self.get_remaining(name)
-        return {**found, "empty": not found["running"] and not found["left"]}
+            # The node state from the driver keeps the node unschedulable, unless it has been uncordoned.
+            self._registry.set_unschedulable(name, "")
+        remaining = self.get_remaining(name)
+        return {**remaining, "empty": not remaining["running"] and not remaining["left"]}
 
-    def _there(self, place: WorkerInfo) -> bool:
-        return self._scheduler.workers.get(place.address) is place.worker
+    def _is_connected(self, info: WorkerInfo) -> bool:
+        return self._scheduler.workers.get(info.address) is info.worker
 
-    async def _copy_results(self, place: WorkerInfo) -> None:
+    async def _copy_results(self, info: WorkerInfo) -> None:
         amm = ActiveMemoryManagerExtension(self._scheduler, policies=set(), register=False, start=False)
-        policy = RetireWorker(place.address)
+        policy = RetireWorker(info.address)
         amm.add_policy(policy)
-        waited, refused = AGAIN, 0
-        while self._there(place) and refused <= REFUSALS:
-            if waited >= AGAIN:
-                waited = 0.0
+        elapsed, retries = RETRY_INTERVAL, 0
+        while self._is_connected(info) and retries <= MAX_RETRIES:
+            if elapsed >= RETRY_INTERVAL:
+                elapsed = 0.0
                 amm.run_once()
                 if policy.no_recipients:
-                    # A moment without recipients is no verdict: a node may be suspected or full just now. Dask's
-                    # policy has taken itself off.
-                    refused += 1
-                    policy = RetireWorker(place.address)
+                    # Other nodes may be only temporarily unavailable. The policy has removed itself, so retry with a
+                    # new one.
+                    retries += 1
+                    policy = RetireWorker(info.address)
                     amm.add_policy(policy)
             if policy.done():
                 break
-            await asyncio.sleep(POLL)
-            waited += POLL
+            await asyncio.sleep(POLL_INTERVAL)
+            elapsed += POLL_INTERVAL

@@ -1,4 +1,4 @@
-"""Reads what workers say of their machines in Dask's heartbeat, and on a foreign cluster makes them say it."""
+"""Collection of node data from Dask heartbeats, for external clusters that have no driver or agents."""
 
 from __future__ import annotations
 
@@ -10,70 +10,70 @@ from distributed.scheduler import Scheduler, WorkerState
 from computemesh.exceptions import DriverError
 from computemesh.models.node import Node, NodeInfo, Sample
 from computemesh.protocol.codec import from_builtins
-from computemesh.scheduler_plugin.workers import external_monitor as foreign
+from computemesh.scheduler_plugin.workers import external_monitor
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
 
 class HeartbeatReader:
-    """Node data from heartbeats. Where a driver gives the nodes, only the workers' executors are read."""
+    """Reads the executors of each worker from its heartbeats. After `start`, it also reads node data."""
 
-    def __init__(self, scheduler: Scheduler, roster: WorkerRegistry) -> None:
-        self._scheduler, self._roster = scheduler, roster
-        self._found: dict[str, Node] = {}
+    def __init__(self, scheduler: Scheduler, registry: WorkerRegistry) -> None:
+        self._scheduler, self._registry = scheduler, registry
+        self._nodes: dict[str, Node] = {}
         self._dirty = False
         self.sampling = False
 
     async def start(self) -> None:
-        """Send the sampler to all workers, by value, so that they need nothing of ours."""
+        """Install the monitor on all workers. It is pickled by value, so they do not need ComputeMesh."""
         import cloudpickle
 
         self.sampling = True
-        cloudpickle.register_pickle_by_value(foreign)
+        cloudpickle.register_pickle_by_value(external_monitor)
         try:
-            plugin = cloudpickle.dumps(foreign.ExternalWorkerMonitor())
+            plugin = cloudpickle.dumps(external_monitor.ExternalWorkerMonitor())
         finally:
-            cloudpickle.unregister_pickle_by_value(foreign)
-        await self._scheduler.register_worker_plugin(None, plugin, foreign.NAME, idempotent=True)
+            cloudpickle.unregister_pickle_by_value(external_monitor)
+        await self._scheduler.register_worker_plugin(None, plugin, external_monitor.PLUGIN_NAME, idempotent=True)
 
     async def stop(self) -> None:
-        """Take the sampler off the workers."""
+        """Remove the monitor from all workers."""
         self.sampling = False
-        if foreign.NAME in self._scheduler.worker_plugins:
-            await self._scheduler.unregister_worker_plugin(None, foreign.NAME)
+        if external_monitor.PLUGIN_NAME in self._scheduler.worker_plugins:
+            await self._scheduler.unregister_worker_plugin(None, external_monitor.PLUGIN_NAME)
 
     def read(self, ws: WorkerState) -> None:
         """Read the newest heartbeat of one worker."""
-        said = ws.metrics.get("mesh")
-        if not isinstance(said, dict):
+        metrics = ws.metrics.get("mesh")
+        if not isinstance(metrics, dict):
             return
-        place = self._roster.workers.get(ws.address)
-        if place is not None:
-            self._roster.set_executors(place, tuple(str(name) for name in said.get("executors", ())))
-        if self.sampling and "node" in said:
-            self._take_node(str(ws.name), said["node"])
+        info = self._registry.workers.get(ws.address)
+        if info is not None:
+            self._registry.set_executors(info, tuple(str(name) for name in metrics.get("executors", ())))
+        if self.sampling and "node" in metrics:
+            self._update_node(str(ws.name), metrics["node"])
 
-    def _take_node(self, name: str, said: Any) -> None:
+    def _update_node(self, name: str, metrics: Any) -> None:
         try:
-            facts = from_builtins({**said["info"], "name": name}, NodeInfo)
-            node = Node(info=facts, sample=from_builtins(said["sample"], Sample))
+            node_info = from_builtins({**metrics["info"], "name": name}, NodeInfo)
+            node = Node(info=node_info, sample=from_builtins(metrics["sample"], Sample))
         except (DriverError, KeyError, TypeError) as error:
-            logger.warning("What worker %s says of its machine cannot be read: %s", name, error)
+            logger.warning("Ignoring invalid node data from worker %s: %s", name, error)
             return
-        new = name not in self._found
-        self._found[name] = node
+        is_new = name not in self._nodes
+        self._nodes[name] = node
         self._dirty = True
-        if new:
+        if is_new:
             self.flush()
 
     def flush(self) -> None:
-        """Let newly sampled data count; called once a second, since each call compares all nodes."""
+        """Apply new samples to the registry. They are batched once per second, because this ranks all nodes."""
         if self._dirty:
             self._dirty = False
-            self._roster.set_nodes(self._found.values())
+            self._registry.set_nodes(self._nodes.values())
 
-    def forget(self, place: WorkerInfo) -> None:
-        """A worker has gone."""
-        if self._found.pop(place.name, None) is not None:
+    def forget(self, info: WorkerInfo) -> None:
+        """Discard the node data of a removed worker."""
+        if self._nodes.pop(info.name, None) is not None:
             self._dirty = True

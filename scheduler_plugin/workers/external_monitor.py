@@ -1,8 +1,7 @@
-"""Runs inside the workers of a foreign cluster: samples the machine and reports it in Dask's own heartbeat.
+"""Worker plugin for external Dask clusters that reports machine metrics in the worker's heartbeat.
 
-The scheduler sends this module by value, so it imports nothing of ComputeMesh and works on a worker that has never
-heard of it. psutil is a dependency of Dask; pynvml is used where it is installed. What cannot be found out is left
-out, and the scheduler then treats it as unknown.
+This module is pickled by value and must not import ComputeMesh, which the workers may not have. psutil is a dependency
+of Dask, and pynvml is optional. Unavailable metrics are omitted, and the scheduler treats them as unknown.
 """
 
 from __future__ import annotations
@@ -17,17 +16,17 @@ from typing import Any
 from distributed import Worker
 from distributed.diagnostics.plugin import WorkerPlugin
 
-NAME = "computemesh-sampler"
+PLUGIN_NAME = "computemesh-sampler"
 
 
 class ExternalWorkerMonitor(WorkerPlugin):
-    """Adds `mesh` to the worker's heartbeat metrics: facts and the newest sample, at most once a second."""
+    """Adds node information and a usage sample to the ``mesh`` metric. Both are refreshed at most once per second."""
 
-    name = NAME
+    name = PLUGIN_NAME
     idempotent = True
 
     def setup(self, worker: Worker) -> None:
-        """Called by Dask with the worker."""
+        """Install the metric, wrapping an existing one."""
         import psutil
 
         self._psutil = psutil
@@ -35,27 +34,27 @@ class ExternalWorkerMonitor(WorkerPlugin):
         self._process.cpu_percent()
         psutil.cpu_percent()
         self._gpus = _open_gpus()
-        self._before = worker.metrics.get("mesh")
-        self._newest: dict[str, Any] = {}
-        self._taken = 0.0
-        worker.metrics["mesh"] = self._metrics
+        self._previous_metric = worker.metrics.get("mesh")
+        self._node_data: dict[str, Any] = {}
+        self._sampled_at = 0.0
+        worker.metrics["mesh"] = self._get_metrics
 
     def teardown(self, worker: Worker) -> None:
-        """Called by Dask when the plugin is taken off."""
-        if self._before is not None:
-            worker.metrics["mesh"] = self._before
+        """Restore the previous metric."""
+        if self._previous_metric is not None:
+            worker.metrics["mesh"] = self._previous_metric
         else:
             worker.metrics.pop("mesh", None)
 
-    def _metrics(self, worker: Worker) -> dict[str, Any]:
+    def _get_metrics(self, worker: Worker) -> dict[str, Any]:
         now = time.monotonic()
-        if not self._newest or now - self._taken >= 1.0:
-            self._taken = now
-            self._newest = {"info": self._facts(worker), "sample": self._sample()}
-        before = self._before(worker) if callable(self._before) else {}
-        return {**(before or {}), "node": self._newest}
+        if not self._node_data or now - self._sampled_at >= 1.0:
+            self._sampled_at = now
+            self._node_data = {"info": self._read_node_info(worker), "sample": self._read_sample()}
+        previous = self._previous_metric(worker) if callable(self._previous_metric) else {}
+        return {**(previous or {}), "node": self._node_data}
 
-    def _facts(self, worker: Worker) -> dict[str, Any]:
+    def _read_node_info(self, worker: Worker) -> dict[str, Any]:
         memory = self._psutil.virtual_memory().total
         return {
             "name": str(worker.name),
@@ -66,10 +65,10 @@ class ExternalWorkerMonitor(WorkerPlugin):
             "cores": float(worker.state.nthreads),
             "ram": int(worker.memory_manager.memory_limit or memory),
             "gpus": [{"name": name, "vram": total} for name, total, _, _ in self._read_gpus()],
-            "cuda": self._cuda(),
+            "cuda": self._read_cuda_version(),
         }
 
-    def _sample(self) -> dict[str, Any]:
+    def _read_sample(self) -> dict[str, Any]:
         psutil = self._psutil
         sample: dict[str, Any] = {
             "time": time.time(),
@@ -80,15 +79,12 @@ class ExternalWorkerMonitor(WorkerPlugin):
         }
         battery = psutil.sensors_battery() if hasattr(psutil, "sensors_battery") else None
         if battery is not None:
-            sample["battery"], sample["charging"] = (
-                float(battery.percent),
-                bool(battery.power_plugged),
-            )
+            sample["battery"], sample["charging"] = float(battery.percent), bool(battery.power_plugged)
         return sample
 
     def _read_gpus(self) -> list[tuple[str, int, int, float]]:
         nvml, handles = self._gpus
-        found = []
+        gpus = []
         for handle in handles:
             try:
                 memory = nvml.nvmlDeviceGetMemoryInfo(handle)
@@ -97,10 +93,10 @@ class ExternalWorkerMonitor(WorkerPlugin):
             except nvml.NVMLError:
                 continue
             text = name.decode() if isinstance(name, bytes) else str(name)
-            found.append((text, int(memory.total), int(memory.free), load))
-        return found
+            gpus.append((text, int(memory.total), int(memory.free), load))
+        return gpus
 
-    def _cuda(self) -> list[int]:
+    def _read_cuda_version(self) -> list[int]:
         nvml, handles = self._gpus
         if not handles:
             return [0, 0]
@@ -117,5 +113,5 @@ def _open_gpus() -> tuple[Any, list[Any]]:
 
         pynvml.nvmlInit()
         return pynvml, [pynvml.nvmlDeviceGetHandleByIndex(index) for index in range(pynvml.nvmlDeviceGetCount())]
-    except Exception:  # no module, no driver, no permission: a machine without GPUs for us
+    except Exception:  # Report no GPUs if pynvml, the GPU driver or the permission is missing.
         return None, []

@@ -1,7 +1,9 @@
-"""What becomes of a worker whose machine its owner takes back, or that is gone: its tasks run elsewhere, unblamed.
+"""Removal of workers whose node was reclaimed by its owner or has failed.
 
-While it is frozen it is merely paused, and Dask's own limit on silence does not count. Once its node says that all is
-being given back, or both its agent and itself have been silent for too long, it is removed as one that leaves by plan.
+A suspended worker is only paused, and is exempt from Dask's ``worker-ttl``. A worker is removed once its node evicts
+it,
+or once both the agent and the worker have stopped sending heartbeats. Such a removal is expected, so it does not count
+toward the ``allowed-failures`` of any task.
 """
 
 from __future__ import annotations
@@ -9,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import Any
 
 from distributed import metrics
 from distributed.scheduler import Scheduler, TaskState
@@ -23,108 +24,108 @@ from computemesh.scheduler_plugin.recovery.attempts import DuplicateAttempts
 from computemesh.scheduler_plugin.recovery.failure_attribution import FailureAttribution, is_exit_expected
 from computemesh.scheduler_plugin.workers.registry import WorkerInfo, WorkerRegistry
 
-GIVEN_BACK = frozenset({HarvestState.EVICTING, HarvestState.IN_USE, HarvestState.BLOCKED_BY_POLICY})
-SILENT_SECONDS = 8.0
-"""Without a heartbeat, after which the worker of a dead node is gone too; Dask's come every 0.5 to 5 s."""
+RECLAIMED_STATES = frozenset({HarvestState.EVICTING, HarvestState.IN_USE, HarvestState.BLOCKED_BY_POLICY})
+HEARTBEAT_TIMEOUT = 8.0
+"""Seconds without a heartbeat after which the worker of a dead node is removed. Dask sends one every 0.5 to 5 s."""
 
 
 def is_evicted(node: Node | None) -> bool:
-    """Return whether a node has taken its worker away: it says that it has none, and why."""
-    return node is not None and node.harvest in GIVEN_BACK and not node.worker
+    """Return whether the node has stopped sharing and reports no worker."""
+    return node is not None and node.harvest in RECLAIMED_STATES and not node.worker
 
 
-def is_lost(node: Node | None, silence: float) -> bool:
-    """Return whether a machine is not there any more: its agent and its worker, the latter for `silence` seconds.
+def is_lost(node: Node | None, heartbeat_age: float) -> bool:
+    """Return whether both the agent and the worker are unresponsive. `heartbeat_age` is the worker's, in seconds.
 
-    A worker whose node is dead to the driver alone goes on; so does one that a task keeps from speaking.
+    One of them is not enough: the agent may only have lost the driver, and a task may block the worker's heartbeats.
     """
-    return node is not None and node.health is Health.DEAD and silence > SILENT_SECONDS
+    return node is not None and node.health is Health.DEAD and heartbeat_age > HEARTBEAT_TIMEOUT
 
 
 class PreemptionHandler:
-    """Removes the workers of machines that are given back or gone, on one scheduler.
+    """Removes the workers of reclaimed and failed nodes.
 
-    `may_run_twice` says of a task whether it may begin elsewhere though its first worker may have begun it.
+    `can_duplicate` returns whether a task may start elsewhere although its worker may already have started it.
     """
 
     def __init__(
         self,
         scheduler: Scheduler,
-        roster: WorkerRegistry,
-        losses: FailureLog,
-        blame: FailureAttribution,
+        registry: WorkerRegistry,
+        failures: FailureLog,
+        attribution: FailureAttribution,
         duplicates: DuplicateAttempts,
-        may_run_twice: Callable[[TaskState], bool],
+        can_duplicate: Callable[[TaskState], bool],
     ) -> None:
-        self._scheduler, self._roster, self._losses, self._blame = scheduler, roster, losses, blame
-        self._may_run_twice = may_run_twice
-        self._speechless: set[str] = set()
-        """Nodes that were frozen a second ago before their workers could hand back what they had not begun."""
+        self._scheduler, self._registry, self._failures, self._attribution = scheduler, registry, failures, attribution
+        self._can_duplicate = can_duplicate
+        self._stalled: set[str] = set()
+        """Nodes that, at the last check, were suspended before their worker could requeue its tasks."""
         self._duplicates = duplicates
-        self._removals: set[asyncio.Task[Any]] = set()
-        self._named: set[str] = set()
-        """Nodes that have named their worker: only such a one can take it away."""
+        self._removals: set[asyncio.Task[None]] = set()
+        self._nodes_with_worker: set[str] = set()
+        """Nodes that have reported a worker. For other nodes, a missing worker does not imply an eviction."""
 
     def before_worker_removal(self, removal: WorkerRemoval) -> None:
         """Record the worker's attempts as failed. If its owner reclaimed the node, the tasks are not at fault."""
-        info = self._roster.workers.get(removal.worker.address)
+        info = self._registry.workers.get(removal.worker.address)
         if info is None or info.node is None:
             return
-        self._losses.record_worker_loss(
+        self._failures.record_worker_loss(
             info.name, describe_worker_loss(info.node, removal.expected), info.worker, self._duplicates.lost_attempts
         )
         removal.expected = removal.expected or is_exit_expected(info.node)
         if not removal.expected and info.worker.processing:
-            self._blame.record_death(info)
+            self._attribution.record_death(info)
 
-    def remove_evicted(self, places: list[WorkerInfo]) -> None:
-        """Remove the workers of those nodes that have given them back."""
-        for place in places:
-            if place.node is not None and place.node.worker:
-                self._named.add(place.name)
-            elif is_evicted(place.node) and place.name in self._named:
-                self._named.discard(place.name)
-                self._remove(place)
+    def remove_evicted(self, workers: list[WorkerInfo]) -> None:
+        """Remove the workers that their nodes have evicted."""
+        for info in workers:
+            if info.node is not None and info.node.worker:
+                self._nodes_with_worker.add(info.name)
+            elif is_evicted(info.node) and info.name in self._nodes_with_worker:
+                self._nodes_with_worker.discard(info.name)
+                self._remove_soon(info)
 
-    def _remove(self, place: WorkerInfo, *, gone: bool = False) -> None:
-        if place.address not in self._scheduler.workers:
+    def _remove_soon(self, info: WorkerInfo, *, abort_stream: bool = False) -> None:
+        if info.address not in self._scheduler.workers:
             return
-        removal = asyncio.ensure_future(self._removed(place.address, gone))
+        removal = asyncio.ensure_future(self._remove(info.address, abort_stream))
         self._removals.add(removal)
         removal.add_done_callback(self._removals.discard)
 
-    async def _removed(self, address: str, gone: bool) -> None:
+    async def _remove(self, address: str, abort_stream: bool) -> None:
         stream = self._scheduler.stream_comms.get(address)
         await self._scheduler.remove_worker(
             address, stimulus_id=f"mesh-evict-{time.time()}", expected=True, close=False
         )
-        if gone and stream is not None:
-            # Dask would read on: a worker that wakes would speak of what it does not have any more.
+        if abort_stream and stream is not None:
+            # Dask would keep reading, and a worker that wakes up would send messages about reassigned tasks.
             stream.abort()
 
-    def _take_queue(self, place: WorkerInfo) -> None:
-        """Place anew what a worker has not begun that was frozen in the middle of a word.
+    def _reschedule_queued(self, info: WorkerInfo) -> None:
+        """Reschedule the queued tasks of a worker that was suspended before it could requeue them.
 
-        Should it have begun one after all, that run ends when it wakes, and its result is too old to count.
+        If the worker had already started one, Dask rejects that attempt's result as stale.
         """
-        ws = place.worker
+        ws = info.worker
         for ts in sorted(set(ws.processing) - set(ws.executing) - ws.long_running, key=get_priority):
-            if not ts.actor and self._may_run_twice(ts):
+            if not ts.actor and self._can_duplicate(ts):
                 task_state.reschedule(self._scheduler, ts, ws)
 
     def check_heartbeats(self) -> None:
-        """Called once a second: let Dask's limit on silence not count for workers whose freezing was announced, see
-        that they keep no queue, and remove those of machines that are gone: Dask itself would wait for the network
-        to give up.
+        """Keep suspended workers registered and remove lost ones. Called once per second.
+
+        Dask alone would not remove a lost worker until its connection times out.
         """
         now = metrics.time()
-        speechless, self._speechless = self._speechless, set()
-        for place in list(self._roster.workers.values()):
-            if place.node is not None and place.node.harvest is HarvestState.SUSPENDED:
-                place.worker.last_seen = now
-                if place.reported_status == "running" and place.worker.processing:
-                    self._speechless.add(place.name)
-                    if place.name in speechless:
-                        self._take_queue(place)
-            elif is_lost(place.node, now - place.worker.last_seen):
-                self._remove(place, gone=True)
+        previously_stalled, self._stalled = self._stalled, set()
+        for info in list(self._registry.workers.values()):
+            if info.node is not None and info.node.harvest is HarvestState.SUSPENDED:
+                info.worker.last_seen = now
+                if info.reported_status == "running" and info.worker.processing:
+                    self._stalled.add(info.name)
+                    if info.name in previously_stalled:
+                        self._reschedule_queued(info)
+            elif is_lost(info.node, now - info.worker.last_seen):
+                self._remove_soon(info, abort_stream=True)

@@ -1,8 +1,8 @@
-"""A worker that comes back with tasks that it still runs: what is still wanted of them counts again.
+"""Reconnection of workers, and reattachment of the tasks that they are still running.
 
-A machine that slept was given up, and its tasks run elsewhere by now, or wait. On waking its worker registers anew and
-names what goes on there. Such a task is sent to it once more, as a shadow of the execution that has begun meanwhile;
-the worker has its run end as that one. What nobody wants any more is ended there.
+When a node sleeps, its worker is removed and its tasks are rescheduled. After waking, the worker registers again and
+lists its running tasks. Each task that is still needed is sent to it as a duplicate attempt, which the worker attaches
+to the running one. The other tasks are cancelled.
 """
 
 from __future__ import annotations
@@ -25,144 +25,145 @@ from computemesh.security.certificates import get_comm_peer
 logger = logging.getLogger("computemesh.scheduler_plugin")
 
 
-LATER = frozenset({"waiting", "queued", "no-worker"})
-"""States of a task that has not begun anew: Dask may yet send it to where it still runs."""
+PENDING_STATES = frozenset({"waiting", "queued", "no-worker"})
+"""States of a task that has not restarted. Dask may still assign it to the reconnected worker."""
 
 
 class TaskReattachment:
-    """The tasks of workers that went, until these are back, on one scheduler.
+    """Remembers the tasks of removed workers, and reattaches them when the workers reconnect.
 
-    `may_run_twice` says of a task whether it may go on there although it has begun elsewhere.
+    `can_reattach` returns whether an old attempt may continue although its task has restarted elsewhere.
     """
 
     def __init__(
         self,
         adapter: SchedulerAdapter,
-        shadows: DuplicateAttempts,
-        losses: FailureLog,
-        may_run_twice: Callable[[TaskState], bool],
+        duplicates: DuplicateAttempts,
+        failures: FailureLog,
+        can_reattach: Callable[[TaskState], bool],
     ) -> None:
-        self._scheduler, self._shadows, self._losses = adapter.scheduler, shadows, losses
-        self._may_run_twice = may_run_twice
-        self._left: dict[str, dict[Key, TaskState]] = {}
-        """By node, what its last worker had: Dask's tasks by key. One that is sent anew under a key is another task."""
-        self._back: dict[Key, tuple[TaskState, WorkerState]] = {}
-        """By key: a task that still runs on a worker that is back, and that worker."""
+        self._scheduler, self._duplicates, self._failures = adapter.scheduler, duplicates, failures
+        self._can_reattach = can_reattach
+        self._tasks_by_node: dict[str, dict[Key, TaskState]] = {}
+        """Tasks of each node's removed worker. They are compared by identity, because keys can be reused."""
+        self._unresolved: dict[Key, tuple[TaskState, WorkerState]] = {}
+        """Tasks that run on a reconnected worker and have not been reattached or cancelled yet."""
         adapter.add_handlers({"mesh_can_reattach": self.handle_query})
 
     def before_worker_removal(self, removal: WorkerRemoval) -> None:
         """Remember the tasks of the worker, in case it reconnects."""
         ws = removal.worker
         tasks = self._scheduler.tasks
-        shadows = {key: tasks[key] for key, runs in self._shadows.by_key.items() if ws.address in runs}
-        if had := {ts.key: ts for ts in ws.processing} | shadows:
-            self._left[str(ws.name)] = had
+        duplicates = {key: tasks[key] for key, running in self._duplicates.by_key.items() if ws.address in running}
+        if previous_tasks := {ts.key: ts for ts in ws.processing} | duplicates:
+            self._tasks_by_node[str(ws.name)] = previous_tasks
 
     async def handle_query(self, comm: Comm, node: str, keys: Iterable[Key]) -> bool:
-        """Answer a node whose worker has lost its connection whether it should keep what runs there."""
+        """Return whether a disconnected worker should keep its tasks running."""
         peer = get_comm_peer(comm)
         if peer is not None and peer.name != node:
             return False
-        # While its end has not been heard of here its tasks are its own.
+        # If the scheduler has not noticed the disconnect, the tasks are still assigned to that worker.
         return node in self._scheduler.aliases or self.can_reattach_any(node, keys)
 
     def can_reattach_any(self, node: str, keys: Iterable[Key]) -> bool:
-        """Return whether any of these tasks, which the last worker of `node` had, is of use where it runs.
+        """Return whether any of these tasks of the node's previous worker is still needed.
 
-        None is while there runs one in a thread, which nobody can stop, that must not run twice at a time.
+        Return False if one of them must not run twice and runs in a thread. Only a worker restart can stop it.
         """
-        had = self._left.get(node, {})
-        tasks = [had[key] for key in keys if key in had]
-        if any(ts.state not in LATER and not self._may_run_twice(ts) and not uses_process_executor(ts) for ts in tasks):
+        previous_tasks = self._tasks_by_node.get(node, {})
+        tasks = [previous_tasks[key] for key in keys if key in previous_tasks]
+        if any(
+            ts.state not in PENDING_STATES and not self._can_reattach(ts) and not uses_process_executor(ts)
+            for ts in tasks
+        ):
             return False
-        return any(map(self._is_wanted, tasks))
+        return any(map(self._is_needed, tasks))
 
-    def _is_wanted(self, ts: TaskState) -> bool:
+    def _is_needed(self, ts: TaskState) -> bool:
         if self._scheduler.tasks.get(ts.key) is not ts:
             return False
-        return ts.state in LATER or (ts.state == "processing" and self._may_run_twice(ts))
+        return ts.state in PENDING_STATES or (ts.state == "processing" and self._can_reattach(ts))
 
-    def on_worker_added(self, place: WorkerInfo) -> None:
-        """A worker has registered."""
-        had = self._left.pop(place.name, {})
-        runs = (place.worker.extra or {}).get(RUNNING_TASKS_KEY) or ()
-        for key in runs:
-            if key in had:
-                self._back[key] = had[key], place.worker
-        self._end(place.worker, [key for key in runs if key not in had])
+    def on_worker_added(self, info: WorkerInfo) -> None:
+        """Reattach or cancel the tasks that a new worker reports as running."""
+        previous_tasks = self._tasks_by_node.pop(info.name, {})
+        running = (info.worker.extra or {}).get(RUNNING_TASKS_KEY) or ()
+        for key in running:
+            if key in previous_tasks:
+                self._unresolved[key] = previous_tasks[key], info.worker
+        self._cancel(info.worker, [key for key in running if key not in previous_tasks])
         self.reconcile()
 
     def reconcile(self) -> None:
-        """Called once a second: see what has begun elsewhere since, and forget what is not wanted any more.
+        """Reattach tasks that have restarted elsewhere, and cancel those that are no longer needed.
 
-        Called for each new graph too, before it is placed: a key in it may mean another task now.
+        Called once per second, and before a new graph is placed, because the graph may reuse a key.
         """
-        for key, (ts, ws) in list(self._back.items()):
-            if self._goes_on(ts, ws):
-                continue
-            del self._back[key]
-        if self._left:
-            known = self._scheduler.tasks
-            self._left = {
-                node: left
-                for node, had in self._left.items()
-                if (left := {key: ts for key, ts in had.items() if known.get(key) is ts})
+        for key, (ts, ws) in list(self._unresolved.items()):
+            if self._try_resolve(ts, ws):
+                del self._unresolved[key]
+        if self._tasks_by_node:
+            tasks = self._scheduler.tasks
+            self._tasks_by_node = {
+                node: remaining
+                for node, previous_tasks in self._tasks_by_node.items()
+                if (remaining := {key: ts for key, ts in previous_tasks.items() if tasks.get(key) is ts})
             }
 
-    def _goes_on(self, ts: TaskState, ws: WorkerState) -> bool:
-        """Have a run that goes on count, or end it; return whether it is too early for either."""
+    def _try_resolve(self, ts: TaskState, ws: WorkerState) -> bool:
+        """Reattach or cancel the attempt on `ws`. Return False if it is too early to decide."""
         if self._scheduler.workers.get(ws.address) is not ws:
-            return False
-        now = self._scheduler.tasks.get(ts.key)
-        if now is not None and (now.processing_on is ws or ws in (now.who_has or ())):
-            # Dask sent the task there by itself, and may have its result already.
-            if now is ts and ts.processing_on is ws:
-                self._losses.record_reattachment(ts.key, str(ws.name))
-            return False
+            return True
+        current = self._scheduler.tasks.get(ts.key)
+        if current is not None and (current.processing_on is ws or ws in (current.who_has or ())):
+            # Dask has assigned the task to this worker again, and may already have the result.
+            if current is ts and ts.processing_on is ws:
+                self._failures.record_reattachment(ts.key, str(ws.name))
+            return True
         if ts.processing_on is not ws:
-            if not self._is_wanted(ts):
-                self._end(ws, [ts.key])
-                return False
-            if ts.state in LATER or self._shadows.is_being_stolen(ts):
+            if not self._is_needed(ts):
+                self._cancel(ws, [ts.key])
                 return True
-            if ws.address not in self._shadows.by_key.get(ts.key, ()):
-                self._shadows.run_on(ts, ws)
-        self._losses.record_reattachment(ts.key, str(ws.name))
-        return False
+            if ts.state in PENDING_STATES or self._duplicates.is_being_stolen(ts):
+                return False
+            if ws.address not in self._duplicates.by_key.get(ts.key, ()):
+                self._duplicates.run_on(ts, ws)
+        self._failures.record_reattachment(ts.key, str(ws.name))
+        return True
 
-    def _end(self, ws: WorkerState, keys: Iterable[Key]) -> None:
+    def _cancel(self, ws: WorkerState, keys: Iterable[Key]) -> None:
         if keys := list(keys):
-            order = {"op": "free-keys", "keys": keys, "stimulus_id": f"mesh-unwanted-{time.time()}"}
-            self._scheduler.worker_send(ws.address, order)
-
-
-# A node's new worker takes the place of its old one.  A laptop that changed its network comes back under another
-# address while the scheduler still believes in the old connection, whose end it has not heard. Dask would turn the
-# newcomer away for half a minute: its name is taken. The role guard lets a node register under its own name only, so
-# of two workers of one name the later one is the node's.  One that brings tasks of which none is wanted any more, or
-# one that must not run twice and cannot be stopped, is turned away: its process ends with them, and a new one comes.
+            message = {"op": "free-keys", "keys": keys, "stimulus_id": f"mesh-unwanted-{time.time()}"}
+            self._scheduler.worker_send(ws.address, message)
 
 
 class ReconnectHandler:
-    """Stands before ``register-worker`` of a scheduler that the role guard protects.
+    """Lets a node's new worker replace its previous one.
 
-    `wants` says whether any of the tasks that a node's worker still runs is wanted.
+    After a network change, a worker registers from a new address before the old connection times out. Dask would reject
+    it for about 30 seconds because its name is taken. Replacing the old worker is safe only with RPC authorization,
+    which restricts each node to its own name.
+
+    A worker with running tasks is rejected if `can_reattach_any` returns False. It then restarts without them.
     """
 
-    def __init__(self, adapter: SchedulerAdapter, wants: Callable[[str, Iterable[Key]], bool]) -> None:
-        self._scheduler, self._wants = adapter.scheduler, wants
+    def __init__(self, adapter: SchedulerAdapter, can_reattach_any: Callable[[str, Iterable[Key]], bool]) -> None:
+        self._scheduler, self._can_reattach_any = adapter.scheduler, can_reattach_any
         adapter.filter_registrations(self._admit)
 
     async def _admit(self, message: WorkerMessage) -> str | None:
         """Remove the node's previous worker. Return a reason if the new one is rejected."""
         name, address = message["name"], message["address"]
-        earlier = self._scheduler.aliases.get(name)
-        if earlier is not None and earlier != address:
-            logger.info("%s is at %s now, it was at %s", name, address, earlier)
-            await self._scheduler.remove_worker(earlier, stimulus_id=f"mesh-returned-{time.time()}", expected=True)
-        runs = (message.get("extra") or {}).get(RUNNING_TASKS_KEY)
-        if runs and not self._wants(str(name), runs):
-            text = "nothing that it still runs is wanted"
-            logger.info("%s is to start anew: %s", name, text)
-            return text
+        previous_address = self._scheduler.aliases.get(name)
+        if previous_address is not None and previous_address != address:
+            logger.info("Worker %s reconnected from %s (previously %s)", name, address, previous_address)
+            await self._scheduler.remove_worker(
+                previous_address, stimulus_id=f"mesh-returned-{time.time()}", expected=True
+            )
+        running = (message.get("extra") or {}).get(RUNNING_TASKS_KEY)
+        if running and not self._can_reattach_any(str(name), running):
+            reason = "its running tasks cannot be reattached"
+            logger.info("Worker %s must restart: %s", name, reason)
+            return reason
         return None

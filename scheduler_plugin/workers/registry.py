@@ -1,6 +1,6 @@
-"""The roster: which worker stands on which node, and what follows from the node's newest data.
+"""Registry of Dask workers and their nodes.
 
-Everything that a decision needs of a node is computed here when its data arrive, not when a task is placed.
+Eligibility, scores and relative speeds are computed when node data arrives, which keeps task placement fast.
 """
 
 from __future__ import annotations
@@ -18,14 +18,16 @@ from computemesh.placement.scoring import MaxCapacity, NodeScore, ScoreWeights, 
 from computemesh.scheduler_plugin.placement.resources import FreeResources, Reservation, compute_free_resources
 from computemesh.scheduler_plugin.placement.speed_model import SpeedModel
 
-_parts: Callable[[NodeScore], tuple[float, ...]] = attrgetter(*(part.name for part in fields(NodeScore)))
-UNEVEN = 0.05
-"""Relative difference of speeds from which nodes are told apart by speed."""
+_get_score_values: Callable[[NodeScore], tuple[float, ...]] = attrgetter(
+    *(score_field.name for score_field in fields(NodeScore))
+)
+SPEED_TOLERANCE = 0.05
+"""Relative speed difference above which the cluster counts as heterogeneous."""
 
 
 @dataclass(slots=True, eq=False)
 class WorkerInfo:
-    """One Dask worker and what is known of its node."""
+    """A Dask worker and the placement state derived from its node."""
 
     worker: WorkerState
     address: str
@@ -36,31 +38,31 @@ class WorkerInfo:
     unschedulable_reasons: tuple[str, ...] = ()
     score: NodeScore | None = None
     score_values: tuple[float, ...] = ()
-    """The score's fields, for remembering: the collector of garbage need not look at a tuple of numbers."""
+    """The fields of `score`, for the placement history. The garbage collector does not track tuples of numbers."""
     penalty: float = 0.0
-    """Seconds."""
+    """Seconds added to the estimated finish time of a task. A lower score gives a higher penalty."""
     slowness: float = 1.0
     """How many times longer a task takes here than on a node of mean speed."""
     heterogeneous: bool = False
-    """Whether the mesh's nodes differ in speed."""
+    """Copy of `WorkerRegistry.heterogeneous`."""
     executors: tuple[str, ...] = ()
     free: FreeResources = field(default_factory=FreeResources)
     reservations: dict[Key, Reservation] = field(default_factory=dict)
-    """What constrained tasks hold here, by key."""
     extra_slots: int = 0
+    """Additional slots occupied by multi-core tasks."""
     duplicate_slots: int = 0
-    """Slots that executions take which Dask does not know of."""
+    """Slots occupied by duplicate attempts, which Dask does not track."""
 
     def update_free_resources(self) -> None:
-        """Compute what is free from what is held."""
-        holds = self.reservations.values()
-        self.free = compute_free_resources(self.node.info, holds) if self.node is not None else FreeResources()
-        self.extra_slots = sum(hold.extra_slots for hold in holds)
+        """Recompute `free` and `extra_slots` from the reservations."""
+        reservations = self.reservations.values()
+        self.free = compute_free_resources(self.node.info, reservations) if self.node is not None else FreeResources()
+        self.extra_slots = sum(reservation.extra_slots for reservation in reservations)
 
 
 @dataclass(slots=True)
 class WorkerRegistry:
-    """All places and nodes. `changed` is called after each change with the places it concerns."""
+    """All workers and nodes. `on_change` is called with the affected workers after each change."""
 
     limits: EligibilityLimits
     weights: ScoreWeights
@@ -71,8 +73,9 @@ class WorkerRegistry:
     """By worker address."""
     version: int = 0
     has_nodes: bool = False
-    """Whether any node is known; without one the plugin changes nothing."""
+    """Whether any node is known. Otherwise, Dask's own placement applies."""
     heterogeneous: bool = False
+    """Whether the nodes differ in speed."""
     ranking: list[WorkerState] = field(default_factory=list)
     """Workers of known nodes, best first."""
     fastest: list[WorkerState] = field(default_factory=list)
@@ -80,137 +83,135 @@ class WorkerRegistry:
     mean_speed: float = 1.0
     """In the unit of the benchmark, weighted by threads."""
     restricted: set[WorkerState] = field(default_factory=set)
-    """Workers whose owners' terms keep some tasks away; such a one gets only tasks of kinds that they let in."""
+    """Workers whose node has a task allowlist."""
     allowlisted_users: frozenset[str] = frozenset()
-    """People whom some owner's terms name."""
+    """Users named in the allowlist of any node."""
     forced_reasons: dict[str, str] = field(default_factory=dict)
-    """Nodes gated from here, by name, with the reason."""
-    _largest: MaxCapacity = field(default_factory=MaxCapacity)
+    """Reasons given to `set_unschedulable`, by node name."""
+    _max_capacity: MaxCapacity = field(default_factory=MaxCapacity)
 
     def set_nodes(self, nodes: Iterable[Node]) -> None:
-        """Replace what is known of all nodes."""
-        known = {node.name: node for node in nodes}
-        self.update_nodes(known.values(), self.nodes.keys() - known.keys())
+        """Replace all nodes."""
+        by_name = {node.name: node for node in nodes}
+        self.update_nodes(by_name.values(), self.nodes.keys() - by_name.keys())
 
-    def update_nodes(self, nodes: Iterable[Node], gone: Iterable[str] = ()) -> None:
-        """Take in nodes that are new or otherwise, and forget those that are gone."""
+    def update_nodes(self, nodes: Iterable[Node], removed: Iterable[str] = ()) -> None:
+        """Add or update `nodes`, and remove the nodes named in `removed`."""
         changed = {node.name: node for node in nodes}
-        left = frozenset(gone)
-        self.nodes = {name: node for name, node in self.nodes.items() if name not in left} | changed
+        removed_names = frozenset(removed)
+        self.nodes = {name: node for name, node in self.nodes.items() if name not in removed_names} | changed
         self.has_nodes = bool(self.nodes)
         self.allowlisted_users = frozenset(
             name for node in self.nodes.values() for name in node.task_allowlist.users or ()
         )
-        self.speeds.benchmarks, self.speeds.default_speed = _promised(self.nodes.values())
+        self.speeds.benchmarks, self.speeds.default_speed = _collect_benchmarks(self.nodes.values())
         self.speeds.seed({node.name: node.speed for node in changed.values()})
         self.speeds.prune(self.nodes)
-        before, self._largest = self._largest, max_capacity(self.nodes.values())
-        # A score is relative to the largest of the mesh: when that changes, all do.
-        concerned = [
-            place
-            for place in self.workers.values()
-            if self._largest != before or place.name in changed or place.name in left
+        previous_capacity, self._max_capacity = self._max_capacity, max_capacity(self.nodes.values())
+        # Scores are relative to the largest capacity in the cluster, so a change to it affects all workers.
+        affected = [
+            info
+            for info in self.workers.values()
+            if self._max_capacity != previous_capacity or info.name in changed or info.name in removed_names
         ]
-        for place in concerned:
-            self._look_up(place)
-        self._compare()
+        for info in affected:
+            self._refresh(info)
+        self._update_rankings()
         self.version += 1
-        self.on_change(concerned)
+        self.on_change(affected)
 
-    def add(self, place: WorkerInfo) -> None:
-        """A worker has come."""
-        self.workers[place.address] = place
-        self._look_up(place)
-        self._compare()
+    def add(self, info: WorkerInfo) -> None:
+        """Register a worker."""
+        self.workers[info.address] = info
+        self._refresh(info)
+        self._update_rankings()
         self.version += 1
-        self.on_change([place])
+        self.on_change([info])
 
     def remove(self, address: str) -> WorkerInfo | None:
-        """A worker has gone."""
-        place = self.workers.pop(address, None)
-        if place is not None:
-            self.restricted.discard(place.worker)
-            self._compare()
+        """Remove and return a worker, or return None if it is unknown."""
+        info = self.workers.pop(address, None)
+        if info is not None:
+            self.restricted.discard(info.worker)
+            self._update_rankings()
             self.version += 1
             self.on_change([])
-        return place
+        return info
 
-    def set_executors(self, place: WorkerInfo, executors: tuple[str, ...]) -> None:
-        """A worker says which executors it has."""
-        if executors != place.executors:
-            place.executors = executors
+    def set_executors(self, info: WorkerInfo, executors: tuple[str, ...]) -> None:
+        """Update the executors that a worker supports."""
+        if executors != info.executors:
+            info.executors = executors
             self.version += 1
-            self.on_change([place])
+            self.on_change([info])
 
     def set_unschedulable(self, name: str, reason: str) -> None:
-        """Gate a node from here, whatever its data say; an empty reason ends it."""
+        """Mark a node as unschedulable regardless of its state. An empty `reason` clears the mark."""
         if reason:
             self.forced_reasons[name] = reason
         else:
             self.forced_reasons.pop(name, None)
-        concerned = [place for place in self.workers.values() if place.name == name]
-        for place in concerned:
-            self._look_up(place)
-        self._compare()
+        affected = [info for info in self.workers.values() if info.name == name]
+        for info in affected:
+            self._refresh(info)
+        self._update_rankings()
         self.version += 1
-        self.on_change(concerned)
+        self.on_change(affected)
 
     def update_speeds(self) -> None:
-        """Take what was learned about speeds into account."""
-        self._compare()
+        """Apply the current estimates of the speed model."""
+        self._update_rankings()
 
     def get_by_name(self, name: str) -> WorkerInfo | None:
-        """Return where the worker of node `name` stands."""
-        return next((place for place in self.workers.values() if place.name == name), None)
+        """Return the worker of node `name`, if it has one."""
+        return next((info for info in self.workers.values() if info.name == name), None)
 
-    def _look_up(self, place: WorkerInfo) -> None:
-        place.node = node = self.nodes.get(place.name)
-        forced = self.forced_reasons.get(place.name)
-        place.unschedulable_reasons = (
+    def _refresh(self, info: WorkerInfo) -> None:
+        info.node = node = self.nodes.get(info.name)
+        forced = self.forced_reasons.get(info.name)
+        info.unschedulable_reasons = (
             *((forced,) if forced else ()),
             *(unschedulable_reasons(node, self.limits) if node is not None else ()),
         )
         if node is not None and node.task_allowlist:
-            self.restricted.add(place.worker)
+            self.restricted.add(info.worker)
         else:
-            self.restricted.discard(place.worker)
-        place.score = score(node, self._largest, self.weights) if node is not None else None
-        place.score_values = _parts(place.score) if place.score is not None else ()
-        place.penalty = penalty(place.score.order, self.weights) if place.score is not None else 0.0
-        place.update_free_resources()
+            self.restricted.discard(info.worker)
+        info.score = score(node, self._max_capacity, self.weights) if node is not None else None
+        info.score_values = _get_score_values(info.score) if info.score is not None else ()
+        info.penalty = penalty(info.score.order, self.weights) if info.score is not None else 0.0
+        info.update_free_resources()
 
-    def _compare(self) -> None:
-        """Compute what depends on several places: relative speeds and the ranking."""
-        places = list(self.workers.values())
+    def _update_rankings(self) -> None:
+        """Recompute the relative speeds and the rankings."""
+        workers = list(self.workers.values())
         if not self.has_nodes:
-            for place in places:
-                place.slowness, place.heterogeneous = 1.0, False
+            for info in workers:
+                info.slowness, info.heterogeneous = 1.0, False
             self.heterogeneous, self.ranking, self.fastest = False, [], []
             return
-        speeds = {place.address: self.speeds.speed(place.name) for place in places}
-        threads = sum(place.worker.nthreads for place in places)
-        mean = sum(speeds[place.address] * place.worker.nthreads for place in places) / threads if threads else 1.0
+        speeds = {info.address: self.speeds.speed(info.name) for info in workers}
+        threads = sum(info.worker.nthreads for info in workers)
+        mean = sum(speeds[info.address] * info.worker.nthreads for info in workers) / threads if threads else 1.0
         self.mean_speed = mean
-        slownesses = [mean / speeds[place.address] for place in places]
-        self.heterogeneous = bool(places) and max(slownesses) > (1 + UNEVEN) * min(slownesses)
-        for place, slowness in zip(places, slownesses, strict=True):
-            place.slowness, place.heterogeneous = (
-                (slowness if self.heterogeneous else 1.0),
-                self.heterogeneous,
-            )
-        known = [place for place in places if place.node is not None]
-        self.ranking = [place.worker for place in sorted(known, key=lambda place: place.penalty)]
-        self.fastest = [place.worker for place in sorted(places, key=lambda place: place.slowness)]
+        slownesses = [mean / speeds[info.address] for info in workers]
+        self.heterogeneous = bool(workers) and max(slownesses) > (1 + SPEED_TOLERANCE) * min(slownesses)
+        for info, slowness in zip(workers, slownesses, strict=True):
+            info.slowness = slowness if self.heterogeneous else 1.0
+            info.heterogeneous = self.heterogeneous
+        scored = [info for info in workers if info.node is not None]
+        self.ranking = [info.worker for info in sorted(scored, key=lambda info: info.penalty)]
+        self.fastest = [info.worker for info in sorted(workers, key=lambda info: info.slowness)]
 
 
-def _promised(nodes: Iterable[Node]) -> tuple[dict[str, float], float]:
-    """Return each benchmarked node's speed, and the mean of them, which stands for a node that was not measured."""
+def _collect_benchmarks(nodes: Iterable[Node]) -> tuple[dict[str, float], float]:
+    """Return the benchmark results by node and their mean, which is the default for other nodes."""
     measured = {node.name: node.info.core_speed for node in nodes if node.info.core_speed > 0}
     return measured, (sum(measured.values()) / len(measured) if measured else 1.0)
 
 
 def parse_executors(metrics: object) -> tuple[str, ...]:
-    """Return what a worker's metrics say that it can run tasks in beside threads."""
+    """Return the executors, other than threads, that a worker lists in its metrics."""
     mesh = metrics.get("mesh") if isinstance(metrics, dict) else None
-    found = mesh.get("executors", ()) if isinstance(mesh, dict) else ()
-    return tuple(str(name) for name in found)
+    executors = mesh.get("executors", ()) if isinstance(mesh, dict) else ()
+    return tuple(str(name) for name in executors)

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import logging
-from typing import Any
+from collections.abc import Iterator
 
 import pytest
 from distributed import Worker
 
 
 @pytest.fixture(autouse=True)
-def _no_swallowed_errors(caplog: pytest.LogCaptureFixture) -> Any:
-    """Dask swallows what a plugin raises and logs it at INFO: let it fail the test."""
+def _no_swallowed_errors(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """Fail the test on plugin exceptions, which Dask only logs at INFO level."""
     with caplog.at_level(logging.INFO, logger="distributed.scheduler"):
         yield
-    bad = [
+    errors = [
         record for record in caplog.records if "Plugin failed" in record.message or "AssertionError" in record.message
     ]
-    assert not bad, [record.exc_info for record in bad]
+    assert not errors, [record.exc_info for record in errors]
     for record in caplog.records:
         if record.levelno >= logging.ERROR and record.exc_info and record.name.startswith("distributed"):
             raise record.exc_info[1]
@@ -31,5 +31,5 @@ def _no_clock_offset(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(params=[1.1, float("inf")], ids=["queueing", "no-queueing"])
 def saturation(request: pytest.FixtureRequest) -> float:
-    """Dask's `worker-saturation`: with a queue at the scheduler, and without."""
+    """Run the test with and without scheduler-side queuing."""
     return request.param

@@ -1,4 +1,4 @@
-"""A real Dask scheduler with named workers in this process, with all of Dask's own invariant checks on."""
+"""An in-process Dask cluster with the plugin, named workers and Dask's state validation."""
 
 from __future__ import annotations
 
@@ -14,26 +14,28 @@ from computemesh.testing.dask_cluster import TEST_CONFIG, InProcessCluster, in_p
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 GB = 10**9
-CHECKED = {
+CLUSTER_CONFIG = {
     **TEST_CONFIG,
     "distributed.scheduler.active-memory-manager.interval": "100ms",
     "distributed.scheduler.work-stealing-interval": "50ms",
-    # Tests tell by the results' places where tasks ran.
+    # Tests infer where a task ran from the location of its result.
     "computemesh.results.replicas": 1,
 }
 
 
-def node(name: str, speed: float = 1.0, gpus: tuple[int, ...] = (), **about: Any) -> Node:
-    """Return a node with 4 cores and 16 GB unless said otherwise; `gpus` are memory sizes in GB."""
-    facts = {
+def node(name: str, speed: float = 1.0, gpus: tuple[int, ...] = (), **overrides: Any) -> Node:
+    """Return a node with 4 cores and 16 GB by default. `gpus` lists VRAM sizes in GB."""
+    info = {
         "cores": 4.0,
         "ram": 16 * GB,
         "core_speed": speed,
         "gpus": tuple(GpuInfo("test GPU", size * GB) for size in gpus),
-        **{key: about.pop(key) for key in ("cores", "ram", "pools", "packages", "cuda", "site") if key in about},
+        **{
+            key: overrides.pop(key) for key in ("cores", "ram", "pools", "packages", "cuda", "site") if key in overrides
+        },
     }
-    sample = Sample(**{"time": 0.0, "ram_free": facts["ram"], **about.pop("sample", {})})
-    return Node(info=NodeInfo(name=name, **facts), sample=sample, **about)
+    sample = Sample(**{"time": 0.0, "ram_free": info["ram"], **overrides.pop("sample", {})})
+    return Node(info=NodeInfo(name=name, **info), sample=sample, **overrides)
 
 
 class Mesh:
@@ -45,7 +47,7 @@ class Mesh:
         self.join = cluster.add_worker
 
     def ran(self, futures: Any) -> dict[str, int]:
-        """Return how many of the finished tasks each node has the result of."""
+        """Count the results of `futures` by the node that holds them."""
         count: dict[str, int] = {}
         for future in futures:
             ts = self.scheduler.tasks[future.key]
@@ -68,29 +70,32 @@ async def mesh(
     plugin: MeshPlugin | None = None,
     **config: Any,
 ) -> AsyncIterator[Mesh]:
-    """Start a mesh; a worker is a name or (name, threads)."""
-    settings = {**CHECKED, **{name.replace("__", ".").replace("_", "-"): value for name, value in config.items()}}
+    """Start a cluster. Each worker is a name or a (name, threads) pair. In `config` keys, ``__`` stands for a dot."""
+    settings = {
+        **CLUSTER_CONFIG,
+        **{name.replace("__", ".").replace("_", "-"): value for name, value in config.items()},
+    }
     plugin = plugin or MeshPlugin(nodes, monitor_workers=False, random=Random(1))
     threads = dict((worker, 2) if isinstance(worker, str) else worker for worker in workers)
     async with in_process_cluster(threads, plugins=[plugin], config=settings) as cluster:
         try:
             yield Mesh(cluster, plugin)
         finally:
-            for waited_for in LATCHES.values():
-                waited_for.set()
+            for event in LATCHES.values():
+                event.set()
 
 
 LATCHES: dict[str, threading.Event] = {}
-"""Workers run in this process, so a task can wait for the test by name."""
+"""Events by name. Tasks can wait for them because the workers run in this process."""
 
 
 def latch(name: str) -> threading.Event:
-    """Return a fresh latch; tasks that wait for it run until it is set."""
+    """Create a named event that blocks tasks until it is set."""
     LATCHES[name] = threading.Event()
     return LATCHES[name]
 
 
 def held(value: Any = None, name: str = "latch", *_: Any) -> Any:
-    """The task that waits for latch `name`."""
-    assert LATCHES[name].wait(DEFAULT_TIMEOUT), "nobody set the latch"
+    """Wait for the latch `name`, then return `value`."""
+    assert LATCHES[name].wait(DEFAULT_TIMEOUT), f"Latch {name!r} was never set"
     return value

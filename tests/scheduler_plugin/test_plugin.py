@@ -19,7 +19,7 @@ from computemesh.scheduler_plugin.compat.signatures import UnsupportedDaskError
 from computemesh.testing import async_wait_for
 from computemesh.testing.dask_cluster import in_process_cluster
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
-from tests.scheduler_plugin.real_mesh import CHECKED, LATCHES, held, latch, mesh, node
+from tests.scheduler_plugin.real_mesh import CLUSTER_CONFIG, LATCHES, held, latch, mesh, node
 
 
 def double(x):
@@ -46,7 +46,7 @@ def snapshot(scheduler):
 
 @contextlib.asynccontextmanager
 async def plain_cluster(names=("a", "b")):
-    async with in_process_cluster(dict.fromkeys(names, 1), config=CHECKED) as cluster:
+    async with in_process_cluster(dict.fromkeys(names, 1), config=CLUSTER_CONFIG) as cluster:
         await async_wait_for(lambda: len(cluster.scheduler.running) == len(names))
         yield cluster.scheduler, cluster.client
 

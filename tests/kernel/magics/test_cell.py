@@ -330,7 +330,7 @@ def test_killed_worker_message():
     assert "4 in a row. The last worker was on node desk" in str(error)
     assert "`mesh task cell-1`" in str(error)
     killed = KilledWorker("cell-1", last, 0)
-    killed.add_note("How they ended: the worker of desk was killed by SIGSEGV.")
-    assert "1 in a row. How they ended: the worker of desk was killed by SIGSEGV. `mesh" in str(
+    killed.add_note("Exit reasons: the worker of desk was killed by SIGSEGV.")
+    assert "1 in a row. Exit reasons: the worker of desk was killed by SIGSEGV. `mesh" in str(
         build_exception([(0, killed)], 1, str, {}, None)
     )

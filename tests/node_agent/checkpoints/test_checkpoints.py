@@ -158,7 +158,7 @@ async def held_at(found: Mesh, future: Any, item: int, name: str = "task") -> tu
     await async_wait_for(lambda: (name, item) in BEGAN)
     book = books(found)[future.key]
     names = {worker.address: node for node, worker in found.workers.items()}
-    await async_wait_for(lambda: book.records and len(book.records[0].holders) == 2 and not book.transfer[1])
+    await async_wait_for(lambda: book.records and len(book.records[0].holders) == 2 and not book.transfer.target)
     runner = runner_of(found, future)
     (buddy,) = {names[holder] for holder in book.records[0].holders} - {runner}
     return runner, buddy
@@ -198,7 +198,7 @@ async def test_a_spoilt_checkpoint_is_refused_and_the_one_before_it_used(three: 
 async def test_another_task_under_the_same_key_finds_nothing(three: Mesh):
     future = three.client.submit(counts, "first", 6, key="mine")
     await held_at(three, future, 6, "first")
-    word = books(three)["mine"].task
+    word = books(three)["mine"].token
     LATCHES["latch"].set()
     future.release()
     await async_wait_for(lambda: "mine" not in three.scheduler.tasks and "mine" not in books(three))

@@ -1,4 +1,4 @@
-"""The plugin's decisions on plain data: capacity, sampling, speeds, the tail of a run, words."""
+"""Pure placement functions: resource accounting, sampling, the speed model and task options."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from computemesh.scheduler_plugin.placement.speed_model import SpeedModel, estim
 from tests.scheduler_plugin.real_mesh import GB, node
 
 
-def facts(*gpus, cores=8.0, ram=32):
+def make_node_info(*gpus, cores=8.0, ram=32):
     return NodeInfo("n", cores=cores, ram=ram * GB, gpus=tuple(GpuInfo("g", size * GB) for size in gpus))
 
 
-# ---------------------------------------------------------------- capacity
+# Resources
 
 
 @pytest.mark.parametrize(
-    ("asked", "gpus", "indices"),
+    ("requested", "gpus", "indices"),
     [
-        ({"gpu": 1}, (24, 16), [1]),  # the tightest fit keeps the large one free
+        ({"gpu": 1}, (24, 16), [1]),  # Best fit keeps the large GPU free.
         ({"gpu": 1, "vram": "20GB"}, (24, 16), [0]),
         ({"gpu": 2}, (24, 16), [1, 0]),
         ({"gpu": 2, "vram": "20GB"}, (24, 16), None),
@@ -49,22 +49,22 @@ def facts(*gpus, cores=8.0, ram=32):
         ({"cpu": 8, "ram": "32GB"}, (), []),
     ],
 )
-def test_what_fits_and_on_which_gpus(asked, gpus, indices):
-    hold = try_reserve(parse_requirement(asked), compute_free_resources(facts(*gpus)))
-    assert (None if hold is None else [index for index, _ in hold.gpus]) == indices
+def test_try_reserve(requested, gpus, indices):
+    reservation = try_reserve(parse_requirement(requested), compute_free_resources(make_node_info(*gpus)))
+    assert (None if reservation is None else [index for index, _ in reservation.gpus]) == indices
 
 
-def test_two_halves_share_a_gpu_and_a_third_takes_another():
+def test_half_gpus_are_packed():
     half = parse_requirement({"gpu": 0.5})
-    holds = []
+    reservations = []
     for _ in range(4):
-        hold = try_reserve(half, compute_free_resources(facts(24, 24), holds))
-        holds.append(hold)
-    assert [hold.gpus[0][0] for hold in holds] == [0, 0, 1, 1]
-    assert try_reserve(half, compute_free_resources(facts(24, 24), holds)) is None
+        reservation = try_reserve(half, compute_free_resources(make_node_info(24, 24), reservations))
+        reservations.append(reservation)
+    assert [reservation.gpus[0][0] for reservation in reservations] == [0, 0, 1, 1]
+    assert try_reserve(half, compute_free_resources(make_node_info(24, 24), reservations)) is None
 
 
-amounts = st.builds(
+requirements = st.builds(
     Requirement,
     cpu=st.sampled_from([0, 0.3, 0.5, 1, 2, 4]),
     ram=st.integers(0, 20 * GB),
@@ -73,65 +73,65 @@ amounts = st.builds(
 )
 
 
-@given(st.lists(amounts, max_size=12), st.lists(st.sampled_from([8, 16, 24]), max_size=4), st.randoms())
-def test_tasks_come_and_go_in_any_order_and_never_take_more_than_there_is(asked, gpus, random):
-    about = facts(*gpus)
-    holds = []
-    for requirement in asked:
-        hold = try_reserve(requirement, compute_free_resources(about, holds))
-        if hold is not None:
-            holds.append(hold)
+@given(st.lists(requirements, max_size=12), st.lists(st.sampled_from([8, 16, 24]), max_size=4), st.randoms())
+def test_reservations_never_overcommit(requested, gpus, random):
+    node_info = make_node_info(*gpus)
+    reservations = []
+    for requirement in requested:
+        reservation = try_reserve(requirement, compute_free_resources(node_info, reservations))
+        if reservation is not None:
+            reservations.append(reservation)
         else:
-            assert describe_shortage(requirement, compute_free_resources(about, holds))
-        if holds and random.random() < 0.3:
-            holds.pop(random.randrange(len(holds)))
-        free = compute_free_resources(about, holds)
+            assert describe_shortage(requirement, compute_free_resources(node_info, reservations))
+        if reservations and random.random() < 0.3:
+            reservations.pop(random.randrange(len(reservations)))
+        free = compute_free_resources(node_info, reservations)
         assert free.cpu >= -1e-6
         assert free.ram >= 0
         assert all(gpu.share >= -1e-6 and gpu.vram >= 0 for gpu in free.gpus)
-    assert compute_free_resources(about, []) == compute_free_resources(about)
+    assert compute_free_resources(node_info, []) == compute_free_resources(node_info)
 
 
-def test_nothing_asked_fits_anywhere_even_where_nothing_is_free():
+def test_empty_requirement_always_fits():
     assert try_reserve(Requirement(), FreeResources(cpu=0.0, ram=0)) is not None
 
 
-# ---------------------------------------------------------------- sampling
+# Sampling
 
 
 @given(st.integers(0, 300), st.integers(1, 300), st.integers(2, 40), st.integers())
-def test_a_decision_looks_at_a_bounded_number_and_always_at_somebody(free, extra, limit, seed):
+def test_sample_is_bounded_and_nonempty(free, extra, limit, seed):
     ranking = list(range(free + extra))
     Random(seed).shuffle(ranking)
     pool = set(range(free))
-    found = sample_candidates(pool, ranking, limit, Random(seed))
-    assert set(found) <= pool
-    assert len(found) <= max(limit, 0) or len(pool) <= limit
-    assert bool(found) == bool(pool)
+    sample = sample_candidates(pool, ranking, limit, Random(seed))
+    assert set(sample) <= pool
+    assert len(sample) <= max(limit, 0) or len(pool) <= limit
+    assert bool(sample) == bool(pool)
     best = [item for item in ranking[:limit] if item in pool][: limit // 2]
-    assert set(best) <= set(found)
+    assert set(best) <= set(sample)
 
 
-# ---------------------------------------------------------------- speeds
+# Speed model
 
 
 @given(st.integers(0, 10**6))
-def test_speeds_are_learned_from_tasks_alone(seed):
+def test_speeds_learned_without_benchmarks(seed):
     random = Random(seed)
-    true = {"a": 1.0, "b": 2.0, "c": 4.0}
+    true_speeds = {"a": 1.0, "b": 2.0, "c": 4.0}
     speeds = SpeedModel()
     for _ in range(300):
         prefix = random.choice(["load", "fit"])
-        name = random.choice(list(true))
+        name = random.choice(list(true_speeds))
         length = {"load": 0.5, "fit": 3.0}[prefix] * random.uniform(0.8, 1.2)
-        speeds.observe(prefix, name, length / true[name])
+        speeds.observe(prefix, name, length / true_speeds[name])
     assert speeds.speed("b") / speeds.speed("a") == pytest.approx(2.0, rel=0.35)
     assert speeds.speed("c") / speeds.speed("a") == pytest.approx(4.0, rel=0.35)
     ratio = speeds.work["fit"].value / speeds.work["load"].value
     assert ratio == pytest.approx(6.0, rel=0.35)
 
 
-def test_a_benchmark_that_lied_is_corrected_and_a_change_is_followed():
+def test_observations_correct_benchmark():
     speeds = SpeedModel(benchmarks={"a": 1.0, "b": 1.0})
     for _ in range(40):
         speeds.observe("p", "a", 1.0)
@@ -143,7 +143,7 @@ def test_a_benchmark_that_lied_is_corrected_and_a_change_is_followed():
     assert speeds.speed("b") / speeds.speed("a") == pytest.approx(0.25, rel=0.2)
 
 
-def test_tiny_tasks_teach_nothing_and_faults_are_bounded():
+def test_speed_model_limits_outliers():
     speeds = SpeedModel()
     speeds.observe("p", "a", 0.001)
     assert not speeds.work
@@ -153,7 +153,7 @@ def test_tiny_tasks_teach_nothing_and_faults_are_bounded():
     assert 1 / 17 < speeds.correction("broken") < 1
 
 
-def test_what_left_is_forgotten():
+def test_prune_removes_departed_nodes():
     speeds = SpeedModel()
     speeds.observe("p", "a", 1.0)
     speeds.observe("p", "b", 1.0)
@@ -162,28 +162,28 @@ def test_what_left_is_forgotten():
 
 
 @pytest.mark.parametrize(
-    ("finish", "rest", "elsewhere", "start"),
+    ("finish", "makespan", "elsewhere", "start"),
     [
-        (1.0, 10.0, 5.0, True),  # far from the end: every node helps
-        (8.0, 5.0, 2.0, False),  # the others are done before
-        (8.0, 5.0, 9.0, True),  # nobody would be sooner
-        (8.0, math.inf, math.inf, True),  # a lone node always works
+        (1.0, 10.0, 5.0, True),  # Much work remains.
+        (8.0, 5.0, 2.0, False),  # The other nodes finish everything sooner.
+        (8.0, 5.0, 9.0, True),  # No other node finishes this task sooner.
+        (8.0, math.inf, math.inf, True),  # There is no other node.
     ],
 )
-def test_when_a_slow_node_is_left_alone(finish, rest, elsewhere, start):
-    assert should_start(finish, rest, elsewhere) is start
+def test_should_start(finish, makespan, elsewhere, start):
+    assert should_start(finish, makespan, elsewhere) is start
 
 
-def test_a_lone_node_waits_for_nobody():
+def test_estimate_makespan_without():
     assert estimate_makespan_without(10.0, 4.0, total_speed=1.0, own_speed=1.0) == math.inf
     assert estimate_makespan_without(10.0, 4.0, total_speed=3.0, own_speed=1.0) == 3.0
 
 
-# ---------------------------------------------------------------- specs and words
+# Task options and messages
 
 
 @pytest.mark.parametrize(
-    ("written", "word"),
+    ("options", "message"),
     [
         ({"executor": "fiber"}, "executor='fiber'"),
         ({"timeout": 0}, "timeout=0"),
@@ -194,21 +194,21 @@ def test_a_lone_node_waits_for_nobody():
         (["cpu"], "Expected a dict"),
     ],
 )
-def test_nonsense_is_refused_with_the_value_named(written, word):
-    with pytest.raises(InvalidRequirementError, match=word.replace("[", r"\[")):
-        parse_task_options(written)
+def test_invalid_option_error_names_value(options, message):
+    with pytest.raises(InvalidRequirementError, match=message.replace("[", r"\[")):
+        parse_task_options(options)
 
 
-def test_a_spec_survives_being_written_and_read():
-    spec = parse_task_options(
+def test_task_options_round_trip():
+    options = parse_task_options(
         {"cpu": 2, "executor": "process", "timeout": "10 min", "retries": 2, "packages": ["torch"]}
     )
-    assert parse_task_options(spec.to_spec()) == spec
+    assert parse_task_options(options.to_spec()) == options
     assert not DEFAULT_TASK_OPTIONS
-    assert spec
+    assert options
 
 
-def test_when_tasks_fuse_the_most_demanding_wins():
+def test_merge_keeps_strictest_options():
     first = parse_task_options({"cpu": 2, "ram": "1GB", "timeout": 5})
     second = parse_task_options({"cpu": 1, "gpu": 1, "executor": "process", "timeout": 7})
     merged = merge_task_options(first, second)
@@ -217,7 +217,7 @@ def test_when_tasks_fuse_the_most_demanding_wins():
 
 
 @pytest.mark.parametrize(
-    ("asked", "nodes", "words"),
+    ("requested", "nodes", "message"),
     [
         (
             {"gpu": 2, "vram": "24GB"},
@@ -229,11 +229,11 @@ def test_when_tasks_fuse_the_most_demanding_wins():
         ({"gpu": 1}, [], "needs 1 GPU; nothing is known of any node"),
     ],
 )
-def test_what_is_missing_is_said_in_words(asked, nodes, words):
-    assert words in explain_unschedulable(parse_requirement(asked), nodes)
+def test_unschedulable_message(requested, nodes, message):
+    assert message in explain_unschedulable(parse_requirement(requested), nodes)
 
 
-def test_everything_that_can_be_asked_has_words():
+def test_all_requirements_are_described():
     everything = parse_requirement(
         {"cpu": 1.5, "ram": "4GB", "gpu": 0.5, "vram": "8GB", "cuda": "12.1", "network": "1Gbps", "battery": 50,
          "pool": "gpu", "packages": ["torch>=2"]}

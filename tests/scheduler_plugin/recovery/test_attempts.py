@@ -1,4 +1,4 @@
-"""One task on several machines: the first result counts, once, and nothing is lost whoever leaves."""
+"""Duplicate attempts: replicas, speculation and quorums."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from typing import Any
 
+import dask
 import pytest
 from distributed import get_worker
 
@@ -18,139 +19,133 @@ from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
 
 RUNS: Counter[str] = Counter()
-"""Executions begun, by node."""
+"""Number of started attempts by node."""
 
 
 @pytest.fixture(autouse=True)
-def _nothing_has_run() -> None:
+def _reset_runs() -> None:
     RUNS.clear()
 
 
 def named(*_: Any) -> str:
-    """Return who ran it; on a node with a latch of its name only when that is set."""
+    """Wait for the latch named after this worker, then return that name."""
     name = get_worker().name
     RUNS[name] += 1
     held(name=name)
     return name
 
 
-def told(value: Any = None, odd: str = "") -> Any:
-    """Come to `value`, on the odd node to something else."""
+def return_value(value: Any = None, faulty_node: str = "") -> Any:
+    """Return `value`, or a wrong result on `faulty_node`."""
     RUNS[get_worker().name] += 1
-    return "odd" if get_worker().name == odd else value
+    return "odd" if get_worker().name == faulty_node else value
 
 
-def own_name() -> str:
+def get_worker_name() -> str:
     return str(get_worker().name)
 
 
-def asking(**spec: Any) -> dict[str, Any]:
-    return {"annotations": {"mesh": spec}, "pure": False}
+async def submit_with_options(cluster: Mesh, function: Any, *args: Any, **options: Any) -> Any:
+    with dask.annotate(mesh=options):
+        return cluster.client.submit(function, *args, pure=False)
 
 
-async def submitted(m: Mesh, function: Any, *arguments: Any, **spec: Any) -> Any:
-    import dask
-
-    with dask.annotate(mesh=spec):
-        return m.client.submit(function, *arguments, pure=False)
-
-
-async def test_the_first_replica_counts_and_the_other_leaves_no_trace():
-    gates = {name: latch(name) for name in ("a", "b")}
-    async with mesh("a", "b", nodes=(node("a"), node("b"))) as m:
-        future = await submitted(m, named, replicas=2)
+async def test_first_replica_wins():
+    latches = {name: latch(name) for name in ("a", "b")}
+    async with mesh("a", "b", nodes=(node("a"), node("b"))) as cluster:
+        future = await submit_with_options(cluster, named, replicas=2)
         await async_wait_for(lambda: RUNS["a"] == RUNS["b"] == 1)
-        official = m.scheduler.tasks[future.key].processing_on.name
-        other = "b" if official == "a" else "a"
-        gates[other].set()
-        assert await future == other, "the shadow was first"
-        assert m.ran([future]) == {other: 1}
-        assert m.plugin.recovery.duplicates.by_key == {}
-        slow = m.plugin.registry.get_by_name(official)
-        assert slow.duplicate_slots == 1, "a thread that nobody can stop takes its slot until it ends"
-        gates[official].set()
+        primary = cluster.scheduler.tasks[future.key].processing_on.name
+        other = "b" if primary == "a" else "a"
+        latches[other].set()
+        assert await future == other, "the duplicate finished first"
+        assert cluster.ran([future]) == {other: 1}
+        assert cluster.plugin.recovery.duplicates.by_key == {}
+        slow = cluster.plugin.registry.get_by_name(primary)
+        assert slow.duplicate_slots == 1, "a cancelled thread keeps its slot until it ends"
+        latches[primary].set()
         await async_wait_for(lambda: slow.duplicate_slots == 0)
-        assert sorted(await m.client.gather(m.client.map(lambda x: x + 1, range(20)))) == list(range(1, 21))
+        assert sorted(await cluster.client.gather(cluster.client.map(lambda x: x + 1, range(20)))) == list(range(1, 21))
         del future
 
 
-async def test_a_task_that_has_shadows_is_not_stolen():
-    gates = {name: latch(name) for name in ("a", "b")}
-    async with mesh("a", "b", nodes=(node("a"), node("b"))) as m:
-        future = await submitted(m, named, replicas=2)
+async def test_duplicated_task_is_not_stolen():
+    latches = {name: latch(name) for name in ("a", "b")}
+    async with mesh("a", "b", nodes=(node("a"), node("b"))) as cluster:
+        future = await submit_with_options(cluster, named, replicas=2)
         await async_wait_for(lambda: RUNS["a"] == RUNS["b"] == 1)
-        ts, stealing = m.scheduler.tasks[future.key], m.scheduler.extensions["stealing"]
-        (shadow,) = m.plugin.recovery.duplicates.by_key[future.key]
-        assert stealing.move_task_request(ts, ts.processing_on, m.scheduler.workers[shadow]) == "in-flight"
-        assert future.key not in {getattr(asked, "key", asked) for asked in stealing.in_flight}
-        for gate in gates.values():
-            gate.set()
+        ts, stealing = cluster.scheduler.tasks[future.key], cluster.scheduler.extensions["stealing"]
+        (duplicate,) = cluster.plugin.recovery.duplicates.by_key[future.key]
+        assert stealing.move_task_request(ts, ts.processing_on, cluster.scheduler.workers[duplicate]) == "in-flight"
+        assert future.key not in {getattr(request, "key", request) for request in stealing.in_flight}
+        for release in latches.values():
+            release.set()
         await future
         assert RUNS == {"a": 1, "b": 1}
 
 
-async def test_a_worker_that_dies_costs_a_replicated_task_nothing():
-    gates = {name: latch(name) for name in ("a", "b", "c")}
-    async with mesh("a", "b", "c", nodes=(node("a"), node("b"), node("c"))) as m:
-        future = await submitted(m, named, replicas=2)
+async def test_worker_death_promotes_duplicate():
+    latches = {name: latch(name) for name in ("a", "b", "c")}
+    async with mesh("a", "b", "c", nodes=(node("a"), node("b"), node("c"))) as cluster:
+        future = await submit_with_options(cluster, named, replicas=2)
         await async_wait_for(lambda: RUNS.total() == 2)
-        ts = m.scheduler.tasks[future.key]
+        ts = cluster.scheduler.tasks[future.key]
         dying = ts.processing_on
-        (shadow,) = (name for name in RUNS if name != dying.name)
-        await m.scheduler.remove_worker(dying.address, stimulus_id="test")
+        (duplicate,) = (name for name in RUNS if name != dying.name)
+        await cluster.scheduler.remove_worker(dying.address, stimulus_id="test")
         assert ts.state == "processing"
-        assert ts.processing_on.name == shadow
+        assert ts.processing_on.name == duplicate
         assert ts.suspicious == 0
-        await async_wait_for(lambda: RUNS.total() == 3)  # there are two of it again
-        gates[shadow].set()
-        assert await future == shadow
-        assert RUNS[shadow] == 1, "it went on where it was"
+        await async_wait_for(lambda: RUNS.total() == 3)  # The lost replica is replaced.
+        latches[duplicate].set()
+        assert await future == duplicate
+        assert RUNS[duplicate] == 1, "the duplicate was not restarted"
 
 
-def fails_on(node: str) -> str:
+def fail_on(node: str) -> str:
     RUNS[get_worker().name] += 1
     if get_worker().name == node:
         raise MemoryError(node)
     return held(str(get_worker().name))
 
 
-async def test_only_the_last_execution_that_lives_may_fail_the_task():
-    gate = latch("latch")
-    async with mesh("a", "b", nodes=(node("a"), node("b"))) as m:
-        future = await submitted(m, fails_on, "a", replicas=2)
+async def test_only_last_attempt_fails_task():
+    release = latch("latch")
+    async with mesh("a", "b", nodes=(node("a"), node("b"))) as cluster:
+        future = await submit_with_options(cluster, fail_on, "a", replicas=2)
         await async_wait_for(lambda: RUNS["a"] >= 1 and RUNS["b"] == 1)
-        await async_wait_for(lambda: m.scheduler.tasks[future.key].processing_on.name == "b")
-        gate.set()
+        await async_wait_for(lambda: cluster.scheduler.tasks[future.key].processing_on.name == "b")
+        release.set()
         assert await future == "b"
         with pytest.raises(ZeroDivisionError):
-            await (await submitted(m, lambda: 1 / 0, replicas=2))
+            await (await submit_with_options(cluster, lambda: 1 / 0, replicas=2))
 
 
-async def test_what_runs_on_a_machine_that_fell_silent_runs_elsewhere_too_at_once():
-    gate = latch("a")
+async def test_unresponsive_node_gets_duplicates():
+    release = latch("a")
     latch("b").set()
-    async with mesh("a", nodes=(node("a"), node("b"))) as m:
-        future = m.client.submit(named, pure=False)
+    async with mesh("a", nodes=(node("a"), node("b"))) as cluster:
+        future = cluster.client.submit(named, pure=False)
         await async_wait_for(lambda: RUNS["a"] == 1)
-        await m.join("b")
-        m.plugin.set_nodes((node("a", health=Health.SUSPECTED), node("b")))
+        await cluster.join("b")
+        cluster.plugin.set_nodes((node("a", health=Health.SUSPECTED), node("b")))
         assert await future == "b"
-        m.plugin.set_nodes((node("a"), node("b")))
-        gate.set()
+        cluster.plugin.set_nodes((node("a"), node("b")))
+        release.set()
 
 
-async def test_a_cancelled_task_takes_its_shadows_along():
+async def test_cancel_removes_duplicates():
     latch("a"), latch("b")
-    async with mesh("a", "b", nodes=(node("a"), node("b"))) as m:
-        future = await submitted(m, named, replicas=2)
+    async with mesh("a", "b", nodes=(node("a"), node("b"))) as cluster:
+        future = await submit_with_options(cluster, named, replicas=2)
         await async_wait_for(lambda: RUNS.total() == 2)
         await future.cancel()
-        await async_wait_for(lambda: not m.scheduler.tasks)
-        assert m.plugin.recovery.duplicates.by_key == {}
+        await async_wait_for(lambda: not cluster.scheduler.tasks)
+        assert cluster.plugin.recovery.duplicates.by_key == {}
 
 
 @pytest.mark.parametrize(
-    ("elapsed", "known", "late"),
+    ("elapsed", "runtimes", "late"),
     [
         (9.0, [], False),
         (9.0, [1.0, 1.0], False),
@@ -159,42 +154,42 @@ async def test_a_cancelled_task_takes_its_shadows_along():
         (0.4, [0.1, 0.1, 0.1], False),
     ],
 )
-def test_a_straggler_is_late_by_the_median_of_its_kind(elapsed, known, late):
-    assert is_straggler(elapsed, known, SpeculationConfig()) is late
+def test_is_straggler(elapsed, runtimes, late):
+    assert is_straggler(elapsed, runtimes, SpeculationConfig()) is late
 
 
-def brief(gate: str) -> str:
+def short_task(release: str) -> str:
     RUNS[get_worker().name] += 1
-    if gate:
-        held(name=gate if get_worker().name == "a" else "open")
+    if release:
+        held(name=release if get_worker().name == "a" else "open")
     else:
         time.sleep(0.03)
     return str(get_worker().name)
 
 
-@pytest.mark.parametrize("ours", [True, False])
-async def test_a_straggler_of_ours_gets_a_shadow_on_an_idle_machine(ours):
-    gate = latch("late")
+@pytest.mark.parametrize("is_mesh_task", [True, False])
+async def test_only_mesh_stragglers_are_duplicated(is_mesh_task):
+    release = latch("late")
     latch("open").set()
-    if ours:
-        brief.__mesh__ = {}
+    if is_mesh_task:
+        short_task.__mesh__ = {}
     try:
-        async with mesh("a", nodes=(node("a"), node("b")), computemesh__speculation__min_runtime="200 ms") as m:
-            await m.client.gather(m.client.map(brief, [""] * 3, pure=False, key="brief"))
-            late = m.client.submit(brief, "late", pure=False, key=("brief", "late"))
+        async with mesh("a", nodes=(node("a"), node("b")), computemesh__speculation__min_runtime="200 ms") as cluster:
+            await cluster.client.gather(cluster.client.map(short_task, [""] * 3, pure=False, key="short_task"))
+            late = cluster.client.submit(short_task, "late", pure=False, key=("short_task", "late"))
             await async_wait_for(lambda: RUNS["a"] == 4)
-            await m.join("b")
-            if ours:
+            await cluster.join("b")
+            if is_mesh_task:
                 assert await late == "b"
             else:
-                (ws,) = (ws for ws in m.scheduler.workers.values() if ws.name == "a")
+                (ws,) = (ws for ws in cluster.scheduler.workers.values() if ws.name == "a")
                 await async_wait_for(lambda: max(ws.executing.values(), default=0) > 1.0)
-                m.plugin.recovery.speculation.start_duplicates()
-                assert m.plugin.recovery.duplicates.by_key == {}, "unchanged Dask tasks run once"
-            gate.set()
+                cluster.plugin.recovery.speculation.start_duplicates()
+                assert cluster.plugin.recovery.duplicates.by_key == {}, "unchanged Dask tasks run once"
+            release.set()
             await late
     finally:
-        brief.__dict__.pop("__mesh__", None)
+        short_task.__dict__.pop("__mesh__", None)
 
 
 @pytest.mark.parametrize(
@@ -209,50 +204,50 @@ async def test_a_straggler_of_ours_gets_a_shadow_on_an_idle_machine(ours):
         ({"a": "x", "b": "y", "c": "y"}, 3, 0, QuorumDecision(needs_attempt=True)),
     ],
 )
-def test_who_agrees(digests, quorum, running, expected):
+def test_decide_quorum(digests, quorum, running, expected):
     assert decide_quorum(digests, quorum, running) == expected
 
 
-async def quorate(m: Mesh) -> None:
-    await m.client.register_plugin(DigestPlugin())
+async def enable_quorum(cluster: Mesh) -> None:
+    await cluster.client.register_plugin(DigestPlugin())
 
 
-async def test_a_result_counts_once_two_machines_agree_and_both_keep_it():
-    # Dask drops copies beyond those wanted, which are one in these tests, maybe before anybody has looked.
-    calm = {"distributed__scheduler__active_memory_manager__start": False}
-    async with mesh("a", "b", nodes=(node("a"), node("b")), **calm) as m:
-        await quorate(m)
-        future = await submitted(m, told, [1, 2.5, "x"], quorum=2)
+async def test_quorum_keeps_matching_results():
+    # The memory manager could drop the second replica before the test sees it.
+    config = {"distributed__scheduler__active_memory_manager__start": False}
+    async with mesh("a", "b", nodes=(node("a"), node("b")), **config) as cluster:
+        await enable_quorum(cluster)
+        future = await submit_with_options(cluster, return_value, [1, 2.5, "x"], quorum=2)
         assert await future == [1, 2.5, "x"]
         assert RUNS == {"a": 1, "b": 1}
-        await async_wait_for(lambda: m.ran([future]) == {"a": 1, "b": 1})
+        await async_wait_for(lambda: cluster.ran([future]) == {"a": 1, "b": 1})
 
 
-async def test_a_machine_that_disagrees_is_named_and_its_result_dropped():
-    heard: list[tuple[str, str]] = []
-    async with mesh("a", "b", "c", nodes=(node("a"), node("b"), node("c"))) as m:
-        await quorate(m)
-        m.plugin.event_reported.connect(lambda kind, text, node, data: heard.append((kind, node)))
-        futures = [await submitted(m, told, number, "b", quorum=2) for number in range(6)]
-        assert await m.client.gather(futures) == list(range(6))
+async def test_quorum_reports_mismatch():
+    events: list[tuple[str, str]] = []
+    async with mesh("a", "b", "c", nodes=(node("a"), node("b"), node("c"))) as cluster:
+        await enable_quorum(cluster)
+        cluster.plugin.event_reported.connect(lambda kind, text, node, data: events.append((kind, node)))
+        futures = [await submit_with_options(cluster, return_value, number, "b", quorum=2) for number in range(6)]
+        assert await cluster.client.gather(futures) == list(range(6))
         assert RUNS["b"] >= 1
-        assert set(heard) == {("quorum-mismatch", "b")}
+        assert set(events) == {("quorum-mismatch", "b")}
 
 
-async def test_machines_that_never_agree_end_in_an_error_that_names_them():
-    async with mesh(*"abcde", nodes=tuple(map(node, "abcde"))) as m:
-        await quorate(m)
-        with pytest.raises(QuorumError, match=r"ran on 5 machines \(a, b, c, d, e\), and no 2 of them"):
-            await (await submitted(m, own_name, quorum=2))
+async def test_quorum_error_names_nodes():
+    async with mesh(*"abcde", nodes=tuple(map(node, "abcde"))) as cluster:
+        await enable_quorum(cluster)
+        with pytest.raises(QuorumError, match=r"ran on 5 nodes \(a, b, c, d, e\), but no 2 results agree"):
+            await (await submit_with_options(cluster, get_worker_name, quorum=2))
 
 
-async def test_a_quorum_without_enough_machines_waits_for_one_more():
-    async with mesh("a", nodes=(node("a"), node("b"))) as m:
-        await quorate(m)
-        future = await submitted(m, told, 7, quorum=2)
-        await async_wait_for(lambda: m.plugin.recovery.quorum._votes.get(future.key))
-        other = await submitted(m, told, 8)
-        assert await other == 8, "a result that waits holds nobody up"
-        assert m.state(future) == "processing"
-        await m.join("b")
+async def test_quorum_waits_for_more_nodes():
+    async with mesh("a", nodes=(node("a"), node("b"))) as cluster:
+        await enable_quorum(cluster)
+        future = await submit_with_options(cluster, return_value, 7, quorum=2)
+        await async_wait_for(lambda: cluster.plugin.recovery.quorum._votes.get(future.key))
+        other = await submit_with_options(cluster, return_value, 8)
+        assert await other == 8, "a pending quorum does not block other tasks"
+        assert cluster.state(future) == "processing"
+        await cluster.join("b")
         assert await future == 7

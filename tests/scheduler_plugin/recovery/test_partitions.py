@@ -1,4 +1,4 @@
-"""Two workers that cannot reach one another end in progress, not in a hang."""
+"""Network partitions between workers."""
 
 from __future__ import annotations
 
@@ -6,37 +6,37 @@ from computemesh.testing import async_wait_for
 from tests.scheduler_plugin.real_mesh import mesh, node
 
 
-def doubled(value):
+def double(value):
     return 2 * value
 
 
-async def test_a_task_whose_worker_cannot_reach_its_data_runs_where_it_can(monkeypatch):
-    async with mesh("desk", "laptop", nodes=(node("desk"), node("laptop"))) as m:
-        desk, laptop = m.workers["desk"], m.workers["laptop"]
-        reach = laptop.rpc.connect
+async def test_unreachable_dependency_moves_task(monkeypatch):
+    async with mesh("desk", "laptop", nodes=(node("desk"), node("laptop"))) as cluster:
+        desk, laptop = cluster.workers["desk"], cluster.workers["laptop"]
+        original_connect = laptop.rpc.connect
 
-        async def connect(address, *args, **about):
+        async def connect(address, *args, **kwargs):
             if address == desk.address:
                 raise OSError("no route to host")
-            return await reach(address, *args, **about)
+            return await original_connect(address, *args, **kwargs)
 
         monkeypatch.setattr(laptop.rpc, "connect", connect)
-        (data,) = await m.client.scatter([21], workers=["desk"])
-        # It prefers the worker that cannot have its data.
-        future = m.client.submit(doubled, data, workers=["laptop"], allow_other_workers=True)
+        (data,) = await cluster.client.scatter([21], workers=["desk"])
+        # Prefer the worker that cannot fetch the dependency.
+        future = cluster.client.submit(double, data, workers=["laptop"], allow_other_workers=True)
         assert await future == 42
-        assert m.ran([future]) == {"desk": 1}
+        assert cluster.ran([future]) == {"desk": 1}
 
 
-async def test_a_result_that_is_merely_late_moves_nothing(monkeypatch):
-    async with mesh("desk", "laptop", nodes=(node("desk"), node("laptop"))) as m:
-        (data,) = await m.client.scatter([21], workers=["desk"])
+async def test_late_dependency_does_not_move_task(monkeypatch):
+    async with mesh("desk", "laptop", nodes=(node("desk"), node("laptop"))) as cluster:
+        (data,) = await cluster.client.scatter([21], workers=["desk"])
         moved = []
-        monkeypatch.setattr(m.plugin.lifecycle.drainer, "move", lambda place, tasks: moved.extend(tasks))
-        future = m.client.submit(doubled, data, workers=["laptop"])
+        monkeypatch.setattr(cluster.plugin.lifecycle.drainer, "move", lambda info, tasks: moved.extend(tasks))
+        future = cluster.client.submit(double, data, workers=["laptop"])
         assert await future == 42
-        m.scheduler.stream_handlers["request-refresh-who-has"](
-            keys=[data.key], worker=m.workers["laptop"].address, stimulus_id="find-missing-1"
+        cluster.scheduler.stream_handlers["request-refresh-who-has"](
+            keys=[data.key], worker=cluster.workers["laptop"].address, stimulus_id="find-missing-1"
         )
-        await async_wait_for(lambda: not m.plugin.lifecycle.partitions.pending_fetches)
+        await async_wait_for(lambda: not cluster.plugin.lifecycle.partitions.pending_fetches)
         assert not moved

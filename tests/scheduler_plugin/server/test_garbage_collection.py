@@ -1,4 +1,4 @@
-"""Garbage is looked for while nobody waits for the scheduler."""
+"""Garbage collection while the scheduler is idle."""
 
 from __future__ import annotations
 
@@ -8,42 +8,42 @@ import weakref
 
 import pytest
 
-from computemesh.scheduler_plugin.server.__main__ import WORTH, collect_in_pauses, generation
+from computemesh.scheduler_plugin.server.garbage_collection import MIN_NEW_OBJECTS, choose_generation, collect_when_idle
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 
 
 @pytest.mark.parametrize(
-    ("counts", "spent", "found"),
+    ("counts", "cpu_usage", "expected"),
     [
-        ((WORTH, 0, 0), 0.0, 0),
-        ((WORTH - 1, 0, 0), 0.0, None),
+        ((MIN_NEW_OBJECTS, 0, 0), 0.0, 0),
+        ((MIN_NEW_OBJECTS - 1, 0, 0), 0.0, None),
         ((400_000, 0, 0), 0.9, None),
-        ((WORTH, 11, 0), 0.0, 1),
-        ((WORTH, 11, 11), 0.0, 2),
+        ((MIN_NEW_OBJECTS, 11, 0), 0.0, 1),
+        ((MIN_NEW_OBJECTS, 11, 11), 0.0, 2),
         ((0, 11, 11), 0.0, None),
     ],
 )
-def test_a_pause_is_used_for_what_python_would_have_done_meanwhile(counts, spent, found):
-    assert generation(counts, spent) == found
+def test_choose_generation(counts, cpu_usage, expected):
+    assert choose_generation(counts, cpu_usage) == expected
 
 
-async def test_what_holds_itself_is_found_in_the_next_pause():
-    class Ring:
-        """Refers to itself."""
+async def test_cycles_are_collected_when_idle():
+    class Cycle:
+        """An object that refers to itself."""
 
         def __init__(self) -> None:
             self.self = self
 
-    before, gone = gc.get_threshold(), asyncio.Event()
-    looking = asyncio.create_task(collect_in_pauses())
+    thresholds, collected = gc.get_threshold(), asyncio.Event()
+    gc_task = asyncio.create_task(collect_when_idle())
     try:
         await asyncio.sleep(0)
-        rings = [Ring() for _ in range(WORTH)]
-        weakref.finalize(rings[0], gone.set)
-        del rings
+        cycles = [Cycle() for _ in range(MIN_NEW_OBJECTS)]
+        weakref.finalize(cycles[0], collected.set)
+        del cycles
         async with asyncio.timeout(DEFAULT_TIMEOUT):
-            await gone.wait()
+            await collected.wait()
     finally:
-        looking.cancel()
-        gc.set_threshold(*before)
+        gc_task.cancel()
+        gc.set_threshold(*thresholds)
         gc.unfreeze()
