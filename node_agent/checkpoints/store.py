@@ -1,13 +1,12 @@
-"""Checkpoints as files, by what is in them, on whatever fsspec reaches: a folder of this node, a shared one, S3.
+"""Content-addressed checkpoint storage on any fsspec file system.
 
-Below the store's URL each task has a folder named by a word that only its own nodes know. In it lie contents, each
-under the SHA-256 of itself, so that what has not changed since the last checkpoint is neither written nor sent again. A
-checkpoint is a list of contents, and one itself. What is read is hashed again: what was cut off or altered is none.
+Each task has a directory named after its token, a random ID that only the nodes involved know. The directory contains
+blobs named after their SHA-256, so unchanged data is neither written nor transferred twice. A checkpoint is a
+manifest: a blob that lists the blobs of its parts. Reading a blob verifies its hash.
 """
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import json
 import re
@@ -17,61 +16,57 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any
 
 import fsspec
 
 from computemesh.runtime.checkpoints import Buffer
+from computemesh.utils.errors import log_and_suppress
 
 CHUNK_SIZE = 16 << 20
-"""Bytes that are read for another node at a time."""
-_TASK_PATTERN, _DIGEST_PATTERN = re.compile(r"[0-9a-f]{32}"), re.compile(r"[0-9a-f]{64}")
+"""Bytes per request in transfers between workers."""
+_TOKEN_PATTERN, _DIGEST_PATTERN = re.compile(r"[0-9a-f]{32}"), re.compile(r"[0-9a-f]{64}")
 
 
 class InvalidCheckpointError(Exception):
-    """A content is not there, or is not what its name says."""
+    """A blob is missing or corrupt, or its name is invalid."""
 
 
 class CheckpointQuotaError(Exception):
-    """The store holds as much as it may."""
+    """A write would exceed the store's size limit."""
 
 
 class CheckpointStore:
-    """The checkpoints below one URL.
+    """Stores the checkpoints of many tasks under one URL.
 
-    Args:
-        url: a folder, such as ``/data/checkpoints`` or ``s3://bucket/checkpoints``.
-        limit: most bytes that this process may put there; None for any number.
+    Parameters
+    ----------
+    url : str
+        Root directory, such as ``/data/checkpoints`` or ``s3://bucket/checkpoints``.
+    limit : int, optional
+        Maximum bytes that this instance may store. A store without a limit is assumed to be shared between nodes.
     """
 
     def __init__(self, url: str, limit: int | None = None) -> None:
         fs, root = fsspec.core.url_to_fs(url)
-        self._fs: Any = fs
+        self._fs = fs
         self._root = str(root).rstrip("/")
         self._limit = limit
         self._local = "file" in (fs.protocol if isinstance(fs.protocol, tuple) else (fs.protocol,))
         self._sizes: dict[str, dict[str, int]] = {}
-        """What this process has put there, by task and name."""
+        """Sizes of the blobs that this instance wrote, by token and name."""
         self._lock = threading.Lock()
         self._task_locks: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)
-        """By task: held while a checkpoint is written, and while others are removed."""
+        """Prevents the deletion of a task's blobs while one of its checkpoints is being saved."""
         self._pinned: defaultdict[str, set[str]] = defaultdict(set)
         self._sequences: dict[str, int] = {}
 
     @property
     def nbytes(self) -> int:
-        """How much this process has put there."""
+        """Total size of the stored blobs that this instance wrote."""
         return sum(size for sizes in list(self._sizes.values()) for size in list(sizes.values()))
 
-    # ------------------------------------------------------------ whole checkpoints
-
     def save(self, task: str, parts: Sequence[Buffer]) -> str:
-        """Write a checkpoint and return its name; it stays until `keep_only` is told that it is `known`.
-
-        Raises:
-            NoRoom: it would be more than the limit.
-            OSError: it cannot be written.
-        """
+        """Write and pin a checkpoint, and return its name. Raises the same errors as `write`."""
         with self._task_locks[task]:
             names = [self.write(task, part) for part in parts]
             name = self.write(task, json.dumps(names).encode())
@@ -79,33 +74,30 @@ class CheckpointStore:
         return name
 
     def pin(self, task: str, name: str) -> None:
-        """Keep a checkpoint that those who say what is to be kept do not know of yet."""
+        """Protect a checkpoint from `prune` until the scheduler knows about it."""
         self._pinned[task].add(name)
 
     def load(self, task: str, name: str) -> list[Buffer]:
-        """Return a checkpoint's parts.
-
-        Raises:
-            Unusable: a part is missing or altered.
-        """
+        """Return a checkpoint's parts. Raise `InvalidCheckpointError` if one is missing or corrupt."""
         return [self.read(task, part) for part in self.read_manifest(task, name)]
 
     def read_manifest(self, task: str, name: str) -> list[str]:
-        """Return the names of a checkpoint's contents.
-
-        Raises:
-            Unusable: there is no such checkpoint.
-        """
+        """Return the names of a checkpoint's blobs. Raise `InvalidCheckpointError` if the manifest is unreadable."""
         return parse_manifest(self.read(task, name))
 
     def prune(self, task: str, names: Iterable[str], sequence: int, unpin: str = "") -> None:
-        """Remove what none of these checkpoints of a task needs.
+        """Delete the blobs of a task that no retained or pinned checkpoint references.
 
-        Args:
-            task: whose they are.
-            names: the checkpoints to keep.
-            order: grows with each order for a task; one that an earlier one has overtaken is void.
-            known: a checkpoint that this order takes into account, as those before it did not.
+        Parameters
+        ----------
+        token : str
+            The task's token.
+        names : iterable of str
+            Checkpoints to retain.
+        sequence : int
+            Sequence number of the scheduler's request. An outdated request deletes nothing.
+        unpin : str, optional
+            A pinned checkpoint that the scheduler has now acknowledged.
         """
         with self._task_locks[task]:
             self._pinned[task].discard(unpin)
@@ -114,53 +106,54 @@ class CheckpointStore:
             self._sequences[task] = sequence
             referenced: set[str] = set()
             for name in {*names, *self._pinned[task]}:
-                with contextlib.suppress(InvalidCheckpointError):
+                with log_and_suppress(InvalidCheckpointError):
                     referenced |= {name, *self.read_manifest(task, name)}
             for name in self._list_blobs(task) - referenced:
-                with contextlib.suppress(OSError):
+                with log_and_suppress(OSError):
                     self._fs.rm_file(self._path(task, name))
                 self._forget(task, name)
 
     def _list_blobs(self, task: str) -> set[str]:
         if self._limit is not None:
             return set(self._sizes.get(task, ()))
-        # In a shared store lies also what other nodes have put there, from which the task went on here.
-        with contextlib.suppress(OSError):
+        # A shared store also contains blobs from the task's earlier attempts on other nodes.
+        with log_and_suppress(OSError):
             return {str(file).rpartition("/")[2] for file in self._fs.ls(self._path(task), detail=False)}
         return set()
 
     def remove(self, task: str) -> None:
-        """Remove all that is kept of a task."""
-        with self._task_locks[task], contextlib.suppress(OSError):
+        """Delete all checkpoints of a task."""
+        with self._task_locks[task], log_and_suppress(OSError):
             self._fs.rm(self._path(task), recursive=True)
         with self._lock:
             for table in (self._sizes, self._pinned, self._task_locks, self._sequences):
                 table.pop(task, None)
 
     def expire(self, max_age: float) -> None:
-        """Remove the tasks of which nothing has been written for so long: nobody has told us of their end."""
-        with contextlib.suppress(OSError, NotImplementedError):
+        """Delete the checkpoints of tasks that wrote nothing for `max_age` seconds and were never cleaned up."""
+        with log_and_suppress(OSError, NotImplementedError):
             for directory in self._fs.ls(self._root, detail=False):
                 task = str(directory).rstrip("/").rpartition("/")[2]
-                if not _TASK_PATTERN.fullmatch(task):
+                if not _TOKEN_PATTERN.fullmatch(task):
                     continue
                 mtimes = [self._fs.modified(file).timestamp() for file in self._fs.ls(directory, detail=False)]
                 if mtimes and time.time() - max(mtimes) > max_age:
                     self.remove(task)
 
     def clear(self) -> None:
-        """Remove all that this process has put there."""
+        """Delete the checkpoints of all tasks that this instance wrote to."""
         for task in list(self._sizes):
             self.remove(task)
 
-    # ------------------------------------------------------------ single contents
-
     def write(self, task: str, data: Buffer, name: str = "") -> str:
-        """Write one content, unless it is there; return its name, which is computed where it is not known yet.
+        """Write a blob unless it is already stored, and return its name. Pass `name` to avoid hashing it again.
 
-        Raises:
-            NoRoom: it would be more than the limit.
-            OSError: it cannot be written.
+        Raises
+        ------
+        CheckpointQuotaError
+            If the blob would exceed the limit.
+        OSError
+            If the write fails.
         """
         name, size = name or hash_blob(data), memoryview(data).nbytes
         path = self._path(task, name)
@@ -170,13 +163,13 @@ class CheckpointStore:
                 return name
             if self._limit is not None and self.nbytes + size > self._limit:
                 raise CheckpointQuotaError(
-                    f"{self.nbytes + size} bytes of checkpoints would be more than {self._limit}"
+                    f"Checkpoints need {self.nbytes + size} bytes, but checkpoints.quota is {self._limit} bytes."
                 )
             sizes[name] = size
         try:
             if self._local:
                 self._create_directory(task)
-                # Whole or not at all; in a store of objects they are so by themselves.
+                # Rename for atomicity. Writes to object stores are already atomic.
                 temporary = f"{path}.{secrets.token_hex(4)}"
                 self._fs.pipe_file(temporary, data)
                 self._fs.mv(temporary, path)
@@ -188,29 +181,25 @@ class CheckpointStore:
         return name
 
     def read(self, task: str, name: str) -> bytearray:
-        """Return one content; it may be changed.
-
-        Raises:
-            Unusable: it is missing or altered.
-        """
+        """Return a mutable copy of a blob. Raise `InvalidCheckpointError` if it is missing or corrupt."""
         try:
             data = bytearray(self._fs.cat_file(self._path(task, name)))
         except (OSError, ValueError) as error:
-            raise InvalidCheckpointError(f"{name[:12]} cannot be read: {type(error).__name__}: {error}") from None
+            raise InvalidCheckpointError(f"Cannot read blob {name[:12]}: {type(error).__name__}: {error}") from None
         if hash_blob(data) != name:
             self._forget(task, name)  # so that it is written again
-            raise InvalidCheckpointError(f"{name[:12]} is not what was saved")
+            raise InvalidCheckpointError(f"Blob {name[:12]} does not match its checksum.")
         return data
 
     def read_chunk(self, task: str, name: str, start: int) -> bytes:
-        """Return up to `PIECE` bytes of a content, for another node, which looks whether it is what it asked for."""
+        """Return up to `CHUNK_SIZE` bytes of a blob. The receiver must verify the hash."""
         with self._fs.open(self._path(task, name), "rb") as file:
             file.seek(start)
             chunk: bytes = file.read(CHUNK_SIZE)
         return chunk
 
     def has(self, task: str, name: str) -> bool:
-        """Return whether this process has put a content there."""
+        """Return whether this instance has stored the blob."""
         return name in self._sizes.get(task, {})
 
     def _create_directory(self, task: str) -> None:
@@ -218,7 +207,7 @@ class CheckpointStore:
         if not directory.exists():
             directory.mkdir(parents=True, exist_ok=True)
             if self._limit is None:
-                # The next node's tasks may have another user. What it reads it checks by its name.
+                # The task's next node may run as another user. Hash verification detects tampering.
                 directory.chmod(0o777)
 
     def _forget(self, task: str, name: str) -> None:
@@ -226,23 +215,19 @@ class CheckpointStore:
             self._sizes.get(task, {}).pop(name, None)
 
     def _path(self, task: str, name: str = "") -> str:
-        # Both come from other nodes, and are to lead nowhere else.
-        if not _TASK_PATTERN.fullmatch(task) or (name and not _DIGEST_PATTERN.fullmatch(name)):
-            raise InvalidCheckpointError(f"{task}/{name} is no checkpoint's name")
+        # Both values come from other nodes, so guard against path traversal.
+        if not _TOKEN_PATTERN.fullmatch(task) or (name and not _DIGEST_PATTERN.fullmatch(name)):
+            raise InvalidCheckpointError(f"Invalid checkpoint path {task}/{name}.")
         return f"{self._root}/{task}/{name}" if name else f"{self._root}/{task}"
 
 
 def hash_blob(data: Buffer) -> str:
-    """Return the name of a content."""
+    """Return a blob's name, which is its SHA-256 in hexadecimal."""
     return hashlib.sha256(data).hexdigest()
 
 
 def parse_manifest(manifest: Buffer) -> list[str]:
-    """Return the contents that a checkpoint lists.
-
-    Raises:
-        Unusable: it is no list of names.
-    """
+    """Return the blob names in a manifest. Raise `InvalidCheckpointError` if it is malformed."""
     try:
         names = json.loads(bytes(manifest))
     except ValueError:
@@ -250,5 +235,5 @@ def parse_manifest(manifest: Buffer) -> list[str]:
     if not isinstance(names, list) or not all(
         isinstance(name, str) and _DIGEST_PATTERN.fullmatch(name) for name in names
     ):
-        raise InvalidCheckpointError("a checkpoint lists no contents")
+        raise InvalidCheckpointError("The checkpoint manifest is not a list of blob names.")
     return names

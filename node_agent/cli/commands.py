@@ -1,13 +1,12 @@
-"""What the owner of a machine says at it: `mesh pause`, `resume`, `leave`, `status` and `policy`.
+"""The ``mesh`` commands for a machine's owner.
 
-They speak with the agent of this machine alone, and work while the driver cannot be reached. Imports only click at the
-top: ``mesh --help`` loads this module.
+Except for ``join``, they act locally and work while the driver is unreachable. Most imports are deferred, because
+``mesh --help`` loads this module.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,17 +15,25 @@ import click
 from computemesh.node_agent.cli.doctor import doctor
 from computemesh.utils.cli_options import DEFAULT_HOME_HELP, home_option, with_home, with_json, with_log_level
 
-with_agent_home = home_option(f"Home of the agent.  {DEFAULT_HOME_HELP}")
+with_agent_home = home_option(f"Directory with the agent's credentials, policy and logs.  {DEFAULT_HOME_HELP}")
+with_system = click.option(
+    "--system", is_flag=True, help="Use the system-wide service instead of the per-user one. Requires root and systemd."
+)
 
 
-def _call_agent(home: Path | None, what: str, **about: Any) -> dict[str, Any]:
+@click.group(commands=[doctor])
+def commands() -> None:
+    """Commands of the node agent."""
+
+
+def _call_agent(home: Path | None, command: str, seconds: float | None = None) -> dict[str, Any]:
     from computemesh.node_agent.control_server import SHARED_COMMANDS, send_command, send_shared_command
     from computemesh.node_agent.platforms.services import uses_system_agent
     from computemesh.security.credentials import home_directory
 
-    if what in SHARED_COMMANDS and uses_system_agent(home_directory(home)):
-        return send_shared_command(what, **about)
-    return send_command(_resolve_home(home) / "node", what, **about)
+    if command in SHARED_COMMANDS and uses_system_agent(home_directory(home)):
+        return send_shared_command(command, seconds)
+    return send_command(_resolve_home(home) / "node", command, seconds)
 
 
 def _resolve_home(home: Path | None) -> Path:
@@ -36,13 +43,14 @@ def _resolve_home(home: Path | None) -> Path:
     return require_user_agent(home_directory(home))
 
 
-@click.command()
+@commands.command()
 @click.argument("duration", nargs=-1)
 @with_agent_home
 def pause(duration: tuple[str, ...], home: Path | None) -> None:
-    """Take this machine back at once: lend nothing for DURATION (such as 2h or 30 min), or until `mesh resume`.
+    """Stop sharing this machine temporarily.
 
-    What runs is given to other machines. Nobody but you can end a pause, and it outlasts a restart.
+    The pause lasts for DURATION (such as 2h or 30 min), or until you run `mesh resume`. Running tasks are rescheduled
+    on other nodes. The pause persists across restarts, and the mesh administrator cannot end it.
     """
     seconds = None
     if duration:
@@ -54,66 +62,87 @@ def pause(duration: tuple[str, ...], home: Path | None) -> None:
         except ValueError as error:
             raise click.BadParameter(f"Invalid duration {text!r}. {error}", param_hint="DURATION") from None
         if seconds <= 0:
-            raise click.BadParameter("give a duration above 0, such as 2h", param_hint="DURATION")
+            raise click.BadParameter("Use a duration above 0, such as 2h.", param_hint="DURATION")
     click.echo(_call_agent(home, "pause", seconds=seconds)["message"])
 
 
-@click.command()
+@commands.command()
 @with_agent_home
 def resume(home: Path | None) -> None:
-    """End a pause of this machine."""
-    said = _call_agent(home, "resume")
-    click.echo(said["message"] if said["was_paused"] else f"It was not paused. {said['message']}")
+    """Resume sharing this machine after a pause."""
+    reply = _call_agent(home, "resume")
+    click.echo(reply["message"] if reply["was_paused"] else f"Sharing was not paused. {reply['message']}")
 
 
-@click.command()
-@click.option("--forget", is_flag=True, help="Forget the mesh too: joining again needs a new token.")
-@click.option("--uninstall", is_flag=True, help="Forget it, and remove service, files and ComputeMesh itself.")
+@commands.command()
+@click.option("--forget", is_flag=True, help="Also delete the node's credentials. Joining again requires a new token.")
+@click.option("--uninstall", is_flag=True, help="Also remove the credentials, service, agent files and ComputeMesh.")
 @with_agent_home
 def leave(forget: bool, uninstall: bool, home: Path | None) -> None:
-    """Take this machine out of the mesh: give all back, say goodbye, and end the agent."""
+    """Leave the mesh and stop this machine's agent.
+
+    Running tasks are rescheduled on other nodes. Run `mesh join` to rejoin.
+    """
     from computemesh.node_agent.cli.join import leave, uninstall_agent
 
     directory = _resolve_home(home)
     if uninstall:
         for note in uninstall_agent(directory):
             click.echo(f"{note}.")
-        click.echo("ComputeMesh is gone from this machine.")
+        click.echo("Removed the ComputeMesh agent from this machine.")
         return
     name = leave(directory, forget=forget)
-    click.echo(f"{name} has left the mesh{' and forgotten it' if forget else ''}.")
+    click.echo(f"{name} has left the mesh.{' Its credentials were deleted.' if forget else ''}")
 
 
-@click.command()
+@commands.command()
 @with_json
 @with_agent_home
 def status(as_json: bool, home: Path | None) -> None:
-    """Say in a sentence what this machine's agent does."""
-    said = _call_agent(home, "status")
+    """Show the status of this machine's agent.
+
+    To see all nodes in the mesh, use `mesh nodes`.
+    """
+    from computemesh.exceptions import AgentNotRunningError
+    from computemesh.security.credentials import home_directory
+
+    try:
+        reply = _call_agent(home, "status")
+    except AgentNotRunningError as error:
+        if any((home_directory(home) / role / "identity.json").exists() for role in ("user", "admin")):
+            raise AgentNotRunningError(
+                f"{error}\nYou are logged in to a mesh. To see its nodes, run `mesh nodes`."
+            ) from None
+        raise
     if as_json:
-        click.echo(json.dumps(said))
+        click.echo(json.dumps(reply))
         return
-    connection = "connected to" if said["connected"] else "looking for"
-    tasks = "1 task" if said["tasks"] == 1 else f"{said['tasks']} tasks"
-    click.echo(f"{said['name']}, {connection} the driver at {said['driver']}, {tasks}. {said['message']}")
-    if said["policy_error"]:
-        click.secho(f"The policy file is wrong, and the last good one counts: {said['policy_error']}", fg="yellow")
-    if said.get("migration_unavailable"):
+    connection = "connected to" if reply["connected"] else "connecting to"
+    tasks = "1 task" if reply["tasks"] == 1 else f"{reply['tasks']} tasks"
+    click.echo(f"{reply['name']}, {connection} the driver at {reply['driver']}, {tasks}. {reply['message']}")
+    if reply["policy_error"]:
+        click.secho(f"The policy file is invalid. Using the last valid policy. {reply['policy_error']}", fg="yellow")
+    if reply.get("migration_unavailable"):
         click.secho(
-            "The policy wants tasks that can leave, and from here none can: `mesh doctor` says why", fg="yellow"
+            "The policy requests migratable tasks, but migration is unavailable. Run `mesh doctor` for details.",
+            fg="yellow",
         )
 
 
-@click.group()
+@commands.group()
 def policy() -> None:
-    """What this machine lends, and when: show, set, check and explain its owner's policy."""
+    """Control when and how much this machine is shared."""
 
 
 @policy.command()
 @with_json
 @with_agent_home
 def show(as_json: bool, home: Path | None) -> None:
-    """Show each field, its value, and whose it is: built-in, default (administrator), owner or ceiling."""
+    """Show each policy field with its value and source.
+
+    The source is built-in, default (set by the administrator), owner (set by you) or ceiling (a limit set by the
+    administrator).
+    """
     settings, file, error = _load_settings(home)
     if as_json:
         click.echo(json.dumps({name: {"value": value, "source": source} for name, (value, source) in settings.items()}))
@@ -123,16 +152,18 @@ def show(as_json: bool, home: Path | None) -> None:
 
     from computemesh.policy.model import format_settings, resolve_settings
 
-    about = {name: line.description for name, line in format_settings(resolve_settings({}, {}, {})).items()}
+    descriptions = {name: line.description for name, line in format_settings(resolve_settings({}, {}, {})).items()}
     table = Table(box=None, pad_edge=False, header_style="bold")
-    for column in ("FIELD", "VALUE", "FROM", ""):
+    for column in ("FIELD", "VALUE", "SOURCE", "DESCRIPTION"):
         table.add_column(column)
     for name, (value, source) in settings.items():
-        table.add_row(name, value, source, about.get(name, ""), style="" if source in ("owner", "ceiling") else "dim")
+        table.add_row(
+            name, value, source, descriptions.get(name, ""), style="" if source in ("owner", "ceiling") else "dim"
+        )
     Console(width=None).print(table)
-    click.echo(f"\nYour own file: {file}")
+    click.echo(f"\nPolicy file: {file}")
     if error:
-        click.secho(f"It is wrong, and the last good one counts: {error}", fg="yellow")
+        click.secho(f"The policy file is invalid. Using the last valid policy. {error}", fg="yellow")
 
 
 @policy.command(name="set")
@@ -140,9 +171,12 @@ def show(as_json: bool, home: Path | None) -> None:
 @click.argument("value", nargs=-1, required=True)
 @with_agent_home
 def set_field(field: str, value: tuple[str, ...], home: Path | None) -> None:
-    """Set FIELD of this machine's policy, such as `mesh policy set idle-after 10 min`; it counts within a second.
+    """Set a policy field.
+
+    A running agent applies the change within a second. `mesh policy show` lists all fields. Examples:
 
     \b
+    mesh policy set idle-after 10 min
     mesh policy set min-battery 50%
     mesh policy set calendar "weekdays 18:00-08:00" weekends
     mesh policy set users ada,grace
@@ -156,13 +190,16 @@ def set_field(field: str, value: tuple[str, ...], home: Path | None) -> None:
 @click.argument("field")
 @with_agent_home
 def unset(field: str, home: Path | None) -> None:
-    """Let the administrator's default, or what is built in, count for FIELD again."""
+    """Reset a policy field to its default.
+
+    The administrator's default applies if there is one, otherwise the built-in value.
+    """
     from computemesh.exceptions import ConfigurationError
     from computemesh.policy.model import CALENDAR_OPTIONS, FIELDS_BY_NAME
 
     if field not in FIELDS_BY_NAME and field not in CALENDAR_OPTIONS:
         raise ConfigurationError(
-            f"There is no field {field!r}; there are {', '.join([*FIELDS_BY_NAME, *CALENDAR_OPTIONS])}"
+            f"Unknown policy field {field!r}. Valid fields: {', '.join([*FIELDS_BY_NAME, *CALENDAR_OPTIONS])}."
         )
     _update_policy(home, field, None)
 
@@ -171,82 +208,78 @@ def unset(field: str, home: Path | None) -> None:
 @click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
 @with_agent_home
 def check(file: Path | None, home: Path | None) -> None:
-    """Say whether a policy FILE can be used (this machine's own unless named), and which line is wrong if not.
+    """Validate a policy file.
 
-    An administrator's, with [default] and [ceiling], is checked as one.
+    FILE defaults to this machine's policy. A file with [default] or [ceiling] sections is validated as an
+    administrator policy.
     """
     from computemesh.exceptions import ConfigurationError
     from computemesh.policy.parser import is_admin_policy, parse_admin_policy, parse_policy, read_policy_file
 
     path = file or _policy_path(home)
     if file is not None and not file.exists():
-        raise ConfigurationError(f"{file} does not exist")
+        raise ConfigurationError(f"The policy file {file} does not exist.")
     text = read_policy_file(path)
     if is_admin_policy(text):
         sections = parse_admin_policy(text, str(path))
-        said = ", ".join(f"{len(fields)} in [{section}]" for section, fields in sections.items())
-        click.echo(f"{path} is good, as an administrator's: {said}.")
+        counts = ", ".join(f"{len(fields)} in [{section}]" for section, fields in sections.items())
+        click.echo(f"{path} is a valid administrator policy. Fields set: {counts}.")
         return
-    found = parse_policy(text, str(path))
-    click.echo(f"{path} is good: {len(found)} field{'s' * (len(found) != 1)} set.")
+    click.echo(f"{path} is valid. Fields set: {len(parse_policy(text, str(path)))}.")
 
 
 @policy.command()
 @with_agent_home
 def explain(home: Path | None) -> None:
-    """Say in one sentence why this machine is or is not lent now, and when that changes."""
+    """Explain why this machine is or is not being shared."""
     click.echo(_call_agent(home, "status")["message"])
 
 
-# ---------------------------------------------------------------- the service
-
-
-@click.group()
+@commands.group()
 def service() -> None:
-    """Run the agent as a service: it starts with the machine (or at your logon) and stays in the background."""
+    """Manage the agent's background service.
 
-
-def _with_system(command: Callable[..., Any]) -> Callable[..., Any]:
-    return click.option("--system", is_flag=True, help="Of the machine rather than yours; needs root (systemd).")(
-        command
-    )
+    The service starts the agent at boot or when you log in.
+    """
 
 
 @service.command(name="install")
-@_with_system
+@with_system
 @with_agent_home
 def install_service(system: bool, home: Path | None) -> None:
-    """Install and start the service of a machine that has joined; `mesh join --install-service` does both."""
+    """Install and start the service.
+
+    This machine must already have joined a mesh. To do both in one step, use `mesh join --install-service`.
+    """
     from computemesh.node_agent.platforms.services import get_service, install
     from computemesh.security.credentials import home_directory
 
     install(*get_service(home_directory(home), system=system))
-    click.echo("Installed and started. `mesh status` says what it does, `mesh service uninstall` removes it.")
+    click.echo("Installed and started the service. Check it with `mesh status`.")
 
 
 @service.command(name="uninstall")
-@_with_system
+@with_system
 @with_agent_home
 def uninstall_service(system: bool, home: Path | None) -> None:
-    """Stop the service and remove every trace of it."""
+    """Stop and remove the service."""
     from computemesh.node_agent.platforms.services import get_service, uninstall
     from computemesh.security.credentials import home_directory
 
     _, manager = get_service(home_directory(home), system=system)
-    click.echo("Removed." if uninstall(manager) else "There was no service.")
+    click.echo("Removed the service." if uninstall(manager) else "The service is not installed.")
 
 
 @service.command(name="status")
-@_with_system
+@with_system
 @with_agent_home
 def service_status(system: bool, home: Path | None) -> None:
-    """Say whether the service is installed and runs."""
-    from computemesh.node_agent.platforms.services import get_service
-    from computemesh.node_agent.platforms.services import get_status as said
+    """Show whether the service is installed and running."""
+    from computemesh.node_agent.platforms.services import get_service, get_status
     from computemesh.security.credentials import home_directory
 
     _, manager = get_service(home_directory(home), system=system)
-    click.echo(said(manager))
+    click.echo(get_status(manager))
 
 
 def _policy_path(home: Path | None) -> Path:
@@ -254,25 +287,25 @@ def _policy_path(home: Path | None) -> Path:
 
 
 def _load_settings(home: Path | None) -> tuple[dict[str, tuple[str, str]], Path, str]:
-    """Return the fields in words, from the agent where one runs, else from the file alone."""
+    """Return ``{field: (value, source)}``, the policy path and any policy error. Without an agent, read the file."""
     from computemesh.exceptions import AgentNotRunningError
     from computemesh.policy.model import format_settings, resolve_settings
     from computemesh.policy.parser import parse_policy, read_policy_file
 
     try:
-        said = _call_agent(home, "policy")
+        reply = _call_agent(home, "policy")
     except AgentNotRunningError:
         file = _policy_path(home)
-        found = format_settings(resolve_settings(parse_policy(read_policy_file(file), str(file)), {}, {}))
-        return {name: (line.value, line.source) for name, line in found.items()}, file, ""
+        settings = format_settings(resolve_settings(parse_policy(read_policy_file(file), str(file)), {}, {}))
+        return {name: (line.value, line.source) for name, line in settings.items()}, file, ""
     return (
-        {name: (value, source) for name, (value, source) in said["settings"].items()},
-        Path(said["policy_file"]),
-        said["policy_error"],
+        {name: (value, source) for name, (value, source) in reply["settings"].items()},
+        Path(reply["policy_file"]),
+        reply["policy_error"],
     )
 
 
-def _update_policy(home: Path | None, field: str, value: Any) -> None:
+def _update_policy(home: Path | None, field: str, value: object) -> None:
     from computemesh.exceptions import AgentNotRunningError
     from computemesh.policy.parser import read_policy_file, update_field, write_policy_file
 
@@ -281,46 +314,40 @@ def _update_policy(home: Path | None, field: str, value: Any) -> None:
     try:
         settings = _call_agent(home, "policy")["settings"]
     except AgentNotRunningError:
-        click.echo(f"{file} is changed; it counts from the agent's next start.")
+        click.echo(f"Updated {file}. The change takes effect when the agent starts.")
         return
     if field in settings:
         effective, source = settings[field]
-        note = " The administrator's ceiling is stricter, and counts." if source == "ceiling" else ""
-        click.echo(f"{field} is {effective} now.{note}")
+        note = " The administrator's ceiling applies because it is stricter." if source == "ceiling" else ""
+        click.echo(f"{field} is now {effective}.{note}")
     else:
-        click.echo(f"{field} counts now.")
-
-
-# The agent's commands: `mesh join`, and what its owner says.  Imports only click at the top: ``mesh --help`` loads
-# this module.
-
-
-@click.group()
-def commands() -> None:
-    """The agent's commands."""
-
-
-for owners in (pause, resume, leave, status, policy, service, doctor):
-    commands.add_command(owners)
+        click.echo(f"Updated {field}.")
 
 
 @commands.command()
 @click.argument("host", required=False)
-@click.option("--token", default="", help="ID.SECRET from `mesh token create --role node`; needed once.")
-@click.option("--ca", default="", help="sha256:… of the mesh's CA, from the join command; needed once.")
-@click.option("--tailscale", is_flag=True, help="Find the driver among Tailscale's peers (tag:mesh-driver).")
-@click.option("--name", default="", help="Name of this node.  [default: the host's name]")
+@click.option("--token", default="", metavar="ID.SECRET", help="Join token. Required the first time.")
+@click.option("--ca", default="", metavar="sha256:HASH", help="Fingerprint of the mesh's CA. Required with --token.")
+@click.option("--tailscale", is_flag=True, help="Discover the driver among Tailscale peers with tag:mesh-driver.")
+@click.option("--name", default="", help="Node name.  [default: the hostname]")
 @click.option(
-    "--dedicated/--not-dedicated", default=None, help="Nobody works at this machine: lend it always.  [default: not]"
+    "--dedicated/--not-dedicated",
+    default=None,
+    help="Share this machine at all times instead of only when it is idle.  [default: not-dedicated]",
 )
-@click.option("--threads", type=click.IntRange(min=1), help="Tasks at once.  [default: as many as the share fills]")
-@click.option("--cpu", default="", help="Share of the machine's CPU to lend, such as 50%.  [default: all]")
-@click.option("--memory", default="", help="Memory to lend, such as 8GB or 50%.  [default: 75%]")
-@click.option("--site", default="", help="Where the machine stands, such as london/floor2.")
-@click.option("--pool", "pools", multiple=True, help="Pool that this node is in; may be repeated.")
-@click.option("--install-service", is_flag=True, help="Join, and leave the agent to a service of the system.")
-@click.option("--plain-logs", is_flag=True, help="Plain logs instead of the status line.")
-@click.option("--self-test", is_flag=True, hidden=True, help="End as soon as the driver has welcomed this agent.")
+@click.option(
+    "--threads",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Number of concurrent tasks.  [default: one per shared core]",
+)
+@click.option("--cpu", default="", metavar="PERCENT", help="CPU to share, such as 50%.  [default: 100%]")
+@click.option("--memory", default="", metavar="SIZE", help="Memory to share, such as 8GB or 50%.  [default: 75%]")
+@click.option("--site", default="", help="Location of this machine, such as london/floor2.")
+@click.option("--pool", "pools", multiple=True, help="Add this node to a pool. Can be repeated.")
+@click.option("--install-service", is_flag=True, help="Run the agent as a background service and return.")
+@click.option("--plain-logs", is_flag=True, help="Log to stderr instead of showing a status line.")
+@click.option("--self-test", is_flag=True, hidden=True, help="Exit as soon as the driver accepts this agent.")
 @with_home
 @with_log_level
 def join(
@@ -340,10 +367,13 @@ def join(
     self_test: bool,
     home: Path | None,
 ) -> None:
-    """Lend this machine to the mesh at HOST[:PORT], until stopped. Without HOST the driver is looked for nearby.
+    """Join a mesh and share this machine with it.
 
-    The first time needs the join command's --token and --ca; after that `mesh join` alone is enough: what you said of
-    --cpu, --threads, --memory, --site, --pool and --dedicated is kept until you say otherwise.
+    HOST is the driver's address, with an optional :PORT. Without it, the agent uses the saved address or discovers the
+    driver on the local network. The agent runs until you press Ctrl-C or run `mesh leave`.
+
+    The first join requires --token and --ca. An administrator gets the full command from `mesh token create`. After
+    that, `mesh join` alone is enough: --cpu, --threads, --memory, --site, --pool and --dedicated are remembered.
     """
     from computemesh import config
 
@@ -356,6 +386,6 @@ def join(
     )
     if install_service:
         node = join_as_service(options, home)
-        click.echo(f"{node} has joined, and is lent while nobody uses it. `mesh status` says what it does now.")
+        click.echo(f"{node} has joined the mesh. The agent runs in the background. Check it with `mesh status`.")
     else:
         run_agent(options, home)

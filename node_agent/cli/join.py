@@ -1,4 +1,4 @@
-"""From the words of a `mesh join` to a running agent."""
+"""The implementation of ``mesh join`` and ``mesh leave``."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
+
+import psutil
 
 from computemesh import config
 from computemesh.exceptions import (
@@ -59,12 +61,16 @@ logger = logging.getLogger("computemesh.node_agent")
 
 
 SAVED_OPTIONS = ("dedicated", "threads", "cpu", "memory", "site", "pools")
-"""What an owner says once."""
+"""Options that are remembered for the next join."""
+OPTIONS_FILE = "node/join-options.json"
+AGENT_FILES = ("policy.toml", "logs/agent.log*", "logs/worker.log*", "logs/launchd.log")
+"""The agent's files in the home directory, apart from ``node`` and ``work``."""
+EXIT_TIMEOUT = 30.0
 
 
 @dataclass(frozen=True, slots=True)
 class JoinOptions:
-    """What was written on the command line; empty or None where nothing was."""
+    """The arguments of ``mesh join``. Omitted values are empty or None."""
 
     host: str
     token: str
@@ -83,7 +89,7 @@ class JoinOptions:
 
 @dataclass(frozen=True, slots=True)
 class SharedResources:
-    """What the owner lends, read from the words."""
+    """The CPU and memory that the owner shares, and the pools that may use them."""
 
     share: CpuShare
     memory: int
@@ -92,13 +98,7 @@ class SharedResources:
 
 
 def parse_resources(options: JoinOptions) -> SharedResources:
-    """Read what is lent.
-
-    Raises:
-        ConfigurationError, InvalidRequirementError: a value is none.
-    """
-    import psutil
-
+    """Parse the resource options. Raise `ConfigurationError` or `InvalidRequirementError` for an invalid value."""
     return SharedResources(
         parse_cpu_share(psutil.cpu_count() or 1, options.cpu, options.threads),
         parse_memory_limit(psutil.virtual_memory().total, options.memory),
@@ -107,11 +107,7 @@ def parse_resources(options: JoinOptions) -> SharedResources:
 
 
 def run_agent(options: JoinOptions, home: Path | None) -> None:
-    """Run the agent that `asked` describes until it is stopped.
-
-    Raises:
-        ComputeMeshError: it cannot run, with the reason and what to do.
-    """
+    """Run the agent in the foreground until it stops. After an upgrade, replace this process with the new version."""
     directory = home_directory(home)
     check_name(options.name)
     with _lock_home(directory):
@@ -121,21 +117,20 @@ def run_agent(options: JoinOptions, home: Path | None) -> None:
 
 
 def join_as_service(options: JoinOptions, home: Path | None) -> str:
-    """Join, have the system's service run the agent from now on, and return the node's name.
+    """Enroll the node, install the agent as a service, and return the node's name.
 
-    Raises:
-        ComputeMeshError: this machine runs no services (the token is not used up then), or it cannot join.
+    Service support and options are checked first, so that these errors do not consume the token.
     """
     directory = home_directory(home)
     check_name(options.name)
     service, manager = get_default_service(directory)
-    # One that runs already would hold the home, and go on as the version that it was.
+    # A running service would hold the lock on the home directory and keep running its old version.
     uninstall(manager)
     with _lock_home(directory):
-        merged = merge_saved_options(options, directory / "node" / "lending.json")
+        merged = merge_saved_options(options, directory / OPTIONS_FILE)
         parse_resources(merged)
         identity = load_or_enroll(merged, directory / "node")
-        save_options(merged, directory / "node" / "lending.json")
+        save_options(merged, directory / OPTIONS_FILE)
     install(service, manager)
     return identity.name
 
@@ -147,17 +142,13 @@ def _lock_home(directory: Path) -> Iterator[None]:
             yield
     except LockHeldError as error:
         raise ConfigurationError(
-            f"Another agent (process {error.holder or '?'}) runs with the home {directory}: stop it, or give this one "
-            "its own --home"
+            f"Another agent (process {error.holder or '?'}) is using the home {directory}. "
+            "Stop it with `mesh leave`, or pass another --home."
         ) from None
 
 
 def merge_saved_options(options: JoinOptions, file: Path) -> JoinOptions:
-    """Return `asked` with what was said at an earlier join where nothing is said now.
-
-    Raises:
-        ConfigurationError: the file that keeps it cannot be read.
-    """
+    """Fill in omitted options from the previous join. Raise `ConfigurationError` if `file` is unreadable."""
     try:
         saved = json.loads(file.read_text("utf-8"))
         defaults = {
@@ -167,7 +158,7 @@ def merge_saved_options(options: JoinOptions, file: Path) -> JoinOptions:
         return options
     except (OSError, ValueError, TypeError) as error:
         raise ConfigurationError(
-            f"{file}, which keeps what you lend, cannot be read ({error}): remove it and say it again"
+            f"Cannot read the saved options in {file} ({error}). Delete the file and pass the options again."
         ) from None
     if "pools" in defaults:
         defaults["pools"] = tuple(defaults["pools"])
@@ -179,31 +170,29 @@ def _is_set(value: object) -> bool:
 
 
 def save_options(options: JoinOptions, file: Path) -> None:
-    """Keep what the owner said of lending for the next join."""
+    """Save the options for the next join."""
     values = {name: getattr(options, name) for name in SAVED_OPTIONS if _is_set(getattr(options, name))}
     write_private(file, json.dumps(values).encode())
 
 
 def _run(cli_options: JoinOptions, directory: Path) -> Path | None:
-    """Run the agent; return the environment of the version that is to follow it, if one is."""
-    import psutil
-
+    """Run the agent. Return the environment of the new version if it stopped for an upgrade."""
     if cli_options.self_test:
         die_with_parent(os.getppid())
     lower_priority = lowers_priority()
-    options = merge_saved_options(cli_options, directory / "node" / "lending.json")
+    options = merge_saved_options(cli_options, directory / OPTIONS_FILE)
     resources = parse_resources(options)
     share, memory = resources.share, resources.memory
     configure_agent_logging(directory / "logs", on_stderr=options.plain_logs)
     identity = load_or_enroll(options, directory / "node")
-    save_options(options, directory / "node" / "lending.json")
+    save_options(options, directory / OPTIONS_FILE)
     speed = get_core_speed(directory / "node" / "benchmark.json", get_cpu_model())
     gpus = find_gpus()
     dedicated = bool(options.dedicated)
     sandbox = select_sandbox(directory, memory, migratable_tasks=find_user_directory())
     quota = share.quota if share.throttled else None
     priority = probe_mechanism(CgroupLimits(dedicated, quota, memory, sandbox.limits.processes, lower_priority))
-    logger.info("kept from the owner's way by %s", priority)
+    logger.info("Task priority mechanism: %s", priority)
     info = collect_node_info(
         identity.name, share, memory, speed, gpus, options.site, resources.pools, dedicated, str(priority), str(sandbox)
     )
@@ -221,7 +210,13 @@ def _run(cli_options: JoinOptions, directory: Path) -> Path | None:
         initial_events=() if cli_options.self_test else pop_upgrade_events(directory),
         self_test=cli_options.self_test,
     )
-    logger.info("node %s: %d threads at %.2f of %s", identity.name, share.threads, share.thread_speed, info.cpu_model)
+    logger.info(
+        "Node %s: %d threads, relative speed %.2f, CPU %s",
+        identity.name,
+        share.threads,
+        share.thread_speed,
+        info.cpu_model,
+    )
 
     async def serve() -> Path | None:
         with nullcontext(lambda _status: None) if options.plain_logs else open_status_line() as show_status:
@@ -233,12 +228,16 @@ def _run(cli_options: JoinOptions, directory: Path) -> Path | None:
 
 
 def load_or_enroll(options: JoinOptions, directory: Path) -> Identity:
-    """Return the node's identity: the stored one, else a new one for the token.
+    """Enroll the node if a token is given. Otherwise load its stored identity.
 
-    Raises:
-        NotConnectedError: there is none and no token to get one.
-        ConfigurationError: a token is given though this home is already enrolled as another node.
-        DriverError: the driver cannot be reached or says no.
+    Raises
+    ------
+    NotConnectedError
+        If there is neither a token nor a stored identity.
+    ConfigurationError
+        If ``--ca`` is missing, or ``--name`` differs from the enrolled name.
+    DriverError
+        If the driver is unreachable or rejects the token.
     """
     try:
         stored = load_identity(directory)
@@ -246,73 +245,63 @@ def load_or_enroll(options: JoinOptions, directory: Path) -> Identity:
         stored = None
     if options.token:
         if not options.ca:
-            raise ConfigurationError("--token needs --ca sha256:… too: copy the join command that `mesh up` printed")
+            raise ConfigurationError("--token needs --ca. Copy the full command from `mesh up` or `mesh token create`.")
         name = options.name or default_name(socket.gethostname())
         try:
             return try_candidates(
                 _find_drivers(options),
                 lambda address: enroll(address, options.ca, options.token, directory, name, (Role.NODE,)),
-                "is among Tailscale's peers" if options.tailscale else "announces itself on this network",
+                "was found among the Tailscale peers" if options.tailscale else "was found on the local network",
             )
         except RequestRejectedError as error:
             if stored is None or (options.host and parse_address(stored.driver) != parse_address(options.host)):
                 raise
-            # The join command was used a second time, as people do: its token is spent, the machine is in the mesh.
-            logger.warning("%s; this machine is enrolled as %s already and goes on as that", error, stored.name)
+            # Running the same join command again must work, although its token is used up.
+            logger.warning("Ignoring the token because this machine is already enrolled as %s: %s", stored.name, error)
             return stored
     if stored is None:
         raise NotConnectedError(
-            f"This machine is in no mesh yet ({directory} is empty): `mesh join HOST --token ID.SECRET --ca sha256:…`; "
-            "your administrator makes the token with `mesh token create --role node`"
+            f"This machine has not joined a mesh (no credentials in {directory}). Run `mesh join HOST --token … "
+            "--ca …`. Your administrator gets this command from `mesh token create --role node`."
         )
     if options.name and options.name != stored.name:
         raise ConfigurationError(
-            f"--name {options.name!r}: this machine is already enrolled as {stored.name!r}; to rename it, join anew "
-            "with a new token"
+            f"Cannot use --name {options.name!r}: this machine is already enrolled as {stored.name!r}. "
+            "To rename it, join again with a new token."
         )
     return with_driver_address(stored, options.host) if options.host else stored
 
 
 def _find_drivers(options: JoinOptions) -> Iterable[str]:
-    """Return where the driver may be: as said, else as it is found."""
     if options.host:
         return [options.host]
     if options.tailscale:
         return tailscale_drivers(tailscale_status())
-    logger.info("looking for the driver on this network")
+    logger.info("Searching for the driver on the local network")
     return mdns_drivers(options.ca)
 
 
 def check_name(name: str) -> None:
-    """Check a node's name as a person wrote it; empty is allowed.
-
-    Raises:
-        ConfigurationError: it is no name.
-    """
+    """Raise `ConfigurationError` unless `name` is empty or a valid node name."""
     if name and not NAME_PATTERN.fullmatch(name):
-        raise ConfigurationError(f"--name {name!r} is not usable: {NAME_RULE}, such as laptop-7")
+        raise ConfigurationError(f"Invalid --name {name!r}: {NAME_RULE}, such as laptop-7.")
 
 
 def default_name(hostname: str) -> str:
-    """Return a node's name from the host's."""
+    """Derive a valid node name from a hostname."""
     cleaned = re.sub(r"[^a-z0-9-]+", "-", hostname.split(".")[0].lower()).strip("-")
     return cleaned[:63] or "node"
 
 
-# Takes this machine out of the mesh, and, when its owner wants that, everything of ComputeMesh off the machine.
-
-
-EXIT_TIMEOUT = 30.0
-AGENT_FILES = ("policy.toml", "logs/agent.log*", "logs/worker.log*", "logs/launchd.log")
-"""What an agent has in its home beside the folders `node` and `work`."""
-
-
 def leave(home: Path, *, forget: bool) -> str:
-    """Have the agent give all back, say goodbye and end; with `forget`, forget the mesh too. Return the node's name.
+    """Stop the agent gracefully and return the node's name. With `forget`, also delete the node's credentials.
 
-    Raises:
-        AgentNotRunningError: none runs here, and there is nothing to forget.
-        ComputeMeshError: it does not end.
+    Raises
+    ------
+    AgentNotRunningError
+        If no agent is running and there are no credentials to delete.
+    ComputeMeshError
+        If the agent does not exit in time.
     """
     directory = home / "node"
     try:
@@ -329,7 +318,7 @@ def leave(home: Path, *, forget: bool) -> str:
         except LockHeldError:
             if time.monotonic() > deadline:
                 raise ComputeMeshError(
-                    f"The agent was told to end and has not done so for {EXIT_TIMEOUT:g} s: see its log"
+                    f"The agent did not exit within {EXIT_TIMEOUT:g} s. Check its log in {home / 'logs'}."
                 ) from None
             time.sleep(0.05)
     if forget:
@@ -338,12 +327,14 @@ def leave(home: Path, *, forget: bool) -> str:
 
 
 def uninstall_agent(home: Path) -> list[str]:
-    """Leave, and remove service, files and installation; return what is left to the owner to remove, a sentence each.
+    """Leave the mesh and remove the service, the agent's files and the installation.
 
-    What a driver or a notebook user has in the same home stays.
+    Files of a driver or notebook user in the same home are kept. Return a message for each item that was not removed.
 
-    Raises:
-        ComputeMeshError: the agent does not end, or this user may not remove its service.
+    Raises
+    ------
+    ComputeMeshError
+        If the agent does not exit, or this user lacks the permission to remove something.
     """
     for manager in list_services(home):
         uninstall(manager)
@@ -355,16 +346,16 @@ def uninstall_agent(home: Path) -> list[str]:
         for file in home.glob(pattern):
             file.unlink()
     for directory in (home / "logs", home):
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError):  # not empty
             directory.rmdir()
-    notes = [f"{home} holds more than this machine's agent, and stays"] if home.exists() else []
+    notes = [f"Kept {home} because it contains files that do not belong to the agent"] if home.exists() else []
     installation = current_installation()
     if installation is None:
-        return [*notes, "This environment was not made by the driver's install script: `pip uninstall computemesh`"]
+        return [*notes, "The Python package was installed manually. Remove it with `pip uninstall computemesh`"]
     try:
         installation.remove(get_install_paths(os.environ, is_root())[1])
     except OSError as error:
         raise ConfigurationError(
-            f"{installation.directory} cannot be removed ({error.strerror}): run this as root"
+            f"Cannot remove {installation.directory} ({error.strerror}). Run this command as root."
         ) from None
     return notes

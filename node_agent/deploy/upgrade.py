@@ -1,14 +1,13 @@
-"""Changes this agent's version when the driver says so, and back when the driver does not welcome the new one.
+"""Upgrade the agent at the driver's request, and roll back if the new version cannot connect.
 
-The new version is made beside the old one and must start. When the driver has emptied the node, the agent ends, and the
-new version is tried: an agent of its own that says hello, is welcomed, and ends. Then this process becomes the new
-version, or, failing that, the old one again, which reports why. Its process id stays, so that a service goes on.
+The new version is installed next to the running one. After the driver has drained the node, the agent stops and runs
+the new version's ``mesh join --self-test``. The process then executes the new version, or the old one if the test
+failed. Its PID does not change, so a service manager sees no restart.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 import http.client
 import os
@@ -30,14 +29,17 @@ from computemesh.protocol.base import NodeEvent
 from computemesh.protocol.codec import decode, encode
 from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity, write_private
+from computemesh.utils.errors import log_and_suppress
 
 DOWNLOAD_TIMEOUT = 120.0
 SELF_TEST_TIMEOUT = 90.0
-"""From the new version's start to the driver's welcome."""
+"""Seconds for the new version to start and be accepted by the driver."""
+RESULT_FILE = "node/upgrade-result.json"
+"""Holds the event that the agent reports after its restart."""
 
 
 class AgentUpgrader:
-    """The part that happens while the agent serves. `report` writes into the journal: a kind, and words."""
+    """Installs a new version while the agent runs. ``report(kind, text)`` sends an event to the driver."""
 
     def __init__(
         self,
@@ -49,44 +51,41 @@ class AgentUpgrader:
         self._identity, self._dedicated, self._accounting, self._report = identity, dedicated, accounting, report
         self._install_lock = asyncio.Lock()
         self.prepared: Path | None = None
-        """Environment of a version that was made ready."""
+        """The new version's environment, once it is installed."""
         self.successor: Path | None = None
-        """The same, once this agent is to end for it."""
+        """The environment to switch to after the agent stops. Set by `apply`."""
 
     async def prepare(self, request: PrepareUpgrade) -> None:
-        """Make a version ready, and report that, or why not."""
+        """Install the requested version and report the outcome."""
         installation = current_installation()
         if not config.get("agent.upgrade"):
-            self._report("upgrade-declined", "its owner upgrades it: computemesh.agent.upgrade is false there")
+            self._report("upgrade-declined", "remote upgrades are disabled (computemesh.agent.upgrade is false)")
         elif installation is None:
-            where = f"it runs from {sys.prefix}, which the driver's install script did not make"
-            self._report("upgrade-declined", f"{where}: whoever made that upgrades it")
+            self._report("upgrade-declined", f"{sys.prefix} was installed manually and must be upgraded manually")
         elif not os.access(installation.directory, os.W_OK):
-            self._report(
-                "upgrade-declined", f"its agent may not write to {installation.directory}: install anew as root"
-            )
+            self._report("upgrade-declined", f"the agent cannot write to {installation.directory}; reinstall as root")
         else:
             try:
                 async with self._install_lock:
                     self.prepared = await self._install(request)
             except (ComputeMeshError, OSError) as error:
-                self._report("upgrade-failed", f"{request.wheel} cannot be used: {error}")
+                self._report("upgrade-failed", f"cannot install {request.wheel}: {error}")
             else:
-                self._report("upgrade-ready", f"{request.wheel} is installed beside {__version__}")
+                self._report("upgrade-ready", f"installed {request.wheel} alongside {__version__}")
 
     async def _install(self, request: PrepareUpgrade) -> Path:
-        """Fetch the wheel and make its environment; return that."""
+        """Download and install the wheel, and return its environment."""
         data = await asyncio.to_thread(download, self._identity, f"/install/{request.wheel}")
         if hashlib.sha256(data).hexdigest() != request.digest:
-            raise DriverUnreachableError("what arrived has another SHA-256 than the driver's order says")
+            raise DriverUnreachableError("The downloaded wheel does not have the expected SHA-256.")
         with tempfile.TemporaryDirectory() as directory:
             wheel = Path(directory, Path(request.wheel).name)
             wheel.write_bytes(data)  # noqa: ASYNC240 - half a megabyte
-            flags = ["--beside", *(["--dedicated"] if self._dedicated else [])]
+            flags = ["--stage", *(["--dedicated"] if self._dedicated else [])]
             command = [sys.executable, "-P", "-m", f"{__package__}.install", *flags, str(wheel)]
-            # Counted as ours before anything else can happen: the agent ends children that it does not know, and the
-            # load would be taken for the owner's.
-            process = subprocess.Popen(  # noqa: ASYNC220 - and at once
+            # Register the process before yielding to the event loop. Otherwise the agent could kill it as an orphan, or
+            # count its CPU usage as the owner's.
+            process = subprocess.Popen(  # noqa: ASYNC220
                 command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
             )
             self._accounting.track(process.pid)
@@ -100,13 +99,13 @@ class AgentUpgrader:
         return Path(stdout.strip())
 
     def apply(self) -> bool:
-        """Return whether the agent is to end now, for the version that was made ready."""
+        """Select the prepared version as the successor. Return True if there is one and the agent should stop."""
         self.successor = self.prepared
         return self.successor is not None
 
 
 def download(identity: Identity, path: str) -> bytes:
-    """Return a file of the driver's."""
+    """Download a file from the driver. Raise `DriverUnreachableError` on failure."""
     host, port = parse_address(identity.driver)
     context = identity.client_context((Role.DRIVER,))
     connection = http.client.HTTPSConnection(host, port, context=context, timeout=DOWNLOAD_TIMEOUT)
@@ -115,21 +114,18 @@ def download(identity: Identity, path: str) -> bytes:
         response = connection.getresponse()
         data = response.read()
     except (OSError, http.client.HTTPException) as error:
-        raise DriverUnreachableError(f"it cannot be fetched from {identity.driver}: {error}") from None
+        raise DriverUnreachableError(f"The download from {identity.driver} failed: {error}") from None
     finally:
         connection.close()
     if response.status != 200:
-        raise DriverUnreachableError(f"{identity.driver} answered with status {response.status}")
+        raise DriverUnreachableError(f"The download from {identity.driver} failed with HTTP status {response.status}.")
     return data
 
 
-# ---------------------------------------------------------------- between two agents
-
-
 def switch_version(successor: Path, home: Path, *, plain_logs: bool) -> NoReturn:
-    """Become the version in the environment `successor` if the driver welcomes it, else start as this one again."""
+    """Restart the agent from the environment `successor`, or from the current one if the self-test fails."""
     installation = current_installation()
-    assert installation is not None  # noqa: S101 - else nothing was made ready
+    assert installation is not None  # noqa: S101 - checked when the upgrade was prepared
     options = ["join", *(["--plain-logs"] if plain_logs else []), "--home", str(home)]
     version, current = successor.name.partition("-")[0], Path(sys.prefix)
     failure = run_self_test(
@@ -139,54 +135,53 @@ def switch_version(successor: Path, home: Path, *, plain_logs: bool) -> NoReturn
         try:
             installation.activate(successor)
         except OSError as error:
-            failure = f"{installation.command} cannot be changed ({error.strerror})"
+            failure = f"cannot update {installation.command} ({error.strerror})"
     if failure:
         shutil.rmtree(successor, ignore_errors=True)
-        event = NodeEvent(kind="upgrade-failed", text=f"{version} is not welcome, {__version__} runs again: {failure}")
+        event = NodeEvent(kind="upgrade-failed", text=f"rolled back from {version} to {__version__}: {failure}")
     else:
         installation.prune(successor, current)
-        event = NodeEvent(kind="upgrade-applied", text=f"it runs {version} now, it was {__version__}")
-    # Nothing may keep an agent from running again, a full disk neither.
-    with contextlib.suppress(OSError):
-        write_private(home / "node" / "news.json", encode(event))
+        event = NodeEvent(kind="upgrade-applied", text=f"upgraded from {__version__} to {version}")
+    # The agent must restart even if the disk is full.
+    with log_and_suppress(OSError):
+        write_private(home / RESULT_FILE, encode(event))
     exec_command([str(get_executable(current if failure else successor, "mesh")), *options])
 
 
 def run_self_test(command: Sequence[str], timeout: float = SELF_TEST_TIMEOUT) -> str:
-    """Run an agent's trial; return why it failed, empty when the driver has welcomed it."""
+    """Run the self-test `command`. Return the reason for its failure, or an empty string on success."""
     with tempfile.TemporaryFile() as output:
         try:
             result = subprocess.run(
                 list(command), stdin=subprocess.DEVNULL, stdout=output, stderr=output, timeout=timeout, check=False
             )
         except subprocess.TimeoutExpired:
-            return f"the driver had not welcomed it after {timeout:g} s"
+            return f"the self-test timed out after {timeout:g} s"
         except OSError as error:
-            return f"it does not start: {error}"
+            return f"the self-test could not start: {error}"
         if result.returncode == 0:
             return ""
         output.seek(0)
         lines = output.read().decode(errors="replace").strip().splitlines()
-        return f"it ended with code {result.returncode}: {lines[-1] if lines else 'without a word'}"
+        return f"the self-test exited with code {result.returncode}: {lines[-1] if lines else 'no output'}"
 
 
 def exec_command(command: Sequence[str]) -> NoReturn:
-    """Go on as another program."""
+    """Replace this process with `command`."""
     sys.stdout.flush()
     if sys.platform == "win32":
-        # There a process cannot become another; it stays for as long as that runs.
+        # Windows cannot replace a process, so wait for a child instead.
         sys.exit(subprocess.call(list(command)))
-    os.execv(command[0], list(command))  # noqa: S606 - a program of our own
+    os.execv(command[0], list(command))  # noqa: S606 - the installed mesh command
 
 
 def pop_upgrade_events(home: Path) -> tuple[NodeEvent, ...]:
-    """Return, once, what the agent before this one left to be reported."""
-    file = home / "node" / "news.json"
-    try:
-        event = decode(file.read_bytes(), NodeEvent)
-    except FileNotFoundError:
+    """Read and delete the event that `switch_version` saved, if there is one."""
+    file = home / RESULT_FILE
+    if not file.exists():
         return ()
-    except ComputeMeshError:
-        event = None
+    data = file.read_bytes()
     file.unlink()
-    return (event,) if event is not None else ()
+    with log_and_suppress(ComputeMeshError):
+        return (decode(data, NodeEvent),)
+    return ()

@@ -17,6 +17,7 @@ from computemesh.security.certificates import Role
 from computemesh.security.credentials import Identity, write_private
 
 if TYPE_CHECKING:
+    from dask.typing import Key
     from distributed import Worker
 
 DELEGATION_TIMEOUT = 30.0
@@ -27,9 +28,9 @@ class DelegatedCredentials:
 
     def __init__(self, worker: Worker) -> None:
         self.worker = worker
-        self._homes: dict[str, Path] = {}
+        self._homes: dict[Key, Path] = {}
 
-    def request(self, key: str, signing_request: bytes, directory: str) -> bytes:
+    def request(self, key: Key, signing_request: bytes, directory: str) -> bytes:
         """Forward a task's signing request to the scheduler and return the response as JSON. This call blocks.
 
         The task stores its credentials in a new subdirectory of `directory`, if one is given.
@@ -43,17 +44,17 @@ class DelegatedCredentials:
             response = {"error": f"the scheduler did not respond ({type(error).__name__}): try again"}
         return json.dumps(response if response.get("error") else self._add_node_info(key, response, directory)).encode()
 
-    def remove(self, key: str) -> None:
+    def remove(self, key: Key) -> None:
         """Delete the credentials of a finished task."""
         if (home := self._homes.pop(key, None)) is not None:
             shutil.rmtree(home, ignore_errors=True)
 
-    async def _delegate(self, key: str, signing_request: bytes) -> dict[str, str]:
+    async def _delegate(self, key: Key, signing_request: bytes) -> dict[str, str]:
         response = await self.worker.scheduler.mesh_delegate(key=key, request=signing_request.decode())
         # A scheduler without the mesh plugin returns None.
         return dict(response or {"error": "this scheduler does not issue credentials to tasks"})
 
-    def _add_node_info(self, key: str, response: dict[str, str], directory: str) -> dict[str, str]:
+    def _add_node_info(self, key: Key, response: dict[str, str], directory: str) -> dict[str, str]:
         if directory and key not in self._homes:
             self._homes[key] = Path(tempfile.mkdtemp(prefix="credentials-", dir=directory))
         identity: Identity = self.worker.security.identity  # type: ignore[attr-defined]
@@ -74,7 +75,7 @@ class Credentials:
     driver: str
     authority: str
     certificate: str
-    key: str
+    key: Key
 
 
 def read_credentials(identity: Identity) -> Credentials:

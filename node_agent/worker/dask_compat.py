@@ -33,6 +33,11 @@ class Execute(Protocol):
         """Run a task and return the event that describes its outcome."""
 
 
+def get_event_loop(worker: Worker) -> asyncio.AbstractEventLoop:
+    """Return the asyncio loop that the worker's Tornado loop wraps."""
+    return worker.loop.asyncio_loop  # type: ignore[attr-defined, no-any-return]
+
+
 def wrap_execute(
     worker: Worker, wrapper: Callable[[Execute, Key, str], Coroutine[Any, Any, StateMachineEvent]]
 ) -> None:

@@ -123,7 +123,7 @@ async def test_interrupt_task(mesh: Mesh) -> None:
     future = mesh.submit(_spin)
     await async_wait_for(lambda: any(ws.processing for ws in mesh.scheduler.workers.values()))
     (address,) = mesh.scheduler.workers
-    await async_wait_for(lambda: mesh.scheduler.workers[address].metrics.get("mesh", {}).get("capsules") == 1)
+    await async_wait_for(lambda: mesh.scheduler.workers[address].metrics.get("mesh", {}).get("processes") == 1)
     message = {"op": "mesh-signal-task", "key": future.key, "how": "interrupt", "stimulus_id": "test"}
     mesh.scheduler.worker_send(address, message)
     with pytest.raises(TaskInterruptedError, match="Interrupted on n1"):
@@ -346,7 +346,7 @@ async def test_rejoin_with_used_token(mesh: Mesh) -> None:
         agent.process.send_signal(signal.SIGTERM)
         code, errors = await agent.wait()
         assert code == 0
-    assert "this machine is enrolled as desk-1 already" in errors
+    assert "this machine is already enrolled as desk-1" in errors
 
 
 def _priority(process: int = 0) -> tuple[int, int]:
@@ -416,7 +416,7 @@ async def test_lower_priority_disabled(mesh: Mesh) -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ([], "This machine is in no mesh yet"),
+        ([], "This machine has not joined a mesh"),
         (["--token", "a.b"], "--token needs --ca"),
         (["{driver}", "--token", "a.b"], "--token needs --ca"),
         (["{driver}", "--token", "a.b", "--ca", "{pin}"], "The token is unknown, used or expired"),
@@ -428,7 +428,7 @@ async def test_lower_priority_disabled(mesh: Mesh) -> None:
         (["--memory", "9999TB"], "Invalid --memory '9999TB'. This machine has"),
         (["--memory", "lots"], "Invalid --memory 'lots'"),
         (["--pool", "A B"], "Invalid value pool='A B'"),
-        (["--name", "No Name"], "--name 'No Name' is not usable"),
+        (["--name", "No Name"], "Invalid --name 'No Name'"),
     ],
 )
 async def test_invalid_join_options(mesh: Mesh, options: list[str], message: str) -> None:
@@ -477,7 +477,7 @@ async def test_one_agent_per_home(mesh: Mesh) -> None:
     second = await mesh.join("n1", "--plain-logs", "--dedicated")
     code, errors = await second.wait()
     assert code == 1
-    assert f"Another agent (process {first.process.pid}) runs with the home {first.home}" in errors
+    assert f"Another agent (process {first.process.pid}) is using the home {first.home}" in errors
 
 
 async def test_status_without_terminal(mesh: Mesh) -> None:

@@ -65,19 +65,19 @@ def test_every_outcome_has_a_verdict(outcome: object, stop_request: StopReason) 
     ("outcome", "stop_request", "error_type", "message"),
     [
         (Interrupted(""), StopReason.INTERRUPT, TaskInterruptedError, "Interrupted on n1"),
-        (Interrupted(""), StopReason.TIMEOUT, TaskInterruptedError, "Ran out of its time on n1: stopped after 5 s"),
+        (Interrupted(""), StopReason.TIMEOUT, TaskInterruptedError, "Timed out on n1 after 5 s"),
         (
             Died(-9),
             StopReason.INTERRUPT,
             TaskInterruptedError,
-            "did not stop within 2 s and was ended: what it had bound is lost",
+            "did not stop within 2 s and was killed. Its variables are lost",
         ),
-        (Died(-9), StopReason.TIMEOUT, TaskInterruptedError, "after 5 s it did not stop within 2 s"),
-        (Died(-9), StopReason.KILL, TaskInterruptedError, "at once, as asked: what it had bound is lost"),
-        (Died(-9), StopReason.NONE, TaskDiedError, "was killed by SIGKILL: most often the node was out of memory"),
+        (Died(-9), StopReason.TIMEOUT, TaskInterruptedError, "after 5 s. The task did not stop within 2 s"),
+        (Died(-9), StopReason.KILL, TaskInterruptedError, "killed on request. Its variables are lost"),
+        (Died(-9), StopReason.NONE, TaskDiedError, "was killed by SIGKILL. The node probably ran out of memory"),
         (Died(-11), StopReason.NONE, TaskDiedError, "was killed by SIGSEGV"),
-        (Died(7), StopReason.NONE, TaskDiedError, "ended with exit code 7"),
-        (Died(None), StopReason.NONE, TaskDiedError, "is gone without a result"),
+        (Died(7), StopReason.NONE, TaskDiedError, "exited with code 7"),
+        (Died(None), StopReason.NONE, TaskDiedError, "exited without a result"),
     ],
 )
 def test_failure_messages(outcome: object, stop_request: StopReason, error_type: type[Exception], message: str) -> None:

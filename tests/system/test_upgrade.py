@@ -159,13 +159,13 @@ def test_install_upgrade_rollback_uninstall(cluster, tmp_path):
         result = run_cli("upgrade", "--home", str(cluster.home), timeout=240)
         assert result.returncode == 1, result.stdout
         (failed,) = cluster.events("upgrade-failed")
-        assert f"{__version__} is not welcome, {NEXT_VERSION} runs again" in failed["text"]
+        assert f"rolled back from {__version__} to {NEXT_VERSION}" in failed["text"]
         assert "RuntimeError: corrupt installation" in failed["text"]
         cluster.wait_for_nodes("desk")
         assert cluster.node("desk")["info"]["computemesh"] == NEXT_VERSION
         assert first not in machine.environments()
     finally:
         output = machine.mesh("leave", "--uninstall")
-    assert "gone from this machine" in output
+    assert "Removed the ComputeMesh agent from this machine" in output
     assert machine.leftover_files() == []
     wait_for(lambda: cluster.events("node-left"), "the node to leave")

@@ -1,14 +1,23 @@
-"""The channel between a worker and a capsule that may travel: files in the capsule's folder, which travel along.
+"""The protocol between a worker and a task process, and its file-based transport.
 
-What the capsule says it appends to ``out``. Each thing that it is told is a file of its own in ``in``, whole or not
-there, and names are never reused in a way that could be mistaken: so the capsule may be frozen at any moment, in the
-middle of a word too, and the worker on its next machine goes on where the last one was. ``in.bell`` and ``out.bell``
-are FIFOs that wake whoever waits. No process outside is tied to any of it.
+A frame consists of its kind, the number of parts, the length of each part, and the parts. Parts have no size limit.
+The worker sends one ``RUN`` frame per task, and the process ends the task with exactly one final frame.
 
-``heard`` holds up to which place in ``out`` all was passed on more than a moment ago. What comes after that place is
-passed on again after a move: messages carry their place, by which a notebook knows what it has, and answers carry the
-number of their question. A capsule that was made anew from an image of itself begins another life: an empty file says
-from which place on, since the one before may have said something else there.
+Forked processes exchange frames over a Unix socket. Migratable processes use files that migrate with them, so that
+they can be frozen at any time, even within a frame:
+
+``in/``
+    Frames from the worker. Each is a numbered file that appears atomically.
+``out``
+    An append-only log of the frames from the process.
+``in.fifo``, ``out.fifo``
+    FIFOs that wake up the reader.
+``offset``
+    The offset in ``out`` at which the next worker resumes. Later frames may be handled twice. To detect duplicates,
+    output messages carry their offset and responses carry a request ID.
+``generation.OFFSET.ID``
+    An empty file that marks a restore from a snapshot. From that offset on, the restored process may write different
+    data than the original did.
 """
 
 from __future__ import annotations
@@ -22,98 +31,90 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
+from io import BufferedReader
 from pathlib import Path
 from typing import Any, BinaryIO, Protocol
 
 from computemesh.node_agent.platforms.descriptors import open_private
 from computemesh.runtime.checkpoints import Buffer as Buffer
 
-# The one protocol between a worker and a capsule: frames of binary parts over a Unix stream socket, or over files.  A
-# frame is its kind, the number of its parts, the length of each, and the parts themselves. Nothing limits a part's
-# size, so a result of many gigabytes is one frame. Values travel as pickle protocol 5 with the buffers of arrays
-# beside it, so that they are neither copied into the pickle nor read twice. Function and arguments go in as one
-# `RUN`, exactly one final frame comes out. A capsule that has moved to another machine may get an answer twice: each
-# names its question.
-
+INBOX_DIR, INBOX_FIFO = "in", "in.fifo"
+OUTBOX_FILE, OUTBOX_FIFO = "out", "out.fifo"
+OFFSET_FILE = "offset"
+GENERATION_PREFIX = "generation"
+HOME_DIR, TMP_DIR = "home", "tmp"
+"""The task's working directory and temporary directory."""
+COMMIT_DELAY = 1.0
+"""Seconds after which a forwarded frame is assumed to have left this node."""
 
 _HEADER = struct.Struct("!BI")
+_OFFSET = struct.Struct("!Q")
 _MAX_PARTS = 1_000_000
 
 
 class FrameKind(IntEnum):
-    """What a frame is."""
+    """Frame types, with their sender and parts. PIDs and request IDs are ASCII digits."""
 
     READY = 1
-    """Capsule → worker, once: it waits for work. One part: its process id in digits."""
+    """From the process, once at startup: its PID."""
     RUN = 2
-    """Worker → capsule: in JSON the module search `path` and whether another may follow (`again`), then a function and
-    its arguments as `pack` makes it. Once, or again after a final frame in which the capsule said that it can."""
+    """From the worker: JSON with the module search ``path`` and ``reusable``, then a packed function and arguments."""
     EMIT = 3
-    """Capsule → worker, any number: a (topic, message) for the notebook, in msgpack."""
+    """From the process: a msgpack ``(topic, message)`` to publish as a Dask event."""
     RESULT = 4
-    """Capsule → worker, final: what it used in JSON and whether it can take another task (`again`), then what the
-    function returned, as `pack` makes it."""
+    """From the process, final: JSON statistics, then the packed return value."""
     INTERRUPTED = 5
-    """Capsule → worker, final: a KeyboardInterrupt ended the function. What it used, then the traceback as text."""
+    """From the process, final: JSON statistics, then the traceback of a KeyboardInterrupt."""
     FAILED = 6
-    """Capsule → worker, final: the function could not be read or run, or its value not sent. What it used, then why."""
-
+    """From the process, final: JSON statistics, then the reason why there is no result."""
     REQUEST_CREDENTIALS = 7
-    """Capsule → worker, any number, one at a time: its number, and a signing request in PEM, for the right to use the
-    mesh."""
+    """From the process, one at a time: request ID, PEM certificate signing request."""
     CREDENTIALS = 8
-    """Worker → capsule, one for each `ASK`: its number, and in JSON what was granted, or ``error``."""
-
+    """From the worker: request ID, JSON with the credentials or an ``error``."""
     LOAD_CHECKPOINT = 9
-    """Capsule → worker, one at a time: a number; it asks for the task's newest checkpoint, again for the one before."""
+    """From the process, one at a time: request ID. Requests the newest checkpoint, then successively older ones."""
     CHECKPOINT_LOADED = 10
-    """Worker → capsule, one for each `FIND`: its number; ``found`` and the checkpoint's parts, ``none``, or ``nobody``
-    keeps any."""
+    """From the worker: request ID, then ``found`` with the checkpoint's parts, ``none`` or ``disabled``."""
     SAVE_CHECKPOINT = 11
-    """Capsule → worker, the next after `KEPT`: a checkpoint's number in digits and its parts."""
+    """From the process, one at a time: request ID, then the checkpoint's parts."""
     CHECKPOINT_SAVED = 12
-    """Worker → capsule, one for each `KEEP`: its number, and in JSON the seconds it took; null: nobody keeps any."""
+    """From the worker: request ID, then the duration in seconds as JSON, or null if checkpoints are disabled."""
     PROGRESS = 13
-    """Capsule → worker, any number, in JSON: how far the task is, done and total; or a note that goes with that."""
+    """From the process: JSON ``[done, total]``, or a string to display with the progress."""
 
 
 FINAL_FRAMES = frozenset({FrameKind.RESULT, FrameKind.INTERRUPTED, FrameKind.FAILED})
 CHECKPOINT_FRAMES = frozenset({FrameKind.LOAD_CHECKPOINT, FrameKind.SAVE_CHECKPOINT, FrameKind.PROGRESS})
-"""What a capsule says of its task's checkpoints."""
 
 
 class ByteWriter(Protocol):
-    """What frames are written to."""
+    """The sending half of the socket interface."""
 
     def sendall(self, data: Buffer, /) -> None:
-        """Take all of `data`, or raise OSError."""
+        """Write all of `data`, or raise OSError."""
 
 
 class ByteReader(Protocol):
-    """What frames are read from."""
+    """The receiving half of the socket interface."""
 
     def recv_into(self, buffer: memoryview, /) -> int:
-        """Wait for something, put it into `buffer` and return how much it is; 0: there will be nothing more."""
+        """Block until data is available, and return the number of bytes read, or 0 at the end of the stream."""
 
 
 class ByteStream(ByteWriter, ByteReader, Protocol):
-    """Both ways."""
+    """A socket, or an object that reads and writes like one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One message as it was read."""
+    """A received message."""
 
     kind: FrameKind
     parts: tuple[Buffer, ...]
 
 
 def write_frame(channel: ByteWriter, kind: FrameKind, parts: Sequence[Buffer]) -> None:
-    """Send one frame; blocks until the other end has taken all of it.
-
-    Raises:
-        OSError: the other end is gone.
-    """
+    """Write one frame, blocking until it is sent. Raise OSError if the channel is closed."""
     views = [memoryview(part).cast("B") for part in parts]
     lengths = struct.pack(f"!{len(views)}Q", *(view.nbytes for view in views))
     channel.sendall(_HEADER.pack(kind, len(views)) + lengths)
@@ -122,15 +123,10 @@ def write_frame(channel: ByteWriter, kind: FrameKind, parts: Sequence[Buffer]) -
 
 
 def read_frame(channel: ByteReader) -> Frame:
-    """Wait for one whole frame.
-
-    Raises:
-        EOFError: the other end is gone, or went in the middle of a frame.
-        ValueError: what was read is no frame.
-    """
+    """Read one frame. Raise EOFError if the channel closes first, or ValueError if the frame is malformed."""
     kind, count = _HEADER.unpack(_read_exactly(channel, _HEADER.size))
     if count > _MAX_PARTS:
-        raise ValueError(f"a frame of {count} parts")
+        raise ValueError(f"The frame has {count} parts, but the limit is {_MAX_PARTS}.")
     lengths = struct.unpack(f"!{count}Q", _read_exactly(channel, 8 * count))
     return Frame(FrameKind(kind), tuple(_read_exactly(channel, length) for length in lengths))
 
@@ -144,17 +140,13 @@ def _read_exactly(channel: ByteReader, length: int) -> bytearray:
         except ConnectionError:
             count = 0
         if not count:
-            raise EOFError("the other end of the capsule's channel is gone")
+            raise EOFError("The channel between the worker and the task process is closed.")
         view = view[count:]
     return data
 
 
-def pack(value: Any) -> list[Buffer]:
-    """Return `value` as parts: the pickle, then the buffers it refers to.
-
-    Raises:
-        Exception: whatever the value's own pickling raises.
-    """
+def pack(value: object) -> list[Buffer]:
+    """Serialize `value` as a pickle followed by its out-of-band buffers, which avoids copying arrays."""
     from distributed.protocol.pickle import dumps
 
     buffers: list[pickle.PickleBuffer] = []
@@ -163,22 +155,12 @@ def pack(value: Any) -> list[Buffer]:
 
 
 def unpack(parts: Sequence[Buffer]) -> Any:
-    """Return the value that `pack` was given; its arrays use the parts as their memory."""
-    return pickle.loads(parts[0], buffers=parts[1:])  # noqa: S301 - both ends are ours
-
-
-INBOX_DIR, INBOX_FIFO, OUTBOX_FILE, OUTBOX_FIFO, OFFSET_FILE = "in", "in.bell", "out", "out.bell", "heard"
-GENERATION_PREFIX = "life"
-"""How the name of the file begins that marks another life."""
-HOME_DIR, TMP_DIR = "home", "tmp"
-"""The task's working directory, and where its temporary files go."""
-COMMIT_DELAY = 1.0
-"""How long ago at least something was passed on that counts as heard: by then it has left the machine."""
-_OFFSET = struct.Struct("!Q")
+    """Deserialize the output of `pack`. Arrays share their memory with `parts`."""
+    return pickle.loads(parts[0], buffers=parts[1:])  # noqa: S301 - workers and task processes both run user code
 
 
 def create_channel_files(directory: Path) -> None:
-    """Make the files of a new capsule in `folder`, which exists. Worker and capsule may be different users."""
+    """Create a channel in an existing directory. The worker and the task process may run as different users."""
     for name in (INBOX_DIR, HOME_DIR, TMP_DIR):
         (directory / name).mkdir()
         (directory / name).chmod(0o777)
@@ -191,48 +173,44 @@ def create_channel_files(directory: Path) -> None:
 
 
 def generation_filename(start: int, generation: str) -> str:
-    """Return the name of the file which says that from the place `begun` on it is another life."""
+    """Return the name of the marker file for a generation that begins at the offset `start`."""
     return f"{GENERATION_PREFIX}.{start}.{generation}"
 
 
 def find_generation(offset: int, markers: Sequence[str]) -> str:
-    """Return in which life that was said which ends at `place`, from the files that mark them; empty: in the first."""
+    """Return the ID of the generation that wrote the data ending at `offset`. The first generation's ID is empty."""
     generations = sorted((int(start), generation) for _, start, generation in (marker.split(".") for marker in markers))
     return next((generation for start, generation in reversed(generations) if start < offset), "")
 
 
 class TaskFileChannel:
-    """The channel as the capsule has it; `frames` reads and writes it like a socket."""
+    """The task process's end of a file channel. Implements `ByteStream`."""
 
     def __init__(self, directory: Path) -> None:
         self._inbox = directory / INBOX_DIR
-        # Read and written, so that it never ends and never fails, whoever is there.
+        # With O_RDWR, a FIFO reports neither EOF nor EPIPE while no worker has it open.
         self._inbox_fifo = open_private(directory / INBOX_FIFO, os.O_RDWR)
         self._outbox_fifo = open_private(directory / OUTBOX_FIFO, os.O_RDWR | os.O_NONBLOCK)
         self._outbox = open_private(directory / OUTBOX_FILE, os.O_WRONLY | os.O_APPEND)
-        self._current: BinaryIO | None = None
+        self._current: BufferedReader | None = None
 
     def recv_into(self, view: memoryview) -> int:
-        """Read some of what the worker says next; wait for it."""
+        """Read data from the worker, blocking until some is available."""
         while True:
             file = self._current = self._current or self._open_next()
-            if count := file.readinto(view):  # type: ignore[attr-defined]
-                return int(count)
+            if count := file.readinto(view):
+                return count
             file.close()
             Path(file.name).unlink(missing_ok=True)
             self._current = None
 
-    def _open_next(self) -> BinaryIO:
+    def _open_next(self) -> BufferedReader:
         while not (pending := _list_visible(self._inbox)):
             os.read(self._inbox_fifo.fileno(), 4096)
         return (self._inbox / min(pending)).open("rb")
 
     def sendall(self, data: Buffer) -> None:
-        """Append to what the worker reads.
-
-        Raises:
-            OSError: the disk is full.
-        """
+        """Append `data` to the outbox. Raise OSError if the disk is full."""
         view = memoryview(data).cast("B")
         while view:
             view = view[os.write(self._outbox.fileno(), view) :]
@@ -240,10 +218,9 @@ class TaskFileChannel:
 
 
 class WorkerFileChannel:
-    """The channel as the worker has it, from where the last worker was. `ended` says whether the capsule has ended.
+    """The worker's end of a file channel. Reading resumes at the last committed offset.
 
-    Raises:
-        OSError: there is no such capsule.
+    `has_exited` returns whether the task process has exited. Raises OSError if `directory` contains no channel.
     """
 
     def __init__(self, directory: Path, has_exited: Callable[[], bool]) -> None:
@@ -260,7 +237,7 @@ class WorkerFileChannel:
 
             self._outbox = open_(OUTBOX_FILE, os.O_RDONLY)
             self._outbox_fifo = open_(OUTBOX_FIFO, os.O_RDWR)
-            # Opened once more, since whoever rings it must not wait.
+            # A separate descriptor, because wake() must not block.
             self._wakeup_fifo = open_(OUTBOX_FIFO, os.O_RDWR | os.O_NONBLOCK)
             self._inbox_fifo = open_(INBOX_FIFO, os.O_RDWR | os.O_NONBLOCK)
             self._offset_file = open_(OFFSET_FILE, os.O_RDWR)
@@ -270,7 +247,7 @@ class WorkerFileChannel:
         self._last_commit = time.monotonic()
 
     def recv_into(self, view: memoryview) -> int:
-        """Read some of what the capsule says next; wait for it. 0: it has ended, and said nothing more."""
+        """Read data from the task process, blocking until some is available. Return 0 at the end of the stream."""
         while True:
             exited = self._has_exited()
             if count := os.preadv(self._outbox, [view], self.offset):
@@ -282,27 +259,23 @@ class WorkerFileChannel:
 
     @property
     def generation(self) -> str:
-        """In which of its lives the capsule said that which ends at `place`; empty in its first."""
+        """The ID of the generation that wrote the data read last."""
         return find_generation(self.offset, self._markers)
 
     def wake(self) -> None:
-        """Have `recv_into` look again, from any thread."""
+        """Make a blocked `recv_into` check whether the process has exited. Thread-safe."""
         with self._close_lock:
             if not self._closed:
                 _notify(self._wakeup_fifo)
 
     def send(self, kind: FrameKind, parts: Sequence[Buffer]) -> None:
-        """Tell the capsule one thing; one at a time.
-
-        Raises:
-            OSError: the folder is gone, or the disk is full.
-        """
+        """Write a frame to the inbox. Not thread-safe. Raise OSError if the inbox is missing or the disk is full."""
         if self._closed:
             return
         name = f"{self._sequence:012}"
         self._sequence += 1
         temporary = self._inbox / f".{name}"
-        # Anew: the task can write there too, and must not lead this elsewhere.
+        # Create the file exclusively, because the task could have put a symlink there.
         temporary.unlink(missing_ok=True)
         with temporary.open("xb", buffering=0) as file:
             write_frame(_FileWriter(file), kind, parts)
@@ -311,21 +284,21 @@ class WorkerFileChannel:
         _notify(self._inbox_fifo)
 
     def mark_forwarded(self) -> None:
-        """All up to `place` has been passed on; a frame ends there."""
+        """Record that all frames read so far were forwarded. A call after `COMMIT_DELAY` commits their offset."""
         now = time.monotonic()
         if now - self._last_commit >= COMMIT_DELAY:
             os.pwrite(self._offset_file, _OFFSET.pack(self._pending_offset), 0)
             self._pending_offset, self._last_commit = self.offset, now
 
     def close(self) -> None:
-        """Let go of the files."""
+        """Close the channel's files."""
         with self._close_lock:
             self._closed = True
             self._files.close()
 
 
 class _FileWriter:
-    """A file that `write_frame` takes for a socket."""
+    """Adapts an unbuffered file to `ByteWriter`."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -337,10 +310,10 @@ class _FileWriter:
 
 
 def _list_visible(directory: Path) -> list[str]:
-    return [name for name in os.listdir(directory) if not name.startswith(".")]  # noqa: PTH208 - names alone
+    return [name for name in os.listdir(directory) if not name.startswith(".")]  # noqa: PTH208 - names only
 
 
 def _notify(fifo: int) -> None:
-    # A full pipe has rung already.
+    # If the FIFO is full, a wakeup is already pending.
     with contextlib.suppress(BlockingIOError):
         os.write(fifo, b"!")

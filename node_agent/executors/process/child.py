@@ -1,4 +1,4 @@
-"""Inside a capsule: one process that runs one task in its main thread and then ends."""
+"""The main loop of a task process. Tasks run in the main thread, so that SIGINT can interrupt them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from queue import SimpleQueue
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -35,32 +35,33 @@ from computemesh.node_agent.executors.process.output import LogForwarder
 from computemesh.node_agent.platforms.processes import get_peak_memory, reset_peak_memory
 from computemesh.utils.time import install_steady_clock
 
-# The keeper of the task in a capsule: it hands checkpoints to the worker, and asks it for the newest.
-
+if TYPE_CHECKING:
+    from dask.task_spec import Task
+    from dask.typing import Key
+    from distributed import Client
 
 Send = Callable[[FrameKind, Sequence[Buffer]], None]
 
 
 class CheckpointClient:
-    """Where the worker's answers about checkpoints arrive, for all tasks that the process runs one after another."""
+    """Matches the worker's checkpoint responses to requests, across all tasks of this process."""
 
     def __init__(self, send: Send) -> None:
         self.send = send
         self.loaded: SimpleQueue[tuple[Buffer, ...]] = SimpleQueue()
         self.backend: ProcessCheckpointBackend | None = None
         self.save_id = 0
-        """Grows with each checkpoint that is handed over, and with each task."""
+        """Incremented for each save and each task, so that late responses for an earlier task are ignored."""
         self.load_id = 0
-        """Number of the last question."""
 
     def create_backend(self) -> ProcessCheckpointBackend:
-        """Return the keeper for the task that begins; answers to the one before are none of its."""
+        """Return the checkpoint backend for the next task."""
         self.save_id += 1
         self.backend = ProcessCheckpointBackend(self)
         return self.backend
 
     def handle_response(self, frame: Frame) -> None:
-        """Take an answer; in the thread that hears the worker."""
+        """Handle a response from the worker. Runs in the receiver thread."""
         if frame.kind is FrameKind.CHECKPOINT_LOADED:
             self.loaded.put(frame.parts)
         elif self.backend is not None and int(bytes(frame.parts[0])) == self.save_id:
@@ -68,52 +69,52 @@ class CheckpointClient:
 
 
 class ProcessCheckpointBackend:
-    """One task's."""
+    """A `CheckpointBackend` that forwards one task's calls to the worker."""
 
     def __init__(self, client: CheckpointClient) -> None:
         self._client = client
         self.save_duration: float | None = 0.0
-        self.tracker: Any = None
+        self.tracker: object = None
 
     def load(self) -> list[Buffer] | None:
-        """Return the newest checkpoint that can be had whole; called again, the one before."""
+        """Return the newest complete checkpoint. Each further call returns the next older one."""
         self._client.load_id += 1
         request_id = str(self._client.load_id).encode()
         self._client.send(FrameKind.LOAD_CHECKPOINT, [request_id])
         response_id, status, *parts = self._client.loaded.get()
         while bytes(response_id) != request_id:
             response_id, status, *parts = self._client.loaded.get()
-        if bytes(status) == b"nobody":
+        if bytes(status) == b"disabled":
             self.save_duration = None
         return parts if bytes(status) == b"found" else None
 
     def save(self, parts: Sequence[Buffer]) -> None:
-        """Hand a checkpoint over; returns once the worker has read it, and before it is stored."""
+        """Send a checkpoint to the worker, without waiting until it is stored."""
         self._client.save_id += 1
         self.save_duration = None
         self._client.send(FrameKind.SAVE_CHECKPOINT, [str(self._client.save_id).encode(), *parts])
 
     def progress(self, done: float, total: float) -> None:
-        """Tell how far the task is."""
+        """Report the task's progress."""
         self._client.send(FrameKind.PROGRESS, [json.dumps([float(done), float(total)]).encode()])
 
     def note(self, text: str) -> None:
-        """Tell why the task has to do without checkpoints."""
+        """Report why the task cannot be checkpointed."""
         self._client.send(FrameKind.PROGRESS, [json.dumps(text).encode()])
 
 
-def run_task(run_spec: Any, data: Mapping[Any, Any], delay: float) -> dict[str, Any]:
-    """Run a Dask task as a worker's thread would, and return Dask's own message about it.
+def run_task(run_spec: Task, data: Mapping[Key, object], delay: float) -> dict[str, Any]:
+    """Run a Dask task and return Dask's ``task-finished`` or ``task-erred`` message.
 
-    The raised exception itself stays here: it is in the message as bytes that only the user's side opens, so an
-    exception that cannot be pickled, or read back, does the worker no harm.
+    The message contains an exception only in serialized form. Only the client unpickles it, so an exception that
+    cannot be unpickled does not affect the worker.
     """
     import dask.config
     from distributed.exceptions import Reschedule
 
     from computemesh.node_agent.worker.dask_compat import execute_task
 
-    # What the task itself computes with Dask it computes here; there is no scheduler to ask.
+    # Nested computations run locally, because this process has no scheduler connection.
     with dask.config.set(scheduler="threads"):
         message = execute_task(run_spec, data, delay)
     exception = message.pop("actual_exception", None)
@@ -124,28 +125,29 @@ def run_task(run_spec: Any, data: Mapping[Any, Any], delay: float) -> dict[str, 
 
 
 def _install_client() -> None:
-    """Let Dask's `get_client` and `worker_client` give the client of the user that the task runs for."""
+    """Make Dask's `get_client` and `worker_client` connect as the user who submitted the task."""
     from computemesh.node_agent.worker.dask_compat import patch_task_process
 
     connections: list[Any] = []
 
-    def get_client(address: str | None = None, timeout: Any = None, resolve_address: bool = True) -> Any:
-        # A task before this one in the same process may have closed it.
+    def get_client(address: str | None = None, timeout: object = None, resolve_address: bool = True) -> Client:
+        # An earlier task in this process may have closed the client.
         if not connections or connections[0].client.status != "running":
             connections[:] = [computemesh.connect()]
-        return connections[0].client
+        client: Client = connections[0].client
+        return client
 
     @contextlib.contextmanager
-    def worker_client(timeout: Any = None, separate_thread: bool = True) -> Iterator[Any]:
+    def worker_client(timeout: object = None, separate_thread: bool = True) -> Iterator[Client]:
         yield get_client()
 
     patch_task_process(get_client, worker_client)
 
 
 def serve(channel: ByteStream) -> None:
-    """Wait for a task on `channel`, run it and send what came of it; then another of its series, where one may follow.
+    """Receive a task from `channel`, run it, and send its outcome.
 
-    Only a process in which the task has left no thread and no child takes another.
+    Repeat if the worker allows reuse and the task left no threads or child processes behind.
     """
     import computemesh.runtime.checkpoints
     import computemesh.runtime.multiprocessing_pickle
@@ -182,18 +184,18 @@ def serve(channel: ByteStream) -> None:
     request_lock = threading.Lock()
     request_ids = itertools.count(1)
 
-    def ask(request: bytes) -> computemesh.security.delegation.DelegatedCredentials:
+    def request_credentials(request: bytes) -> computemesh.security.delegation.DelegatedCredentials:
         reject_forked_child()
         with request_lock:
             request_id = str(next(request_ids)).encode()
             send(FrameKind.REQUEST_CREDENTIALS, [request_id, request])
-            response_id, said = responses.get()
+            response_id, payload = responses.get()
             while bytes(response_id) != request_id:
-                response_id, said = responses.get()
-        response = json.loads(bytes(said))
+                response_id, payload = responses.get()
+        response = json.loads(bytes(payload))
         if response.get("error"):
-            raise RequestRejectedError(f"This task may not use the mesh: {response['error']}")
-        # A worker that cannot write where this task can leaves it to us.
+            raise RequestRejectedError(f"This task is not allowed to use the mesh: {response['error']}")
+        # "home" is empty if the worker cannot write to a directory that this process can access.
         return from_builtins(
             {**response, "home": response["home"] or tempfile.mkdtemp()},
             computemesh.security.delegation.DelegatedCredentials,
@@ -201,7 +203,7 @@ def serve(channel: ByteStream) -> None:
 
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     threading.Thread(
-        target=_receive_frames, args=(channel, tasks, responses, checkpoints), name="capsule-watch", daemon=True
+        target=_receive_frames, args=(channel, tasks, responses, checkpoints), name="computemesh-receiver", daemon=True
     ).start()
     write_frame(channel, FrameKind.READY, [str(os.getpid()).encode()])
     initial_state, logs = SavedProcessState(), LogForwarder(emit)
@@ -211,7 +213,7 @@ def serve(channel: ByteStream) -> None:
         initial_state.restore()
         _defer_interrupts()
         computemesh.runtime.output.install(emit)
-        computemesh.security.delegation.install(ask)
+        computemesh.security.delegation.install(request_credentials)
         computemesh.runtime.checkpoints.install(checkpoints.create_backend())
         logs.reset()
         reset_peak_memory()
@@ -222,21 +224,21 @@ def serve(channel: ByteStream) -> None:
                 stream.flush()
         with contextlib.suppress(OSError):
             logs.flush()
-        reusable = header["again"] and kind is FrameKind.RESULT and initial_state.is_clean()
+        reusable = header["reusable"] and kind is FrameKind.RESULT and initial_state.is_clean()
         with contextlib.suppress(OSError), send_lock:
             write_frame(channel, kind, [_encode_stats(cpu_start, reusable), *parts])
 
 
 def _defer_interrupts() -> None:
-    """Hold interrupts back until the task begins; between tasks they are ignored: a late one was for the one before."""
+    """Block SIGINT until the task starts. Between tasks it is ignored, because it was meant for the previous task."""
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def _run_interruptibly(path: list[str], parts: tuple[Buffer, ...]) -> tuple[FrameKind, list[Buffer]]:
-    """Run what `work` holds; an interrupt may come at any moment in between."""
+    """Call the packed function with SIGINT enabled, and return the final frame's kind and parts."""
     try:
-        # Blocked until now, so that an interrupt that comes early waits for this moment.
+        # An interrupt that arrived early is delivered here.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
         outcome = _call(path, parts)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -250,23 +252,23 @@ def _call(path: list[str], parts: tuple[Buffer, ...]) -> tuple[FrameKind, list[B
     try:
         sys.path[:] = path
         function, arguments = unpack(parts)
-    except Exception as error:  # whatever the user's objects raise on being read
-        return FrameKind.FAILED, [f"could not be read in its capsule: {_format_error(error)}".encode()]
+    except Exception as error:  # unpickling runs user code
+        return FrameKind.FAILED, [f"could not be deserialized: {_format_error(error)}".encode()]
     try:
         value = function(*arguments)
     except SystemExit as error:
-        return FrameKind.FAILED, [f"called sys.exit({error.code!r}): let it return or raise instead".encode()]
-    except Exception as error:  # run_task reports the task's own; this is anything around it
+        return FrameKind.FAILED, [f"called sys.exit({error.code!r}). Return or raise an exception instead.".encode()]
+    except Exception as error:  # not from the task itself: run_task catches those
         if isinstance(error.__context__, KeyboardInterrupt):
-            # It came in Dask's own code around the task, which was not ready for it.
+            # The interrupt arrived in Dask's code around the task and caused another error there.
             raise error.__context__ from None
         return FrameKind.FAILED, [f"could not be run: {_format_error(error)}".encode()]
     try:
         return FrameKind.RESULT, pack(value)
-    except Exception as error:  # whatever the result's own pickling raises
+    except Exception as error:  # pickling runs user code
         result = value.get("result") if isinstance(value, dict) else value
         return FrameKind.FAILED, [
-            f"returned a {type(result).__module__}.{type(result).__qualname__}, which cannot be sent back: "
+            f"returned a {type(result).__module__}.{type(result).__qualname__}, which cannot be serialized: "
             f"{_format_error(error)}".encode()
         ]
 
@@ -283,10 +285,10 @@ def _cpu_time() -> float:
 def _encode_stats(cpu_start: float, reusable: bool) -> bytes:
     stats = {
         "cpu": _cpu_time() - cpu_start,
-        "peak": get_peak_memory(),
+        "peak_memory": get_peak_memory(),
         "stop": time.monotonic(),
-        "again": reusable,
-        "later": uses_deferred_modules(),
+        "reusable": reusable,
+        "preload_deferred": uses_deferred_modules(),
     }
     return json.dumps(stats).encode()
 
@@ -297,7 +299,7 @@ def _receive_frames(
     responses: SimpleQueue[tuple[Buffer, ...]],
     checkpoints: CheckpointClient,
 ) -> None:
-    """Take the worker's tasks and answers in; its end is this process's end too."""
+    """Dispatch frames from the worker. Kill this process group when the channel closes."""
     with contextlib.suppress(OSError, EOFError, ValueError):
         while True:
             frame = read_frame(channel)

@@ -1,4 +1,4 @@
-"""The executor ``capsule`` of a Dask worker: each task in a process of its own that can be ended at once."""
+"""The ``process`` executor of a Dask worker. Unlike a thread, a task process can be interrupted or killed."""
 
 from __future__ import annotations
 
@@ -16,6 +16,11 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from dask.task_spec import Task
+from dask.typing import Key
+from distributed import Reschedule, Worker
+from distributed.core import error_message
+from distributed.worker_state_machine import SecedeEvent
 
 from computemesh import config
 from computemesh.exceptions import ComputeMeshError, TaskDiedError, TaskInterruptedError
@@ -55,6 +60,7 @@ from computemesh.node_agent.executors.process.outcomes import (
 from computemesh.node_agent.executors.process.pool import REUSE_TIMEOUT, ForkedProcess, ReusePool, WarmPool
 from computemesh.node_agent.platforms.processes import get_peak_memory
 from computemesh.node_agent.worker.credentials import DelegatedCredentials
+from computemesh.node_agent.worker.dask_compat import get_event_loop
 from computemesh.node_agent.worker.task_logs import TaskLogPlugin
 from computemesh.protocol.dask_extensions import (
     ADOPT_ANNOTATION,
@@ -65,50 +71,61 @@ from computemesh.protocol.dask_extensions import (
     REUSE_GROUP_ANNOTATION,
 )
 from computemesh.protocol.worker import TaskProcessRef
-from computemesh.runtime.output import TASK_LOG_TOPIC as PRINTED
+from computemesh.runtime.output import TASK_LOG_TOPIC
 from computemesh.sandbox.confinement import Confinement
 from computemesh.utils.time import steady_time
 
 logger = logging.getLogger("computemesh.node_agent")
 
-# One task on its way through a capsule, and what is wanted of it meanwhile.
+EXECUTOR_NAME = "process"
+MAX_PROCESSES = 256
+"""Exceeds the number of slots, because a seceded task still needs a process and a reader thread."""
+MAX_PENDING_MESSAGES = 1000
+"""Output messages per task that can wait for the event loop before the task blocks."""
+MAX_SEND_ATTEMPTS = 3
+"""A task fails after this many processes died while receiving it."""
+RESTORE_POLL_INTERVAL = 0.5
+"""Seconds between checks for a stop request while a snapshot is being restored."""
+USAGE_HISTORY_SIZE = 1000
+USAGE_BATCH_INTERVAL = 0.2
+MIN_REPORTED_RUNTIME = 0.02
+"""Seconds. For shorter tasks, a usage report is not worth its overhead."""
+
+TaskProcess = ForkedProcess | MigratableProcess
 
 
 class TaskAttempt:
-    """One execution. What it asks is set before it begins."""
+    """One execution of a task: its options, its process and any request to stop it."""
 
-    def __init__(self, key: str, timeout: float | None, reuse_group: str = "", is_duplicate: bool = False) -> None:
+    def __init__(self, key: Key, timeout: float | None, reuse_group: str = "", is_duplicate: bool = False) -> None:
         self.key = key
         self.timeout = timeout
         self.reuse_group = reuse_group
-        """What tasks have in common that may run one after another in the same process; empty for none."""
+        """Tasks in the same group may run one after another in one process. Empty disables reuse."""
         self.is_duplicate = is_duplicate
-        """Whether the task is being run elsewhere too, and there officially."""
+        """Whether this is a speculative or replica attempt."""
         self.run_id = -1
-        """Dask's number of this execution; negative for what is no task of Dask's."""
+        """Dask's run ID, or -1 for a call that is not a Dask task."""
         self.migratable = False
-        """Whether its capsule may move to another machine."""
         self.adopted_process = ""
-        """The capsule that came from another machine with the task in it; empty for none."""
+        """Name of the migrated or restored process in which the task is already running, if any."""
         self.has_snapshot = False
-        """Whether there may be an image of the task to go on from."""
         self.previous_runtime = 0.0
-        """Seconds for which it had run there."""
+        """Seconds that the adopted process has already run."""
         self.reusable = False
-        """Whether its capsule can take another task."""
         self.stop_reason = StopReason.NONE
         self.peak_memory = 0
         self.start_time = time.monotonic()
         self._lock = threading.Lock()
-        self._process: ForkedProcess | MigratableProcess | None = None
+        self._process: TaskProcess | None = None
 
-    def attach(self, process: ForkedProcess | MigratableProcess) -> bool:
-        """Give the run its capsule; returns False when it must not start any more."""
+    def attach(self, process: TaskProcess) -> bool:
+        """Assign a process to the attempt. Return False if the attempt was stopped and must not start."""
         with self._lock:
             if self.stop_reason is not StopReason.NONE and not self.adopted_process:
                 return False
             self._process = process
-            # One that runs already hears now what was wanted while it was on its way.
+            # An adopted process is already running, so deliver a stop request that arrived during the migration.
             if self.stop_reason in (StopReason.INTERRUPT, StopReason.TIMEOUT):
                 process.interrupt()
             elif self.stop_reason is not StopReason.NONE:
@@ -116,29 +133,29 @@ class TaskAttempt:
             return True
 
     def detach(self) -> bool:
-        """Take the capsule from the run; returns whether it may serve another: nobody has wanted this one's end."""
+        """Release the process and return whether it can be reused."""
         with self._lock:
             self._process = None
             return self.reusable and self.stop_reason is StopReason.NONE
 
     def interrupt(self, reason: StopReason) -> None:
-        """Ask the task to stop: a KeyboardInterrupt in its main thread."""
+        """Raise KeyboardInterrupt in the task."""
         with self._lock:
             self.stop_reason = self.stop_reason or reason
             if self._process is not None:
                 self._process.interrupt()
 
     def kill(self, reason: StopReason) -> None:
-        """End the task's process at once."""
+        """Kill the task process."""
         with self._lock:
-            # A cancel outweighs all: nobody waits for the task's error any more.
+            # Cancellation overrides earlier reasons, because no client is waiting for an error anymore.
             self.stop_reason = reason if reason is StopReason.CANCEL else self.stop_reason or reason
             if self._process is not None:
                 self.peak_memory = max(self.peak_memory, get_peak_memory(self._process.pid))
                 self._process.kill()
 
     def get_process_ref(self) -> TaskProcessRef | None:
-        """Return where the task runs; None while it has no capsule."""
+        """Return a reference to the task process, or None if there is none yet."""
         process = self._process
         if process is None:
             return None
@@ -147,42 +164,30 @@ class TaskAttempt:
         )
 
     def sample_memory(self) -> int:
-        """Note the capsule's peak memory so far and return it."""
+        """Update and return the peak memory in bytes."""
         process = self._process
         if process is not None:
             self.peak_memory = max(self.peak_memory, get_peak_memory(process.pid))
         return self.peak_memory
 
 
-# What the newest tasks in capsules have used; the scheduler is told a moment after each has ended, for `mesh task`.
-
-
-USAGE_HISTORY_SIZE = 1000
-"""Ended tasks whose usage can still be asked for."""
-MIN_REPORTED_RUNTIME = 0.02
-"""Seconds under which a run is not told of: the telling would cost more than it says."""
-USAGE_BATCH_INTERVAL = 0.2
-"""Seconds within which what has ended is told together."""
-
-
 @dataclass(frozen=True, slots=True)
 class ProcessUsage:
-    """What one task used. Memory in bytes, times in seconds."""
+    """Resource usage of one attempt, in bytes and seconds."""
 
-    key: str
+    key: Key
     run_id: int
-    """Dask's number of the execution."""
     cpu: float
     peak_memory: int
     runtime: float
     dispatch_time: float
-    """From the worker's decision to run the task until its capsule had everything."""
+    """Time from submission to the executor until the task was sent to its process."""
 
 
 class UsageReporter:
-    """The usage of the tasks that ended last on one worker, oldest first."""
+    """Keeps the resource usage of recent attempts, and reports it to the scheduler in batches."""
 
-    def __init__(self, worker: Any) -> None:
+    def __init__(self, worker: Worker) -> None:
         self.worker = worker
         self._history: deque[ProcessUsage] = deque(maxlen=USAGE_HISTORY_SIZE)
         self._batch: list[AttemptUsage] = []
@@ -191,15 +196,15 @@ class UsageReporter:
         return iter(tuple(self._history))
 
     def add(self, usage: ProcessUsage) -> None:
-        """Note what a task has used; from any thread."""
+        """Record the usage of a finished attempt. Thread-safe."""
         self._history.append(usage)
         if usage.run_id >= 0 and usage.runtime >= MIN_REPORTED_RUNTIME:
             record = AttemptUsage(usage.run_id, usage.runtime, usage.cpu, usage.peak_memory)
-            self.worker.loop.asyncio_loop.call_soon_threadsafe(self._enqueue, record)
+            self.worker.loop.add_callback(self._enqueue, record)
 
     def _enqueue(self, record: AttemptUsage) -> None:
         if not self._batch:
-            self.worker.loop.asyncio_loop.call_later(USAGE_BATCH_INTERVAL, self._flush)
+            self.worker.loop.call_later(USAGE_BATCH_INTERVAL, self._flush)
         self._batch.append(record)
 
     def _flush(self) -> None:
@@ -207,23 +212,15 @@ class UsageReporter:
         self.worker.log_event(USAGE_TOPIC, encode_usage(batch))
 
 
-EXECUTOR_NAME = "process"
-MAX_PENDING_MESSAGES = 1000
-"""Messages of one task that may wait for the worker's loop before the task itself has to wait."""
-MAX_PROCESSES = 256
-"""Tasks that wait for others hold no slot, but a capsule and a thread that reads it."""
-RESTORE_POLL_INTERVAL = 0.5
-"""Between two looks whether a task that waits for its image is still wanted."""
-MAX_SEND_ATTEMPTS = 3
-"""Capsules that may end while they read one task, before the task is given up."""
-
-
 class ProcessExecutor(Executor):
-    """Runs a worker's tasks in capsules. `install` puts it into a worker."""
+    """Runs a worker's tasks in separate processes. `ProcessExecutorPlugin` installs it.
+
+    Tasks are submitted and stopped on the worker's event loop. Each has a thread that communicates with its process.
+    """
 
     def __init__(
         self,
-        worker: Any,
+        worker: Worker,
         checkpoints: CheckpointExtension,
         warm_processes: int | None = None,
         confinement: Confinement | None = None,
@@ -238,26 +235,24 @@ class ProcessExecutor(Executor):
         self.pool = WarmPool(pool_size, confinement=confinement)
         self._reusable = ReusePool()
         self._migratable = migratable
-        self.running: dict[str, TaskAttempt] = {}
+        self.running: dict[Key, TaskAttempt] = {}
         self.usage = UsageReporter(worker)
-        self.counts = {"finished": 0, "failed": 0, "ended": 0}
+        self.counts = {"finished": 0, "failed": 0, "stopped": 0}
         self._credentials = DelegatedCredentials(worker)
         self._threads = ThreadPoolExecutor(MAX_PROCESSES, thread_name_prefix="process")
         self.bind(worker)
 
-    def bind(self, worker: Any) -> None:
-        """Speak by this worker from now on."""
+    def bind(self, worker: Worker) -> None:
+        """Use `worker` from now on. A reconnect replaces the worker but keeps the executor."""
         self.worker = self.usage.worker = self._credentials.worker = worker
         if self._migratable is not None:
             expose_uploads(Path(worker.local_directory))
 
-    # ------------------------------------------------------------ what Dask calls
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: object) -> Future[Any]:
+        """Run a task for `distributed.Worker.execute`.
 
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Run one task as `distributed.Worker.execute` asks for it, on the worker's loop.
-
-        The arguments are the task's specification, its data and the clock's delay; `fn`, Dask's own runner, is
-        replaced by the one inside the capsule.
+        `args` are the task specification, its dependencies and the offset to the scheduler's clock. `fn` is Dask's
+        task runner. It is ignored, because the task process calls `run_task` instead.
         """
         run_spec, data, delay = args
         key = run_spec.key
@@ -274,33 +269,26 @@ class ProcessExecutor(Executor):
         return self._threads.submit(self._execute, attempt, run_spec, data, delay)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """End all capsules."""
+        """Kill all task processes."""
         for attempt in list(self.running.values()):
             attempt.kill(StopReason.CANCEL)
         self.pool.close()
         self._threads.shutdown(wait=wait, cancel_futures=cancel_futures)
 
-    # ------------------------------------------------------------ what the mesh calls
-
-    def signal(self, key: str, how: str = "interrupt", **_kwargs: Any) -> None:
-        """Stop the task `key`, on the worker's loop: ``interrupt`` it, or ``kill`` it at once.
-
-        A task that is not here, or no longer, is no error: the message may have crossed its end.
-        """
+    def signal(self, key: Key, how: str = "interrupt", **_kwargs: object) -> None:
+        """Stop a task. `how` is ``interrupt`` or ``kill``. Unknown keys are ignored: the task may have finished."""
         attempt = self.running.get(key)
         if how not in ("interrupt", "kill"):
-            logger.warning("capsule %s: unknown signal %r", key, how)
+            logger.warning("Ignoring unknown signal %r for task %s", how, key)
         elif attempt is None:
-            logger.info("capsule %s: %s came when it was not running", key, how)
+            logger.info("Ignoring %s for task %s, which is not running", how, key)
         elif how == "kill":
             attempt.kill(StopReason.KILL)
         else:
             self._interrupt(attempt, StopReason.INTERRUPT)
 
-    def secede(self, key: str, **_kwargs: Any) -> None:
-        """Let others have the slot of `key`, which uses the mesh itself and may wait for them; on the worker's loop."""
-        from distributed.worker_state_machine import SecedeEvent
-
+    def secede(self, key: Key, **_kwargs: object) -> None:
+        """Free the slot of a task that submits other tasks and may wait for them."""
         attempt = self.running.get(key)
         if attempt is not None:
             elapsed = time.monotonic() - attempt.start_time
@@ -308,42 +296,38 @@ class ProcessExecutor(Executor):
                 SecedeEvent(key=key, compute_duration=elapsed, stimulus_id=f"mesh-secede-{time.time()}")
             )
 
-    def cancel(self, key: str) -> None:
-        """End `key` because the scheduler no longer wants it here."""
+    def cancel(self, key: Key) -> None:
+        """Kill a task that the scheduler has released from this worker."""
         attempt = self.running.get(key)
         if attempt is not None:
             attempt.kill(StopReason.CANCEL)
 
-    def metrics(self, _worker: Any = None) -> dict[str, Any]:
-        """Return what goes into the worker's heartbeat: executors, counts, and the memory of running capsules."""
+    def metrics(self, _worker: Worker | None = None) -> dict[str, Any]:
+        """Return the executor names, task counts and memory usage for the worker's heartbeat."""
         attempts = list(self.running.values())
         return {
             "executors": [EXECUTOR_NAME] if self._migratable is None else [EXECUTOR_NAME, MIGRATABLE_EXECUTOR],
-            "capsules": len(attempts),
-            "spares": self.pool.ready,
+            "processes": len(attempts),
+            "warm_processes": self.pool.ready,
             "memory": sum(attempt.sample_memory() for attempt in attempts),
             **self.counts,
         }
 
     def list_processes(self) -> tuple[TaskProcessRef, ...]:
-        """Return where each task runs, and which processes wait for one."""
+        """Return all task processes. Warm processes have an empty key."""
         running = [ref for attempt in list(self.running.values()) if (ref := attempt.get_process_ref()) is not None]
         return (*running, *(TaskProcessRef("", pid) for pid in self.pool.list_pids()))
 
-    # ------------------------------------------------------------ on the loop
-
     @property
     def _loop(self) -> asyncio.AbstractEventLoop:
-        loop: asyncio.AbstractEventLoop = self.worker.loop.asyncio_loop
-        return loop
+        return get_event_loop(self.worker)
 
-    def _get_timeout(self, key: str) -> float | None:
+    def _get_timeout(self, key: Key) -> float | None:
         options = self._get_annotation(key, "mesh")
         timeout = options.get("timeout") if isinstance(options, Mapping) else None
         return parse_task_options({"timeout": timeout}).timeout or None
 
     def _read_migration_options(self, attempt: TaskAttempt) -> None:
-        """Find out whether the task is to be in a capsule that may travel, or is in one already."""
         options, adopted = (
             self._get_annotation(attempt.key, "mesh"),
             self._get_annotation(attempt.key, ADOPT_ANNOTATION),
@@ -361,7 +345,7 @@ class ProcessExecutor(Executor):
         if attempt.migratable:
             attempt.reuse_group = ""
 
-    def _get_annotation(self, key: str, name: str) -> Any:
+    def _get_annotation(self, key: Key, name: str) -> Any:
         task = self.worker.state.tasks.get(key)
         return (task.annotations or {}).get(name) if task is not None else None
 
@@ -369,7 +353,7 @@ class ProcessExecutor(Executor):
         attempt.interrupt(reason)
         self._loop.call_later(self.grace_period, attempt.kill, reason)
 
-    def _call_later(self, seconds: float, callback: Callable[..., None], *arguments: Any) -> None:
+    def _call_later(self, seconds: float, callback: Callable[..., None], *arguments: object) -> None:
         self._loop.call_soon_threadsafe(self._loop.call_later, seconds, callback, *arguments)
 
     def _expire_reusable(self) -> None:
@@ -379,20 +363,21 @@ class ProcessExecutor(Executor):
         if self.running.get(attempt.key) is attempt:
             self._interrupt(attempt, StopReason.TIMEOUT)
 
-    # ------------------------------------------------------------ one thread a task
+    # The methods below run in the task's thread, except for _forward_message.
 
-    def _execute(self, attempt: TaskAttempt, run_spec: Any, data: Mapping[Any, Any], delay: float) -> dict[str, Any]:
+    def _execute(
+        self, attempt: TaskAttempt, run_spec: Task, data: Mapping[Key, object], delay: float
+    ) -> dict[str, Any]:
         start = steady_time() + delay
-        value: Any = None
         try:
             try:
-                # The worker's own path, because it grows: uploaded files, environments.
+                # Send sys.path with every task, because uploads and environments extend it.
                 path = translate_sys_path(sys.path, self.worker.local_directory) if attempt.migratable else sys.path
-                header = json.dumps({"path": path, "again": bool(attempt.reuse_group)}).encode()
+                header = json.dumps({"path": path, "reusable": bool(attempt.reuse_group)}).encode()
                 parts = [header, *pack((run_task, (run_spec, data, delay)))] if not attempt.adopted_process else []
-            except Exception as error:  # whatever the user's objects raise on being pickled
+            except Exception as error:  # pickling runs user code
                 return self._fail(
-                    TaskDiedError(f"Cannot be sent to its capsule: {type(error).__name__}: {error}"), start
+                    TaskDiedError(f"The task could not be serialized: {type(error).__name__}: {error}"), start
                 )
             try:
                 outcome, value = self._run_in_process(attempt, parts)
@@ -405,11 +390,11 @@ class ProcessExecutor(Executor):
                 del self.running[attempt.key]
 
     def _run_in_process(self, attempt: TaskAttempt, parts: list[Buffer]) -> tuple[ProcessOutcome, Any]:
-        for _attempt in range(MAX_SEND_ATTEMPTS):
+        for _ in range(MAX_SEND_ATTEMPTS):
             try:
                 process = self._acquire_process(attempt)
             except ProcessUnavailableError as error:
-                logger.warning("%s cannot go on here: %s", attempt.key, error)
+                logger.warning("Cannot resume task %s on this node: %s", attempt.key, error)
                 return NotOnNode(), None
             try:
                 if not attempt.attach(process):
@@ -418,7 +403,7 @@ class ProcessExecutor(Executor):
                     if not attempt.adopted_process:
                         process.send(FrameKind.RUN, parts)
                 except OSError:
-                    # It starts nothing before it has all; so another may try, unless this one was ended on purpose.
+                    # A retry is safe, because a task does not start before it is fully received.
                     if attempt.stop_reason is StopReason.NONE:
                         continue
                     return NeverStarted(), None
@@ -436,20 +421,23 @@ class ProcessExecutor(Executor):
                     self._reusable.release(attempt.reuse_group, process)
                     self._call_later(REUSE_TIMEOUT, self._expire_reusable)
                 else:
-                    # The result is here, or there will be none. A thread that the task left running ends with it.
+                    # This also stops any threads that the task left running.
                     process.kill()
                     process.channel.close()
         raise TaskDiedError(
-            f"The task could not be handed to a capsule on {self.node}: {MAX_SEND_ATTEMPTS} of them ended while they read it; "
-            "most often the node has too little memory for its arguments"
+            f"Cannot start the task on {self.node}: {MAX_SEND_ATTEMPTS} processes died while receiving it. "
+            "The node may not have enough memory for the task's arguments."
         )
 
-    def _acquire_process(self, attempt: TaskAttempt) -> ForkedProcess | MigratableProcess:
-        """Return a capsule for a task, or the one that it is in.
+    def _acquire_process(self, attempt: TaskAttempt) -> TaskProcess:
+        """Return an idle process, or the migrated or restored process that already runs the task.
 
-        Raises:
-            NotThere: the task was to come from another machine.
-            TaskDiedError: capsules cannot be started here.
+        Raises
+        ------
+        ProcessUnavailableError
+            If the migrated process cannot be adopted.
+        TaskDiedError
+            If this worker cannot start processes.
         """
         if attempt.migratable and self._migratable is not None:
             if attempt.adopted_process:
@@ -459,17 +447,17 @@ class ProcessExecutor(Executor):
             try:
                 return self._migratable.start()
             except ProcessUnavailableError as error:
-                logger.warning("%s runs in a capsule that cannot travel: %s", attempt.key, error)
+                logger.warning("Running task %s in a process that cannot migrate: %s", attempt.key, error)
         elif attempt.adopted_process:
-            raise ProcessUnavailableError("this worker takes no capsules of others")
+            raise ProcessUnavailableError("this worker does not accept migrations")
         return self._reusable.acquire(attempt.reuse_group) or self.pool.acquire()
 
     def _restore_snapshot(self, attempt: TaskAttempt, migratable: MigratableProcessClient) -> MigratableProcess | None:
-        """Return the capsule that goes on from an image of the task; None: there is none, and it begins anew."""
+        """Return the process restored from the task's snapshot, or None if the task must restart."""
         attempt.has_snapshot = False
         request = self.worker.scheduler.mesh_image(worker=self.worker.address, key=attempt.key)
         future = asyncio.run_coroutine_threadsafe(request, self._loop)
-        # As long as an image needs to come here, unless nobody wants it any more.
+        # No timeout: transferring a large snapshot can take a long time.
         while attempt.stop_reason is StopReason.NONE and not wait([future], RESTORE_POLL_INTERVAL).done:
             pass
         try:
@@ -477,8 +465,8 @@ class ProcessExecutor(Executor):
             if not response:
                 return None
             process = migratable.adopt(response["name"])
-        except Exception as error:  # whatever it is, the task can begin anew
-            logger.warning("%s does not go on from its image: %s", attempt.key, error)
+        except Exception as error:  # restarting is always possible
+            logger.warning("Cannot restore task %s from its snapshot: %s", attempt.key, error)
             return None
         finally:
             future.cancel()
@@ -490,14 +478,14 @@ class ProcessExecutor(Executor):
         self._loop.call_soon_threadsafe(self.worker.batched_send, message)
 
     def _read_frames(
-        self, attempt: TaskAttempt, process: ForkedProcess | MigratableProcess, dispatched_at: float
+        self, attempt: TaskAttempt, process: TaskProcess, dispatched_at: float
     ) -> tuple[ProcessOutcome, Any]:
-        """Pass on what the capsule emits until its end."""
+        """Handle frames until the task ends. Return the outcome and, if there is one, Dask's task message."""
         pending = threading.BoundedSemaphore(MAX_PENDING_MESSAGES)
         try:
             while (frame := process.read()).kind not in FINAL_FRAMES:
                 if frame.kind is FrameKind.READY:
-                    continue  # it was heard on the machine where it began
+                    continue  # replayed after a migration
                 if frame.kind is FrameKind.REQUEST_CREDENTIALS:
                     request_id, request = frame.parts
                     response = self._credentials.request(attempt.key, bytes(request), self._get_task_directory(process))
@@ -511,7 +499,7 @@ class ProcessExecutor(Executor):
                     self._forward_message, attempt, bytes(frame.parts[0]), process.position, pending
                 )
         except (EOFError, OSError, ValueError):
-            # The stream's end comes a moment before the zygote's notice of how it ended.
+            # The channel closes shortly before the exit code is reported.
             if not process.exited.wait(0.5):
                 process.kill()
                 process.exited.wait(10.0)
@@ -520,13 +508,13 @@ class ProcessExecutor(Executor):
                 return NotOnNode(), None
             return Died(process.exit_code), None
         stats = json.loads(bytes(frame.parts[0]))
-        self._record_usage(attempt, stats["cpu"], stats["peak"], dispatched_at)
-        attempt.reusable = stats["again"]
-        if stats["later"]:
+        self._record_usage(attempt, stats["cpu"], stats["peak_memory"], dispatched_at)
+        attempt.reusable = stats["reusable"]
+        if stats["preload_deferred"]:
             self.pool.preload_deferred()
         return _parse_final_frame(frame.kind, frame.parts)
 
-    def _get_task_directory(self, process: ForkedProcess | MigratableProcess) -> str:
+    def _get_task_directory(self, process: TaskProcess) -> str:
         if isinstance(process, MigratableProcess):
             return ""
         if self._confinement is None:
@@ -535,7 +523,7 @@ class ProcessExecutor(Executor):
 
     def _record_usage(self, attempt: TaskAttempt, cpu: float, peak: int, dispatched_at: float) -> None:
         seconds = time.monotonic() - attempt.start_time
-        # The clock of a process that has moved begins anew.
+        # A migration resets the process's CPU clock, which can make the difference negative.
         self.usage.add(
             ProcessUsage(
                 attempt.key,
@@ -552,8 +540,8 @@ class ProcessExecutor(Executor):
     ) -> None:
         pending.release()
         topic, message = msgspec.msgpack.decode(packed)
-        if topic == PRINTED:
-            if logs := self.worker.plugins.get(TaskLogPlugin.name):
+        if topic == TASK_LOG_TOPIC:
+            if isinstance(logs := self.worker.plugins.get(TaskLogPlugin.name), TaskLogPlugin):
                 logs.set_log(attempt.key, attempt.run_id, message["text"])
             return
         message["key"] = str(attempt.key)
@@ -562,8 +550,6 @@ class ProcessExecutor(Executor):
         if attempt.is_duplicate:
             message["duplicate_node"] = self.node
         self.worker.log_event(topic, message)
-
-    # ------------------------------------------------------------ Dask's messages
 
     def _build_message(self, action: TaskAction, value: Any, start: float) -> dict[str, Any]:
         if isinstance(action, Fail):
@@ -583,13 +569,11 @@ class ProcessExecutor(Executor):
         return message
 
     def _fail(self, error: ComputeMeshError, start: float) -> dict[str, Any]:
-        self.counts["ended" if isinstance(error, TaskInterruptedError) else "failed"] += 1
+        self.counts["stopped" if isinstance(error, TaskInterruptedError) else "failed"] += 1
         return _error_message(error, start)
 
     def _reschedule(self, start: float) -> dict[str, Any]:
-        from distributed.exceptions import Reschedule
-
-        self.counts["ended"] += 1
+        self.counts["stopped"] += 1
         return _error_message(Reschedule(), start)
 
 
@@ -597,18 +581,15 @@ def _parse_final_frame(kind: FrameKind, parts: tuple[Buffer, ...]) -> tuple[Proc
     if kind is FrameKind.RESULT:
         try:
             return Returned(), unpack(parts[1:])
-        except Exception as error:  # whatever the user's objects raise on being read
-            return NoResult(f"returned what cannot be read back: {type(error).__name__}: {error}"), None
+        except Exception as error:  # unpickling runs user code
+            return NoResult(f"returned a value that cannot be deserialized: {type(error).__name__}: {error}"), None
     text = bytes(parts[1]).decode(errors="replace")
     return (Interrupted(text) if kind is FrameKind.INTERRUPTED else NoResult(text)), None
 
 
 def _error_message(error: Exception, start: float) -> dict[str, Any]:
-    from distributed.core import error_message
-
-    message: dict[str, Any] = error_message(error)  # type: ignore[assignment]
     return {
-        **message,
+        **error_message(error),
         "op": "task-erred",
         "actual_exception": error,
         "thread": threading.get_ident(),

@@ -1,11 +1,11 @@
-"""The process that capsules are forked from: it has imported what tasks need and then does nothing else.
+"""The fork server, which preloads common modules and forks task processes.
 
-A fork of it is a warm spare within milliseconds, where a fresh interpreter takes most of a second. It has one thread
-and no state, so its forks start clean. It is every capsule's parent: it reaps them, ends what they leave behind, and
-reports how they ended. It ends with its worker, and they end with it.
+A fork takes milliseconds, while a new interpreter takes almost a second. The server has one thread and runs no tasks,
+so its children start in a clean state. It reaps them and kills the processes that they leave behind. When the worker
+exits, the server kills all its descendants and exits too.
 
-On its control socket it receives one byte per wanted capsule with the capsule's channel as a passed descriptor, or
-one that tells it to import more; it sends one line of JSON per ended capsule.
+The control socket receives one-byte commands: `FORK`, with the new process's channel as a file descriptor, and
+`PRELOAD_DEFERRED`. The server sends one line of JSON for each task process that exits.
 """
 
 from __future__ import annotations
@@ -39,11 +39,6 @@ from computemesh.node_agent.platforms.processes import (
 )
 from computemesh.sandbox.confinement import Confinement, confine_task_process
 
-# What the process that capsules are forked from imports: at once what every task needs, later what few do.  What few
-# need would cost every machine memory and seconds of CPU at each start of its worker; so it is imported once a task
-# has shown that it is wanted here. Other rooms name their modules by entry points.
-
-
 PRELOAD_MODULES = (
     "cloudpickle",
     "msgspec.msgpack",
@@ -54,24 +49,29 @@ PRELOAD_MODULES = (
     "computemesh.runtime.output",
 )
 PRELOAD_ATTRIBUTES = ("checkpoint", "progress", "restore", "resume")
-"""Public names that tasks call: to find them takes reading what is installed."""
-PRELOAD_GROUP, DEFERRED_GROUP = "computemesh.task_preload", "computemesh.task_preload_deferred"
+"""Lazily loaded functions of `computemesh` that tasks commonly call."""
+PRELOAD_GROUP = "computemesh.task_preload"
+"""Entry point group for further modules to import at startup."""
+DEFERRED_GROUP = "computemesh.task_preload_deferred"
+"""Entry point group for expensive modules that few tasks need. They are preloaded once a task has imported one."""
+FORK, PRELOAD_DEFERRED = b"f", b"p"
+CLEANUP_TIMEOUT = 10.0
 
 
 @cache
 def get_preload_modules() -> tuple[str, ...]:
-    """Return the modules that are imported at once."""
+    """Return the modules to import at startup."""
     return (*PRELOAD_MODULES, *(entry.value for entry in entry_points(group=PRELOAD_GROUP)))
 
 
 @cache
 def get_deferred_modules() -> tuple[str, ...]:
-    """Return the modules that are imported when they have been wanted."""
+    """Return the modules to import on demand."""
     return tuple(entry.value for entry in entry_points(group=DEFERRED_GROUP))
 
 
 def preload(names: Iterable[str]) -> None:
-    """Import modules, those that are installed, so that forks have them and the collector leaves them alone."""
+    """Import the installed modules. Freeze the heap, so that garbage collection in forks does not copy it."""
     for name in names:
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(name)
@@ -83,29 +83,19 @@ def preload(names: Iterable[str]) -> None:
 
 
 def uses_deferred_modules() -> bool:
-    """Return whether a task in this process has used what is imported later."""
+    """Return whether this process has imported a deferred module."""
     return any(name in sys.modules for name in get_deferred_modules())
 
 
-FORK, PRELOAD_DEFERRED = b"f", b"l"
-"""What it is told: to fork a capsule, or to import what few tasks need."""
-CLEANUP_TIMEOUT = 10.0
-"""How long the end of everything below may take."""
-
-
 def main() -> None:
-    """Serve as a worker's zygote.
-
-    The arguments are the control socket's descriptor, the worker's process id, and the worker's `Confinement` in JSON
-    where it has one.
-    """
-    # Not killed with its worker but woken, in case it was stopped: it then sees its socket's end, and sweeps.
+    """Run the fork server. Arguments: the control socket's descriptor, the worker's PID, optional `Confinement` JSON."""
+    # Request SIGCONT instead of SIGKILL, so that even a suspended server cleans up after the worker dies.
     die_with_parent(int(sys.argv[2]), signal.SIGCONT)
     become_subreaper()
     os.dup2(2, 1)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     preload(get_preload_modules())
-    get_deferred_modules()  # read here, so that forks need not
+    get_deferred_modules()  # fill the cache before forking
     control = socket.socket(fileno=int(sys.argv[1]))
     control.set_inheritable(False)
     _serve(control, msgspec.json.decode(sys.argv[3], type=Confinement) if len(sys.argv) > 3 else None)
@@ -116,7 +106,7 @@ def _serve(control: socket.socket, confinement: Confinement | None) -> None:
     os.set_blocking(wakeup_read, False)
     os.set_blocking(wakeup_write, False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
-    signal.signal(signal.SIGCONT, lambda *_: None)  # the kernel's word that the worker has ended
+    signal.signal(signal.SIGCONT, lambda *_: None)  # the parent death signal
     worker_pid = os.getppid()
     signal.set_wakeup_fd(wakeup_write, warn_on_full_buffer=False)
     children: set[int] = set()
@@ -127,12 +117,12 @@ def _serve(control: socket.socket, confinement: Confinement | None) -> None:
                 os.read(wakeup_read, 4096)
             _reap(control, children, confinement)
             if os.getppid() != worker_pid:
-                break  # a child that a task forked in the worker may still hold the socket's other end
+                break  # do not wait for EOF: a child of the worker may keep the socket open
         if control.fileno() in ready:
             try:
                 command, descriptors, _, _ = socket.recv_fds(control, 1, 1)
             except ConnectionError:
-                # The worker died with one of our reports unread: the kernel then says reset where it else says end.
+                # If the worker dies with unread data, the kernel reports ECONNRESET instead of EOF.
                 command = b""
             if not command:
                 break
@@ -144,7 +134,7 @@ def _serve(control: socket.socket, confinement: Confinement | None) -> None:
 
 
 def _kill_descendants(children: set[int]) -> None:
-    """End all capsules and whatever they started, also what has left their groups."""
+    """Kill all task processes and their descendants, including those that left the process group."""
     for pid in children:
         signal_group(pid, signal.SIGKILL)
     kill_children(CLEANUP_TIMEOUT)
@@ -179,13 +169,13 @@ def _run_child(parent: int, channel: socket.socket, confinement: Confinement | N
             os.chdir(confine_task_process(confinement))
         channel.set_inheritable(False)
         if "numpy.random" in sys.modules:
-            # A fork inherits the generator's state; without this every capsule would draw the same numbers.
+            # Otherwise all forks would generate the same random numbers.
             import numpy as np
 
             np.random.seed()
         serve(close_on_fork(channel))
         code = 0
-    except BaseException:  # nothing may unwind into the zygote's own frames
+    except BaseException:  # never return into the fork server's loop
         sys.excepthook(*sys.exc_info())
     finally:
         with contextlib.suppress(Exception):
@@ -194,7 +184,7 @@ def _run_child(parent: int, channel: socket.socket, confinement: Confinement | N
 
 
 def _reap(control: socket.socket, children: set[int], confinement: Confinement | None) -> None:
-    """Report ended capsules, and end what they left behind: their group, and whatever had left the group."""
+    """Report exited task processes, and kill their process groups and any orphans."""
     while True:
         try:
             pid, status, usage = os.wait4(-1, os.WNOHANG)
@@ -213,7 +203,7 @@ def _reap(control: socket.socket, children: set[int], confinement: Confinement |
             "code": os.waitstatus_to_exitcode(status),
             "cpu": usage.ru_utime + usage.ru_stime,
         }
-        with contextlib.suppress(OSError):  # the worker may be closing; then its end of the socket says so too
+        with contextlib.suppress(OSError):  # the main loop detects a closed socket
             control.sendall(json.dumps(report).encode() + b"\n")
     for pid in list_children(os.getpid()):
         if pid not in children:

@@ -1,12 +1,11 @@
-"""A worker's capsules that may travel: its agent starts them in a house of their own, and lets them go on after a move.
+"""The worker's side of migratable task processes.
 
-To the worker one is what any capsule is; only that it speaks through files (`capsule_files`) and that signals go by the
-agent, which alone knows its processes.
+The agent starts these processes in containers and restores them after a migration. The worker exchanges frames with
+them through a file channel. Signals go through the agent, because only the agent knows the PIDs.
 """
 
 from __future__ import annotations
 
-import contextlib
 import secrets
 import signal
 import threading
@@ -17,26 +16,27 @@ from computemesh.node_agent.executors.process.channel import Buffer, Frame, Fram
 from computemesh.node_agent.migration.container.mounts import WORKER_MOUNT, to_container_path
 from computemesh.protocol.base import Message
 from computemesh.protocol.worker import AdoptProcess, ProcessExited, ProcessStarted, SignalProcess, StartProcess
+from computemesh.utils.errors import log_and_suppress
 
 START_TIMEOUT = 60.0
-"""How long the agent may take to start one, or to let one go on; a loaded machine needs seconds for it."""
+"""Seconds to wait for the agent to start or resume a process."""
 
 UPLOADS = "uploads"
-"""In `WORKER`."""
+"""Name of the symlink to the worker's local directory."""
 
 SendToAgent = Callable[[Message], None]
 
 
 def expose_uploads(directory: Path) -> None:
-    """Let such capsules see what users upload to the worker's own `folder`, under one name on all machines."""
-    directory.chmod(0o755)  # the folder that it lies in is open for nobody else
+    """Make the uploads in the worker's local `directory` visible to containers, at the same path on every node."""
+    directory.chmod(0o755)  # the parent directory keeps other users out
     root = directory.parents[1]
     (root / UPLOADS).unlink(missing_ok=True)
     (root / UPLOADS).symlink_to(directory.relative_to(root))
 
 
 def translate_sys_path(path: Iterable[str], directory: str) -> list[str]:
-    """Return a module search path as such a capsule sees it: the worker's `folder` too, with what users uploaded."""
+    """Translate a module search path to paths in the container. `directory` is the worker's local directory."""
     uploads = f"{WORKER_MOUNT}/{UPLOADS}"
     return [
         uploads + entry.removeprefix(directory) if entry.startswith(directory) else to_container_path(entry)
@@ -45,14 +45,14 @@ def translate_sys_path(path: Iterable[str], directory: str) -> list[str]:
 
 
 class ProcessUnavailableError(Exception):
-    """The agent has no such capsule to give, and why."""
+    """The agent cannot start or resume the requested process."""
 
 
 class MigratableProcess:
-    """One of them, as the worker sees it; the same to `ProcessExecutor` as `spares.Capsule`."""
+    """A handle to a migratable task process, with the same interface as `ForkedProcess`."""
 
     pid = 0
-    """Nobody here knows its processes."""
+    """Unknown to the worker."""
 
     def __init__(self, name: str, send_to_agent: SendToAgent) -> None:
         self.name = name
@@ -62,59 +62,47 @@ class MigratableProcess:
         self.exit_code: int | None = None
         self.cpu = 0.0
         self.error = ""
-        """Why it could not be started, or is gone without having ended by itself."""
+        """Why the process failed to start or left this node. Empty if it exited by itself."""
         self._send_lock = threading.Lock()
         self._is_open = False
 
     def open(self, directory: Path) -> None:
-        """Begin to speak with it.
-
-        Raises:
-            OSError: it is not there.
-        """
+        """Open the channel in `directory`. Raise OSError if it does not exist."""
         self.channel = WorkerFileChannel(directory, self.exited.is_set)
         self._is_open = True
 
     def close(self) -> None:
-        """Close what was opened of it: nobody will speak with it."""
+        """Close the channel if it is open."""
         if self._is_open:
             self._is_open = False
             self.channel.close()
 
     def read(self) -> Frame:
-        """Wait for what it says next; what it said before has been passed on.
-
-        Raises:
-            EOFError: it has ended.
-        """
+        """Mark earlier frames as forwarded and read the next one. Raise EOFError if the process has exited."""
         self.channel.mark_forwarded()
         return read_frame(self.channel)
 
     @property
     def position(self) -> tuple[str, int]:
-        """By which a message of it is known, should it come twice: all that it has said, up to here."""
+        """The stream ID and offset of the last frame, which clients use to drop duplicate output."""
         return self.name + self.channel.generation, self.channel.offset
 
     def send(self, kind: FrameKind, parts: Sequence[Buffer]) -> None:
-        """Tell it one thing, from any thread.
-
-        Raises:
-            OSError: it is gone, or the disk is full.
-        """
+        """Send a frame. Thread-safe. Raise OSError if the channel was removed or the disk is full."""
         with self._send_lock:
             self.channel.send(kind, parts)
 
     def reply(self, kind: FrameKind, parts: Sequence[Buffer]) -> None:
-        """Answer its task; one that has ended needs no answer any more."""
-        with contextlib.suppress(OSError):
+        """Send a response, ignoring errors because the process may have exited."""
+        with log_and_suppress(OSError):
             self.send(kind, parts)
 
     def interrupt(self) -> None:
-        """Raise KeyboardInterrupt in its main thread; its subprocesses get the signal too."""
+        """Send SIGINT to the process and its children."""
         self._signal(signal.SIGINT)
 
     def kill(self) -> None:
-        """End all of it."""
+        """Kill the process and its children."""
         self._signal(signal.SIGKILL)
 
     def _signal(self, signum: int) -> None:
@@ -122,7 +110,7 @@ class MigratableProcess:
             self._send_to_agent(SignalProcess(name=self.name, signal=signum))
 
     def set_exited(self, code: int, cpu: float, error: str) -> None:
-        """Record how it ended; what it had said before can still be read."""
+        """Record the exit status. Frames that were already written can still be read."""
         self.exit_code, self.cpu, self.error = code, cpu, error
         self.exited.set()
         self.started.set()
@@ -131,46 +119,41 @@ class MigratableProcess:
 
 
 class MigratableProcessClient:
-    """Those of one worker. `folder` holds each one's files; `tell` speaks to the agent, from any thread."""
+    """Requests migratable processes from the agent.
+
+    `directory` contains one subdirectory per process. `send_to_agent` must be thread-safe.
+    """
 
     def __init__(self, directory: Path, send_to_agent: SendToAgent) -> None:
         self._directory, self._send_to_agent = directory, send_to_agent
         self._processes: dict[str, MigratableProcess] = {}
 
     def start(self) -> MigratableProcess:
-        """Return a new one that waits for its task.
-
-        Raises:
-            NotThere: none can be started here, and why.
-        """
+        """Start a process and wait until it is ready. Raise `ProcessUnavailableError` on failure."""
         process = self._register(f"m-{secrets.token_hex(4)}")
         try:
             self._request(process, StartProcess(name=process.name))
             process.open(self._directory / process.name)
-            # Before that an interrupt would end it instead of its task.
+            # Before READY, SIGINT would kill the process instead of interrupting its task.
             frame = process.read()
         except (OSError, EOFError) as error:
             process.kill()
             process.close()
-            raise ProcessUnavailableError(process.error or f"it ended as it started ({error})") from None
+            raise ProcessUnavailableError(process.error or f"the process exited during startup ({error})") from None
         if frame.kind is not FrameKind.READY:
             process.kill()
-            raise ProcessUnavailableError(f"it said {frame.kind.name} instead of READY")
+            raise ProcessUnavailableError(f"the process sent {frame.kind.name} instead of READY")
         return process
 
     def adopt(self, name: str) -> MigratableProcess:
-        """Return one that came from another machine, and have it go on.
-
-        Raises:
-            NotThere: it did not come, or cannot go on, and why.
-        """
+        """Resume a migrated or restored process. Raise `ProcessUnavailableError` on failure."""
         process = self._register(name)
         try:
-            # First: once it goes on it may end at any moment, and its folder with it.
+            # Open the channel first: a resumed process can exit at any time, which removes its directory.
             process.open(self._directory / name)
         except OSError as error:
             del self._processes[name]
-            raise ProcessUnavailableError(f"{name} is not here: {error}") from None
+            raise ProcessUnavailableError(f"process {name} is not on this node: {error}") from None
         try:
             self._request(process, AdoptProcess(name=name))
         except ProcessUnavailableError:
@@ -179,7 +162,7 @@ class MigratableProcessClient:
         return process
 
     def handle_message(self, message: ProcessStarted | ProcessExited) -> None:
-        """Take what the agent says of one."""
+        """Handle a process status message from the agent."""
         if isinstance(message, ProcessStarted):
             process = self._processes.get(message.name)
             if process is not None:
@@ -197,6 +180,6 @@ class MigratableProcessClient:
         self._send_to_agent(message)
         if not process.started.wait(START_TIMEOUT):
             process.kill()
-            raise ProcessUnavailableError(f"the agent did not answer within {START_TIMEOUT:g} s")
+            raise ProcessUnavailableError(f"the agent did not respond within {START_TIMEOUT:g} s")
         if process.error:
             raise ProcessUnavailableError(process.error)

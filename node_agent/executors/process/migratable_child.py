@@ -1,9 +1,7 @@
-"""The process of a capsule that may travel.
+"""The entry point of a migratable task process, which runs one task and exits.
 
-``python -m computemesh.node_agent.executors.process.migratable_child FOLDER``.
-
-Whoever starts it has made the folder ready (`capsule_files.prepare`) and has confined this process: it finds its folder
-under the same path on every machine. It runs one task and ends.
+The only argument is the channel directory, which has the same path on every node. The caller is responsible for
+`create_channel_files` and for the sandbox.
 """
 
 from __future__ import annotations
@@ -14,26 +12,26 @@ import sys
 import tempfile
 from pathlib import Path
 
-from computemesh.node_agent.executors.process import forkserver as preloading
 from computemesh.node_agent.executors.process.channel import HOME_DIR, TMP_DIR, TaskFileChannel
 from computemesh.node_agent.executors.process.child import serve
+from computemesh.node_agent.executors.process.forkserver import get_preload_modules, preload
 
 
 def main() -> None:
-    """Serve the worker that speaks through the folder named on the command line."""
-    folder = Path(sys.argv[1])
+    """Run one task from the channel in ``sys.argv[1]``."""
+    directory = Path(sys.argv[1])
     with contextlib.suppress(PermissionError):
-        # An interrupt is for the task and its children; who leads a session leads its group already.
+        # Interrupts go to the process group. This fails for a session leader, which already has its own group.
         os.setpgid(0, 0)
-    os.chdir(folder / HOME_DIR)
-    os.environ["TMPDIR"] = str(folder / TMP_DIR)
+    os.chdir(directory / HOME_DIR)
+    os.environ["TMPDIR"] = str(directory / TMP_DIR)
     tempfile.tempdir = None
-    preloading.preload(preloading.get_preload_modules())
-    serve(TaskFileChannel(folder))
+    preload(get_preload_modules())
+    serve(TaskFileChannel(directory))
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()
-    # A thread that the task left running would hold the process.
+    # Do not wait for threads that the task left running.
     os._exit(0)
 
 

@@ -1,4 +1,4 @@
-"""What the end of a capsule means for its task: one pure decision over how it ended and what was asked of it."""
+"""Decide whether a task succeeds, fails or is rescheduled, based on how its process ended."""
 
 from __future__ import annotations
 
@@ -8,55 +8,64 @@ from enum import StrEnum
 
 from computemesh.exceptions import ComputeMeshError, TaskDiedError, TaskInterruptedError
 
+SIGNAL_HINTS = {
+    "SIGKILL": "The node probably ran out of memory, or a user on the node killed the process.",
+    "SIGSEGV": "Native code accessed invalid memory.",
+    "SIGBUS": "Native code accessed a mapped file or memory that no longer exists.",
+    "SIGILL": "Native code used an instruction that this node's CPU does not support.",
+    "SIGABRT": "Native code called abort().",
+    "SIGFPE": "Native code divided by zero.",
+}
+
 
 class StopReason(StrEnum):
-    """Why somebody wanted a task to end before its time."""
+    """Why a task was asked to stop early."""
 
     NONE = ""
     CANCEL = "cancel"
-    """The scheduler no longer wants the key here."""
+    """The scheduler released the task from this worker."""
     INTERRUPT = "interrupt"
-    """The user interrupted it."""
+    """The user interrupted the task."""
     KILL = "kill"
-    """The user, or an administrator, ended it at once."""
+    """The user or an administrator killed the task."""
     TIMEOUT = "timeout"
-    """It ran out of its time."""
+    """The task exceeded its timeout."""
 
 
 @dataclass(frozen=True, slots=True)
 class Returned:
-    """The capsule sent a value."""
+    """The process sent the task's result or exception."""
 
 
 @dataclass(frozen=True, slots=True)
 class Interrupted:
-    """A KeyboardInterrupt went through the task's frames."""
+    """The task ended with a KeyboardInterrupt."""
 
     traceback: str
 
 
 @dataclass(frozen=True, slots=True)
 class NoResult:
-    """The capsule lives but has no value to send."""
+    """The task called `sys.exit`, or serialization failed. `reason` completes the sentence "The task ..."."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Died:
-    """The process ended without a word; `code` as in `subprocess`: negative for a signal, None when unknown."""
+    """The process exited without a result. `code` is negative for a signal, and None if unknown."""
 
     code: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class NeverStarted:
-    """It was still waiting for a capsule."""
+    """The task was stopped while it was waiting for a process."""
 
 
 @dataclass(frozen=True, slots=True)
 class NotOnNode:
-    """Its process is not here: it went on on another machine, or did not come from there, or was lost without blame."""
+    """The process migrated away, never arrived, or was lost through no fault of the task."""
 
 
 ProcessOutcome = Returned | Interrupted | NoResult | Died | NeverStarted | NotOnNode
@@ -64,84 +73,60 @@ ProcessOutcome = Returned | Interrupted | NoResult | Died | NeverStarted | NotOn
 
 @dataclass(frozen=True, slots=True)
 class Deliver:
-    """The task finished; hand on what it sent."""
+    """Pass the task's result or exception to Dask."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reschedule:
-    """The scheduler decides anew; nothing is to be blamed."""
+    """Return the task to the scheduler without counting a failure."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fail:
-    """The task erred with `error`."""
+    """Fail the task with `error`."""
 
     error: ComputeMeshError
 
 
 TaskAction = Deliver | Reschedule | Fail
 
-LOST = "what it had bound is lost"
-
 
 def choose_action(
     outcome: ProcessOutcome, stop_reason: StopReason, node: str, timeout: float | None, grace_period: float
 ) -> TaskAction:
-    """Decide what a task's end means.
-
-    `limit` is the task's own time limit in seconds, `grace` how long it was given after an interrupt.
-    """
+    """Decide how to complete a task. `node`, `timeout` and `grace_period` (seconds) only appear in error messages."""
     if stop_reason is StopReason.CANCEL or (stop_reason is StopReason.NONE and isinstance(outcome, NotOnNode)):
         return Reschedule()
     if isinstance(outcome, Returned):
         return Deliver()
     if isinstance(outcome, NeverStarted):
-        return Fail(TaskInterruptedError(f"Interrupted on {node} before it had started"))
+        return Fail(TaskInterruptedError(f"Interrupted on {node} before the task started."))
     if isinstance(outcome, NoResult):
         return Fail(TaskDiedError(f"The task on {node} {outcome.reason}"))
+    if stop_reason is StopReason.NONE:
+        if isinstance(outcome, Interrupted):
+            return Fail(TaskInterruptedError(f"The task on {node} raised KeyboardInterrupt."))
+        code = outcome.code if isinstance(outcome, Died) else None
+        return Fail(TaskDiedError(f"The task process on {node} {describe_exit(code)}"))
+    timed_out = stop_reason is StopReason.TIMEOUT
+    message = f"Timed out on {node} after {timeout:g} s." if timed_out else f"Interrupted on {node}."
     if isinstance(outcome, Interrupted):
-        if stop_reason is StopReason.TIMEOUT:
-            return Fail(TaskInterruptedError(f"Ran out of its time on {node}: stopped after {timeout:g} s"))
-        if stop_reason is StopReason.NONE:
-            return Fail(TaskInterruptedError(f"The task on {node} raised KeyboardInterrupt by itself"))
-        return Fail(TaskInterruptedError(f"Interrupted on {node}"))
-    if stop_reason is StopReason.INTERRUPT:
-        return Fail(
-            TaskInterruptedError(
-                f"Interrupted on {node}; it did not stop within {grace_period:g} s and was ended: {LOST}"
-            )
-        )
+        return Fail(TaskInterruptedError(message))
     if stop_reason is StopReason.KILL:
-        return Fail(TaskInterruptedError(f"Ended on {node} at once, as asked: {LOST}"))
-    if stop_reason is StopReason.TIMEOUT:
-        text = f"Ran out of its time on {node}: after {timeout:g} s it did not stop within {grace_period:g} s and was ended"
-        return Fail(TaskInterruptedError(f"{text}: {LOST}"))
-    return Fail(
-        TaskDiedError(
-            f"The task's process on {node} {describe_exit(outcome.code if isinstance(outcome, Died) else None)}"
-        )
-    )
+        message = f"The task on {node} was killed on request."
+    else:
+        message += f" The task did not stop within {grace_period:g} s and was killed."
+    return Fail(TaskInterruptedError(f"{message} Its variables are lost."))
 
 
 def describe_exit(code: int | None) -> str:
-    """Return an exit code in words, such as ``was killed by SIGSEGV (…)``."""
+    """Describe an exit code and its likely cause, completing the sentence "The process ..."."""
     if code is None:
-        return "is gone without a result"
+        return "exited without a result."
     if code >= 0:
-        return f"ended with exit code {code} before it had a result (os._exit, or a library that ends the process)"
+        return f"exited with code {code} without a result. The task or a library may have called os._exit()."
     try:
         name = signal.Signals(-code).name
     except ValueError:
         name = f"signal {-code}"
-    hint = SIGNAL_HINTS.get(name, "")
-    return f"was killed by {name}{hint}"
-
-
-SIGNAL_HINTS = {
-    "SIGKILL": ": most often the node was out of memory; else somebody ended it there",
-    "SIGSEGV": ": compiled code touched memory that is not its own",
-    "SIGBUS": ": compiled code read a file or memory that is no longer there",
-    "SIGILL": ": compiled code uses instructions that this node's CPU does not have",
-    "SIGABRT": ": compiled code called abort()",
-    "SIGFPE": ": compiled code divided by zero",
-}
+    return f"was killed by {name}. {SIGNAL_HINTS.get(name, '')}".rstrip()

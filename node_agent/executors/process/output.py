@@ -1,4 +1,4 @@
-"""Has a capsule tell its worker what its task prints, beside writing it where it went before."""
+"""Copy the stdout and stderr of a task process to its worker."""
 
 from __future__ import annotations
 
@@ -6,18 +6,17 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Mapping
-from typing import Any
 
 from computemesh.runtime.output import MAX_LOG_CHARACTERS, TASK_LOG_TOPIC
 
 FLUSH_INTERVAL = 0.5
-"""Between two messages."""
+"""Seconds from a write until the log is sent."""
 
 
 class LogTail:
-    """The end of one execution's text.
+    """A buffer for the last `MAX_LOG_CHARACTERS` of a task's output.
 
-    Nothing is locked: whoever prints may be interrupted anywhere, and print again from there.
+    It has no lock, because a signal handler that prints during a write would deadlock.
     """
 
     __slots__ = ("chunks", "size")
@@ -27,28 +26,29 @@ class LogTail:
         self.size = 0
 
     def add(self, text: str) -> None:
-        """Take what was printed."""
+        """Append `text`."""
         self.chunks.append(text)
         self.size += len(text)
         if self.size > 2 * MAX_LOG_CHARACTERS:
             self.truncate()
 
     def truncate(self) -> None:
-        """Let go of all but the end."""
+        """Discard text beyond the size limit."""
         text = self.text()
         self.chunks, self.size = [text], len(text)
 
     def text(self) -> str:
-        """Return the end."""
+        """Return the buffered text, up to the size limit."""
         return "".join(self.chunks)[-MAX_LOG_CHARACTERS:]
 
 
 class LogForwarder:
-    """Has a capsule tell its worker what its task prints: each time the end of all so far, so that nothing is there
-    twice when the task goes on elsewhere. `emit` sends one message.
+    """Wraps the writes to stdout and stderr, and periodically passes the task's log to `emit`.
+
+    Each message holds the whole tail and replaces the previous one, so a migration cannot duplicate lines.
     """
 
-    def __init__(self, emit: Callable[[str, Mapping[str, Any]], None]) -> None:
+    def __init__(self, emit: Callable[[str, Mapping[str, object]], None]) -> None:
         self._emit, self._pid = emit, os.getpid()
         self._tail = LogTail()
         self._timer: threading.Timer | None = None
@@ -57,27 +57,27 @@ class LogForwarder:
                 stream.write = self._wrap(stream.write)  # type: ignore[method-assign]
 
     def reset(self) -> None:
-        """Another task begins."""
+        """Start an empty log for the next task."""
         self._tail = LogTail()
 
     def _wrap(self, write: Callable[[str], int]) -> Callable[[str], int]:
-        def telling(text: str, /) -> int:
+        def write_and_record(text: str, /) -> int:
             written = write(text)
             if not text:
-                # Python writes nothing where it flushes what ends, in threads that are no more.
+                # Python makes empty writes while a thread shuts down, when it is too late to start a timer.
                 return written
             self._tail.add(text)
-            # A process that the task has forked would write into the middle of its messages.
+            # A forked child would corrupt its parent's frames.
             if self._timer is None and os.getpid() == self._pid:
                 self._timer = threading.Timer(FLUSH_INTERVAL, self.flush)
-                self._timer.daemon, self._timer.name = True, "computemesh-printed"
+                self._timer.daemon, self._timer.name = True, "computemesh-task-logs"
                 self._timer.start()
             return written
 
-        return telling
+        return write_and_record
 
     def flush(self) -> None:
-        """Send what there is, if any of it is new."""
+        """Send the log if it has changed."""
         timer, self._timer = self._timer, None
         if timer is not None and os.getpid() == self._pid:
             timer.cancel()

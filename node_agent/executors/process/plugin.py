@@ -1,4 +1,4 @@
-"""Brings capsules and checkpoints to a Dask worker."""
+"""The worker plugin that installs the process executor and checkpoint storage."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from dask.typing import Key
 from dask.utils import key_split
+from distributed import Worker
 from distributed.diagnostics.plugin import WorkerPlugin
+from distributed.worker_state_machine import ExecuteFailureEvent, ExecuteSuccessEvent, StateMachineEvent
 
 from computemesh.exceptions import InvalidRequirementError
 from computemesh.models.task_annotations import OPTIONS_ANNOTATION, TaskOptionsReader
@@ -23,57 +26,57 @@ from computemesh.sandbox.confinement import Confinement
 
 logger = logging.getLogger("computemesh.node_agent")
 
-# Has every task on a node run so that it can leave, also those of plain Dask, where the node's policy says so.  What
-# a task asks for itself is read as the scheduler reads it. Left alone are tasks that insist on a thread, actors, and
-# what is a part of Dask itself, such as of a shuffle: those speak with the worker that they run in. So are tasks of a
-# kind that has been done within seconds: to begin such a one again costs less than a process of its own for each.
-
 
 DEFAULT_OPTIONS = {"migrate": True}
 MIN_RUNTIME = 5.0
-"""Seconds; a process that can leave takes one or two to be there."""
+"""Seconds. Shorter tasks are cheaper to restart, because a migratable process takes 1 to 2 seconds to start."""
 MAX_PREFIXES = 10_000
-"""Most kinds of tasks whose times are remembered."""
+RUNNING_STATES = frozenset({"executing", "long-running", "cancelled", "resumed"})
+"""Worker task states in which the task's code may be running."""
 
 
 class MigrationDefaults:
-    """Stands before one worker's tasks as they begin. `movable` says whether the policy asks for it now."""
+    """Runs tasks in migratable processes by default, while the node's policy sets `enabled`.
+
+    This includes plain Dask tasks. It excludes tasks that need access to the worker: actors, Dask's internal tasks
+    (such as shuffles), and tasks that request a thread. It also excludes task prefixes that are known to be short.
+    """
 
     def __init__(self) -> None:
         self.enabled = False
         self._reader = TaskOptionsReader()
         self._runtimes: dict[str, float] = {}
-        """What tasks took lately, by kind."""
+        """Moving average in seconds, by task prefix."""
 
-    def install(self, worker: Any) -> None:
-        """Look at each task that begins on `worker`, which has capsules that travel."""
+    def install(self, worker: Worker) -> None:
+        """Apply the defaults to each task that starts on `worker`, which must support migration."""
         tasks = worker.state.tasks
 
-        async def annotate(execute: Execute, key: Any, stimulus_id: str) -> Any:
+        async def execute_with_defaults(execute: Execute, key: Key, stimulus_id: str) -> StateMachineEvent:
             if not self.enabled:
                 return await execute(key, stimulus_id=stimulus_id)
             ts, prefix = tasks[key], key_split(key)
             if self.is_long_running(prefix):
-                ts.annotations = self.annotate(ts.run_spec, ts.annotations or {}, key in worker.state.actors)
-            event: Any = await execute(key, stimulus_id=stimulus_id)
-            if getattr(event, "stop", None) and event.start:
+                ts.annotations = dict(self.annotate(ts.run_spec, ts.annotations or {}, key in worker.state.actors))
+            event = await execute(key, stimulus_id=stimulus_id)
+            if isinstance(event, ExecuteSuccessEvent | ExecuteFailureEvent) and event.stop and event.start:
                 self.record_runtime(prefix, event.stop - event.start)
             return event
 
-        wrap_execute(worker, annotate)
+        wrap_execute(worker, execute_with_defaults)
 
     def is_long_running(self, prefix: str) -> bool:
-        """Return whether tasks of this kind take long, as far as is known."""
+        """Return whether tasks with this prefix take at least `MIN_RUNTIME`. Unknown prefixes count as long."""
         return self._runtimes.get(prefix, MIN_RUNTIME) >= MIN_RUNTIME
 
     def record_runtime(self, prefix: str, seconds: float) -> None:
-        """One has run for so long."""
+        """Update the average runtime of a task prefix."""
         if len(self._runtimes) >= MAX_PREFIXES:
             self._runtimes.clear()
         self._runtimes[prefix] = (self._runtimes.get(prefix, seconds) + seconds) / 2
 
-    def annotate(self, run_spec: Any, annotations: Mapping[str, Any], actor: bool) -> Mapping[str, Any]:
-        """Return a task's annotations, so that it runs in a capsule that travels if it can."""
+    def annotate(self, run_spec: object, annotations: Mapping[str, Any], actor: bool) -> Mapping[str, Any]:
+        """Return `annotations`, with a request for a migratable process added if the task is eligible."""
         if actor or ADOPT_ANNOTATION in annotations:
             return annotations
         try:
@@ -81,7 +84,7 @@ class MigrationDefaults:
             if not self._reader.apply_defaults(options, run_spec, DEFAULT_OPTIONS).needs_migratable_process:
                 return annotations
         except InvalidRequirementError:
-            # Only on a stock scheduler: ours had refused it.
+            # Only a scheduler without MeshPlugin lets invalid options through.
             return annotations
         existing = annotations.get(OPTIONS_ANNOTATION)
         return {
@@ -91,17 +94,13 @@ class MigrationDefaults:
         }
 
 
-RUNNING_STATES = frozenset({"executing", "long-running", "cancelled", "resumed"})
-"""States of Dask's worker in which a task may run, also when nobody wants it any more."""
-
-
 class ProcessExecutorPlugin(WorkerPlugin):
-    """Puts the executor and the checkpoints into a worker; ends the capsule of a task that the scheduler takes away.
+    """Installs the process executor and checkpoint storage, and kills the processes of released tasks.
 
-    Another worker of the same process, after the first has lost its scheduler, goes on with the same capsules.
+    After a reconnect, the same instance is added to the new worker, so task processes keep running.
     """
 
-    name = "computemesh-capsules"
+    name = "computemesh-process-executor"
 
     def __init__(
         self,
@@ -116,16 +115,16 @@ class ProcessExecutorPlugin(WorkerPlugin):
         self.executor: ProcessExecutor | None = None
         self.checkpoints: CheckpointExtension | None = None
 
-    def setup(self, worker: Any) -> None:
-        """Called by Dask with the worker."""
+    def setup(self, worker: Worker) -> None:
+        """Register the executor, its handlers and its metrics."""
         if self.checkpoints is None:
-            # Among the capsules' folders none but its own can be read by a task.
+            # A sandboxed task can read only its own subdirectory of `tasks`, so checkpoints are private there.
             home = self._confinement.tasks if self._confinement is not None else worker.local_directory
             self.checkpoints = CheckpointExtension(worker, str(Path(home, "checkpoints")))
         self.checkpoints.worker = worker
         self.checkpoints.install()
         if not hasattr(os, "fork"):
-            logger.warning("this platform has no capsules yet; tasks run in threads")
+            logger.warning("The process executor is not available on this platform. Tasks run in threads.")
             worker.metrics["mesh"] = lambda _worker: {"executors": []}
             return
         if self.executor is None:
@@ -140,24 +139,24 @@ class ProcessExecutorPlugin(WorkerPlugin):
         worker.stream_handlers[SIGNAL_TASK_OP] = self.executor.signal
         worker.stream_handlers[SECEDE_OP] = self.executor.secede
 
-    def cancel(self, key: Any) -> None:
-        """End the capsule of `key`, if it runs in one: nobody wants its result."""
+    def cancel(self, key: Key) -> None:
+        """Kill the task's process, if it has one, and release its checkpoint backend."""
         if self.executor is not None:
             self.executor.cancel(key)
         if self.checkpoints is not None:
             self.checkpoints.release(key)
 
     def list_processes(self) -> tuple[TaskProcessRef, ...]:
-        """Return where tasks run that have a process of their own, and which processes wait for one."""
+        """Return all task processes, including warm ones."""
         return () if self.executor is None else self.executor.list_processes()
 
     def close(self) -> None:
-        """End all capsules, and wait until they are gone."""
+        """Kill all task processes and wait for them to exit."""
         if self.executor is not None:
             self.executor.pool.close()
 
-    def transition(self, key: Any, start: str, finish: str, **kwargs: Any) -> None:
-        """Called by Dask on each of a task's steps; `finish` is what was recommended, so a cancel says released."""
+    def transition(self, key: Key, start: str, finish: str, **kwargs: object) -> None:
+        """Clean up after a task. `finish` is Dask's recommended state, so a cancellation appears as ``released``."""
         if start in RUNNING_STATES and finish not in RUNNING_STATES and self.checkpoints is not None:
             self.checkpoints.release(key)
         if finish == "released" and start in ("executing", "long-running"):

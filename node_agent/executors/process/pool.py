@@ -1,8 +1,4 @@
-"""Warm spares: capsules that wait for a task, kept ready by one thread beside the worker's own.
-
-Taking one is a queue's pop; forking the next happens off the path. The thread lives as long as the worker, because
-the kernel ties the zygote's life to the thread that started it.
-"""
+"""Pools of idle task processes: newly forked ones, and used ones that wait for a related task."""
 
 from __future__ import annotations
 
@@ -18,7 +14,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -29,69 +25,63 @@ from computemesh.node_agent.executors.process.forkserver import FORK, PRELOAD_DE
 from computemesh.node_agent.platforms.descriptors import close_on_fork
 from computemesh.node_agent.platforms.processes import LINUX, signal_group
 from computemesh.sandbox.confinement import Confinement
+from computemesh.utils.errors import log_and_suppress
 
 logger = logging.getLogger("computemesh.node_agent")
 
 
 START_TIMEOUT = 60.0
-"""Longest start of a zygote or spare; a loaded machine needs seconds for it."""
+"""Seconds to wait for a new process, including the startup of the fork server."""
 MAX_START_FAILURES = 3
-"""Zygotes that may end before their first spare is ready, one after another, before tasks are told."""
-
+"""Tasks fail after this many consecutive fork servers exited without forking a process."""
 SOCKET_BUFFER_SIZE = 1 << 20
-"""What a channel may hold in flight; large results move faster with more than the system's default."""
+"""Bytes. Exceeds the system default to speed up large results."""
+REUSE_TIMEOUT = 0.5
+"""Seconds that a used process waits for the next task of its reuse group."""
 
 
 @dataclass(eq=False)
 class ForkedProcess:
-    """One capsule process as the worker sees it."""
+    """The worker's handle to a forked task process."""
 
     pid: int
     channel: socket.socket
     exit_code: int | None = None
-    """Exit code as in `subprocess`, once it has ended."""
+    """Negative for a signal, as in `subprocess`. None while the process runs."""
     cpu: float = 0.0
-    """CPU seconds of it and of what it waited for, once it has ended."""
+    """CPU seconds of the process and its reaped children. Set when it exits."""
     exited: threading.Event = field(default_factory=threading.Event)
     _send_lock: threading.Lock = field(default_factory=threading.Lock)
 
     position = None
-    """What it says comes once."""
+    """Only migratable processes need a stream position, because their frames can be replayed."""
 
     def read(self) -> Frame:
-        """Wait for what it says next.
-
-        Raises:
-            EOFError, OSError: it is gone.
-        """
+        """Read the next frame. Raise EOFError or OSError if the process has exited."""
         return read_frame(self.channel)
 
     def send(self, kind: FrameKind, parts: Sequence[Buffer]) -> None:
-        """Send it one frame, from any thread.
-
-        Raises:
-            OSError: it is gone.
-        """
+        """Send a frame. Thread-safe. Raise OSError if the process has exited."""
         with self._send_lock:
             write_frame(self.channel, kind, parts)
 
     def reply(self, kind: FrameKind, parts: Sequence[Buffer]) -> None:
-        """Answer its task; one that has ended needs no answer any more."""
-        with contextlib.suppress(OSError):
+        """Send a response, ignoring errors because the process may have exited."""
+        with log_and_suppress(OSError):
             self.send(kind, parts)
 
     def interrupt(self) -> None:
-        """Raise KeyboardInterrupt in its main thread; its subprocesses get the signal too, as at a terminal."""
+        """Send SIGINT to the process group, like Ctrl-C in a terminal."""
         if not self.exited.is_set():
             signal_group(self.pid, signal.SIGINT)
 
     def kill(self) -> None:
-        """End it and its process group at once."""
+        """Kill the process group."""
         if not self.exited.is_set():
             signal_group(self.pid, signal.SIGKILL)
 
     def set_exited(self, code: int, cpu: float) -> None:
-        """Record how it ended; what it had sent before can still be read, then comes the end of the stream."""
+        """Record the exit status. Frames that were already sent can still be read."""
         self.exit_code, self.cpu = code, cpu
         self.exited.set()
         with contextlib.suppress(OSError):
@@ -99,18 +89,16 @@ class ForkedProcess:
 
 
 class WarmPool:
-    """Keeps `wanted` warm spares; `close` ends them and every capsule taken."""
+    """Keeps `size` forked processes ready, so that tasks do not wait for a fork.
 
-    def __init__(
-        self,
-        size: int,
-        started: Callable[[float], None] | None = None,
-        confinement: Confinement | None = None,
-    ) -> None:
-        """`confinement` is what the worker has given up; each capsule then gives up more."""
+    A background thread supervises the fork server and refills the pool. It lives as long as the pool, because Linux
+    sends the parent death signal when the parent *thread* exits. `confinement` describes the worker's sandbox, which
+    each task process restricts further.
+    """
+
+    def __init__(self, size: int, confinement: Confinement | None = None) -> None:
         self.size = size
         self._confinement = confinement
-        self._started = started or (lambda _seconds: None)
         self._changed = threading.Condition()
         self._ready: deque[ForkedProcess] = deque()
         self._waiting = 0
@@ -119,65 +107,61 @@ class WarmPool:
         self._preload_deferred = False
         self._processes: dict[int, ForkedProcess] = {}
         self._starting: socket.socket | None = None
-        """The channel of a spare that has not said yet that it is there."""
+        """The channel of a new process that has not sent READY yet."""
         self._wakeup_read, self._wakeup_write = map(close_on_fork, socket.socketpair())
         self._wakeup_write.setblocking(False)
-        self._thread = threading.Thread(target=self._supervise, name="capsule-spares", daemon=True)
+        self._thread = threading.Thread(target=self._supervise, name="computemesh-warm-pool", daemon=True)
         self._thread.start()
 
     def acquire(self) -> ForkedProcess:
-        """Return a warm capsule, waiting for one when none is ready.
-
-        Raises:
-            TaskDiedError: capsules cannot be started here, and why.
-        """
+        """Return a warm process, waiting if necessary. Raise `TaskDiedError` if none can be started."""
         with self._changed:
             self._waiting += 1
             try:
                 while not self._ready:
                     if self._closing:
-                        raise TaskDiedError("The worker is closing and starts no more capsules")
+                        raise TaskDiedError("Cannot start a task process because the worker is shutting down.")
                     if self._failure:
                         raise TaskDiedError(self._failure)
                     self._wake()
                     self._changed.wait(1.0)
-                capsule = self._ready.popleft()
+                process = self._ready.popleft()
             finally:
                 self._waiting -= 1
         self._wake()
-        return capsule
+        return process
 
     def preload_deferred(self) -> None:
-        """Have the capsules to come start with what few tasks need, since one here did."""
+        """Make the fork server import the deferred modules for future processes."""
         if not self._preload_deferred:
             self._preload_deferred = True
             self._wake()
 
     @property
     def ready(self) -> int:
-        """How many spares wait now."""
+        """The number of warm processes."""
         return len(self._ready)
 
     def list_pids(self) -> list[int]:
-        """Return the processes that wait now."""
-        return [capsule.pid for capsule in tuple(self._ready)]
+        """Return the PIDs of the warm processes."""
+        return [process.pid for process in tuple(self._ready)]
 
     def wait_ready(self, timeout: float) -> bool:
-        """Wait until all wanted spares are there."""
+        """Wait up to `timeout` seconds for the pool to fill, and return whether it is full."""
         with self._changed:
             return self._changed.wait_for(lambda: len(self._ready) >= self.size, timeout)
 
     def close(self) -> None:
-        """End the zygote, the spares and all capsules, and wait until they are gone."""
+        """Stop the fork server and kill all its processes, including acquired ones. Wait for them to exit."""
         with self._changed:
             self._closing = True
             self._changed.notify_all()
             processes = list(self._processes.values())
             if self._starting is not None:
-                with contextlib.suppress(OSError):
+                with log_and_suppress(OSError):
                     self._starting.shutdown(socket.SHUT_RDWR)
-        for capsule in processes:
-            capsule.kill()
+        for process in processes:
+            process.kill()
         self._wake()
         if threading.current_thread() is not self._thread:
             self._thread.join(10)
@@ -186,7 +170,7 @@ class WarmPool:
         with contextlib.suppress(OSError):
             self._wakeup_write.send(b"x")
 
-    # ------------------------------------------------------------ the keeper's thread
+    # The methods below run in the background thread.
 
     def _supervise(self) -> None:
         failures = 0
@@ -196,21 +180,21 @@ class WarmPool:
             if self._closing:
                 break
             failures = 0 if forked else failures + 1
-            logger.warning("the process that capsules are forked from has ended; starting another")
+            logger.warning("The fork server exited. Restarting it.")
             if failures >= MAX_START_FAILURES:
                 with self._changed:
                     self._failure = (
-                        "This node cannot start capsules: the process they are forked from ends at once "
-                        "(its log says why)"
+                        "This node cannot start task processes because its fork server keeps exiting. "
+                        "Check the node's worker log."
                     )
                     self._changed.notify_all()
-            # Not faster than once a second, lest a broken installation keep the machine busy.
+            # Restart at most once per second, so that a broken installation does not keep the CPU busy.
             time.sleep(max(0.0, 1.0 - (time.monotonic() - start)))
         self._wakeup_read.close()
         self._wakeup_write.close()
 
     def _run_fork_server(self) -> bool:
-        """Serve until the zygote or the worker ends; return whether a spare came of it."""
+        """Run a fork server until it exits or the pool closes. Return whether it forked any process."""
         control, child_end = map(close_on_fork, socket.socketpair())
         command = [
             sys.executable,
@@ -245,10 +229,10 @@ class WarmPool:
                         self._handle_exit(line)
         except (OSError, EOFError, ValueError) as error:
             if not self._closing:
-                logger.warning("capsules: %s: %s", type(error).__name__, error)
+                logger.warning("Communication with the fork server failed: %s: %s", type(error).__name__, error)
         finally:
             if not forked:
-                # It may be importing for seconds yet, and has nothing to sweep.
+                # The server may still be importing modules, and it has no children to clean up.
                 server.kill()
             self._stop_fork_server(server, control)
         return forked
@@ -258,7 +242,6 @@ class WarmPool:
             return not self._closing and len(self._ready) < self.size + self._waiting
 
     def _fork(self, control: socket.socket) -> None:
-        start = time.monotonic()
         channel, child_end = map(close_on_fork, socket.socketpair())
         for end in (channel, child_end):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BUFFER_SIZE)
@@ -278,23 +261,22 @@ class WarmPool:
         finally:
             with self._changed:
                 self._starting = None
-        capsule = ForkedProcess(pid, channel)
+        process = ForkedProcess(pid, channel)
         with self._changed:
             self._failure = ""
-            self._processes[capsule.pid] = capsule
-            self._ready.append(capsule)
+            self._processes[process.pid] = process
+            self._ready.append(process)
             self._changed.notify_all()
-        self._started(time.monotonic() - start)
 
     def _handle_exit(self, line: bytes) -> None:
         report = json.loads(line)
         with self._changed:
-            capsule = self._processes.pop(report["pid"], None)
-            if capsule is not None and capsule in self._ready:
-                self._ready.remove(capsule)
-                capsule.channel.close()
-        if capsule is not None:
-            capsule.set_exited(report["code"], report["cpu"])
+            process = self._processes.pop(report["pid"], None)
+            if process is not None and process in self._ready:
+                self._ready.remove(process)
+                process.channel.close()
+        if process is not None:
+            process.set_exited(report["code"], report["cpu"])
 
     def _stop_fork_server(self, server: subprocess.Popen[bytes], control: socket.socket) -> None:
         with self._changed:
@@ -302,67 +284,62 @@ class WarmPool:
             idle = list(self._ready)
             self._processes.clear()
             self._ready.clear()
-        for capsule in idle:
-            capsule.channel.close()
-        for capsule in processes:
-            capsule.kill()
+        for process in idle:
+            process.channel.close()
+        for process in processes:
+            process.kill()
         control.close()
         try:
-            # It ends by itself when its socket closes; that lets it reap and sweep.
+            # Closing the socket makes the server clean up its descendants and exit.
             server.wait(2.0 if LINUX else 5.0)
         except subprocess.TimeoutExpired:
             server.kill()
             server.wait()
-        for capsule in processes:
-            capsule.set_exited(-signal.SIGKILL, 0.0)
+        for process in processes:
+            process.set_exited(-signal.SIGKILL, 0.0)
 
 
 def _parse_ready_frame(frame: Frame) -> int:
     if frame.kind is not FrameKind.READY:
-        raise ValueError(f"a spare said {frame.kind.name} instead of READY")
+        raise ValueError(f"A new task process sent {frame.kind.name} instead of READY.")
     return int(bytes(frame.parts[0]))
 
 
-# Capsules that have ended one run of a cell and wait for the next run of the same cell, for a moment.  A loop of many
-# short runs would otherwise pay for a fork, its imports and its end with each of them.
-
-
-REUSE_TIMEOUT = 0.5
-"""How long a capsule waits for the next run of its series."""
-
-
 class ReusePool:
-    """The waiting capsules of one worker, by series."""
+    """Holds used processes briefly for the next task of the same reuse group.
+
+    Without reuse, each short iteration of a ``%%mesh for`` loop would pay for a fork, its imports and an exit.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._idle: dict[str, deque[tuple[ForkedProcess, float]]] = {}
 
     def acquire(self, group: str) -> ForkedProcess | None:
-        """Return a capsule that waits for this series and lives; None when there is none."""
+        """Return a live idle process of `group`, or None."""
         with self._lock:
             waiting = self._idle.get(group)
             while waiting:
-                # The newest, so that those that are not needed any more grow old.
-                capsule, _ = waiting.pop()
-                if not capsule.exited.is_set():
-                    return capsule
-                capsule.channel.close()
+                # Take the most recently used process, so that surplus ones expire.
+                process, _ = waiting.pop()
+                if not process.exited.is_set():
+                    return process
+                process.channel.close()
             self._idle.pop(group, None)
         return None
 
-    def release(self, group: str, capsule: ForkedProcess) -> None:
-        """Let a capsule wait for the next run."""
+    def release(self, group: str, process: ForkedProcess) -> None:
+        """Make `process` available to the next task of `group`."""
         with self._lock:
-            self._idle.setdefault(group, deque()).append((capsule, time.monotonic()))
+            self._idle.setdefault(group, deque()).append((process, time.monotonic()))
 
     def expire(self, before: float) -> None:
-        """End those that have waited since before a monotonic time."""
+        """Kill the processes that became idle before the monotonic time `before`."""
         with self._lock:
             for group, waiting in list(self._idle.items()):
                 while waiting and waiting[0][1] <= before:
-                    capsule, _ = waiting.popleft()
-                    capsule.kill()
-                    capsule.channel.close()
+                    process, _ = waiting.popleft()
+                    process.kill()
+                    process.channel.close()
                 if not waiting:
                     del self._idle[group]

@@ -97,7 +97,7 @@ def test_check_admin_policy(tmp_path: Path) -> None:
     file = tmp_path / "rules.toml"
     file.write_text('[default]\nidle-after = "10 min"\n\n[ceiling]\nmin-battery = "70 %"\ncpu = "50 %"\n')
     assert CliRunner().invoke(policy, ["check", str(file)]).output == (
-        f"{file} is good, as an administrator's: 1 in [default], 2 in [ceiling].\n"
+        f"{file} is a valid administrator policy. Fields set: 1 in [default], 2 in [ceiling].\n"
     )
     file.write_text('[ceiling]\nmin-battery = "170 %"\n')
     result = CliRunner().invoke(policy, ["check", str(file)])

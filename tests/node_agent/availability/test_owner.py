@@ -273,7 +273,7 @@ async def test_pause_persists_across_restart(mesh: Mesh) -> None:
     assert descendants(restarted) == []
     await cli_output(agent.home, "resume")
     await mesh.wait_for_worker(restarted)
-    assert "It was not paused" in await cli_output(agent.home, "resume")
+    assert "Sharing was not paused" in await cli_output(agent.home, "resume")
     text = await cli_output(agent.home, "pause", "2", "h")
     assert "paused by its owner until" in text
     assert "has left the mesh" in await cli_output(agent.home, "leave", "--forget")
@@ -288,7 +288,7 @@ async def test_policy_reload(mesh: Mesh) -> None:
     mesh.policy("n1", idle_after="0 s")
     agent = await mesh.join("n1", "--plain-logs")
     await mesh.wait_for_worker(agent)
-    assert await cli_output(agent.home, "policy", "set", "calendar", "never") == "calendar is never now."
+    assert await cli_output(agent.home, "policy", "set", "calendar", "never") == "calendar is now never."
     await async_wait_for(
         lambda: node_state(mesh) in (HarvestState.EVICTING, HarvestState.BLOCKED_BY_POLICY),
         "the node to be unavailable",
@@ -301,7 +301,7 @@ async def test_policy_reload(mesh: Mesh) -> None:
         lambda: [report for report in mesh.driver.received(NodeEvent) if report.kind == "policy-rejected"], "a report"
     )
     assert "line 7: Unknown policy field 'batery'" in events[0].text
-    assert "the last good one counts" in await cli_output(agent.home, "status")
+    assert "Using the last valid policy" in await cli_output(agent.home, "status")
     code, text = await asyncio.to_thread(run_cli, agent.home, "policy", "check")
     assert (code, "line 7" in text) == (1, True)
     agent.process.terminate()

@@ -1,7 +1,4 @@
-"""Stands where an agent carries capsules from machine to machine: it starts them as plain processes on the same files.
-
-A move is a stopped process that another worker adopts: what the machines' side adds to that is tested on its own.
-"""
+"""A migration manager without CRIU. Tests suspend a process for another worker to adopt."""
 
 from __future__ import annotations
 
@@ -20,33 +17,33 @@ from computemesh.protocol.base import Message
 from computemesh.protocol.worker import AdoptProcess, ProcessExited, ProcessStarted, SignalProcess, StartProcess
 
 
-class PlainCarrier:
-    """The agents of several workers, whose capsules have their folders in one place."""
+class FakeMigrationManager:
+    """Acts as the agent of several workers, whose task processes share one directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self.here: dict[str, MigratableProcessClient] = {}
-        """Whose each capsule is now."""
-        self.refuses = ""
-        """Why it starts none."""
+        self.owners: dict[str, MigratableProcessClient] = {}
+        """The worker that currently owns each process."""
+        self.start_error = ""
+        """If set, starting a process fails with this error."""
         self.arrived: set[str] = set()
-        """Those that may be adopted."""
+        """The processes that can be adopted."""
 
-    def movables(self) -> MigratableProcessClient:
-        """Return what one worker has of it."""
-        made = MigratableProcessClient(self.folder, lambda message: self._hear(made, message))
-        return made
+    def create_client(self) -> MigratableProcessClient:
+        """Return a client for one worker."""
+        client = MigratableProcessClient(self.directory, lambda message: self._receive(client, message))
+        return client
 
-    def _hear(self, worker: MigratableProcessClient, message: Message) -> None:
-        # The agent's answer comes by the worker's loop, never from within its question.
-        threading.Thread(target=self._obey, args=(worker, message), daemon=True).start()
+    def _receive(self, worker: MigratableProcessClient, message: Message) -> None:
+        # A real agent responds asynchronously.
+        threading.Thread(target=self._handle, args=(worker, message), daemon=True).start()
 
-    def _obey(self, worker: MigratableProcessClient, message: Message) -> None:
+    def _handle(self, worker: MigratableProcessClient, message: Message) -> None:
         match message:
             case StartProcess(name=name):
-                if self.refuses:
-                    worker.handle_message(ProcessExited(name=name, code=1, text=self.refuses))
+                if self.start_error:
+                    worker.handle_message(ProcessExited(name=name, code=1, text=self.start_error))
                     return
                 self._start(worker, name)
                 worker.handle_message(ProcessStarted(name=name))
@@ -55,18 +52,18 @@ class PlainCarrier:
                     worker.handle_message(ProcessExited(name=name, code=1, text="it never arrived"))
                     return
                 self.arrived.discard(name)
-                self.here[name] = worker
+                self.owners[name] = worker
                 worker.handle_message(ProcessStarted(name=name))
                 self._signal(name, signal.SIGCONT)
-            case SignalProcess(name=name, signal=number) if self.here.get(name) is worker:
-                self._signal(name, number)
+            case SignalProcess(name=name, signal=signum) if self.owners.get(name) is worker:
+                self._signal(name, signum)
 
     def _start(self, worker: MigratableProcessClient, name: str) -> None:
-        folder = self.folder / name
-        folder.mkdir()
-        create_channel_files(folder)
-        self.here[name] = worker
-        command = [sys.executable, "-m", "computemesh.node_agent.executors.process.migratable_child", str(folder)]
+        directory = self.directory / name
+        directory.mkdir()
+        create_channel_files(directory)
+        self.owners[name] = worker
+        command = [sys.executable, "-m", "computemesh.node_agent.executors.process.migratable_child", str(directory)]
         process = self.processes[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL)
         threading.Thread(target=self._wait, args=(name, process), daemon=True).start()
 
@@ -74,23 +71,19 @@ class PlainCarrier:
         code = process.wait()
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
-        shutil.rmtree(self.folder / name, ignore_errors=True)
-        self.here[name].handle_message(ProcessExited(name=name, code=code))
+        shutil.rmtree(self.directory / name, ignore_errors=True)
+        self.owners[name].handle_message(ProcessExited(name=name, code=code))
 
-    def _signal(self, name: str, number: int) -> None:
+    def _signal(self, name: str, signum: int) -> None:
         with suppress(ProcessLookupError):
-            os.killpg(self.processes[name].pid, number)
+            os.killpg(self.processes[name].pid, signum)
 
-    def stop(self, name: str) -> None:
-        """Freeze one, as for a move."""
+    def suspend(self, name: str) -> None:
+        """Suspend a process, as at the start of a migration."""
         self._signal(name, signal.SIGSTOP)
 
-    def go_on(self, name: str) -> None:
-        """Let one go on where it was."""
-        self._signal(name, signal.SIGCONT)
-
-    def end(self) -> None:
-        """End all of them."""
+    def close(self) -> None:
+        """Kill all processes."""
         for name, process in self.processes.items():
             self._signal(name, signal.SIGKILL)
             process.wait()

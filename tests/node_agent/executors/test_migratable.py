@@ -1,4 +1,4 @@
-"""A capsule that may travel: to task and worker it is what any capsule is, and another worker can go on with it."""
+"""Tests for migratable task processes and their file channel."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ from computemesh.node_agent.executors.process.channel import (
     read_frame,
     write_frame,
 )
-from computemesh.node_agent.executors.process.migratable import MigratableProcessClient
+from computemesh.node_agent.executors.process.migratable import MigratableProcessClient, ProcessUnavailableError
 from computemesh.node_agent.executors.process.plugin import ProcessExecutorPlugin
 from computemesh.protocol.dask_extensions import ADOPT_ANNOTATION, PROCESS_STARTED_OP
 from computemesh.protocol.worker import ProcessExited
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
 from tests.node_agent.conftest import Cluster, process_cluster
-from tests.node_agent.executors.fake_migration_manager import PlainCarrier
+from tests.node_agent.executors.fake_migration_manager import FakeMigrationManager
 
 
-class Travelling(Cluster):
-    """A cluster whose worker has capsules that may travel."""
+class MigratableCluster(Cluster):
+    """A cluster whose worker can start migratable processes."""
 
-    carrier: PlainCarrier
-    said: list[dict[str, object]]
+    manager: FakeMigrationManager
+    reports: list[dict[str, object]]
 
-    def moving(self, function: object, *args: object, **mesh: object) -> object:
+    def submit_migratable(self, function: object, *args: object, **mesh: object) -> object:
         with dask.annotate(executor="process", mesh={"migrate": True, **mesh}):
             return self.client.submit(function, *args, pure=False)
 
@@ -53,52 +53,54 @@ def private_scratch(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 @pytest.fixture
-async def travelling(tmp_path: Path) -> AsyncIterator[Travelling]:
-    carrier = PlainCarrier(tmp_path)
-    async with process_cluster(ProcessExecutorPlugin(warm_processes=0, migratable=carrier.movables())) as cluster:
-        made = Travelling(**vars(cluster))
-        made.carrier, made.said = carrier, []
-        made.scheduler.stream_handlers[PROCESS_STARTED_OP] = lambda **about: made.said.append(about)
-        yield made
-        carrier.end()
+async def cluster(tmp_path: Path) -> AsyncIterator[MigratableCluster]:
+    manager = FakeMigrationManager(tmp_path)
+    async with process_cluster(ProcessExecutorPlugin(warm_processes=0, migratable=manager.create_client())) as base:
+        cluster = MigratableCluster(**vars(base))
+        cluster.manager, cluster.reports = manager, []
+        cluster.scheduler.stream_handlers[PROCESS_STARTED_OP] = lambda **report: cluster.reports.append(report)
+        yield cluster
+        manager.close()
 
 
-async def where(cluster: Travelling) -> str:
-    """Return the capsule that the scheduler was told of last."""
-    await async_wait_for(lambda: cluster.said, "the scheduler knows of a capsule")
-    return str(cluster.said[-1]["name"])
+async def wait_for_process(cluster: MigratableCluster) -> str:
+    """Return the name of the last process reported to the scheduler."""
+    await async_wait_for(lambda: cluster.reports, "a process report")
+    return str(cluster.reports[-1]["name"])
 
 
-def talk(number: int) -> int:
+def emit_counts(number: int) -> int:
     for count in range(number):
-        computemesh.runtime.output.emit("talk", {"count": count})
+        computemesh.runtime.output.emit("emit_counts", {"count": count})
     return os.getpid()
 
 
-async def test_it_runs_a_task_as_any_capsule_does(travelling: Travelling) -> None:
-    future = travelling.moving(talk, 2000)
+async def test_runs_tasks(cluster: MigratableCluster) -> None:
+    future = cluster.submit_migratable(emit_counts, 2000)
     process = await future
-    assert process == travelling.carrier.processes[await where(travelling)].pid
-    assert travelling.said == [
-        {"key": future.key, "run_id": travelling.said[0]["run_id"], "name": travelling.said[0]["name"],
-         "worker": travelling.worker.address}
+    assert process == cluster.manager.processes[await wait_for_process(cluster)].pid
+    assert cluster.reports == [
+        {"key": future.key, "run_id": cluster.reports[0]["run_id"], "name": cluster.reports[0]["name"],
+         "worker": cluster.worker.address}
     ]  # fmt: skip
-    await async_wait_for(lambda: len(travelling.scheduler.get_events("talk")) == 1000, "the newest thousand are kept")
-    events = [message for _, message in travelling.scheduler.get_events("talk")]
+    await async_wait_for(lambda: len(cluster.scheduler.get_events("emit_counts")) == 1000, "the last 1000 events")
+    events = [message for _, message in cluster.scheduler.get_events("emit_counts")]
     assert [message["count"] for message in events] == list(range(1000, 2000))
     assert [message["position"][1] for message in events] == sorted({message["position"][1] for message in events})
-    large, died = travelling.moving(lambda: np.ones(3_000_000)), travelling.moving(lambda: os._exit(3))
+    large, died = cluster.submit_migratable(lambda: np.ones(3_000_000)), cluster.submit_migratable(lambda: os._exit(3))
     assert float((await large).sum()) == 3_000_000
-    with pytest.raises(TaskDiedError, match=r"ended with exit code 3"):
+    with pytest.raises(TaskDiedError, match=r"exited with code 3"):
         await died
-    await async_wait_for(lambda: not list(travelling.carrier.folder.iterdir()), "nothing is left of them")
-    assert not travelling.executor.running
+    await async_wait_for(lambda: not list(cluster.manager.directory.iterdir()), "directory cleanup")
+    assert not cluster.executor.running
 
 
-async def test_it_stops_when_it_is_told_to(travelling: Travelling, tmp_path_factory: pytest.TempPathFactory) -> None:
-    started = tmp_path_factory.mktemp("stubborn") / "started"
+async def test_timeout_interrupt_and_cancel(
+    cluster: MigratableCluster, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    started = tmp_path_factory.mktemp("deadlock") / "started"
 
-    def stubborn() -> None:
+    def deadlock() -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         started.touch()
         mutex = ctypes.create_string_buffer(64)
@@ -106,53 +108,51 @@ async def test_it_stops_when_it_is_told_to(travelling: Travelling, tmp_path_fact
         library.pthread_mutex_lock(mutex)
         library.pthread_mutex_lock(mutex)
 
-    travelling.executor.grace_period = DEFAULT_TIMEOUT
-    timed = travelling.moving(time.sleep, 600, timeout=0.2)
-    stuck = travelling.moving(stubborn)
-    with pytest.raises(TaskInterruptedError, match=r"Ran out of its time on n1: stopped after 0\.2 s"):
+    cluster.executor.grace_period = DEFAULT_TIMEOUT
+    timed = cluster.submit_migratable(time.sleep, 600, timeout=0.2)
+    stuck = cluster.submit_migratable(deadlock)
+    with pytest.raises(TaskInterruptedError, match=r"Timed out on n1 after 0\.2 s"):
         await timed
-    await async_wait_for(lambda: len(travelling.said) == 2 and started.exists())
-    travelling.executor.grace_period = 0.3
-    travelling.executor.signal(stuck.key)
-    with pytest.raises(TaskInterruptedError, match=r"did not stop within 0\.3 s and was ended"):
+    await async_wait_for(lambda: len(cluster.reports) == 2 and started.exists())
+    cluster.executor.grace_period = 0.3
+    cluster.executor.signal(stuck.key)
+    with pytest.raises(TaskInterruptedError, match=r"did not stop within 0\.3 s and was killed"):
         await stuck
-    cancelled = travelling.moving(time.sleep, 600)
-    await async_wait_for(lambda: len(travelling.said) == 3)
+    cancelled = cluster.submit_migratable(time.sleep, 600)
+    await async_wait_for(lambda: len(cluster.reports) == 3)
     await cancelled.cancel()
-    await async_wait_for(lambda: all(process.poll() is not None for process in travelling.carrier.processes.values()))
+    await async_wait_for(lambda: all(process.poll() is not None for process in cluster.manager.processes.values()))
 
 
-async def test_where_none_can_be_started_the_task_runs_in_an_ordinary_one(travelling: Travelling) -> None:
-    travelling.carrier.refuses = "there is no criu"
-    assert await travelling.moving(int, "7") == 7
-    assert travelling.said == []
+async def test_falls_back_to_forked_process(cluster: MigratableCluster) -> None:
+    cluster.manager.start_error = "there is no criu"
+    assert await cluster.submit_migratable(int, "7") == 7
+    assert cluster.reports == []
 
 
 def count(to: int, gate: str) -> list[int]:
-    """Say a number, and wait in the middle until the test lets it go on."""
-    said = []
+    """Emit consecutive numbers, waiting halfway until the file `gate` exists."""
+    numbers = []
     for number in range(to):
         if number == to // 2:
             while not Path(gate).exists():
                 time.sleep(0.005)
         computemesh.runtime.output.emit("count", {"number": number})
-        said.append(number)
-    return said
+        numbers.append(number)
+    return numbers
 
 
-async def test_another_worker_goes_on_with_it_and_nothing_that_it_said_is_lost(
-    travelling: Travelling, tmp_path_factory: pytest.TempPathFactory
-) -> None:
+async def test_adoption_loses_no_output(cluster: MigratableCluster, tmp_path_factory: pytest.TempPathFactory) -> None:
     gate = tmp_path_factory.mktemp("gate") / "open"
-    carrier, scheduler = travelling.carrier, travelling.scheduler
-    future = travelling.moving(count, 40, str(gate), timeout=600)
-    name = await where(travelling)
-    await async_wait_for(lambda: len(scheduler.get_events("count") or ()) == 20, "half of it is said")
-    carrier.stop(name)
+    manager, scheduler = cluster.manager, cluster.scheduler
+    future = cluster.submit_migratable(count, 40, str(gate), timeout=600)
+    name = await wait_for_process(cluster)
+    await async_wait_for(lambda: len(scheduler.get_events("count") or ()) == 20, "the first 20 events")
+    manager.suspend(name)
     gate.touch()
-    carrier.arrived.add(name)
+    manager.arrived.add(name)
     async with Worker(scheduler.address, nthreads=1, name="n2", host="127.0.0.1", validate=True) as other:
-        plugin = ProcessExecutorPlugin(warm_processes=0, migratable=carrier.movables())
+        plugin = ProcessExecutorPlugin(warm_processes=0, migratable=manager.create_client())
         await other.plugin_add(plugin)
         ts = scheduler.tasks[future.key]
         message = scheduler._task_to_msg(ts)
@@ -161,58 +161,58 @@ async def test_another_worker_goes_on_with_it_and_nothing_that_it_said_is_lost(
         before.remove_from_processing(ts)
         ts.processing_on = after
         after.add_to_processing(ts)
-        carrier.here[name].handle_message(ProcessExited(name=name, code=-9, text="migrated"))
-        await async_wait_for(lambda: not travelling.executor.running, "its first worker lets go of it")
+        manager.owners[name].handle_message(ProcessExited(name=name, code=-9, text="migrated"))
+        await async_wait_for(lambda: not cluster.executor.running, "the first worker to release the task")
         scheduler.worker_send(other.address, message)
         assert await future == list(range(40))
-        assert travelling.said[-1]["worker"] == other.address
+        assert cluster.reports[-1]["worker"] == other.address
         assert plugin.executor is not None
         assert plugin.executor.counts["finished"] == 1
-    told = [message for _, message in scheduler.get_events("count")]
-    news, place = [], 0
-    for message in told:
-        if message["position"][1] > place:
-            place = message["position"][1]
-            news.append(message["number"])
-    assert news == list(range(40)), "what was told twice is known by its place"
+    messages = [message for _, message in scheduler.get_events("count")]
+    unique, offset = [], 0
+    for message in messages:
+        if message["position"][1] > offset:
+            offset = message["position"][1]
+            unique.append(message["number"])
+    assert unique == list(range(40)), "offsets must identify duplicates"
 
 
-def test_a_channel_goes_on_at_another_end_in_the_middle_of_a_word(tmp_path: Path) -> None:
+def test_channel_resumes_mid_frame(tmp_path: Path) -> None:
     create_channel_files(tmp_path)
-    capsule, worker = TaskFileChannel(tmp_path), WorkerFileChannel(tmp_path, lambda: False)
+    task, worker = TaskFileChannel(tmp_path), WorkerFileChannel(tmp_path, lambda: False)
     worker.send(FrameKind.RUN, [b"x" * 200_000])
     half = memoryview(bytearray(7))
-    assert capsule.recv_into(half) == 7, "it has begun to read"
+    assert task.recv_into(half) == 7, "the frame is partially read"
     worker.send(FrameKind.CREDENTIALS, [b"1"])
-    (tmp_path / "in" / ".000000000003").write_bytes(b"half of a word")
-    write_frame(capsule, FrameKind.EMIT, [b"a"])
+    (tmp_path / "in" / ".000000000003").write_bytes(b"partial frame")
+    write_frame(task, FrameKind.EMIT, [b"a"])
     assert read_frame(worker).parts == (b"a",)
     worker.close()
-    follower = WorkerFileChannel(tmp_path, lambda: False)
-    assert read_frame(follower).parts == (b"a",), "what was just passed on may not have arrived"
-    follower.send(FrameKind.CREDENTIALS, [b"2"])
+    next_worker = WorkerFileChannel(tmp_path, lambda: False)
+    assert read_frame(next_worker).parts == (b"a",), "uncommitted frames are replayed"
+    next_worker.send(FrameKind.CREDENTIALS, [b"2"])
     rest = memoryview(bytearray(200_006))
     while rest:
-        rest = rest[capsule.recv_into(rest) :]
-    assert [read_frame(capsule).parts for _ in range(2)] == [(b"1",), (b"2",)]
-    assert not any((tmp_path / "in").glob("0*1")), "what was read is gone"
+        rest = rest[task.recv_into(rest) :]
+    assert [read_frame(task).parts for _ in range(2)] == [(b"1",), (b"2",)]
+    assert not any((tmp_path / "in").glob("0*1")), "consumed frames are deleted"
 
 
-def test_nobody_waits_to_ring_a_bell_that_nobody_hears(tmp_path: Path) -> None:
+def test_full_fifo_does_not_block(tmp_path: Path) -> None:
     create_channel_files(tmp_path)
-    capsule, worker = TaskFileChannel(tmp_path), WorkerFileChannel(tmp_path, lambda: False)
+    task, worker = TaskFileChannel(tmp_path), WorkerFileChannel(tmp_path, lambda: False)
     for _ in range(70_000):  # more than a pipe holds
-        capsule.sendall(b"")
+        task.sendall(b"")
     worker.wake()
     worker.close()
 
 
-def test_what_was_passed_on_a_while_ago_is_not_passed_on_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_committed_frames_not_replayed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("computemesh.node_agent.executors.process.channel.COMMIT_DELAY", 0.0)
     create_channel_files(tmp_path)
-    capsule, worker = TaskFileChannel(tmp_path), WorkerFileChannel(tmp_path, lambda: True)
-    for word in (b"a", b"b", b"c"):
-        write_frame(capsule, FrameKind.EMIT, [word])
+    task, worker = TaskFileChannel(tmp_path), WorkerFileChannel(tmp_path, lambda: True)
+    for payload in (b"a", b"b", b"c"):
+        write_frame(task, FrameKind.EMIT, [payload])
         read_frame(worker)
         worker.mark_forwarded()
     assert read_frame(WorkerFileChannel(tmp_path, lambda: True)).parts == (b"c",)
@@ -220,8 +220,6 @@ def test_what_was_passed_on_a_while_ago_is_not_passed_on_again(tmp_path: Path, m
         read_frame(worker)
 
 
-def test_nobody_is_asked_for_a_capsule_that_is_not_here(tmp_path: Path) -> None:
-    from computemesh.node_agent.executors.process.migratable import ProcessUnavailableError
-
-    with pytest.raises(ProcessUnavailableError, match="m-1 is not here"):
-        MigratableProcessClient(tmp_path, lambda message: pytest.fail(f"asked for {message}")).adopt("m-1")
+def test_adopt_missing_process(tmp_path: Path) -> None:
+    with pytest.raises(ProcessUnavailableError, match="m-1 is not on this node"):
+        MigratableProcessClient(tmp_path, lambda message: pytest.fail(f"unexpected request {message}")).adopt("m-1")

@@ -119,7 +119,7 @@ class Node:
     async def start_task(self, function: Any, *arguments: Any) -> MigratableProcess:
         """Have a new capsule run a function that writes ``steps``, and wait until it does."""
         task: MigratableProcess = await in_thread(self.launcher.start)
-        header = json.dumps({"path": sys.path, "again": False}).encode()
+        header = json.dumps({"path": sys.path, "reusable": False}).encode()
         task.send(FrameKind.RUN, [header, *pack((function, arguments))])
         steps = self.home(task.name) / "steps"
         await async_wait_for(lambda: steps.exists() and steps.stat().st_size, f"the first step of {task.name}")

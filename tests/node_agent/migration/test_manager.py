@@ -384,4 +384,4 @@ def get_tracer(pid: int) -> int:
 async def test_restore_drops_groups_of_root() -> None:
     command = [sys.executable, "-m", "computemesh.testing.migration_service", "doctor"]
     result = await asyncio.to_thread(subprocess.run, command, extra_groups=[0], capture_output=True, text=True)
-    assert "Running tasks can move" in result.stdout, result
+    assert "Migration is available" in result.stdout, result

@@ -193,7 +193,7 @@ def test_transfer_signature(tmp_path: Path, tampering: str) -> None:
             if tampering in ("data", "name"):
                 name, data = (b"core-2.img", b"memory") if tampering == "name" else (b"core-1.img", b"mine")
                 sender.send(archive.IMAGE_CHUNK, name, 0, data)
-            for part in ("in", "out", "heard"):
+            for part in ("in", "out", "offset"):
                 signer.send(archive.DIRECTORY, part.encode(), 0o755)
             (sender if tampering == "no signature" else signer).send(archive.END)
 

@@ -80,7 +80,7 @@ async def start_task(node: Node, function: Callable[..., object], *arguments: ob
     for name in ("gate", "begun"):
         (SHARED / name).unlink(missing_ok=True)
     task: MigratableProcess = await in_thread(node.launcher.start)
-    header = json.dumps({"path": sys.path, "again": False}).encode()
+    header = json.dumps({"path": sys.path, "reusable": False}).encode()
     task.send(FrameKind.RUN, [header, *pack((function, arguments))])
     await async_wait_for((SHARED / "begun").exists, "the first step")
     return task

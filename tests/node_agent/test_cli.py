@@ -1,0 +1,21 @@
+"""Tests for the owner's commands on a machine without an agent."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from computemesh.exceptions import AgentNotRunningError
+from computemesh.node_agent.cli.commands import status
+
+
+@pytest.mark.parametrize(("role", "logged_in"), [("user", True), ("admin", True), ("node", False)])
+def test_status_suggests_nodes_if_logged_in(tmp_path: Path, role: str, logged_in: bool) -> None:
+    (tmp_path / role).mkdir()
+    (tmp_path / role / "identity.json").touch()
+    error = CliRunner().invoke(status, ["--home", str(tmp_path)]).exception
+    assert isinstance(error, AgentNotRunningError)
+    assert "`mesh join`" in str(error)
+    assert ("`mesh nodes`" in str(error)) is logged_in
