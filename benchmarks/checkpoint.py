@@ -92,7 +92,7 @@ def write_memory(log: str, stop_file: str, megabytes: int) -> bool:
 def get_snapshots(key: str, dask_scheduler: Any = None) -> dict[str, tuple[int, float]]:
     """Return the incremental size in bytes and the cost of each fully replicated snapshot, newest first."""
     history = dask_scheduler.plugins["computemesh"].lifecycle.migration.snapshots.by_key.get(key)
-    saved = history.saved if history is not None else ()
+    saved = history.snapshots if history is not None else ()
     return {snapshot.name: (snapshot.size, snapshot.cost) for snapshot in saved if len(snapshot.holders) == len(NODES)}
 
 

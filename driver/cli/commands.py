@@ -253,7 +253,7 @@ def _print_welcome(driver: Driver, home: Path) -> None:
     click.echo(f" at {address}, {node_count} node{'s' * (node_count != 1)} known. Files and logs: {home}\n")
     click.echo("Join a machine with this single-use command (run `mesh token create` for more):\n")
     click.secho(f"  mesh join {address} --token {token} --ca {pin}\n", fg="green")
-    click.echo("or, where ComputeMesh is not installed yet:\n")
+    click.echo("Or, if ComputeMesh is not installed yet:\n")
     click.secho(f"  {driver.installer.command(token)}\n", fg="green")
     sys.stdout.flush()
 
@@ -346,7 +346,7 @@ def create_token(
     click.echo(command)
     if response["install"]:
         # Use stderr, so that scripts can read a single command from stdout.
-        click.echo(f"\nor, where ComputeMesh is not installed yet:\n\n{response['install']}", err=True)
+        click.echo(f"\nOr, if ComputeMesh is not installed yet:\n\n{response['install']}", err=True)
 
 
 @commands.command()
@@ -550,7 +550,7 @@ def upgrade(names: tuple[str, ...], max_unavailable: int, home: Path | None) -> 
             click.echo(format_event(event))
             if event["kind"] == "upgrade-finished":
                 if event["data"]["failed"]:
-                    raise RequestRejectedError("Not all nodes were upgraded: the lines above say why", 409)
+                    raise RequestRejectedError("Not all nodes were upgraded. See the events above.", 409)
                 return
 
 

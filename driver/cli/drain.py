@@ -22,7 +22,7 @@ def format_progress(progress: Mapping[str, int]) -> str:
     from computemesh.placement.filters import format_size
 
     running, remaining = progress["running"], progress["left"]
-    tasks = f"{running} task{'s' * (running != 1)} to end or move"
+    tasks = f"{running} task{'s' * (running != 1)} to finish or migrate"
     results = f"{remaining} result{'s' * (remaining != 1)} ({format_size(progress['bytes'])}) to copy"
     return f"{tasks}, {results}"
 

@@ -27,10 +27,10 @@ def label(node: str, site: str | None, pools: Sequence[str], no_pools: bool, as_
     Pools set by the node's owner or by pool rules are not affected.
     """
     if site is None and not pools and not no_pools:
-        raise click.UsageError("Say what to change: --site, --pool or --no-pools")
+        raise click.UsageError("Specify at least one of --site, --pool and --no-pools.")
     body = {"site": site, "pools": list(pools) if pools or no_pools else None}
     labels = connect_as_admin(home).post(f"/v1/nodes/{node}/label", body)
     if as_json:
         click.echo(json.dumps(labels))
     else:
-        click.echo(f"{node}: site {labels['site'] or '-'}, pools {', '.join(labels['pools']) or '-'}, as you say.")
+        click.echo(f"{node}: site {labels['site'] or '-'}, pools {', '.join(labels['pools']) or '-'}.")

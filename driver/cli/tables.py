@@ -54,7 +54,7 @@ def show_nodes(nodes: Iterable[Mapping[str, Any]]) -> None:
         )
     console = _create_console()
     if not rows:
-        console.print("No node has joined yet: `mesh token create` prints the command that joins one.")
+        console.print("No node has joined yet. Run `mesh token create` to get a join command.")
         return
     console.print(table)
 
@@ -75,7 +75,7 @@ def show_pools(pools: Iterable[Mapping[str, Any]]) -> None:
         )
     console = _create_console()
     if not rows:
-        console.print("There are no pools: set computemesh.pools, or join nodes with --pool.")
+        console.print("There are no pools. Set computemesh.pools, or join nodes with --pool.")
         return
     console.print(table)
 
@@ -119,13 +119,13 @@ def show_node(node: Mapping[str, Any]) -> None:
         "worker": node["worker"] or "none",
         "machine": f"{info['hostname']}, {info['system'] or info['os']}, {info['architecture']}, "
         f"Python {info['python']}" + (f", in a container ({info['container']})" if info["container"] else ""),
-        "lends": f"{info['cores']:g} cores ({info['cpu_model']}), {format_size(info['ram'])} RAM, GPUs: {gpus}",
+        "resources": f"{info['cores']:g} cores ({info['cpu_model']}), {format_size(info['ram'])} RAM, GPUs: {gpus}",
         "core speed": f"{info['core_speed']:.2f} million passes/s",
         "site, pools": f"{info['site'] or '-'}, {', '.join(info['pools']) or '-'}",
-        "load": f"{sample.get('cpu', 0):.0f} % CPU, {sample.get('cpu_mesh', 0):.0f} % ours, "
+        "load": f"{sample.get('cpu', 0):.0f} % CPU, {sample.get('cpu_mesh', 0):.0f} % used by the mesh, "
         f"{format_size(sample.get('ram_free', 0))} RAM free",
         "battery": "none" if sample.get("battery") is None else f"{sample['battery']:.0f} %",
-        "input": "unknown" if sample.get("input_age") is None else f"{sample['input_age']:.0f} s ago",
+        "last input": "unknown" if sample.get("input_age") is None else f"{sample['input_age']:.0f} s ago",
         "network": f"{node['network']['round_trip'] * 1000:.1f} ms, {node['network']['throughput'] / 1e6:.0f} Mbit/s",
         "score": f"{score['total']:.3f} ("
         + ", ".join(f"{component} {score[component]:.2f}" for component in _SCORE_COMPONENTS)
@@ -175,7 +175,7 @@ def show_failures(failures: Sequence[Mapping[str, Any]]) -> None:
     """Print failed attempts and the total time lost."""
     console = _create_console()
     if not failures:
-        console.print("No execution has come to nothing since the scheduler started.")
+        console.print("No attempt has failed since the scheduler started.")
         return
     table = _create_table("TIME", "TASK", "NODE", "CAUSE", "TIME LOST", "RECOVERY")
     for failure in failures:
@@ -203,7 +203,7 @@ def show_task(report: Mapping[str, Any]) -> None:
         table.add_row(*map(Text, format_attempt(attempt)))
     console.print(table)
     if report["time_lost"]:
-        console.print(f"{report['time_lost']:.1f} s lost in all.", highlight=False)
+        console.print(f"{report['time_lost']:.1f} s lost in total.", highlight=False)
 
 
 def show_placement(explanation: Mapping[str, Any]) -> None:

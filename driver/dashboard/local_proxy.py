@@ -98,7 +98,7 @@ class ForbiddenHandler(JsonHandler):
 
     def prepare(self) -> None:
         """Reject the request."""
-        raise RequestRejectedError(f"Nothing is served here: {LOGIN_HINT}", 403)
+        raise RequestRejectedError(f"Unknown path or host name. To sign in, {LOGIN_HINT}.", 403)
 
 
 def create_application(home: Path, upstream: FeedClient, sessions: SessionStore) -> web.Application:
@@ -139,7 +139,7 @@ async def serve_page(home: Path, port: int | None, on_ready: Callable[[Identity,
     except OSError as error:
         if port is not None:
             raise ConfigurationError(
-                f"Port {port} cannot be used ({error.strerror}): give another with --port"
+                f"Port {port} cannot be used ({error.strerror}). Choose another with --port."
             ) from None
         sockets = netutil.bind_sockets(0, HOST)
     sessions = SessionStore(lambda peer: peer, LOGIN_HINT, SESSION_LIFETIME)

@@ -53,7 +53,7 @@ class AssetHandler(JsonHandler):
         name = name or "index.html"
         content = load_assets().get(name)
         if content is None:
-            raise RequestRejectedError(f"The page has no {name}", 404)
+            raise RequestRejectedError(f"File not found: {name}", 404)
         for header, value in SECURITY_HEADERS.items():
             self.set_header(header, value)
         self.set_header("content-type", CONTENT_TYPES[Path(name).suffix])

@@ -78,7 +78,7 @@ class TopicBuilder:
                 return {"days": SAVINGS_DAYS, "currency": total["currency"], "saved": round(total["total"]["saved"], 2)}
         if topic.startswith(NODE_TOPIC_PREFIX):
             return await self._build_node(topic.removeprefix(NODE_TOPIC_PREFIX))
-        raise RequestRejectedError(f"The driver shows no {topic!r}: is the screen of another version?", 404)
+        raise RequestRejectedError(f"Unknown topic {topic!r}. The dashboard and driver versions may differ.", 404)
 
     async def _build_node(self, name: str) -> dict[str, Any]:
         node, history = self._nodes.describe(name), self._nodes.registry.runtime(name).history
@@ -110,7 +110,7 @@ class TopicBuilder:
                 self._refresh = None
                 self._savings = refresh.result()
         if not self._savings:
-            raise RequestRejectedError("The savings are being summed up…", 503)
+            raise RequestRejectedError("Computing savings…", 503)
         return self._savings
 
     def _compute_savings(self, since: float) -> dict[str, Any]:

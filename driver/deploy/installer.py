@@ -178,7 +178,7 @@ class InstallerService:
     async def script(self, host: str) -> str:
         """Return the script for a request's Host header. Raise `RequestRejectedError` if `host` is invalid."""
         if not HOST_PATTERN.fullmatch(host):
-            raise RequestRejectedError("The request names no host", 400)
+            raise RequestRejectedError("Invalid Host header. Expected HOST or HOST:PORT.", 400)
         try:
             wheel = await self.wheel()
         except ComputeMeshError as error:
@@ -198,13 +198,13 @@ class InstallerService:
     async def file(self, name: str) -> bytes:
         """Return the wheel's contents. Raise `RequestRejectedError` if `name` is not its file name."""
         if name != format_wheel_name(__version__):
-            raise RequestRejectedError(f"There is no {name} here: this driver is version {__version__}", 404)
+            raise RequestRejectedError(f"File not found: {name}. This driver runs version {__version__}.", 404)
         return (await self.wheel()).data
 
     def check_rate_limit(self, address: str, now: float) -> None:
         """Count a download. Raise `RequestRejectedError` if the address has exceeded its limit."""
         if not self._rate_limiter.acquire(address, now):
-            raise RequestRejectedError("Too many downloads from this address: wait a minute", 429)
+            raise RequestRejectedError("Too many downloads from this address. Try again in a minute.", 429)
 
 
 def compute_key_pin(certificate: bytes) -> str:

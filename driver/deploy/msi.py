@@ -87,6 +87,6 @@ def build_msi(target: Path, wheel: Wheel, driver: str, ca: str, python: str) -> 
         try:
             result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
         except FileNotFoundError:
-            raise ConfigurationError("The Windows package is written by wixl: apt install wixl") from None
+            raise ConfigurationError("Building the Windows installer requires wixl. Run `apt install wixl`.") from None
         if result.returncode or result.stderr:
-            raise ConfigurationError(f"wixl could not write the Windows package: {result.stderr.strip()}")
+            raise ConfigurationError(f"wixl failed to build the Windows installer: {result.stderr.strip()}")

@@ -79,11 +79,11 @@ class UpgradeService:
             If a node is unknown, or an upgrade is in progress.
         """
         if self._task is not None and not self._task.done():
-            raise RequestRejectedError("An upgrade is under way: `mesh events -f` shows how it goes", 409)
+            raise RequestRejectedError("An upgrade is already in progress. Follow it with `mesh events -f`.", 409)
         nodes = {node.info.name: node for node in self._nodes.get_all()}
         names = sorted(selected) or sorted(nodes)
         if unknown := [name for name in names if name not in nodes]:
-            raise RequestRejectedError(f"No node is named {unknown[0]!r}: `mesh nodes` shows them", 404)
+            raise RequestRejectedError(f"No node is named {unknown[0]!r}. Run `mesh nodes` to list nodes.", 404)
         versions = local_versions()
         current = (versions.computemesh, versions.distributed)
         up_to_date = [name for name in names if (nodes[name].info.computemesh, nodes[name].info.distributed) == current]
@@ -116,7 +116,7 @@ class UpgradeService:
         suffix = f"; {_format_count(skipped)} skipped because an upgrade failed" if skipped else ""
         count = sum(outcome is UpgradeOutcome.DONE for outcome in outcomes.values())
         self._events.record(
-            "upgrade-finished", f"{count} of {_format_count(names)} changed to {__version__}{suffix}", failed=failed
+            "upgrade-finished", f"{count} of {_format_count(names)} upgraded to {__version__}{suffix}", failed=failed
         )
 
     async def _upgrade(self, name: str) -> UpgradeOutcome:
@@ -126,7 +126,7 @@ class UpgradeService:
             self._events.record("upgrade-failed", f"{name}: {error}", name)
         except Exception:
             # Clients wait for `upgrade-finished`, so an unexpected error must not end the upgrade task.
-            logger.exception("the upgrade of %s went wrong here", name)
+            logger.exception("Unexpected error while upgrading %s", name)
         return UpgradeOutcome.FAILED
 
     async def _run_steps(self, name: str) -> UpgradeOutcome:
@@ -138,7 +138,7 @@ class UpgradeService:
             case "upgrade-declined":
                 return UpgradeOutcome.DECLINED
             case "":
-                self._events.record("upgrade-declined", f"{name} went away, and keeps its version", name)
+                self._events.record("upgrade-declined", f"{name} is not responding and was not upgraded", name)
                 return UpgradeOutcome.DECLINED
         runtime = self._nodes.registry.runtime(name)
         runtime.rejection_reason = UNSCHEDULABLE_REASON
@@ -146,7 +146,7 @@ class UpgradeService:
             await self._scheduler.evacuate(name, self._timeouts.drain)
             reply = await self._request(name, ApplyUpgrade(), self._timeouts.restart)
         except RequestRejectedError as error:
-            self._events.record("upgrade-declined", f"{name} keeps its version, it is not empty: {error}", name)
+            self._events.record("upgrade-declined", f"{name} could not be drained and was not upgraded: {error}", name)
             return UpgradeOutcome.DECLINED
         finally:
             # Reconnecting also clears the reason, but the agent may not have restarted.
@@ -155,9 +155,9 @@ class UpgradeService:
         if reply == "upgrade-failed":
             return UpgradeOutcome.FAILED
         if not reply:
-            raise RequestRejectedError("it was to change its version, and has not come back", 503)
+            raise RequestRejectedError("the agent did not reconnect after the upgrade", 503)
         if not await self._wait_until_ready(name):
-            raise RequestRejectedError("it runs the new version, and its worker does not come up", 503)
+            raise RequestRejectedError("the worker did not start after the upgrade", 503)
         return UpgradeOutcome.DONE
 
     async def _request(self, name: str, command: Message, timeout: float) -> str:

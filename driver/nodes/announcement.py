@@ -42,7 +42,7 @@ async def _register(host: str, port: int, pin: str, bind_address: str) -> AsyncZ
     try:
         zeroconf = AsyncZeroconf(interfaces=interfaces)
     except OSError as error:
-        logger.info("the driver cannot announce itself on this network: %s", error)
+        logger.info("Cannot advertise the driver with mDNS: %s", error)
         return None
     try:
         info = AsyncServiceInfo(
@@ -54,7 +54,7 @@ async def _register(host: str, port: int, pin: str, bind_address: str) -> AsyncZ
             server=f"{name}.local.",
         )
         await (await zeroconf.async_register_service(info, allow_name_change=True))
-        logger.info("announced as %s at %s:%d", name, host, port)
+        logger.info("Advertising the driver as %s at %s:%d", name, host, port)
     except (OSError, ValueError, NonUniqueNameException) as error:
-        logger.info("the driver cannot announce itself on this network: %s", error)
+        logger.info("Cannot advertise the driver with mDNS: %s", error)
     return zeroconf

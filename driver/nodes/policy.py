@@ -34,10 +34,10 @@ class AdminPolicy:
         except ConfigurationError as error:
             if str(error) != self._error:
                 self._error = str(error)
-                self._record("policy-rejected", f"{error}; the last good rules count")
+                self._record("policy-rejected", f"Keeping the previous administrator policy: {error}")
             return
         first, self._text, self._error = self._text is None, text, ""
         # Convert TOML dates to strings.
         self.rules = to_builtins(rules) if any(rules.values()) else {}
         if not first or self.rules:
-            self._record("admin-policy-updated", "The administrator's rules for owners' policies count")
+            self._record("admin-policy-updated", "The administrator policy was applied")

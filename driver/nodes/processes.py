@@ -84,11 +84,11 @@ class ProcessService:
                 while not ack.done():
                     connected = self._send(node, build_command(request_id)) or connected
                     if not connected:
-                        raise RequestRejectedError(f"{node} is not connected: `mesh node {node}` says since when", 503)
+                        raise RequestRejectedError(f"{node} is not connected. Run `mesh node {node}` for details.", 503)
                     await asyncio.wait({ack}, timeout=RESEND_INTERVAL)
         except TimeoutError:
             raise RequestRejectedError(
-                f"The agent of {node} did not answer within {COMMAND_TIMEOUT:g} s: is it of an older version?", 504
+                f"The agent of {node} did not respond within {COMMAND_TIMEOUT:g} s. It may need `mesh upgrade`.", 504
             ) from None
         finally:
             del self._pending[request_id]

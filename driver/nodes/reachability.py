@@ -22,7 +22,7 @@ async def probe_worker(identity: Identity, address: str, timeout: float = PROBE_
         async with asyncio.timeout(timeout):
             _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname="")
     except TimeoutError:
-        return f"no answer within {timeout:g} s, a firewall may block it"
+        return f"no response within {timeout:g} s, possibly because of a firewall"
     except OSError as error:
         return error.strerror or str(error)
     writer.close()

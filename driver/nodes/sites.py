@@ -46,7 +46,7 @@ def parse_site_rules(section: Mapping[str, object]) -> tuple[SiteRule, ...]:
     for site, selectors in section.items():
         config_key = f"computemesh.sites.{site}"
         if not SITE_PATTERN.fullmatch(str(site)):
-            raise ConfigurationError(f"{config_key}: name a site in lower case, as a path such as london/floor2")
+            raise ConfigurationError(f"{config_key}: Invalid site name. Use a lowercase path such as london/floor2.")
         for selector in selectors if isinstance(selectors, list | tuple) else [selectors]:
             if isinstance(selector, str) and selector.startswith(TAG_PREFIX):
                 rules.append(SiteRule(site, tag=selector))
@@ -112,5 +112,5 @@ class SiteResolver:
             except ConfigurationError as error:
                 if str(error) != last_error:
                     last_error = str(error)
-                    logger.warning("computemesh.sites names Tailscale's tags, and they cannot be known: %s", error)
+                    logger.warning("Cannot read the Tailscale tags used in computemesh.sites: %s", error)
             await asyncio.sleep(TAG_POLL_INTERVAL)

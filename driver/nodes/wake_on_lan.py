@@ -171,12 +171,12 @@ class WakeOnLan:
         nodes = list(self._get_nodes())
         node = next((node for node in nodes if node.name == name), None)
         if node is None:
-            raise RequestRejectedError(f"No node is named {name!r}: `mesh nodes` shows them", 404)
+            raise RequestRejectedError(f"No node is named {name!r}. Run `mesh nodes` to list nodes.", 404)
         if node.health is not Health.DEAD:
-            raise RequestRejectedError(f"{name} is awake: `mesh node {name}` says why it does or does not lend", 409)
+            raise RequestRejectedError(f"{name} is awake. Run `mesh node {name}` to see its state.", 409)
         if node.info.wake_on_lan is None:
             raise RequestRejectedError(
-                f"{name} may not be woken: its owner allows it there with `mesh policy set wake-on-lan yes`", 403
+                f"Wake-on-LAN is disabled on {name}. Its owner can run `mesh policy set wake-on-lan yes`.", 403
             )
         previous = self._attempts.get(name)
         self._attempts[name] = WakeAttempt(time.monotonic(), previous.count + 1 if previous else 1)
@@ -186,10 +186,10 @@ class WakeOnLan:
         if not senders:
             networks = ", ".join(interface.network for interface in node.info.wake_on_lan.interfaces)
             raise RequestRejectedError(
-                f"{name} cannot be woken: neither the driver nor a node that is awake is on {networks}", 409
+                f"Cannot wake {name}: neither the driver nor an online node is on {networks}.", 409
             )
         self._record(
-            "node-wake-requested", f"{name} was sent a packet that wakes it, by {' and '.join(senders)}: {reason}", name
+            "node-wake-requested", f"{name} was sent a Wake-on-LAN packet by {' and '.join(senders)}: {reason}", name
         )
         return " and ".join(senders)
 
@@ -202,7 +202,7 @@ class WakeOnLan:
                 send(interface)
                 senders.append("the driver")
             except OSError as error:
-                logger.warning("no packet could be sent to %s: %s", interface.network, error)
+                logger.warning("Cannot send a Wake-on-LAN packet to %s: %s", interface.network, error)
         return senders
 
     async def run(self) -> None:
@@ -220,7 +220,7 @@ class WakeOnLan:
             waiting, previous = find_sustained_demand(previous, current), current
             for name in select_nodes_to_wake(nodes, waiting, self._attempts, time.monotonic(), wall_time):
                 try:
-                    self.wake(name, "tasks wait that it could run")
+                    self.wake(name, "it can run waiting tasks")
                 except RequestRejectedError as error:
                     logger.info("%s", error)
 

@@ -74,7 +74,7 @@ class MigrationRelay:
         ):
             self._send_to_scheduler(
                 MigrationStatusRelay(
-                    transfer_id=transfer_id, node=target, phase="failed", text=f"{target} cannot take it just now"
+                    transfer_id=transfer_id, node=target, phase="failed", text=f"{target} is not accepting migrations"
                 )
             )
         elif not self._send_to_agent(request.source, self._build_start_message(request, destination)):

@@ -118,7 +118,7 @@ class SchedulerProcess:
             return None
         except (OSError, msgspec.DecodeError) as error:
             raise ConfigurationError(
-                f"{file} cannot be read ({error}): stop the scheduler and remove the file"
+                f"{file} cannot be read ({error}). Stop the scheduler and remove the file."
             ) from None
 
     @property

@@ -127,7 +127,7 @@ class SchedulerSupervisor:
             try:
                 self._process.update_identity(self._settings.identity)
             except OSError:
-                logger.exception("The scheduler cannot get its new certificate: restart `mesh up`")
+                logger.exception("Cannot pass the renewed certificate to the scheduler. Restart `mesh up`.")
 
     def send_nodes(self, nodes: Iterable[Node]) -> None:
         """Send the nodes to the scheduler: a full snapshot first, and only changes afterward."""
@@ -170,16 +170,16 @@ class SchedulerSupervisor:
             If the scheduler is restarting, times out or returns an error.
         """
         if self._channel is None:
-            raise RequestRejectedError("The scheduler is being started: try again in a few seconds", 503)
+            raise RequestRejectedError("The scheduler is starting. Try again in a few seconds.", 503)
         request = SchedulerRequest(method=method, argument=argument, seconds=seconds, **fields)
         try:
             return await self._channel.request(request, dict[str, Any], timeout)
         except TimeoutError:
             raise RequestRejectedError(
-                f"The scheduler did not answer within {timeout:g} s: it is busy; try again", 504
+                f"The scheduler is busy and did not respond within {timeout:g} s. Try again.", 504
             ) from None
         except ChannelClosedError:
-            raise RequestRejectedError("The scheduler was restarted while it was asked: try again", 503) from None
+            raise RequestRejectedError("The scheduler restarted during the request. Try again.", 503) from None
         except PeerError as error:
             raise RequestRejectedError(str(error), 404) from None
 
@@ -212,7 +212,7 @@ class SchedulerSupervisor:
 
         def kill_if_unresponsive() -> None:
             if not self.started.is_set():
-                logger.warning("The scheduler of the driver before does not answer, and is ended")
+                logger.warning("Stopping the previous driver's scheduler: it is not responding")
                 process.kill()
 
         timer = asyncio.get_running_loop().call_later(ADOPTION_TIMEOUT, kill_if_unresponsive)
@@ -220,7 +220,7 @@ class SchedulerSupervisor:
             await self._supervise(process)
         finally:
             timer.cancel()
-        self._on_died("the driver that had started it")
+        self._on_died("an unknown status")
 
     async def _run_once(self) -> None:
         settings = self._settings
@@ -229,7 +229,7 @@ class SchedulerSupervisor:
                 settings.state, settings.sandbox, settings.identity, settings.listen, settings.socket, settings.plots
             )
         except OSError as error:
-            self._on_died(f"an error at its start ({error})")
+            self._on_died(f"a startup error ({error})")
             return
         status = await self._supervise(self._process) or 0
         self._on_died(f"signal {-status}" if status < 0 else f"status {status}")

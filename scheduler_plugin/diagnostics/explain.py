@@ -50,7 +50,7 @@ def explain_unschedulable(requirement: Requirement, nodes: Iterable[Node]) -> st
     prefix = f"needs {format_requirement(requirement)}"
     candidates = [(unmet_requirements(requirement, node), node) for node in nodes]
     if not candidates:
-        return f"{prefix}; nothing is known of any node"
+        return f"{prefix}; no node has reported its resources"
     unmet, best = min(
         candidates,
         key=lambda pair: (len(pair[0]), _compute_shortfall(requirement, pair[1]), pair[1].name),
@@ -87,7 +87,7 @@ def get_exclusion_reasons(
     """Return the reasons that a node cannot run a task now, and whether it could run it later."""
     unmet = list(unmet_requirements(requirement, node)) if node is not None and requirement else []
     if node is None and requirement:
-        unmet = ["nothing is known of it"]
+        unmet = ["has not reported its resources"]
     reasons = [*unschedulable_reasons, *unmet]
     if not unmet and requirement and try_reserve(requirement, free) is None:
         reasons.append(describe_shortage(requirement, free))
@@ -110,11 +110,11 @@ def explain_placement(
     meet the requirement.
     """
     if state == "unknown":
-        return f"No task {key!r} is known: it was never submitted, or nobody wants its result any more"
+        return f"Unknown task {key!r}: it was never submitted, or its result was released"
     if chosen:
         others = f"; {excluded} other{'s' * (excluded != 1)} could not run it" if excluded else ""
         if state == "processing":
-            return f"{key} runs or waits on {chosen}{others}"
+            return f"{key} is assigned to {chosen}{others}"
         status = {"memory": "is done", "forgotten": "its result has been released"}.get(state, f"is {state}")
         return f"{key} ran on {chosen} and {status}{others}"
     if requirement and not possible:
@@ -122,11 +122,11 @@ def explain_placement(
         return f"{key} is unschedulable: it {missing}. It starts when such a node joins"
     if state in ("no-worker", "queued"):
         if eligible:
-            return f"{key} waits for its turn: {eligible} node{'s' * (eligible != 1)} can run it"
-        return f"{key} waits: no node can take it now, {excluded} node{'s' * (excluded != 1)} excluded"
+            return f"{key} is queued: {eligible} node{'s' * (eligible != 1)} can run it"
+        return f"{key} is waiting: no node can take it now, {excluded} node{'s' * (excluded != 1)} excluded"
     if state == "waiting":
-        return f"{key} waits for the results it depends on"
-    return f"{key} is {state}; where it was placed is not remembered"
+        return f"{key} is waiting for its dependencies"
+    return f"{key} is {state}; its placement is no longer in the history"
 
 
 class PlacementHistory:

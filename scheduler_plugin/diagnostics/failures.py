@@ -63,10 +63,10 @@ class FailedAttempt:
 def describe_worker_loss(node: Node | None, expected: bool) -> str:
     """Return the reason that a worker was removed. `expected` is True for a graceful shutdown."""
     if node is not None and node.harvest is not HarvestState.AVAILABLE:
-        return "its owner took the machine back"
+        return "node reclaimed by its owner"
     if node is not None and node.health is not Health.ALIVE:
-        return "its machine fell silent"
-    return "its machine left the mesh" if expected else "its worker died"
+        return "node became unresponsive"
+    return "node left the mesh" if expected else "its worker died"
 
 
 def estimate_runtimes(
@@ -171,12 +171,12 @@ class FailureLog:
         self.unrecovered.update(zip((ts.key for ts in runtimes), failures, strict=True))
         self._failures.extend(failures)
         seconds = sum(failure.seconds for failure in failures)
-        text = f"{_format_count(failures)} of {node} had to begin again, {seconds:.1f} s of work lost: {cause}"
+        text = f"{_format_count(failures)} on {node} had to restart, {seconds:.1f} s of work lost: {cause}"
         self._report("tasks-lost", text, node, _build_event_data(failures))
 
     def _record_duplicate_takeover(self, ts: TaskState, run_id: int, node: str, cause: str, now: float) -> None:
         failure = _create_failure(ts, node, now, cause, 0.0, run_id)
-        failure.recovery_node, failure.recovery = str(get_worker(ts).name), "ran there too"
+        failure.recovery_node, failure.recovery = str(get_worker(ts).name), "continued as a duplicate"
         self._failures.append(failure)
         self._unreported_recoveries.append(failure)
 
@@ -205,13 +205,13 @@ class FailureLog:
         errors, self._unreported_errors = self._unreported_errors, []
         for node, failures in _group_by_node(errors).items():
             seconds = sum(failure.seconds for failure in failures)
-            text = f"{_format_count(failures)} raised on {node} and had to begin again, {seconds:.1f} s of work lost"
+            text = f"{_format_count(failures)} failed on {node} and had to restart, {seconds:.1f} s of work lost"
             self._report("tasks-lost", f"{text}: {failures[0].cause}", node, _build_event_data(failures))
         recoveries, self._unreported_recoveries = self._unreported_recoveries, []
         for node, failures in _group_by_node(recoveries).items():
             targets = ", ".join(sorted({failure.recovery_node for failure in failures}))
             delay = max(failure.recovery_delay for failure in failures)
-            text = f"{_format_count(failures)} of {node} went on at {targets} within {delay:.1f} s"
+            text = f"{_format_count(failures)} from {node} continued on {targets} within {delay:.1f} s"
             self._report("tasks-rescheduled", text, node, _build_event_data(failures))
 
     def update_cause(self, node: str, cause: str, keys: Iterable[Key]) -> None:
@@ -232,13 +232,13 @@ class FailureLog:
                 str(get_worker(ts).name),
                 round(metrics.time() - failure.time, 3),
             )
-            failure.recovery = "began again"
+            failure.recovery = "restarted"
             self._unreported_recoveries.append(failure)
         elif finish == "memory":
             _record_reattached_result(self.unrecovered.pop(key), self._scheduler.tasks[key])
         elif finish in ("forgotten", "erred"):
             self.unrecovered.pop(key).recovery = (
-                "nobody wanted it any more" if finish == "forgotten" else "the task was given up"
+                "no longer needed" if finish == "forgotten" else "the task was abandoned"
             )
 
     def record_reattachment(self, key: Key, node: str) -> None:
@@ -253,7 +253,7 @@ class FailureLog:
         failure = next((failure for failure in reversed(self._failures) if failure.key == str(key)), None)
         if failure is None:
             return time_lost
-        failure.recovery, failure.seconds = f"went on from {source}", round(min(time_lost, failure.runtime), 3)
+        failure.recovery, failure.seconds = f"resumed from {source}", round(min(time_lost, failure.runtime), 3)
         return failure.seconds
 
 
@@ -270,7 +270,7 @@ def _record_reattached_result(failure: FailedAttempt, ts: TaskState) -> None:
     if failure.node in {str(ws.name) for ws in ts.who_has or ()}:
         failure.recovery_node, failure.recovery, failure.seconds = (
             failure.node,
-            "ended there when its machine was back",
+            "finished after reconnecting",
             0.0,
         )
 

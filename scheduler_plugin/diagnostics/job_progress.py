@@ -228,7 +228,7 @@ class JobTracker:
         number, _, group = name.partition(" ")
         job = self._jobs.get(int(number)) if number.isdecimal() else None
         if job is None or group not in job.stages:
-            raise ComputeMeshError("Nothing is known of this stage any more: it has ended")
+            raise ComputeMeshError("This stage has ended and is no longer in the scheduler's history.")
         return job.stages[group]
 
     def get_jobs(self) -> list[TrackedJob]:

@@ -60,7 +60,7 @@ class SchedulerQueries:
                 "mesh_why": self.explain,
                 "mesh_nodes": self.nodes,
                 "mesh_tasks": self.tasks,
-                "mesh_capsule_signal": self.signal_tasks,
+                "mesh_signal_tasks": self.signal_tasks,
                 "mesh_delegate": _reject_delegation,  # `DelegationHandler` replaces this if there is a driver.
             }
         )
@@ -143,7 +143,7 @@ class SchedulerQueries:
                 and info.worker not in self._constraints.get_eligible_workers(constraint)
                 and capable
             ):
-                reasons.append("has no capsules")
+                reasons.append("has no process executor")
                 capable = False
             possible = possible or capable
             if not reasons and info.worker.status.name != "running":
@@ -235,7 +235,7 @@ class SchedulerQueries:
         Workers without the process executor are skipped, because an unknown operation closes a Dask worker.
         """
         if how not in SIGNALS:
-            raise ValueError(f"how={how!r} is not usable: give {' or '.join(SIGNALS)}")
+            raise ValueError(f"Invalid signal {how!r}. Use {' or '.join(SIGNALS)}.")
         sent = []
         for key in keys:
             self.before_signal(key)

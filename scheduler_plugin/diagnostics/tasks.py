@@ -97,7 +97,7 @@ class TaskRecords:
         if len(matches) > 1:
             examples = ", ".join(sorted(matches)[:MAX_EXAMPLE_KEYS])
             raise ComputeMeshError(
-                f"{len(matches)} tasks have keys that begin with {text!r}, such as {examples}: give more of it"
+                f"{len(matches)} task keys start with {text!r}, such as {examples}. Use a longer prefix."
             )
         return next(iter(matches.values()))
 
@@ -404,7 +404,7 @@ class RunningTasks:
         """
         location = self._require_controllable(key, user)
         if not self._signal([key], signal):
-            raise ComputeMeshError(f"{key} has just ended, or is on its way to another node: look again")
+            raise ComputeMeshError(f"{key} has just finished or is migrating. Run `mesh task` to see its state.")
         return location
 
     def set_throttled(self, key: Key, user: str, throttled: bool) -> dict[str, Any]:
@@ -420,9 +420,9 @@ class RunningTasks:
     def _require_controllable(self, key: Key, user: str) -> dict[str, Any]:
         ts = self._scheduler.tasks.get(key)
         if ts is not None and user and user not in self._users.find_all_users(ts):
-            raise ComputeMeshError(f"{key} is not {user}'s: only they and administrators may do that")
+            raise ComputeMeshError(f"{key} does not belong to {user}. Ask its user or an administrator.")
         if ts is None or ts.processing_on is None:
-            raise ComputeMeshError(f"{key} does not run at the moment: `mesh task` says what became of it")
+            raise ComputeMeshError(f"{key} is not running. Run `mesh task` to see its state.")
         node = str(ts.processing_on.name)
         if not self._is_isolated(ts):
             raise ComputeMeshError(

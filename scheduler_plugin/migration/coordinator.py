@@ -146,7 +146,7 @@ class TargetSelector:
         """Return the reason that a worker cannot receive the task, or an empty string."""
         ws = info.worker
         if info.node is None or not info.node.accepts_migrations:
-            return "takes no running tasks: `mesh doctor` there says why"
+            return "does not accept migrations (run `mesh doctor` on it for details)"
         if info.unschedulable_reasons:
             return info.unschedulable_reasons[0]
         if ws not in self._scheduler.running:
@@ -155,8 +155,12 @@ class TargetSelector:
         if reserved + assigned >= ws.nthreads and not (urgent and reserved + _count_long_tasks(ws) < ws.nthreads):
             return "has no free slot"
         if ts in ws.executing or ws.address in self._duplicates.by_key.get(ts.key, ()):
-            return "runs this task too, or still ends what it ran of it"
-        return "" if ws in self._policy.get_candidates(ts) else "has not what the task asks for, or no room for it now"
+            return "already has an attempt of this task"
+        return (
+            ""
+            if ws in self._policy.get_candidates(ts)
+            else "does not meet the task's requirements or lacks free capacity"
+        )
 
     def resolve_target(self, ts: TaskState, process: MigratableTask, source: WorkerInfo, node: str) -> WorkerInfo:
         """Return the worker of the node that a user requested, or the best worker if `node` is empty.
@@ -169,17 +173,15 @@ class TargetSelector:
         if not node:
             best = self._select(ts, process, source, urgent=True)
             if best is None:
-                raise ComputeMeshError(
-                    f"No other node can take {ts.key} now: `mesh why` shows who has what it asks for"
-                )
+                raise ComputeMeshError(f"No other node can take {ts.key} now. Run `mesh why` to see the reasons.")
             return best
         info = self._registry.get_by_name(node)
         if info is None:
-            raise ComputeMeshError(f"{node} has no worker: `mesh nodes` shows the nodes")
+            raise ComputeMeshError(f"{node} has no worker. Run `mesh nodes` to list nodes.")
         if info is source:
-            raise ComputeMeshError(f"{ts.key} runs on {node} already")
+            raise ComputeMeshError(f"{ts.key} is already running on {node}.")
         if reason := self._check_target(ts, info, urgent=True):
-            raise ComputeMeshError(f"{node} {reason}")
+            raise ComputeMeshError(f"Cannot migrate {ts.key}: {node} {reason}.")
         return info
 
 
@@ -312,7 +314,7 @@ class MigrationCoordinator:
             and migration.target_address == worker
             and migration.phase in (MigrationPhase.HANDOVER, MigrationPhase.HANDOVER_ORPHANED)
         ):
-            self._fail(migration, f"{migration.target} could not go on with it")
+            self._fail(migration, f"{migration.target} could not resume the task")
 
     def handle_status(self, status: MigrationStatusRelay) -> None:
         """Handle the status of a migration or snapshot, sent by an agent or by the driver on its behalf."""
@@ -335,7 +337,7 @@ class MigrationCoordinator:
             migration.rejected = status.data.get("fault") == "target"
             if status.data.get("fault") == "task":
                 self._report_blocker(migration, status.text)
-            self._fail(migration, status.text or "its machine does not say why")
+            self._fail(migration, status.text or "the agent reported no reason")
         elif status.phase == "sent":
             migration.deadline = min(migration.deadline, self._clock() + ARRIVAL_TIMEOUT)
         elif status.phase == "arrived" and status.node == migration.target:
@@ -351,7 +353,7 @@ class MigrationCoordinator:
         self.driver_offline = False
         for migration in list(self.in_progress.values()):
             if not migration.acknowledged:
-                self._fail(migration, "the driver ended before it could pass it on")
+                self._fail(migration, "the driver exited before forwarding the request")
 
     def _on_arrived(self, migration: ActiveMigration, data: dict[str, Any]) -> None:
         if self._scheduler.workers.get(migration.target_address) is None:
@@ -442,7 +444,7 @@ class MigrationCoordinator:
         process.avoid_until = {**migration.process.avoid_until, migration.target: until}
         if not migration.rejected:  # after a rejection, another target is tried immediately
             process.retry_at = until
-        text = f"{migration.ts.key} did not move from {migration.source} to {migration.target}: {migration.error}"
+        text = f"{migration.ts.key} failed to migrate from {migration.source} to {migration.target}: {migration.error}"
         data = {
             "key": str(migration.ts.key),
             "from": migration.source,
@@ -455,7 +457,7 @@ class MigrationCoordinator:
         """Notify the task's users once per distinct reason."""
         if migration.process.blocker != reason:
             migration.process.blocker = reason
-            notify_clients(self._scheduler, migration.ts, f"{migration.ts.key} cannot move to another node: {reason}")
+            notify_clients(self._scheduler, migration.ts, f"{migration.ts.key} cannot migrate: {reason}")
 
     def reconcile(self) -> None:
         """Check timeouts and start new migrations. Called every second and when nodes change."""
@@ -465,22 +467,22 @@ class MigrationCoordinator:
             target = workers.get(migration.target_address)
             if target is not None and target.node is not None and target.node.harvest is not HarvestState.AVAILABLE:
                 if migration.phase is not MigrationPhase.HANDOVER_ORPHANED:
-                    self._fail(migration, f"{migration.target} goes back to its owner")
+                    self._fail(migration, f"{migration.target} was reclaimed by its owner")
             elif (
                 migration.phase in (MigrationPhase.TRANSFER, MigrationPhase.TRANSFER_ORPHANED)
                 and now > migration.deadline
             ):
-                self._fail(migration, "it did not arrive in time")
+                self._fail(migration, "the transfer timed out")
             elif self._ack_timed_out(migration, now):
-                self._fail(migration, f"{migration.source} does not answer")
+                self._fail(migration, f"{migration.source} is not responding")
             elif (
                 migration.phase is MigrationPhase.HANDOVER
                 and not migration.resumed_at
                 and now > migration.arrived_at + ARRIVAL_TIMEOUT
             ):
-                self._fail(migration, f"{migration.target} had no thread free for it")
+                self._fail(migration, f"{migration.target} had no free thread")
             elif migration.phase is MigrationPhase.HANDOVER and now > migration.arrived_at + TRANSFER_TIMEOUT:
-                self._fail(migration, "its memory did not follow in time")
+                self._fail(migration, "the post-copy memory transfer timed out")
         for key, process in list(self.migratable.items()):
             info = workers.get(process.address)
             reason = (
@@ -558,20 +560,20 @@ class MigrationCoordinator:
         """
         ts, process = self._scheduler.tasks.get(key), self.migratable.get(key)
         if ts is not None and user and user not in self._users.find_all_users(ts):
-            raise ComputeMeshError(f"{key} is not {user}'s: an administrator can move it")
+            raise ComputeMeshError(f"{key} does not belong to {user}. Ask an administrator to migrate it.")
         if ts is None or ts.state != "processing":
-            raise ComputeMeshError(f"{key} does not run at the moment: `mesh task` says what became of it")
+            raise ComputeMeshError(f"{key} is not running. Run `mesh task` to see its state.")
         if process is None:
             raise ComputeMeshError(
                 f"{key} is not migratable. Submit it with `@mesh.task(migrate=True)` or `%%mesh --migrate`, "
                 "and check with `mesh doctor` that its node supports migration."
             )
         if key in self.in_progress:
-            raise ComputeMeshError(f"{key} is on its way to {self.in_progress[key].target} already")
+            raise ComputeMeshError(f"{key} is already migrating to {self.in_progress[key].target}.")
         source = self._registry.workers[process.address]
-        migration = self._start(key, self._targets.resolve_target(ts, process, source, node), "somebody asked for it")
+        migration = self._start(key, self._targets.resolve_target(ts, process, source, node), "requested by a user")
         if migration is None:
-            raise ComputeMeshError("Without a driver nobody carries tasks from node to node")
+            raise ComputeMeshError("Migration requires a running driver. Start it with `mesh up`.")
         migration.finished = asyncio.get_running_loop().create_future()
         await migration.finished
         if migration.error:
@@ -583,4 +585,4 @@ class MigrationCoordinator:
         """Abort the transfer of a task, so that a signal reaches it on the source node."""
         migration = self.in_progress.get(key)
         if migration is not None and migration.phase is MigrationPhase.TRANSFER:
-            self._fail(migration, "it was stopped")
+            self._fail(migration, "the task was stopped")

@@ -134,7 +134,7 @@ class Rebalancer:
             if all(self._find_target(key) is not None for key in to_migrate):
                 for key in to_migrate:
                     if (target := self._find_target(key)) is not None:
-                        yield key, target, f"a task waits for its room on {info.name}"
+                        yield key, target, f"a waiting task needs the capacity on {info.name}"
                 return
 
     def _use_faster_nodes(self, migratable: Mapping[Key, str]) -> Iterator[MigrationProposal]:
@@ -153,4 +153,4 @@ class Rebalancer:
             info, target = workers[migratable[key]], self._find_target(key)
             if target is not None and info.slowness >= MIN_SPEEDUP * target.slowness:
                 speedup = info.slowness / target.slowness
-                yield key, target, f"{target.name} is {speedup:.1f} times as fast and has nothing to do"
+                yield key, target, f"{target.name} is {speedup:.1f} times as fast and idle"

@@ -168,7 +168,7 @@ class SnapshotCoordinator:
         self._restores: dict[str, PendingRestore] = {}
         """By transfer ID."""
         self._record_resume = record_resume
-        adapter.add_handlers({"mesh_image": self.restore})
+        adapter.add_handlers({"mesh_restore_snapshot": self.restore})
 
     def on_process_started(self, ts: TaskState, name: str, info: WorkerInfo) -> None:
         """Track the task process `name`, which has just started, migrated or been restored."""
@@ -205,7 +205,7 @@ class SnapshotCoordinator:
         task_state.remove_annotation(task.ts, HAS_SNAPSHOT_ANNOTATION)
         for restore in self._restores.values():
             if restore.task is task:
-                self._fail(restore, "nobody wants it any more")
+                self._fail(restore, "the snapshot is no longer needed")
                 restore.deadline = 0.0
         for node in task.retained:
             self._send(PruneSnapshotsRequest(node=node, name=task.name, keep=()))
@@ -237,7 +237,7 @@ class SnapshotCoordinator:
                 del self._restores[transfer_id]
                 self._send(ResolveMigrationRequest(transfer_id=transfer_id, node=restore.target.name, resume=False))
             elif now > restore.deadline:
-                self._fail(restore, "it did not arrive in time")
+                self._fail(restore, "the transfer timed out")
 
     def _request_snapshot(self, task: TaskSnapshots, info: WorkerInfo, now: float) -> None:
         task.pending, task.pending_since = secrets.token_hex(8), now
@@ -325,7 +325,7 @@ class SnapshotCoordinator:
         """Schedule a retry. Only the first of consecutive failures is reported."""
         task.pending, task.due = "", task.pending_since + (task.interval or INITIAL_DELAY)
         if not task.error:
-            text = f"{task.key} cannot be saved at the moment, and goes on without a new image: {reason}"
+            text = f"Cannot take a snapshot of {task.key}, which keeps running: {reason}"
             self._report("snapshot-failed", text, task.node, {"key": str(task.key), "reason": reason})
             notify_clients(self._scheduler, task.ts, text)
         task.error = reason
@@ -356,7 +356,9 @@ class SnapshotCoordinator:
         task, info = self.by_key.get(key), self._registry.workers.get(worker)
         if task is None or info is None or authenticate_worker(self._scheduler, comm, worker) is None:
             return {}
-        reason = "" if info.node is not None and info.node.accepts_migrations else f"{info.name} takes no running tasks"
+        reason = (
+            "" if info.node is not None and info.node.accepts_migrations else f"{info.name} does not accept migrations"
+        )
         for holder in [] if reason else self._rank_holders(task, info):
             if task.ts.processing_on is not info.worker:
                 return {}
@@ -365,7 +367,7 @@ class SnapshotCoordinator:
                 return {"name": task.name, "runtime": self._on_arrived(status)}
             reason = status.text
         if self.by_key.get(key) is task:
-            text = f"{key} does not go on from an image of it: {reason or 'nobody who has one is there'}"
+            text = f"Cannot restore {key} from a snapshot: {reason or 'no node holding its snapshot is online'}"
             self._report("snapshot-restore-failed", text, info.name, {"key": str(key), "reason": reason})
         return {}
 
@@ -421,5 +423,5 @@ class SnapshotCoordinator:
         task.snapshots = [record for record in task.snapshots if record.saved_at <= snapshot.saved_at]
         task.started_at, task.due = now - snapshot.runtime, now + (task.interval or INITIAL_DELAY)
         self._prune(task)
-        text = f"{task.key} goes on from an image of its process on {node}; {time_lost:.1f} s of its work are lost"
+        text = f"{task.key} resumed from a process snapshot on {node}; {time_lost:.1f} s of work lost"
         self._report("checkpoint-restored", text, node, {"key": str(task.key), "lost_seconds": round(time_lost, 3)})

@@ -99,11 +99,11 @@ def get_eviction_reason(node: Node | None, drained: bool, limits: EligibilityLim
     if node is None:
         return ""
     if node.harvest is not HarvestState.AVAILABLE:
-        return f"{node.name} goes back to its owner"
+        return f"{node.name} was reclaimed by its owner"
     if node.draining or drained:
         return f"{node.name} is being drained"
     if node.health is Health.SUSPECTED:
-        return f"{node.name} has fallen silent"
+        return f"{node.name} is unresponsive"
     sample = node.sample
     if (
         sample is not None

@@ -146,7 +146,7 @@ def test_inspect_and_control_tasks(lab: JupyterLab, mesh: MeshHarness, tmp_path:
         tasks.get_by_role("button", name=future.key).wait_for(timeout=TIMEOUT)
         assert accessibility_violations(page) == []
         tasks.get_by_role("button", name=future.key).click(timeout=TIMEOUT)
-        panel.get_by_text("runs or waits on").wait_for(timeout=TIMEOUT)
+        panel.get_by_text("is assigned to").wait_for(timeout=TIMEOUT)
         click_and_confirm(panel, "^Pause wait_for_file on", "Pause this task?")
         panel.get_by_text("paused", exact=True).wait_for(timeout=TIMEOUT)
         page.keyboard.press("Escape")
@@ -428,7 +428,7 @@ def test_migration_and_node_failure_shown(lab: JupyterLab, mesh: MeshHarness):
         lost = main_view.get_by_role("region", name="Failures").get_by_role("listitem").filter(has_text="laptop: ")
         lost.get_by_text("on desk after").wait_for()
         tasks.get_by_role("button", name=re.compile("^wait_for_file")).click()
-        main_view.get_by_text("runs or waits on").wait_for()
+        main_view.get_by_text("is assigned to").wait_for()
         assert accessibility_violations(page) == [], "checked with data in every view"
         release_file.touch()
         future.result(60)

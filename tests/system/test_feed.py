@@ -124,7 +124,7 @@ async def test_topic_subscriptions(shared_cluster: MeshHarness, tmp_path):
     await read_until(lambda: {"savings", "failures", "node:desk", "no"} <= topics.keys())
     assert topics["node:desk"].data["history"]["load"]
     assert topics["savings"].data["by_site"]
-    assert "shows no 'no'" in topics["no"].error
+    assert "Unknown topic 'no'" in topics["no"].error
     connection.close()
 
 
@@ -159,7 +159,7 @@ async def test_task_details_and_controls(shared_cluster: MeshHarness, tmp_path):
         payload = await read_until("running", lambda data: any(row["cpu"] is not None for row in data["tasks"]))
         (row,) = payload.data["tasks"]
         assert (row["user"], row["duty_cycle"], row["memory"] > 10**6) == ("ada", 1.0, True)
-        with pytest.raises(RequestRejectedError, match="is not eve's"):
+        with pytest.raises(RequestRejectedError, match="does not belong to eve"):
             await post(eve, "pause", key=future.key)
         assert await post(ada, "pause", key=future.key) == {"key": future.key, "node": "desk"}
         await read_until("running", lambda data: data["tasks"] and data["tasks"][0]["duty_cycle"] == 0)

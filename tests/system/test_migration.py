@@ -146,7 +146,7 @@ def test_snapshot_restore_after_node_failure(lan: MeshHarness):
         notebook.wait()
     assert verify_output(output) == first
     lost, succeeded = lan.api.post("/v1/task", {"key": placement["key"]})["attempts"]
-    assert (lost["node"], lost["recovery"]) == (first, "went on from a process snapshot")
+    assert (lost["node"], lost["recovery"]) == (first, "resumed from a process snapshot")
     assert 0 < lost["time_lost"] < lost["seconds"] + 1
     assert succeeded["node"] != first
     wait_for(lambda: not [path for store in stores for path in store.glob("*")], "the snapshots to be deleted")

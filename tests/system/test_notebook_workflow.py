@@ -237,5 +237,5 @@ def test_loop_survives_node_failure(cluster: MeshHarness):
     assert [row["outcome"] for row in record["attempts"]][:1] == ["lost"]
     assert record["time_lost"] >= failures[0]["seconds"]
     assert "lost: its " in run_cli("task", failures[0]["key"], "--home", str(cluster.home)).stdout
-    assert "No task is known" in run_cli("task", "no-such", "--home", str(cluster.home)).stderr
+    assert "No task key starts with" in run_cli("task", "no-such", "--home", str(cluster.home)).stderr
     assert "at rack" in run_cli("failures", "--home", str(cluster.home)).stdout

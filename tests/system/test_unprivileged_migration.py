@@ -137,5 +137,5 @@ def test_snapshot_restore(cluster: UnprivilegedMesh) -> None:
         previous = len(output.read_text())
         wait_for(lambda: len(output.read_text()) > previous + 100, "output from the new node")
     lost, succeeded = get_attempts(cluster, key)
-    assert (lost["node"], lost["recovery"]) == (first, "went on from a process snapshot")
+    assert (lost["node"], lost["recovery"]) == (first, "resumed from a process snapshot")
     assert succeeded["node"] != first

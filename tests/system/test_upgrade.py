@@ -131,7 +131,7 @@ def test_install_upgrade_rollback_uninstall(cluster, tmp_path):
         files = download_wheel(cluster)
         (first,) = machine.environments()
         # An installation reproduces the wheel that it came from, so this node could act as a driver.
-        script = "from computemesh.driver.deploy.installer import own_wheel; print(own_wheel().digest[:8])"
+        script = "from computemesh.driver.deploy.installer import build_wheel; print(build_wheel().digest[:8])"
         assert machine.run(f"{first}/bin/python -c '{script}'").strip() == first.name.partition("-")[2]
         # Packages that were installed for tasks must survive the upgrade.
         unzip_into(

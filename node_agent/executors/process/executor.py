@@ -455,7 +455,7 @@ class ProcessExecutor(Executor):
     def _restore_snapshot(self, attempt: TaskAttempt, migratable: MigratableProcessClient) -> MigratableProcess | None:
         """Return the process restored from the task's snapshot, or None if the task must restart."""
         attempt.has_snapshot = False
-        request = self.worker.scheduler.mesh_image(worker=self.worker.address, key=attempt.key)
+        request = self.worker.scheduler.mesh_restore_snapshot(worker=self.worker.address, key=attempt.key)
         future = asyncio.run_coroutine_threadsafe(request, self._loop)
         # No timeout: transferring a large snapshot can take a long time.
         while attempt.stop_reason is StopReason.NONE and not wait([future], RESTORE_POLL_INTERVAL).done:

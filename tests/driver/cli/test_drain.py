@@ -40,4 +40,4 @@ def test_a_refusal_is_raised_where_it_is_waited_for():
 
 def test_progress_in_words():
     found = {"running": 1, "left": 12, "bytes": 2_500_000}
-    assert draining.format_progress(found) == "1 task to end or move, 12 results (2.5 MB) to copy"
+    assert draining.format_progress(found) == "1 task to finish or migrate, 12 results (2.5 MB) to copy"

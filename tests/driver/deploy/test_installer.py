@@ -44,7 +44,8 @@ def test_a_wheel_that_is_not_the_drivers_is_not_run(tmp_path):
     (tmp_path / WHEEL.name).write_bytes(b"what somebody in between likes better")
     done = run(tmp_path)
     assert done.returncode == 1
-    assert "not what the driver said it would be: nothing of it was run" in done.stderr
+    assert "Checksum mismatch for" in done.stderr
+    assert "Nothing was installed" in done.stderr
     assert not (tmp_path / "installation").exists()
 
 
@@ -63,7 +64,7 @@ def test_a_machine_without_the_meshs_python_is_told_which_it_needs(tmp_path):
     done = run(tmp_path, path=str(programs))
     assert done.returncode == 1
     wanted = local_versions().python
-    assert f"the mesh runs Python {wanted}, and this machine has none on its PATH, python3 is 3.9" in done.stderr
+    assert f"The mesh requires Python {wanted}, which is not on the PATH, python3 is 3.9" in done.stderr
     assert f"apt install python{wanted}" in done.stderr
 
 
@@ -83,7 +84,7 @@ def test_a_driver_that_cannot_build_itself_says_so_where_the_script_runs(tmp_pat
 
 @pytest.mark.parametrize("host", ["", "driver;reboot", "$(reboot)", "driver:8790\nreboot", "a b"])
 def test_no_word_of_a_request_is_run(tmp_path, host):
-    with pytest.raises(RequestRejectedError, match="names no host"):
+    with pytest.raises(RequestRejectedError, match="Invalid Host header"):
         asyncio.run(offer_in(tmp_path).script(host))
 
 

@@ -91,14 +91,14 @@ class Mesh:
 @pytest.mark.parametrize(
     ("answers", "empties", "failed", "says"),
     [
-        (["upgrade-ready", "upgrade-applied"], True, False, "1 of 1 node changed"),
-        (["upgrade-declined"], True, False, "0 of 1 node changed"),
-        (["upgrade-failed"], True, True, "0 of 1 node changed"),
-        (["node-dead"], True, False, "desk went away, and keeps its version"),
-        ([""], True, False, "desk went away, and keeps its version"),
-        (["upgrade-ready"], False, False, "desk keeps its version, it is not empty"),
-        (["upgrade-ready", "upgrade-failed"], True, True, "0 of 1 node changed"),
-        (["upgrade-ready", "node-dead"], True, True, "desk: it was to change its version, and has not come back"),
+        (["upgrade-ready", "upgrade-applied"], True, False, "1 of 1 node upgraded"),
+        (["upgrade-declined"], True, False, "0 of 1 node upgraded"),
+        (["upgrade-failed"], True, True, "0 of 1 node upgraded"),
+        (["node-dead"], True, False, "desk is not responding and was not upgraded"),
+        ([""], True, False, "desk is not responding and was not upgraded"),
+        (["upgrade-ready"], False, False, "desk could not be drained and was not upgraded"),
+        (["upgrade-ready", "upgrade-failed"], True, True, "0 of 1 node upgraded"),
+        (["upgrade-ready", "node-dead"], True, True, "desk: the agent did not reconnect after the upgrade"),
     ],
 )
 async def test_whatever_becomes_of_a_node_is_said_and_its_gate_is_open_again(answers, empties, failed, says):
@@ -122,6 +122,6 @@ async def test_one_upgrade_at_a_time_and_only_of_nodes_that_are_there():
     assert upgrades.start([], 1)["offline"] == ["desk"]
     mesh.desk.connected = True
     upgrades.start([], 1)
-    with pytest.raises(RequestRejectedError, match="under way"):
+    with pytest.raises(RequestRejectedError, match="already in progress"):
         upgrades.start([], 1)
     upgrades.stop()

@@ -65,9 +65,9 @@ async def test_tags_are_asked_of_tailscale():
 @pytest.mark.parametrize(
     ("written", "says"),
     [
-        ({"london": "10.1.0.0/40"}, "sites.london: '10.1.0.0/40' is no subnet"),
-        ({"london": [5.5]}, "nor a Tailscale tag"),
-        ({"London 2": "10.1.0.0/16"}, "name a site in lower case"),
+        ({"london": "10.1.0.0/40"}, "sites.london: '10.1.0.0/40' is not a subnet"),
+        ({"london": [5.5]}, "or a Tailscale tag"),
+        ({"London 2": "10.1.0.0/16"}, "Use a lowercase path"),
     ],
 )
 def test_a_rule_that_cannot_be_used_is_named(written, says):

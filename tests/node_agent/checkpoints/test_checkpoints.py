@@ -331,7 +331,7 @@ async def test_drain_reschedules_after_checkpoint(tmp_path: Path):
         assert await future != first
         assert (await drain)["running"] == 0
         assert next(item for name, item in STARTED if name != first) > 0, "the task must not restart"
-        attempt = cluster.plugin.diagnostics.records.task(future.key)["attempts"][0]
+        attempt = cluster.plugin.diagnostics.records.describe(future.key)["attempts"][0]
         assert (attempt["node"], attempt["outcome"], attempt["reason"]) == (first, "lost", f"{first} is being drained")
         gates[1].set()
 

@@ -91,7 +91,7 @@ async def test_an_error_that_retries_forgive_is_a_failure_with_the_time_that_it_
         assert (lost["outcome"], lost["recovery_node"], lost["recovery"], won["outcome"]) == (
             "lost",
             "desk",
-            "began again",
+            "restarted",
             "succeeded",
         )
         assert "ConnectionError" in lost["reason"]
@@ -122,7 +122,7 @@ async def test_what_a_task_raised_is_for_its_user_alone_also_when_its_future_is_
             await future
         m.plugin.recovery.failures.flush_events()
         again, ended = m.plugin.recovery.failures.newest(10)
-        assert (again["cause"], again["recovery"]) == ("it raised FileNotFoundError", "began again")
+        assert (again["cause"], again["recovery"]) == ("it raised FileNotFoundError", "restarted")
         assert (ended["cause"], ended["recovery"], ended["recovery_node"]) == (
             "it raised FileNotFoundError",
             "the task failed",
@@ -176,7 +176,7 @@ async def test_the_race_of_replicas_is_on_record_and_a_dead_one_has_lost_no_time
         assert (lost["recovery_node"], lost["time_lost"], lost["recovery"], found["time_lost"]) == (
             winner,
             0,
-            "ran there too",
+            "continued as a duplicate",
             0,
         )
         for gate in gates.values():
@@ -218,7 +218,7 @@ async def test_time_lost_is_what_has_to_be_run_again_less_what_a_checkpoint_kept
             ("lost", None),
             ("succeeded", saved),
         ]
-        assert (found["time_lost"], found["attempts"][0]["recovery"]) == (0.001, "went on from a checkpoint")
+        assert (found["time_lost"], found["attempts"][0]["recovery"]) == (0.001, "resumed from a checkpoint")
 
 
 async def test_a_unique_beginning_names_a_task_and_others_get_one_clear_answer():
@@ -231,9 +231,9 @@ async def test_a_unique_beginning_names_a_task_and_others_get_one_clear_answer()
         )
         assert await m.plugin.diagnostics.records.resolve_key("int-7") == "int-7"
         assert await m.plugin.diagnostics.records.resolve_key("part-a") == ("part-ab", 0, 1)
-        with pytest.raises(ComputeMeshError, match="12 tasks have keys that begin with 'int', such as int-0, int-1"):
+        with pytest.raises(ComputeMeshError, match="12 task keys start with 'int', such as int-0, int-1"):
             await m.plugin.diagnostics.records.resolve_key("int")
-        with pytest.raises(ComputeMeshError, match="No task is known whose key begins with 'sum'"):
+        with pytest.raises(ComputeMeshError, match="No task key starts with 'sum'"):
             await m.plugin.diagnostics.records.resolve_key("sum")
 
 

@@ -19,10 +19,10 @@ LAPTOP = node("laptop")
     ("about", "expected", "cause"),
     [
         (LAPTOP, False, "its worker died"),
-        (LAPTOP, True, "its machine left the mesh"),
-        (replace(LAPTOP, harvest=HarvestState.EVICTING), True, "its owner took the machine back"),
-        (replace(LAPTOP, harvest=HarvestState.SUSPENDED), False, "its owner took the machine back"),
-        (replace(LAPTOP, health=Health.DEAD), True, "its machine fell silent"),
+        (LAPTOP, True, "node left the mesh"),
+        (replace(LAPTOP, harvest=HarvestState.EVICTING), True, "node reclaimed by its owner"),
+        (replace(LAPTOP, harvest=HarvestState.SUSPENDED), False, "node reclaimed by its owner"),
+        (replace(LAPTOP, health=Health.DEAD), True, "node became unresponsive"),
     ],
 )
 def test_the_cause_is_told_in_words(about, expected, cause):

@@ -118,7 +118,7 @@ async def test_cells_of_two_people_that_run_the_same_function_are_jobs_of_their_
         page = m.plugin.diagnostics.details.describe_stage(f"{job['id']} fails")
         assert {(task["key"], task["state"]) for task in page["tasks"]} == {(f"fails-{n}", "failed") for n in (1, 2)}
         assert (await m.plugin.diagnostics.details.describe_task("fails-1", "ada"))["is_owner"]
-        with pytest.raises(ComputeMeshError, match="Nothing is known of this stage"):
+        with pytest.raises(ComputeMeshError, match="This stage has ended"):
             m.plugin.diagnostics.details.describe_stage("77 fails")
 
 
@@ -144,7 +144,7 @@ async def test_what_was_called_off_is_not_done_and_a_kept_job_is_its_users_when_
         assert (row["user"], page["is_owner"], page["running"]["node"]) == ("ada", True, "desk")
         with pytest.raises(ComputeMeshError, match="runs in a thread"):
             m.plugin.diagnostics.running.stop("held-kept", "ada", "kill")
-        with pytest.raises(ComputeMeshError, match="is not eve's"):
+        with pytest.raises(ComputeMeshError, match="does not belong to eve"):
             m.plugin.diagnostics.running.stop("held-kept", "eve", "kill")
 
 

@@ -32,12 +32,12 @@ from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
     [
         ([], ""),
         ([AttemptLog("desk", "one\n")], "one\n"),
-        ([AttemptLog("desk", "", LogStatus.LOST)], "[What it printed went with the worker of desk]\n"),
-        ([AttemptLog("desk", "one", LogStatus.LOST)], "one\n[What else it printed went with the worker of desk]\n"),
-        ([AttemptLog("desk", "", LogStatus.EVICTED)], "[What it printed on desk is not kept any more]\n"),
+        ([AttemptLog("desk", "", LogStatus.LOST)], "[The output was lost with the worker of desk]\n"),
+        ([AttemptLog("desk", "one", LogStatus.LOST)], "one\n[Any further output was lost with the worker of desk]\n"),
+        ([AttemptLog("desk", "", LogStatus.EVICTED)], "[The output is no longer stored on desk]\n"),
         (
             [AttemptLog("desk", "", LogStatus.UNREACHABLE)],
-            "[desk does not answer just now; what it printed is there]\n",
+            "[The output is unavailable: desk is not responding]\n",
         ),
         ([AttemptLog("desk", "one"), AttemptLog("rack", "two")], "[desk, 1 of 2]\none\n[rack, 2 of 2]\ntwo"),
         (
@@ -173,7 +173,7 @@ async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_th
 
         await desk.close()
         await async_wait_for(lambda: not m.scheduler.workers)
-        assert await log("print-1", "ada") == "short\n[What else it printed went with the worker of desk]\n"
+        assert await log("print-1", "ada") == "short\n[Any further output was lost with the worker of desk]\n"
         assert (await log("fails-2", "eve")).startswith("before it failed\n"), "though nobody had looked"
     out, err = capfd.readouterr()
     assert {"printed one", "ended two", "short", "async c"} <= set(out.splitlines())

@@ -186,8 +186,8 @@ def test_one_copy_runs_whoever_dies_and_none_is_left_standing(
         ({}, False, ""),
         ({}, True, "a is being drained"),
         ({"draining": True}, False, "a is being drained"),
-        ({"harvest": HarvestState.SUSPENDED}, False, "a goes back to its owner"),
-        ({"harvest": HarvestState.EVICTING}, False, "a goes back to its owner"),
+        ({"harvest": HarvestState.SUSPENDED}, False, "a was reclaimed by its owner"),
+        ({"harvest": HarvestState.EVICTING}, False, "a was reclaimed by its owner"),
         ({"sample": {"battery": 30.0, "charging": False}}, False, "a runs on battery at 30 %"),
         ({"sample": {"battery": 30.0, "charging": True}}, False, ""),
     ],
@@ -320,7 +320,7 @@ async def test_a_task_leaves_a_machine_whose_owner_is_back_and_counts_once():
         assert carriers.settled(wanted.transfer_id) == {"a": False}
         ((kind, text, data),) = [event for event in carriers.events if event[0].startswith("migration-")]
         assert kind == "migration-completed"
-        assert "a goes back to its owner" in text
+        assert "a was reclaimed by its owner" in text
         assert (data["from"], data["to"]) == ("a", "b")
         assert 0.25 <= data["seconds"] < time.monotonic() - start + 1
         rows = m.plugin.diagnostics.records.describe(future.key)["attempts"]
@@ -398,7 +398,7 @@ async def test_a_target_that_cannot_go_on_with_it_gives_it_back():
         asked = asyncio.create_task(m.plugin.lifecycle.migration.migrate(future.key))
         await async_wait_for(carriers.wanted)
         carriers.say("b", "arrived")
-        with pytest.raises(ComputeMeshError, match="goes on at a: b could not go on with it"):
+        with pytest.raises(ComputeMeshError, match="continues on a: b could not resume the task"):
             await asked
         assert carriers.settled("") == {"b": False, "a": True}
         assert m.scheduler.tasks[future.key].processing_on.name == "a"
@@ -429,7 +429,7 @@ async def test_who_cannot_take_it_is_followed_by_the_next_and_who_uses_it_hears_
         for gate in gates:
             gate.set()
         await future
-        assert heard == [f"{future.key} cannot move to another node: it has a socket"]
+        assert heard == [f"{future.key} cannot migrate: it has a socket"]
 
 
 async def test_a_lost_machine_at_either_end_costs_nothing_that_the_other_has():
@@ -502,7 +502,7 @@ async def test_what_was_sent_and_does_not_arrive_goes_on_where_it_was(monkeypatc
         asked = asyncio.create_task(m.plugin.lifecycle.migration.migrate(future.key, "b"))
         await async_wait_for(carriers.wanted)
         carriers.say("a", "sent")
-        with pytest.raises(ComputeMeshError, match="it did not arrive in time"):
+        with pytest.raises(ComputeMeshError, match="the transfer timed out"):
             await asked
         assert carriers.settled("") == {"b": False, "a": True}
         gate.set()
@@ -515,12 +515,12 @@ async def test_who_asks_is_told_why_a_task_cannot_move():
         future, carriers = await begun(m)
         moving = m.plugin.lifecycle.migration
         for key, to, user, why in [
-            ("none", "", "", "none does not run"),
-            (future.key, "a", "", "runs on a already"),
-            (future.key, "b", "", "b takes no running tasks"),
+            ("none", "", "", "none is not running"),
+            (future.key, "a", "", "is already running on a"),
+            (future.key, "b", "", "b does not accept migrations"),
             (future.key, "", "", "No other node can take"),
             (future.key, "c", "", "c has no worker"),
-            (future.key, "", "eve", "is not eve's"),
+            (future.key, "", "eve", "does not belong to eve"),
         ]:
             with pytest.raises(ComputeMeshError, match=why):
                 await moving.migrate(key, to, user)

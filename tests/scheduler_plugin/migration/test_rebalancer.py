@@ -89,7 +89,7 @@ async def test_a_small_task_makes_room_for_a_large_one_that_waits(monkeypatch: p
         assert await large == "large", "it runs while the other one does"
         assert m.ran([large]) == {"a": 1}
         (text,) = [text for kind, text, _ in carriers.events if kind == "migration-completed"]
-        assert "a task waits for its room on a" in text
+        assert "a waiting task needs the capacity on a" in text
         there.set()
         assert await future == "b"
         home.set()
@@ -105,7 +105,7 @@ async def test_a_long_task_goes_to_an_idle_machine_that_is_much_faster(monkeypat
         there.set()
         assert await future == "b"
         (text,) = [text for kind, text, _ in carriers.events if kind == "migration-completed"]
-        assert "b is 4.0 times as fast and has nothing to do" in text
+        assert "b is 4.0 times as fast and idle" in text
         home.set()
 
 

@@ -86,7 +86,7 @@ class Asking(Capsules):
 
 
 def answer_to(worker: Any, key: Any) -> dict[str, Any]:
-    question = worker.scheduler.mesh_image(worker=worker.address, key=key)
+    question = worker.scheduler.mesh_restore_snapshot(worker=worker.address, key=key)
     found: dict[str, Any] = asyncio.run_coroutine_threadsafe(question, worker.loop.asyncio_loop).result(DEFAULT_TIMEOUT)
     return found
 
@@ -133,9 +133,9 @@ async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
         m.plugin.lifecycle.migration.handle_status(said)
         await async_wait_for(lambda: [text for kind, text, _ in carriers.events if kind == "checkpoint-restored"])
         (text,) = (text for kind, text, _ in carriers.events if kind == "checkpoint-restored")
-        assert "goes on from an image of its process on b" in text
+        assert "resumed from a process snapshot on b" in text
         rows = m.plugin.diagnostics.records.describe(future.key)["attempts"]
-        assert rows[0]["recovery"] == "went on from a process snapshot"
+        assert rows[0]["recovery"] == "resumed from a process snapshot"
         assert rows[1]["checkpoint"] is not None
         assert carriers.settled(wanted.transfer_id) == {}, "heard twice, it ends nothing"
         gate.set()

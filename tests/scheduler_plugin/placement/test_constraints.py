@@ -272,7 +272,7 @@ async def test_unknown_node_meets_no_requirement():
         with dask.annotate(mesh={"ram": "1GB"}):
             future = cluster.client.submit(double, 4)
         await async_wait_for(lambda: cluster.state(future) == "no-worker")
-        assert "nothing is known of any node" in cluster.why(future)["message"]
+        assert "no node has reported its resources" in cluster.why(future)["message"]
         assert await cluster.client.submit(double, 5) == 10
 
 

@@ -226,7 +226,7 @@ def test_merge_keeps_strictest_options():
         ),
         ({"cpu": 64}, [node("a"), node("b", cores=32.0)], "needs 64 cores; the best node, b, has 32 of 64 cores"),
         ({"pool": "night"}, [node("a")], "the best node, a, is not in pool 'night'"),
-        ({"gpu": 1}, [], "needs 1 GPU; nothing is known of any node"),
+        ({"gpu": 1}, [], "needs 1 GPU; no node has reported its resources"),
     ],
 )
 def test_unschedulable_message(requested, nodes, message):

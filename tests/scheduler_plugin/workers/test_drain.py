@@ -117,7 +117,7 @@ async def test_thread_tasks_get_no_signals():
         release = latch("release")
         future = cluster.client.submit(held, 1, name="release")
         await async_wait_for(lambda: cluster.state(future) == "processing")
-        assert not await cluster.client.scheduler.mesh_capsule_signal(keys=[future.key], how="kill")
+        assert not await cluster.client.scheduler.mesh_signal_tasks(keys=[future.key], how="kill")
         release.set()
         await future
 
@@ -140,7 +140,7 @@ async def test_process_tasks_get_signals():
         assert ts.processing_on.name == "process"
         assert ts.annotations["executor"] == "process"
         assert ts.annotations["mesh"]["timeout"] == 60
-        assert list(await cluster.client.scheduler.mesh_capsule_signal(keys=[future.key], how="interrupt")) == [
+        assert list(await cluster.client.scheduler.mesh_signal_tasks(keys=[future.key], how="interrupt")) == [
             future.key
         ]
         await async_wait_for(lambda: signals)
@@ -159,7 +159,7 @@ async def test_process_task_falls_back_to_thread():
 async def test_unknown_signal_is_rejected():
     async with mesh("a", nodes=(node("a"),)) as cluster:
         with pytest.raises(ValueError, match="'stop'"):
-            await cluster.client.scheduler.mesh_capsule_signal(keys=[], how="stop")
+            await cluster.client.scheduler.mesh_signal_tasks(keys=[], how="stop")
 
 
 async def test_retries_option():
