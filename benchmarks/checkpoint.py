@@ -227,7 +227,7 @@ def run(quick: bool) -> list[Result]:
         (pauses, sizes, lost, periods), losses = cluster.with_client(lambda client: measure(mesh_cluster, client))
     size, recovery_interval = f"{sizes[0]:.0f} MB", QUICK_RECOVERY_INTERVAL if quick else RECOVERY_INTERVAL
     overheads = [100 * loss / seconds for loss, seconds in zip(lost, periods, strict=True)]
-    baselines = {
+    baselines: dict[str, object] = {
         {CHECKPOINT: "with mesh.resume", RESTART: "with a restart"}[mode]: ", ".join(
             f"{work:.1f} s lost, {delay:.1f} s" for work, delay in samples
         )
@@ -245,7 +245,8 @@ def run(quick: bool) -> list[Result]:
                {"seconds per snapshot": round(median(lost), 2), "interval": f"{median(periods):.0f} s",
                 f"% at a requested interval of {MIN_INTERVAL:.0f} s": round(100 * median(lost) / MIN_INTERVAL, 1)}),
         Result("work lost to a node failure", median(work_lost), "s", min_max(work_lost),
-               float(recovery_interval.split()[0]) + 2, Direction.AT_MOST, f"a snapshot every {recovery_interval}", baselines),
+               float(recovery_interval.split()[0]) + 2, Direction.AT_MOST,
+               f"a snapshot every {recovery_interval}", baselines),
         Result("time from node failure to snapshot restore", median(delays), "s", min_max(delays),
                15.0, Direction.AT_MOST, "the failure detection timeout of 10 s, which is included"),
     ]  # fmt: skip

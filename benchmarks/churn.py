@@ -164,7 +164,8 @@ def run(quick: bool) -> list[Result]:
             direction=Direction.AT_LEAST,
             compared_with=f"stock Dask, same trace in the same run: {baseline}",
             detail={
-                "tasks": f"{tasks} of {TASK_DURATION:g} s on {len(nodes)} machines, median availability {MEDIAN_AVAILABLE:g} s"
+                "tasks": f"{tasks} of {TASK_DURATION:g} s on {len(nodes)} nodes",
+                "median availability": f"{MEDIAN_AVAILABLE:g} s",
             },
         )
         for name, function, goal in (("without", run_steps, 0.85), ("with", run_resumable_steps, 0.95))

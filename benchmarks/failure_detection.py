@@ -228,7 +228,7 @@ def run(quick: bool) -> list[Result]:
     baseline = f"stock Dask, same tasks and machines in the same run: {summary}"
 
     def make_result(name: str, delays: list[float], goal: float, compared_with: str) -> Result:
-        by_fault = {
+        by_fault: dict[str, object] = {
             f"{fault.name}": ", ".join(
                 f"{delay:.1f}" for failure, delay in zip(faults, delays, strict=False) if failure is fault
             )

@@ -49,7 +49,7 @@ async def measure_makespan(mesh: bool, tasks: list[tuple[str, float]], mean: flo
         task_counts = dict.fromkeys(SPEEDS, 0)
         for future in futures:
             for ws in scheduler.tasks[future.key].who_has or ():
-                task_counts[ws.name] += 1
+                task_counts[str(ws.name)] += 1
         return elapsed, task_counts
 
 
@@ -66,7 +66,8 @@ def run(quick: bool) -> Result:
             ratios.append(elapsed / ideal)
             label = "mesh" if mesh else "stock Dask"
             detail[f"{label}, round {number}"] = (
-                f"{elapsed:.2f} s of {ideal:.2f} s ideal: {elapsed / ideal:.3f}; tasks by node {list(task_counts.values())}"
+                f"{elapsed:.2f} s of {ideal:.2f} s ideal: {elapsed / ideal:.3f}; "
+                f"tasks by node {list(task_counts.values())}"
             )
     return Result(
         name="makespan",

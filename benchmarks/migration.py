@@ -274,7 +274,7 @@ def measure_restart(cluster: Cluster, function: Callable[[str, int], int], clien
         return [float(timestamp) for timestamp, _, _, step in read_log(log) if step == half]
 
     first = float(wait_for(halfway_times)[0])
-    node = get_task_node(driver, task.key)
+    node = get_task_node(driver, str(task.key))
     cluster.reclaim_node(node)
     after = str(int(half) + 1)
     task.result(timeout=120)

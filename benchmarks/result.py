@@ -6,7 +6,6 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
-from typing import Any
 
 
 class Direction(StrEnum):
@@ -37,7 +36,7 @@ class Result:
         """Whether the goal is reached."""
         return self.value >= self.goal if self.direction is Direction.AT_LEAST else self.value <= self.goal
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> dict[str, object]:
         return {**asdict(self), "met": self.met}
 
     def as_text(self) -> str:

@@ -12,8 +12,8 @@ import pytest
 
 from computemesh.exceptions import RequestRejectedError
 from computemesh.net.api_client import renew
-from computemesh.security.certificates import create_csr, generate_key, key_pem
-from computemesh.security.credentials import HOME_VARIABLE, Identity, Role, save_identity
+from computemesh.security.certificates import Role, create_csr, generate_key, key_pem
+from computemesh.security.credentials import HOME_VARIABLE, Identity, save_identity
 from computemesh.testing import MeshHarness, run_cli
 
 pytestmark = pytest.mark.e2e

@@ -16,7 +16,7 @@ from distributed.system import MEMORY_LIMIT
 import computemesh as mesh
 from computemesh.exceptions import ConfigurationError
 from computemesh.testing import ProcessExitedError, command_line, is_alive, wait_for
-from tests.system.conftest import REPOSITORY
+from tests.directories import REPOSITORY
 
 
 def descendants() -> set[psutil.Process]:

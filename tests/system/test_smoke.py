@@ -24,7 +24,8 @@ from computemesh.exceptions import AuthenticationError
 from computemesh.net.api_client import DriverClient
 from computemesh.security.credentials import HOME_VARIABLE, find_identity
 from computemesh.testing import MeshHarness, run_cli, wait_for
-from tests.system.conftest import REPOSITORY, new_cluster
+from tests.directories import REPOSITORY
+from tests.system.conftest import new_cluster
 
 NODES = ("desk", "rack")
 

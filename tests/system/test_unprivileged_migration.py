@@ -71,7 +71,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UnprivilegedMe
                 token = cluster.token()
                 cluster.start_cli(
                     name, "join", cluster.address, "--token", token["token"], "--ca", token["ca"], "--name", name,
-                    "--dedicated", "--threads", "1", "--memory", "1GB", "--plain-logs", "--home", f"/home/{USER}/{name}",
+                    "--dedicated", "--threads", "1", "--memory", "1GB", "--plain-logs",
+                    "--home", f"/home/{USER}/{name}",
                     HOME=f"/home/{USER}", DASK_COMPUTEMESH__AGENT__TASK_LIMITS__WRITE=repr([str(SHARED)]),
                 )  # fmt: skip
             wait_for(
