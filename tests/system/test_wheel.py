@@ -19,6 +19,7 @@ pytestmark = pytest.mark.packaging
 IMPORT_MODULES = """
 import importlib, importlib.metadata, sys
 import computemesh
+import papermill  # It loads its engines on import, so it must be imported before them.
 
 for name in sys.argv[1:]:
     assert importlib.import_module(name).__file__.startswith(sys.prefix), name
