@@ -63,10 +63,10 @@ class FailedAttempt:
 def describe_worker_loss(node: Node | None, expected: bool) -> str:
     """Return the reason that a worker was removed. `expected` is True for a graceful shutdown."""
     if node is not None and node.harvest is not HarvestState.AVAILABLE:
-        return "node reclaimed by its owner"
+        return "its node was reclaimed by the owner"
     if node is not None and node.health is not Health.ALIVE:
-        return "node became unresponsive"
-    return "node left the mesh" if expected else "its worker died"
+        return "its node became unresponsive"
+    return "its node left the mesh" if expected else "its worker died"
 
 
 def estimate_runtimes(

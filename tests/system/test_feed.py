@@ -115,7 +115,7 @@ async def test_topic_subscriptions(shared_cluster: MeshHarness, tmp_path):
         assert stages["len"]["dependencies"] == ["forever"]
         assert stages["forever"]["tasks"]["running"] == stages["len"]["tasks"]["waiting"] == 1
         post = DriverClient(identity).post
-        with pytest.raises(RequestRejectedError, match="is not viewer's"):
+        with pytest.raises(RequestRejectedError, match="does not belong to viewer"):
             await asyncio.to_thread(post, "/v1/stop", {"key": future.key})
         response = await asyncio.to_thread(shared_cluster.api.post, "/v1/stop", {"key": future.key})
         assert response == {"key": future.key, "node": row["node"]}

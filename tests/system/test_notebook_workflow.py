@@ -238,4 +238,4 @@ def test_loop_survives_node_failure(cluster: MeshHarness):
     assert record["time_lost"] >= failures[0]["seconds"]
     assert "lost: its " in run_cli("task", failures[0]["key"], "--home", str(cluster.home)).stdout
     assert "No task key starts with" in run_cli("task", "no-such", "--home", str(cluster.home)).stderr
-    assert "at rack" in run_cli("failures", "--home", str(cluster.home)).stdout
+    assert "on rack" in run_cli("failures", "--home", str(cluster.home)).stdout

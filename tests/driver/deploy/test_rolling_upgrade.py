@@ -1,4 +1,4 @@
-"""How an upgrade rolls over the nodes."""
+"""Concurrency and failure handling of rolling upgrades."""
 
 from __future__ import annotations
 
@@ -19,39 +19,39 @@ from computemesh.protocol.base import Message
 NAMES = ["a", "b", "c", "d", "e"]
 
 
-@pytest.mark.parametrize("at_once", [1, 2, 9])
-async def test_so_many_at_once_and_the_next_when_one_serves_again(at_once):
-    going: set[str] = set()
-    most = 0
+@pytest.mark.parametrize("max_unavailable", [1, 2, 9])
+async def test_max_unavailable(max_unavailable):
+    running: set[str] = set()
+    peak = 0
 
     async def upgrade(name: str) -> UpgradeOutcome:
-        nonlocal most
-        going.add(name)
-        most = max(most, len(going))
+        nonlocal peak
+        running.add(name)
+        peak = max(peak, len(running))
         await asyncio.sleep(0)
-        going.remove(name)
+        running.remove(name)
         return UpgradeOutcome.DONE
 
-    assert await run_rolling(NAMES, at_once, upgrade) == dict.fromkeys(NAMES, UpgradeOutcome.DONE)
-    assert most == min(at_once, len(NAMES))
+    assert await run_rolling(NAMES, max_unavailable, upgrade) == dict.fromkeys(NAMES, UpgradeOutcome.DONE)
+    assert peak == min(max_unavailable, len(NAMES))
 
 
 @pytest.mark.parametrize(
-    ("second", "begun"),
+    ("second", "started"),
     [(UpgradeOutcome.DECLINED, NAMES), (UpgradeOutcome.FAILED, ["a", "b"]), (UpgradeOutcome.DONE, NAMES)],
 )
-async def test_a_version_that_fails_on_one_node_is_not_tried_on_the_next(second, begun):
+async def test_failure_stops_upgrade(second, started):
     async def upgrade(name: str) -> UpgradeOutcome:
         return second if name == "b" else UpgradeOutcome.DONE
 
-    assert list(await run_rolling(NAMES, 1, upgrade)) == begun
+    assert list(await run_rolling(NAMES, 1, upgrade)) == started
 
 
-class Mesh:
-    """Stands in for a driver with one node, `desk`, whose agent answers each order with the next of `answers`."""
+class FakeDriver:
+    """A driver with one node, whose agent responds to each command with the next of `replies`."""
 
-    def __init__(self, answers: list[str], empties: bool = True) -> None:
-        self._answers, self._empties = answers, empties
+    def __init__(self, replies: list[str], drains: bool = True) -> None:
+        self._replies, self._drains = replies, drains
         self._listeners: list[Callable[[JournalRecord], None]] = []
         self.events: list[JournalRecord] = []
         self.desk = NodeRuntime(SampleHistory(0), connected=True, worker="tls://a", registered_worker="tls://a")
@@ -68,28 +68,28 @@ class Mesh:
 
     def record(self, kind: str, text: str, node: str = "", **data: object) -> JournalRecord:
         self.events.append(JournalRecord(len(self.events), 0.0, kind, text, node, data))
-        for hear in tuple(self._listeners):
-            hear(self.events[-1])
+        for listener in tuple(self._listeners):
+            listener(self.events[-1])
         return self.events[-1]
 
-    def subscribe(self, hear: Callable[[JournalRecord], None]) -> Callable[[], None]:
-        self._listeners.append(hear)
-        return lambda: self._listeners.remove(hear)
+    def subscribe(self, listener: Callable[[JournalRecord], None]) -> Callable[[], None]:
+        self._listeners.append(listener)
+        return lambda: self._listeners.remove(listener)
 
-    def send(self, name: str, order: Message) -> bool:
-        answer = self._answers.pop(0)
-        if answer:
-            self.record(answer, "as its agent says", name)
-        return bool(answer)
+    def send(self, name: str, command: Message) -> bool:
+        reply = self._replies.pop(0)
+        if reply:
+            self.record(reply, "agent reply", name)
+        return bool(reply)
 
     async def evacuate(self, name: str, timeout: float) -> None:
-        assert self.desk.rejection_reason, "its gate is closed before it is emptied"
-        if not self._empties:
+        assert self.desk.rejection_reason, "the node must be unschedulable before the drain"
+        if not self._drains:
             raise RequestRejectedError("the scheduler did not answer", 504)
 
 
 @pytest.mark.parametrize(
-    ("answers", "empties", "failed", "says"),
+    ("replies", "drains", "failed", "message"),
     [
         (["upgrade-ready", "upgrade-applied"], True, False, "1 of 1 node upgraded"),
         (["upgrade-declined"], True, False, "0 of 1 node upgraded"),
@@ -101,26 +101,26 @@ class Mesh:
         (["upgrade-ready", "node-dead"], True, True, "desk: the agent did not reconnect after the upgrade"),
     ],
 )
-async def test_whatever_becomes_of_a_node_is_said_and_its_gate_is_open_again(answers, empties, failed, says):
-    mesh = Mesh(answers, empties)
-    ended = asyncio.Event()
-    mesh.subscribe(lambda record: ended.set() if record.kind == "upgrade-finished" else None)
-    began = UpgradeService(*[mesh] * 5).start([], 1)
-    assert began["upgrading"] == ["desk"]
-    await ended.wait()
-    assert says in " ".join(event.text for event in mesh.events)
-    assert mesh.events[-1].data == {"failed": failed}
-    assert not mesh.desk.rejection_reason
+async def test_outcome_reported_and_node_released(replies, drains, failed, message):
+    driver = FakeDriver(replies, drains)
+    finished = asyncio.Event()
+    driver.subscribe(lambda record: finished.set() if record.kind == "upgrade-finished" else None)
+    plan = UpgradeService(*[driver] * 5).start([], 1)
+    assert plan["upgrading"] == ["desk"]
+    await finished.wait()
+    assert message in " ".join(event.text for event in driver.events)
+    assert driver.events[-1].data == {"failed": failed}
+    assert not driver.desk.rejection_reason
 
 
-async def test_one_upgrade_at_a_time_and_only_of_nodes_that_are_there():
-    mesh = Mesh(["upgrade-declined"])
-    upgrades = UpgradeService(*[mesh] * 5)
+async def test_start_validation():
+    driver = FakeDriver(["upgrade-declined"])
+    upgrades = UpgradeService(*[driver] * 5)
     with pytest.raises(RequestRejectedError, match="No node is named 'dsek'"):
         upgrades.start(["dsek"], 1)
-    mesh.desk.connected = False
+    driver.desk.connected = False
     assert upgrades.start([], 1)["offline"] == ["desk"]
-    mesh.desk.connected = True
+    driver.desk.connected = True
     upgrades.start([], 1)
     with pytest.raises(RequestRejectedError, match="already in progress"):
         upgrades.start([], 1)

@@ -1,4 +1,4 @@
-"""Pools by rule: which machines belong to a named class, and when."""
+"""Rule-based pool membership."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SATURDAY = dt.datetime.fromisoformat("2026-12-05 12:00").astimezone()
 
 
 @pytest.mark.parametrize(
-    ("facts", "now", "pools"),
+    ("info", "now", "pools"),
     [
         (NodeInfo("n"), NOON, {"by-day"}),
         (NodeInfo("n"), NIGHT, {"night"}),
@@ -40,12 +40,12 @@ SATURDAY = dt.datetime.fromisoformat("2026-12-05 12:00").astimezone()
         (NodeInfo("n", core_speed=3.0), NIGHT, {"fast", "night"}),
     ],
 )
-def test_a_node_is_in_the_pools_whose_rules_it_meets(facts, now, pools):
-    assert match_pools(RULES, facts, now) == pools
+def test_match_pools(info, now, pools):
+    assert match_pools(RULES, info, now) == pools
 
 
 @pytest.mark.parametrize(
-    ("rule", "says"),
+    ("rule", "message"),
     [
         ("vram >= 8 gigabytes", "pools.p: 'vram >= 8 gigabytes' is not a valid expression"),
         ("memory > 4", "unknown variable 'memory' (choose from name, site"),
@@ -56,17 +56,17 @@ def test_a_node_is_in_the_pools_whose_rules_it_meets(facts, now, pools):
         ("().__class__", "is not allowed"),
     ],
 )
-def test_a_rule_that_cannot_be_used_is_named(rule, says):
-    with pytest.raises(ConfigurationError, match=says.replace("(", r"\(")):
+def test_invalid_rule(rule, message):
+    with pytest.raises(ConfigurationError, match=message.replace("(", r"\(")):
         parse_pool_rules({"p": rule})
 
 
-def test_a_pools_row_counts_what_lends_now():
-    def node(name: str, harvest: HarvestState = HarvestState.AVAILABLE, **about: object) -> Node:
-        facts = NodeInfo(name, cores=4, ram=10**9, pools=("office",))
-        return Node(facts, harvest=harvest, worker="tls://1", **about)  # type: ignore[arg-type]
+def test_summary_counts_available_nodes():
+    def make_node(name: str, harvest: HarvestState = HarvestState.AVAILABLE, **fields: object) -> Node:
+        info = NodeInfo(name, cores=4, ram=10**9, pools=("office",))
+        return Node(info, harvest=harvest, worker="tls://1", **fields)  # type: ignore[arg-type]
 
-    nodes = [node("a"), node("b", HarvestState.IN_USE), node("c", health=Health.DEAD)]
+    nodes = [make_node("a"), make_node("b", HarvestState.IN_USE), make_node("c", health=Health.DEAD)]
     rows = {row["pool"]: row for row in summarize_pools(RULES, nodes)}
     assert rows["office"] == {
         "pool": "office", "rule": "", "nodes": 3, "available": 1, "cores": 4, "ram": 10**9, "gpus": 0

@@ -1,4 +1,4 @@
-"""A node whose worker could not be reached gets tasks as soon as it can be."""
+"""Retries of the worker reachability probe."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from computemesh.driver.nodes.reachability import probe_until_reachable
 
 
 @pytest.mark.parametrize(
-    ("wanted", "heard"),
+    ("registered", "expected"),
     [(True, ["no answer", "no route", ""]), (False, ["no answer"])],
-    ids=["cable back", "worker gone"],
+    ids=["network restored", "worker gone"],
 )
-async def test_it_is_asked_until_it_answers_or_is_gone(wanted: bool, heard: list[str]) -> None:
-    faults, told = iter(["no answer", "no route", "", "never asked"]), []
+async def test_probe_until_reachable(registered: bool, expected: list[str]) -> None:
+    errors, results = iter(["no answer", "no route", "", "unused"]), []
 
-    async def ask() -> str:
-        return next(faults)
+    async def probe() -> str:
+        return next(errors)
 
-    def hear(fault: str) -> bool:
-        told.append(fault)
-        return wanted
+    def on_result(error: str) -> bool:
+        results.append(error)
+        return registered
 
-    await probe_until_reachable(ask, hear, interval=0)
-    assert told == heard
+    await probe_until_reachable(probe, on_result, interval=0)
+    assert results == expected

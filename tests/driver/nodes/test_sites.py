@@ -1,4 +1,4 @@
-"""Where a machine stands, from the address that it comes from or its Tailscale tags."""
+"""Site assignment by subnet and Tailscale tag."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ RULES = parse_site_rules(
         ("", (), ""),
     ],
 )
-def test_a_tag_counts_over_a_subnet_and_the_narrowest_subnet_over_others(address, tags, site):
+def test_rule_precedence(address, tags, site):
     assert match_site(RULES, address, tags) == site
 
 
-def test_an_owners_word_wins():
+def test_explicit_site_overrides_rules():
     sites = SiteResolver(RULES)
     assert sites.assign_site(NodeInfo("n", site="attic"), "10.1.2.7").site == "attic"
     assert sites.assign_site(NodeInfo("n"), "10.1.2.7").site == "london/floor2"
     assert sites.assign_site(NodeInfo("n"), "192.168.1.5").site == ""
 
 
-def test_owners_are_told_where_the_sites_are():
+def test_subnets():
     assert SiteResolver(RULES).subnets() == {
         "london": ["10.1.0.0/16"],
         "london/floor2": ["10.1.2.0/24", "fd00:1:2::/64"],
@@ -52,24 +52,24 @@ def test_owners_are_told_where_the_sites_are():
     }
 
 
-async def test_tags_are_asked_of_tailscale():
+async def test_poll_tags():
     peers = {"a": {"TailscaleIPs": ["100.64.0.9", "fd7a::9"], "Tags": ["tag:site-berlin"]}, "b": {"Tags": None}}
     sites = SiteResolver(RULES, lambda: {"Self": {"TailscaleIPs": ["100.64.0.1"]}, "Peer": peers})
     assert sites.assign_site(NodeInfo("n"), "100.64.0.9").site == "home"
-    asking = asyncio.create_task(sites.poll_tags())
+    poller = asyncio.create_task(sites.poll_tags())
     await async_wait_for(lambda: sites.assign_site(NodeInfo("n"), "100.64.0.9").site != "home", "the tagged site")
     assert sites.assign_site(NodeInfo("n"), "fd7a::9").site == "berlin"
-    asking.cancel()
+    poller.cancel()
 
 
 @pytest.mark.parametrize(
-    ("written", "says"),
+    ("section", "message"),
     [
         ({"london": "10.1.0.0/40"}, "sites.london: '10.1.0.0/40' is not a subnet"),
         ({"london": [5.5]}, "or a Tailscale tag"),
         ({"London 2": "10.1.0.0/16"}, "Use a lowercase path"),
     ],
 )
-def test_a_rule_that_cannot_be_used_is_named(written, says):
-    with pytest.raises(ConfigurationError, match=says):
-        parse_site_rules(written)
+def test_invalid_rule(section, message):
+    with pytest.raises(ConfigurationError, match=message):
+        parse_site_rules(section)

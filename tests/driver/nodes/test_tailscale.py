@@ -1,5 +1,4 @@
-"""A driver in Tailscale's network. There is no Tailscale here: a command of its name prints a status of the
-documented shape (ipnstate.Status)."""
+"""``mesh up --tailscale``, with a fake command that prints the documented ``ipnstate.Status`` format."""
 
 from __future__ import annotations
 
@@ -12,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from computemesh.cli import mesh
-from computemesh.driver import app as serving
+from computemesh.driver import app
 from computemesh.driver.app import ListenConfig, create_driver, load_listen_config
 
 STATUS: dict[str, Any] = {
@@ -43,52 +42,52 @@ STATUS: dict[str, Any] = {
 
 
 @pytest.fixture
-def says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Let `tailscale status --json` print what the test says."""
+def set_status(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Return a function that sets the output of ``tailscale status --json``."""
     command = tmp_path / "bin" / "tailscale"
     command.parent.mkdir()
     monkeypatch.setenv("PATH", str(command.parent), prepend=":")
 
-    def say(**changes: Any) -> None:
+    def write_status(**changes: Any) -> None:
         (tmp_path / "status.json").write_text(json.dumps({**STATUS, **changes}))
         command.write_text(f'#!/bin/sh\n[ "$*" = "status --json" ] && cat {tmp_path}/status.json\n')
         command.chmod(0o755)
 
-    return say
+    return write_status
 
 
-def started(monkeypatch: pytest.MonkeyPatch, home: Path, *options: str) -> tuple[ListenConfig | None, str]:
-    """Return where `mesh up` would serve, and what it printed."""
-    places: list[ListenConfig] = []
-    monkeypatch.setattr(serving, "run", lambda place, ready: places.append(place))
-    ran = CliRunner().invoke(mesh, ["up", "--home", str(home), *options])
-    return (places[0] if places else None), ran.output
+def run_up(monkeypatch: pytest.MonkeyPatch, home: Path, *options: str) -> tuple[ListenConfig | None, str]:
+    """Return the listen configuration and output of ``mesh up``, without starting a driver."""
+    configs: list[ListenConfig] = []
+    monkeypatch.setattr(app, "run", lambda listen, ready: configs.append(listen))
+    result = CliRunner().invoke(mesh, ["up", "--home", str(home), *options])
+    return (configs[0] if configs else None), result.output
 
 
-def test_a_driver_listens_in_tailscales_network_and_is_told_by_its_name_there(says, monkeypatch, tmp_path):
-    says()
-    place, _ = started(monkeypatch, tmp_path / "home", "--tailscale")
-    assert place is not None
-    assert place.host == "100.64.0.5"
-    driver = create_driver(place, datetime.datetime.now(datetime.UTC))
-    made = driver.auth.create_token(serving.Role.NODE, 60, 1, "", (), ())
-    assert made["address"] == "desk.tail1234.ts.net:8790"
-    serving.save_listen_config(place)
-    assert load_listen_config(tmp_path / "home") == place, "the next start is the same without the option"
-    other, _ = started(monkeypatch, tmp_path / "home", "--host", "10.0.0.5")
+def test_listens_on_tailscale_address(set_status, monkeypatch, tmp_path):
+    set_status()
+    listen, _ = run_up(monkeypatch, tmp_path / "home", "--tailscale")
+    assert listen is not None
+    assert listen.host == "100.64.0.5"
+    driver = create_driver(listen, datetime.datetime.now(datetime.UTC))
+    token = driver.auth.create_token(app.Role.NODE, 60, 1, "", (), ())
+    assert token["address"] == "desk.tail1234.ts.net:8790"
+    app.save_listen_config(listen)
+    assert load_listen_config(tmp_path / "home") == listen, "the setting persists"
+    other, _ = run_up(monkeypatch, tmp_path / "home", "--host", "10.0.0.5")
     assert other is not None
     assert (other.host, other.name) == ("10.0.0.5", "")
 
 
-def test_without_names_the_address_is_told(says, monkeypatch, tmp_path):
-    says(CurrentTailnet=None)
-    place, _ = started(monkeypatch, tmp_path / "home", "--tailscale")
-    assert place is not None
-    assert place.name == "100.64.0.5"
+def test_address_used_without_magic_dns(set_status, monkeypatch, tmp_path):
+    set_status(CurrentTailnet=None)
+    listen, _ = run_up(monkeypatch, tmp_path / "home", "--tailscale")
+    assert listen is not None
+    assert listen.name == "100.64.0.5"
 
 
-def test_a_machine_that_is_not_connected_to_tailscale_says_so(says, monkeypatch, tmp_path):
-    says(BackendState="NeedsLogin")
-    place, printed = started(monkeypatch, tmp_path / "home", "--tailscale")
-    assert place is None
-    assert "NeedsLogin. Run `tailscale up`" in printed
+def test_tailscale_not_connected(set_status, monkeypatch, tmp_path):
+    set_status(BackendState="NeedsLogin")
+    listen, output = run_up(monkeypatch, tmp_path / "home", "--tailscale")
+    assert listen is None
+    assert "NeedsLogin. Run `tailscale up`" in output

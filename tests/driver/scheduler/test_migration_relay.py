@@ -1,4 +1,4 @@
-"""Words about moving tasks reach whom they are for, also an agent that was away."""
+"""Delivery of migration messages between the scheduler and agents."""
 
 from __future__ import annotations
 
@@ -7,49 +7,51 @@ from computemesh.protocol.agent import MigrationResolved, MigrationStatus, Prepa
 from computemesh.protocol.base import Message
 from computemesh.protocol.scheduler import MigrationRequest, MigrationStatusRelay, ResolveMigrationRequest
 
-WANTED = MigrationRequest(transfer_id="t", name="m-1", source="a", target="b")
+REQUEST = MigrationRequest(transfer_id="t", name="m-1", source="a", target="b")
 
 
-class Wires:
-    """Agents that are connected, and the scheduler."""
+class FakePeers:
+    """Records the messages that a relay sends."""
 
     def __init__(self, *connected: str) -> None:
         self.connected = set(connected)
-        self.told: list[tuple[str, Message]] = []
-        self.answered: list[MigrationStatusRelay] = []
-        self.moves = MigrationRelay(lambda name: f"{name}:1", self.tell, self.answered.append)
+        self.to_agents: list[tuple[str, Message]] = []
+        self.to_scheduler: list[MigrationStatusRelay] = []
+        self.relay = MigrationRelay(lambda name: f"{name}:1", self.send, self.to_scheduler.append)
 
-    def tell(self, node: str, message: Message) -> bool:
+    def send(self, node: str, message: Message) -> bool:
         if node in self.connected:
-            self.told.append((node, message))
+            self.to_agents.append((node, message))
         return node in self.connected
 
 
-def test_who_takes_a_capsule_hears_of_it_before_it_leaves() -> None:
-    wires = Wires("a", "b")
-    wires.moves.handle_scheduler_message(WANTED)
-    assert wires.told == [
+def test_target_is_notified_first() -> None:
+    peers = FakePeers("a", "b")
+    peers.relay.handle_scheduler_message(REQUEST)
+    assert peers.to_agents == [
         ("b", PrepareMigration(transfer_id="t", name="m-1", source="a")),
         ("a", StartMigration(transfer_id="t", name="m-1", destination="b:1")),
     ]
-    wires.moves.handle_agent_status("b", MigrationStatus(transfer_id="t", phase="arrived", data={"downtime": 0.5}))
-    assert wires.answered == [MigrationStatusRelay(transfer_id="t", node="b", phase="arrived", data={"downtime": 0.5})]
+    peers.relay.handle_agent_status("b", MigrationStatus(transfer_id="t", phase="arrived", data={"downtime": 0.5}))
+    assert peers.to_scheduler == [
+        MigrationStatusRelay(transfer_id="t", node="b", phase="arrived", data={"downtime": 0.5})
+    ]
 
 
-def test_a_move_from_or_to_a_node_that_is_away_fails_at_once() -> None:
-    for there, missing in (("a", "b"), ("b", "a")):
-        wires = Wires(there)
-        wires.moves.handle_scheduler_message(WANTED)
-        (answer,) = wires.answered
-        assert (answer.phase, answer.node) == ("failed", missing)
-        assert missing in answer.text
+def test_disconnected_node_fails_migration() -> None:
+    for connected, missing in (("a", "b"), ("b", "a")):
+        peers = FakePeers(connected)
+        peers.relay.handle_scheduler_message(REQUEST)
+        (status,) = peers.to_scheduler
+        assert (status.phase, status.node) == ("failed", missing)
+        assert missing in status.text
 
 
-def test_an_agent_that_was_away_hears_what_becomes_of_its_copy() -> None:
-    wires = Wires("b")
-    wires.moves.handle_scheduler_message(ResolveMigrationRequest(transfer_id="t", node="a", resume=True))
-    assert wires.told == []
-    wires.connected.add("a")
-    wires.moves.flush_pending("a")
-    wires.moves.flush_pending("a")
-    assert wires.told == [("a", MigrationResolved(transfer_id="t", resume=True))]
+def test_resolution_is_sent_on_reconnect() -> None:
+    peers = FakePeers("b")
+    peers.relay.handle_scheduler_message(ResolveMigrationRequest(transfer_id="t", node="a", resume=True))
+    assert peers.to_agents == []
+    peers.connected.add("a")
+    peers.relay.flush_pending("a")
+    peers.relay.flush_pending("a")
+    assert peers.to_agents == [("a", MigrationResolved(transfer_id="t", resume=True))]

@@ -1,4 +1,4 @@
-"""`mesh task`: every execution of a task is on record, with what became of it and the time that was lost."""
+"""The attempts, outcomes and time lost that ``mesh task`` reports."""
 
 from __future__ import annotations
 
@@ -18,133 +18,137 @@ from tests.scheduler_plugin.real_mesh import Mesh, held, latch, mesh, node
 from tests.scheduler_plugin.recovery.test_attempts import RUNS, named
 
 
-def ends(m: Mesh, key: Any) -> list[tuple[str, str]]:
-    return [(row["node"], row["outcome"]) for row in m.plugin.diagnostics.records.describe(key)["attempts"]]
+def get_outcomes(cluster: Mesh, key: Any) -> list[tuple[str, str]]:
+    return [(row["node"], row["outcome"]) for row in cluster.plugin.diagnostics.records.describe(key)["attempts"]]
 
 
-async def test_a_task_is_on_record_while_it_waits_runs_is_done_and_long_after():
-    gate = latch("latch")
-    async with mesh(("desk", 1), nodes=(node("desk"),)) as m:
-        future = m.client.submit(held, 1, key="work-1")
-        await async_wait_for(lambda: m.workers["desk"].state.executing_count == 1)
-        [row] = m.plugin.diagnostics.records.describe("work-1")["attempts"]
+async def test_report_follows_task_lifecycle():
+    release = latch("latch")
+    async with mesh(("desk", 1), nodes=(node("desk"),)) as cluster:
+        future = cluster.client.submit(held, 1, key="work-1")
+        await async_wait_for(lambda: cluster.workers["desk"].state.executing_count == 1)
+        [row] = cluster.plugin.diagnostics.records.describe("work-1")["attempts"]
         assert (row["node"], row["outcome"]) in {("desk", "assigned"), ("desk", "running")}
         await async_wait_for(
-            lambda: m.plugin.diagnostics.records.describe("work-1")["attempts"][0]["outcome"] == "running"
+            lambda: cluster.plugin.diagnostics.records.describe("work-1")["attempts"][0]["outcome"] == "running"
         )
         with dask.annotate(mesh={"gpu": 1}):
-            waiting = m.client.submit(held, 2, key="work-2")
-        await async_wait_for(lambda: m.state(waiting) == "no-worker")
-        assert m.plugin.diagnostics.records.describe("work-2")["attempts"] == []
-        began = time.time()
-        gate.set()
+            waiting = cluster.client.submit(held, 2, key="work-2")
+        await async_wait_for(lambda: cluster.state(waiting) == "no-worker")
+        assert cluster.plugin.diagnostics.records.describe("work-2")["attempts"] == []
+        start = time.time()
+        release.set()
         assert await future == 1
-        found = m.plugin.diagnostics.records.describe("work-1")
-        [row] = found["attempts"]
-        assert (row["outcome"], found["state"], found["time_lost"]) == ("succeeded", "memory", 0)
-        assert row["start_time"] < began <= row["start_time"] + row["seconds"] + 0.001 <= time.time() + 0.002, (
+        report = cluster.plugin.diagnostics.records.describe("work-1")
+        [row] = report["attempts"]
+        assert (row["outcome"], report["state"], report["time_lost"]) == ("succeeded", "memory", 0)
+        assert row["start_time"] < start <= row["start_time"] + row["seconds"] + 0.001 <= time.time() + 0.002, (
             "up to rounding"
         )
         future.release()
-        await async_wait_for(lambda: "work-1" not in m.scheduler.tasks)
-        assert m.plugin.diagnostics.records.describe("work-1")["attempts"] == [row]
+        await async_wait_for(lambda: "work-1" not in cluster.scheduler.tasks)
+        assert cluster.plugin.diagnostics.records.describe("work-1")["attempts"] == [row]
 
 
-async def test_a_task_too_short_for_a_record_of_its_own_is_known_by_where_it_was_placed():
-    async with mesh("desk", nodes=(node("desk"),)) as m:
-        future = m.client.submit(int, 1, key="short-1")
+async def test_short_task_uses_placement_record():
+    async with mesh("desk", nodes=(node("desk"),)) as cluster:
+        future = cluster.client.submit(int, 1, key="short-1")
         await future
-        [row] = m.plugin.diagnostics.records.describe("short-1")["attempts"]
+        [row] = cluster.plugin.diagnostics.records.describe("short-1")["attempts"]
         assert (row["node"], row["outcome"], row["seconds"], row["reason"]) == (
             "desk",
             "succeeded",
             None,
             "within 20 ms",
         )
-        assert not m.plugin.recovery.history.keys(), "plain short tasks cost nothing"
+        assert not cluster.plugin.recovery.history.keys(), "short tasks are not recorded"
 
 
-MOMENTS: list[float] = []
-"""When `unsteady` began and ended, each time."""
+TIMESTAMPS: list[float] = []
+"""Start and end time of each call of `flaky`."""
 
 
-def unsteady(name: str) -> str:
-    """Raise once, after a while."""
+def flaky(name: str) -> str:
+    """Fail on the first call."""
     RUNS[name] += 1
-    MOMENTS.append(time.time())
+    TIMESTAMPS.append(time.time())
     time.sleep(0.2)
-    MOMENTS.append(time.time())
+    TIMESTAMPS.append(time.time())
     if RUNS[name] == 1:
         raise ConnectionError("no route")
     return name
 
 
-async def test_an_error_that_retries_forgive_is_a_failure_with_the_time_that_it_cost():
+async def test_retried_error_counts_as_lost():
     RUNS.clear()
-    MOMENTS.clear()
-    async with mesh("desk", nodes=(node("desk"),)) as m:
+    TIMESTAMPS.clear()
+    async with mesh("desk", nodes=(node("desk"),)) as cluster:
         submitted = time.time()
-        future = m.client.submit(unsteady, "x", key="unsteady-1", retries=2)
+        future = cluster.client.submit(flaky, "x", key="flaky-1", retries=2)
         assert await future == "x"
-        found = m.plugin.diagnostics.records.describe("unsteady-1")
-        lost, won = found["attempts"]
-        assert (lost["outcome"], lost["recovery_node"], lost["recovery"], won["outcome"]) == (
+        report = cluster.plugin.diagnostics.records.describe("flaky-1")
+        lost, succeeded = report["attempts"]
+        assert (lost["outcome"], lost["recovery_node"], lost["recovery"], succeeded["outcome"]) == (
             "lost",
             "desk",
             "restarted",
             "succeeded",
         )
         assert "ConnectionError" in lost["reason"]
-        began, ended, again, _ = MOMENTS
-        assert found["time_lost"] == lost["time_lost"]
-        assert ended - began <= lost["time_lost"] + 0.001 <= again - submitted + 0.002, (
-            "what it had run, and no waiting"
+        start, end, retry_start, _ = TIMESTAMPS
+        assert report["time_lost"] == lost["time_lost"]
+        assert end - start <= lost["time_lost"] + 0.001 <= retry_start - submitted + 0.002, (
+            "time lost excludes queueing"
         )
-        assert found["retries_left"] == 1
-        [loss] = m.plugin.recovery.failures.newest(10)
-        assert (loss["key"], loss["node"], loss["recovery_node"]) == ("unsteady-1", "desk", "desk")
-        m.plugin.recovery.failures.flush_events()
-        events = {event["kind"]: event for _, event in m.scheduler.get_events("mesh")}
-        assert events["tasks-lost"]["seconds"] == loss["seconds"]
-        [told_of] = events["tasks-rescheduled"]["attempts"]
-        assert (told_of["node"], told_of["recovery_node"], told_of["seconds"]) == ("desk", "desk", loss["seconds"])
+        assert report["retries_left"] == 1
+        [failure] = cluster.plugin.recovery.failures.newest(10)
+        assert (failure["key"], failure["node"], failure["recovery_node"]) == ("flaky-1", "desk", "desk")
+        cluster.plugin.recovery.failures.flush_events()
+        events = {event["kind"]: event for _, event in cluster.scheduler.get_events("mesh")}
+        assert events["tasks-lost"]["seconds"] == failure["seconds"]
+        [reported] = events["tasks-rescheduled"]["attempts"]
+        assert (reported["node"], reported["recovery_node"], reported["seconds"]) == (
+            "desk",
+            "desk",
+            failure["seconds"],
+        )
 
 
-def secretive(*_: Any) -> None:
+def raise_private_error(*_: Any) -> None:
     raise FileNotFoundError("/home/ada/plan")
 
 
-async def test_what_a_task_raised_is_for_its_user_alone_also_when_its_future_is_gone():
-    async with mesh("desk", nodes=(node("desk"),)) as m:
-        m.plugin.users.register(m.client.id, Peer(Role.USER, "ada", 1), m.scheduler)
-        future = m.client.submit(secretive, key="bad-1", retries=1)
+async def test_exception_text_is_private():
+    async with mesh("desk", nodes=(node("desk"),)) as cluster:
+        cluster.plugin.users.register(cluster.client.id, Peer(Role.USER, "ada", 1), cluster.scheduler)
+        future = cluster.client.submit(raise_private_error, key="bad-1", retries=1)
         with pytest.raises(FileNotFoundError):
             await future
-        m.plugin.recovery.failures.flush_events()
-        again, ended = m.plugin.recovery.failures.newest(10)
-        assert (again["cause"], again["recovery"]) == ("it raised FileNotFoundError", "restarted")
-        assert (ended["cause"], ended["recovery"], ended["recovery_node"]) == (
+        cluster.plugin.recovery.failures.flush_events()
+        retried, final = cluster.plugin.recovery.failures.newest(10)
+        assert (retried["cause"], retried["recovery"]) == ("it raised FileNotFoundError", "restarted")
+        assert (final["cause"], final["recovery"], final["recovery_node"]) == (
             "it raised FileNotFoundError",
             "the task failed",
             "",
         )
-        assert ended["node"] == "desk"
+        assert final["node"] == "desk"
         for released in (False, True):
             if released:
                 future.release()
-                await async_wait_for(lambda: "bad-1" not in m.scheduler.tasks)
-            for who, reads in (("", True), ("ada", True), ("eve", False)):
-                found = await m.plugin.diagnostics.details.describe_task("bad-1", who)
-                assert [row["outcome"] for row in found["attempts"]] == ["lost", "erred"]
-                assert all(("/home/ada" in row["reason"]) is reads for row in found["attempts"])
-                assert all("FileNotFoundError" in row["reason"] for row in found["attempts"])
-                assert ("in secretive" in found["traceback"], found["is_owner"]) == (reads, reads)
-                assert ("/home/ada" in str(found)) is reads
-        assert "/home/ada" not in str(m.scheduler.get_events("mesh"))
+                await async_wait_for(lambda: "bad-1" not in cluster.scheduler.tasks)
+            for user, may_read in (("", True), ("ada", True), ("eve", False)):
+                report = await cluster.plugin.diagnostics.details.describe_task("bad-1", user)
+                assert [row["outcome"] for row in report["attempts"]] == ["lost", "erred"]
+                assert all(("/home/ada" in row["reason"]) is may_read for row in report["attempts"])
+                assert all("FileNotFoundError" in row["reason"] for row in report["attempts"])
+                assert ("in raise_private_error" in report["traceback"], report["is_owner"]) == (may_read, may_read)
+                assert ("/home/ada" in str(report)) is may_read
+        assert "/home/ada" not in str(cluster.scheduler.get_events("mesh"))
 
 
 @pytest.mark.parametrize(
-    ("written", "kind"),
+    ("text", "kind"),
     [
         ("ValueError('x')", "ValueError"),
         ("module.Odd(1)", "module.Odd"),
@@ -152,110 +156,115 @@ async def test_what_a_task_raised_is_for_its_user_alone_also_when_its_future_is_
         ("", "an error"),
     ],
 )
-def test_of_an_error_others_are_told_its_type(written, kind):
-    assert parse_error_type(written) == kind
+def test_parse_error_type(text, kind):
+    assert parse_error_type(text) == kind
 
 
-async def test_the_race_of_replicas_is_on_record_and_a_dead_one_has_lost_no_time():
+async def test_lost_replica_loses_no_time():
     RUNS.clear()
-    gates = {name: latch(name) for name in "abc"}
-    async with mesh(*"abc", nodes=tuple(map(node, "abc"))) as m:
+    releases = {name: latch(name) for name in "abc"}
+    async with mesh(*"abc", nodes=tuple(map(node, "abc"))) as cluster:
         with dask.annotate(mesh={"replicas": 2}):
-            future = m.client.submit(named, pure=False, key="race-1")
+            future = cluster.client.submit(named, pure=False, key="race-1")
         await async_wait_for(lambda: RUNS.total() == 2)
-        first = m.scheduler.tasks["race-1"].processing_on
-        await m.scheduler.remove_worker(first.address, stimulus_id="test")
+        first = cluster.scheduler.tasks["race-1"].processing_on
+        await cluster.scheduler.remove_worker(first.address, stimulus_id="test")
         await async_wait_for(lambda: RUNS.total() == 3)
-        winner = m.scheduler.tasks["race-1"].processing_on.name
+        winner = cluster.scheduler.tasks["race-1"].processing_on.name
         [loser] = {"a", "b", "c"} - {winner, first.name}
-        gates[winner].set()
+        releases[winner].set()
         assert await future == winner
-        found = m.plugin.diagnostics.records.describe("race-1")
-        assert set(ends(m, "race-1")) == {(first.name, "lost"), (winner, "succeeded"), (loser, "superseded")}
-        lost = next(row for row in found["attempts"] if row["outcome"] == "lost")
-        assert (lost["recovery_node"], lost["time_lost"], lost["recovery"], found["time_lost"]) == (
+        report = cluster.plugin.diagnostics.records.describe("race-1")
+        assert set(get_outcomes(cluster, "race-1")) == {
+            (first.name, "lost"),
+            (winner, "succeeded"),
+            (loser, "superseded"),
+        }
+        lost = next(row for row in report["attempts"] if row["outcome"] == "lost")
+        assert (lost["recovery_node"], lost["time_lost"], lost["recovery"], report["time_lost"]) == (
             winner,
             0,
             "continued as a duplicate",
             0,
         )
-        for gate in gates.values():
-            gate.set()
+        for release in releases.values():
+            release.set()
 
 
-async def test_what_was_called_off_is_on_record():
-    gate = latch("latch")
-    async with mesh("desk", nodes=(node("desk"),)) as m:
-        future = m.client.submit(held, 1, key="work-1")
-        await async_wait_for(lambda: m.plugin.diagnostics.records.describe("work-1")["attempts"][-1:] != [])
+async def test_cancellation_is_recorded():
+    release = latch("latch")
+    async with mesh("desk", nodes=(node("desk"),)) as cluster:
+        future = cluster.client.submit(held, 1, key="work-1")
+        await async_wait_for(lambda: cluster.plugin.diagnostics.records.describe("work-1")["attempts"][-1:] != [])
         await async_wait_for(
-            lambda: m.plugin.diagnostics.records.describe("work-1")["attempts"][0]["outcome"] == "running"
+            lambda: cluster.plugin.diagnostics.records.describe("work-1")["attempts"][0]["outcome"] == "running"
         )
         await future.cancel()
-        await async_wait_for(lambda: "work-1" not in m.scheduler.tasks)
-        assert ends(m, "work-1") == [("desk", "cancelled")]
-        gate.set()
+        await async_wait_for(lambda: "work-1" not in cluster.scheduler.tasks)
+        assert get_outcomes(cluster, "work-1") == [("desk", "cancelled")]
+        release.set()
 
 
-async def test_time_lost_is_what_has_to_be_run_again_less_what_a_checkpoint_kept():
-    gate = latch("latch")
-    async with mesh(("laptop", 1), ("desk", 1), nodes=(node("laptop"), node("desk"))) as m:
-        future = m.client.submit(held, 1, key="work-1", workers=["laptop"], allow_other_workers=True)
-        await async_wait_for(lambda: m.plugin.diagnostics.records.describe("work-1")["attempts"][-1:] != [])
+async def test_checkpoint_reduces_time_lost():
+    release = latch("latch")
+    async with mesh(("laptop", 1), ("desk", 1), nodes=(node("laptop"), node("desk"))) as cluster:
+        future = cluster.client.submit(held, 1, key="work-1", workers=["laptop"], allow_other_workers=True)
+        await async_wait_for(lambda: cluster.plugin.diagnostics.records.describe("work-1")["attempts"][-1:] != [])
         await async_wait_for(
-            lambda: m.plugin.diagnostics.records.describe("work-1")["attempts"][0]["outcome"] == "running"
+            lambda: cluster.plugin.diagnostics.records.describe("work-1")["attempts"][0]["outcome"] == "running"
         )
-        address = m.workers["laptop"].address
-        await m.scheduler.remove_worker(address, stimulus_id="test")
-        [loss] = m.plugin.recovery.failures.for_task("work-1")
-        assert loss.seconds == loss.runtime > 0
+        address = cluster.workers["laptop"].address
+        await cluster.scheduler.remove_worker(address, stimulus_id="test")
+        [failure] = cluster.plugin.recovery.failures.for_task("work-1")
+        assert failure.seconds == failure.runtime > 0
         saved = time.time()
-        assert m.plugin.recovery.checkpoints._record_resume("work-1", m.workers["desk"].address, saved, 0.001) == 0.001
-        gate.set()
+        assert (
+            cluster.plugin.recovery.checkpoints._record_resume("work-1", cluster.workers["desk"].address, saved, 0.001)
+            == 0.001
+        )
+        release.set()
         await future
-        found = m.plugin.diagnostics.records.describe("work-1")
-        assert [(row["outcome"], row["checkpoint"]) for row in found["attempts"]] == [
+        report = cluster.plugin.diagnostics.records.describe("work-1")
+        assert [(row["outcome"], row["checkpoint"]) for row in report["attempts"]] == [
             ("lost", None),
             ("succeeded", saved),
         ]
-        assert (found["time_lost"], found["attempts"][0]["recovery"]) == (0.001, "resumed from a checkpoint")
+        assert (report["time_lost"], report["attempts"][0]["recovery"]) == (0.001, "resumed from a checkpoint")
 
 
-async def test_a_unique_beginning_names_a_task_and_others_get_one_clear_answer():
-    async with mesh("desk", nodes=(node("desk"),)) as m:
-        futures = [m.client.submit(int, number, key=f"int-{number}") for number in range(12)]
-        futures.append(m.client.submit(int, 5, key=("part-ab", 0, 1)))
-        await m.client.gather(futures)
-        assert await m.plugin.diagnostics.records.resolve_key("int-1") == "int-1", (
-            "a whole key is one, though others begin with it"
-        )
-        assert await m.plugin.diagnostics.records.resolve_key("int-7") == "int-7"
-        assert await m.plugin.diagnostics.records.resolve_key("part-a") == ("part-ab", 0, 1)
+async def test_resolve_key_prefix():
+    async with mesh("desk", nodes=(node("desk"),)) as cluster:
+        futures = [cluster.client.submit(int, number, key=f"int-{number}") for number in range(12)]
+        futures.append(cluster.client.submit(int, 5, key=("part-ab", 0, 1)))
+        await cluster.client.gather(futures)
+        assert await cluster.plugin.diagnostics.records.resolve_key("int-1") == "int-1", "exact match"
+        assert await cluster.plugin.diagnostics.records.resolve_key("int-7") == "int-7"
+        assert await cluster.plugin.diagnostics.records.resolve_key("part-a") == ("part-ab", 0, 1)
         with pytest.raises(ComputeMeshError, match="12 task keys start with 'int', such as int-0, int-1"):
-            await m.plugin.diagnostics.records.resolve_key("int")
+            await cluster.plugin.diagnostics.records.resolve_key("int")
         with pytest.raises(ComputeMeshError, match="No task key starts with 'sum'"):
-            await m.plugin.diagnostics.records.resolve_key("sum")
+            await cluster.plugin.diagnostics.records.resolve_key("sum")
 
 
-async def test_the_record_has_a_bound():
-    async with mesh("desk", nodes=(node("desk"),), computemesh__placement__history_size=8) as m:
+async def test_history_is_bounded():
+    async with mesh("desk", nodes=(node("desk"),), computemesh__placement__history_size=8) as cluster:
         with dask.annotate(mesh={"cpu": 1}):
-            await m.client.gather(m.client.map(int, range(30)))
-        assert len(m.plugin.recovery.history.keys()) == 8
-        m.plugin.log_event(USAGE_TOPIC, encode_usage(AttemptUsage(run, 1.0, 1.0, 1) for run in range(100)))
-        assert len(m.plugin.recovery.history.usage) == 8
+            await cluster.client.gather(cluster.client.map(int, range(30)))
+        assert len(cluster.plugin.recovery.history.keys()) == 8
+        cluster.plugin.log_event(USAGE_TOPIC, encode_usage(AttemptUsage(run, 1.0, 1.0, 1) for run in range(100)))
+        assert len(cluster.plugin.recovery.history.usage) == 8
 
 
 @pytest.mark.parametrize("message", [None, 3, {}, {"used": 3}, {"used": [["x"]]}, {"used": [[1, 2, 3, None]]}])
-def test_whatever_a_client_logs_as_usage_harms_nothing(message):
+def test_malformed_usage_is_ignored(message):
     assert decode_usage(message) == []
 
 
-def test_usage_comes_as_it_was_told():
+def test_usage_round_trip():
     assert decode_usage(encode_usage([AttemptUsage(1, 2.0, 3.0, 4)])) == [AttemptUsage(1, 2.0, 3.0, 4)]
 
 
-def test_keys_are_compared_as_they_are_written():
+def test_match_prefix():
     keys = ["sum-1", "sum-2", ("sum-3", 0), "other"]
     assert match_prefix("sum-", keys) == {"sum-1": "sum-1", "sum-2": "sum-2", "('sum-3', 0)": ("sum-3", 0)}
     assert match_prefix("('sum-3', 0", keys) == {"('sum-3', 0)": ("sum-3", 0)}

@@ -1,4 +1,4 @@
-"""Each execution that a machine takes along is on record: why, how much work was lost, and where the task went on."""
+"""The cause, time lost and recovery of attempts on a lost worker."""
 
 from __future__ import annotations
 
@@ -16,59 +16,59 @@ LAPTOP = node("laptop")
 
 
 @pytest.mark.parametrize(
-    ("about", "expected", "cause"),
+    ("state", "expected", "cause"),
     [
         (LAPTOP, False, "its worker died"),
-        (LAPTOP, True, "node left the mesh"),
-        (replace(LAPTOP, harvest=HarvestState.EVICTING), True, "node reclaimed by its owner"),
-        (replace(LAPTOP, harvest=HarvestState.SUSPENDED), False, "node reclaimed by its owner"),
-        (replace(LAPTOP, health=Health.DEAD), True, "node became unresponsive"),
+        (LAPTOP, True, "its node left the mesh"),
+        (replace(LAPTOP, harvest=HarvestState.EVICTING), True, "its node was reclaimed by the owner"),
+        (replace(LAPTOP, harvest=HarvestState.SUSPENDED), False, "its node was reclaimed by the owner"),
+        (replace(LAPTOP, health=Health.DEAD), True, "its node became unresponsive"),
     ],
 )
-def test_the_cause_is_told_in_words(about, expected, cause):
-    assert describe_worker_loss(about, expected) == cause
+def test_describe_worker_loss(state, expected, cause):
+    assert describe_worker_loss(state, expected) == cause
 
 
 @pytest.mark.parametrize(
-    ("processing", "executing", "silence", "threads", "lost"),
+    ("processing", "executing", "heartbeat_age", "threads", "lost"),
     [
         ([("a", 90.0), ("b", 90.0)], {"a": 8.0}, 2.0, 1, {"a": 10.0}),
         ([("a", 90.0), ("b", 99.5), ("c", 99.6)], {"a": 8.0}, 2.0, 2, {"a": 10.0, "b": 0.5}),
         ([("a", 97.0), ("b", 99.0), ("c", 99.0)], {}, 2.0, 2, {"a": 2.0, "b": 1.0}),
         ([], {}, 2.0, 2, {}),
     ],
-    ids=["what queues has lost nothing", "given since its last word", "begun since it last spoke", "idle"],
+    ids=["queued", "assigned after heartbeat", "started after heartbeat", "idle"],
 )
-def test_time_lost_is_what_its_tasks_had_run(processing, executing, silence, threads, lost):
-    assert estimate_runtimes(processing, executing, silence, threads, 100.0) == lost
+def test_estimate_runtimes(processing, executing, heartbeat_age, threads, lost):
+    assert estimate_runtimes(processing, executing, heartbeat_age, threads, 100.0) == lost
 
 
-async def test_a_lost_task_is_on_record_with_its_next_machine_and_the_cause_that_shows_later():
-    gate = latch("latch")
-    # The task that queues there would be stolen now and then, before the machine dies.
-    calm = {"distributed__scheduler__work_stealing": False}
-    async with mesh(("laptop", 1), ("desk", 1), nodes=(LAPTOP, node("desk")), **calm) as m:
-        there = {"workers": ["laptop"], "allow_other_workers": True}
+async def test_worker_loss_is_logged_and_updated():
+    release = latch("latch")
+    # Otherwise, the queued task could be stolen before the worker is removed.
+    no_stealing = {"distributed__scheduler__work_stealing": False}
+    async with mesh(("laptop", 1), ("desk", 1), nodes=(LAPTOP, node("desk")), **no_stealing) as cluster:
+        on_laptop = {"workers": ["laptop"], "allow_other_workers": True}
         start = time.monotonic()
-        futures = [m.client.submit(held, 0, key="work-0", **there)]
-        await async_wait_for(lambda: m.workers["laptop"].state.executing_count == 1)
-        futures.append(m.client.submit(held, 1, key="work-1", **there))
-        await async_wait_for(lambda: len(m.plugin.registry.get_by_name("laptop").worker.processing) == 2)
-        await m.scheduler.remove_worker(m.workers["laptop"].address, stimulus_id="test")
-        (loss,) = m.plugin.recovery.failures.newest(10)
-        assert (loss["key"], loss["node"], loss["recovery_node"], loss["cause"]) == (
+        futures = [cluster.client.submit(held, 0, key="work-0", **on_laptop)]
+        await async_wait_for(lambda: cluster.workers["laptop"].state.executing_count == 1)
+        futures.append(cluster.client.submit(held, 1, key="work-1", **on_laptop))
+        await async_wait_for(lambda: len(cluster.plugin.registry.get_by_name("laptop").worker.processing) == 2)
+        await cluster.scheduler.remove_worker(cluster.workers["laptop"].address, stimulus_id="test")
+        (failure,) = cluster.plugin.recovery.failures.newest(10)
+        assert (failure["key"], failure["node"], failure["recovery_node"], failure["cause"]) == (
             "work-0",
             "laptop",
             "desk",
             "its worker died",
         )
-        assert 0 < loss["seconds"] < time.monotonic() - start + 1
-        events = [event for _, event in m.scheduler.get_events("mesh") if event["kind"] == "tasks-lost"]
+        assert 0 < failure["seconds"] < time.monotonic() - start + 1
+        events = [event for _, event in cluster.scheduler.get_events("mesh") if event["kind"] == "tasks-lost"]
         assert [event["tasks"] for event in events] == [["work-0"]]
-        m.plugin.set_nodes((replace(LAPTOP, health=Health.DEAD), node("desk")))
-        await async_wait_for(lambda: m.plugin.recovery.failures.newest(1)[0]["cause"] == "its machine is gone")
-        gate.set()
-        assert await m.client.gather(futures) == [0, 1]
-        assert "s lost on laptop (its machine is gone)" in m.why(futures[0])["message"]
-        assert "lost" not in m.why(futures[1])["message"]
-        assert not m.plugin.recovery.failures.unrecovered
+        cluster.plugin.set_nodes((replace(LAPTOP, health=Health.DEAD), node("desk")))
+        await async_wait_for(lambda: cluster.plugin.recovery.failures.newest(1)[0]["cause"] == "its machine is gone")
+        release.set()
+        assert await cluster.client.gather(futures) == [0, 1]
+        assert "s lost on laptop (its machine is gone)" in cluster.why(futures[0])["message"]
+        assert "lost" not in cluster.why(futures[1])["message"]
+        assert not cluster.plugin.recovery.failures.unrecovered

@@ -1,4 +1,4 @@
-"""What ordinary tasks print is on their page, for their user, and goes where it went before."""
+"""Capture, formatting and access control of task output."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
 
 
 @pytest.mark.parametrize(
-    ("parts", "shown"),
+    ("logs", "expected"),
     [
         ([], ""),
         ([AttemptLog("desk", "one\n")], "one\n"),
@@ -46,23 +46,23 @@ from tests.scheduler_plugin.real_mesh import held, latch, mesh, node
         ),
     ],
 )
-def test_a_page_shows_each_execution_and_says_what_is_missing(parts, shown):
-    assert format_logs(parts) == shown
+def test_format_logs(logs, expected):
+    assert format_logs(logs) == expected
 
 
 @pytest.mark.parametrize(
-    ("printed", "shown"),
+    ("text", "expected"),
     [
         ("\x1b[1mhalf\x1b[0m way\n", "half way\n"),
         ("begin\n\r 1 %\r50 %\r99 %\nend\r\n", "begin\n99 %\nend\r\n"),
     ],
 )
-def test_text_is_shown_as_a_terminal_would_have_it_in_the_end(printed, shown):
-    assert strip_terminal_codes(printed) == shown
+def test_strip_terminal_codes(text, expected):
+    assert strip_terminal_codes(text) == expected
 
 
 @pytest.mark.parametrize(
-    ("message", "found"),
+    ("message", "expected"),
     [
         (make_log_event(("x", 1), 7), (("x", 1), 7)),
         (make_log_event("x", 7), ("x", 7)),
@@ -72,12 +72,12 @@ def test_text_is_shown_as_a_terminal_would_have_it_in_the_end(printed, shown):
         ("x", None),
     ],
 )
-def test_whatever_is_logged_under_the_topic_is_read(message, found):
-    assert parse_log_event(message) == found
+def test_parse_log_event(message, expected):
+    assert parse_log_event(message) == expected
 
 
 @pytest.mark.parametrize(
-    ("sizes", "running", "gone"),
+    ("sizes", "running", "evicted"),
     [
         ((1, 1), (), []),
         ((1, 1, 1, 1), (), [0]),
@@ -87,12 +87,14 @@ def test_whatever_is_logged_under_the_topic_is_read(message, found):
         ((500, 500, 500), (), [0, 1, 2]),
     ],
 )
-def test_the_oldest_text_of_ended_tasks_makes_room(sizes, running, gone):
-    named = {("x", number): size for number, size in enumerate(sizes)}
-    assert select_evictions(named, {("x", number) for number in running}, 3, 100) == [("x", number) for number in gone]
+def test_oldest_finished_logs_are_evicted(sizes, running, evicted):
+    by_key = {("x", number): size for number, size in enumerate(sizes)}
+    assert select_evictions(by_key, {("x", number) for number in running}, 3, 100) == [
+        ("x", number) for number in evicted
+    ]
 
 
-def test_of_any_amount_of_text_the_end_is_kept():
+def test_tail_is_bounded():
     tail = LogTail()
     for number in range(20_000):
         tail.add(f"line {number}\n")
@@ -101,12 +103,12 @@ def test_of_any_amount_of_text_the_end_is_kept():
     assert len(tail.text()) == MAX_LOG_CHARACTERS
 
 
-def talk(name: str) -> bool:
-    """Print in all the usual ways, wait, and go on; return whether the stream is what it was."""
+def write_output(name: str) -> bool:
+    """Write output in several ways. Return whether stdout still behaves like a text stream."""
     print("printed", name, flush=True)
-    with contextlib.redirect_stdout(io.StringIO()) as elsewhere:
+    with contextlib.redirect_stdout(io.StringIO()) as redirected:
         print("elsewhere")
-    assert elsewhere.getvalue() == "elsewhere\n"
+    assert redirected.getvalue() == "elsewhere\n"
     handler = logging.StreamHandler(sys.stderr)
     handler.handle(logging.LogRecord("x", logging.INFO, "", 0, f"logged {name}", None, None))
     held(name="latch")
@@ -114,7 +116,7 @@ def talk(name: str) -> bool:
     return isinstance(sys.stdout, io.TextIOBase) and bool(sys.stdout.encoding) and not sys.stdout.isatty()
 
 
-async def inside(name: str) -> None:
+async def print_async(name: str) -> None:
     print("async", name)
     await asyncio.gather(asyncio.to_thread(print, "thread of", name), asyncio.sleep(0))
 
@@ -124,16 +126,16 @@ def fails() -> None:
     raise ValueError("no")
 
 
-async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_their_user_alone(capfd):
-    gate = latch("latch")
-    async with mesh(nodes=(node("desk"),)) as m:
-        desk = await m.join("desk", 4, plugins=[TaskLogPlugin()])
-        m.plugin.users.register(m.client.id, Peer(Role.USER, "ada", 1), m.scheduler)
+async def test_output_is_visible_only_to_owner(capfd):
+    release = latch("latch")
+    async with mesh(nodes=(node("desk"),)) as cluster:
+        desk = await cluster.join("desk", 4, plugins=[TaskLogPlugin()])
+        cluster.plugin.users.register(cluster.client.id, Peer(Role.USER, "ada", 1), cluster.scheduler)
 
-        async def log(key: Any, who: str = "ada") -> str:
-            return (await m.plugin.diagnostics.details.describe_task(key, who))["log"]
+        async def log(key: Any, user: str = "ada") -> str:
+            return (await cluster.plugin.diagnostics.details.describe_task(key, user))["log"]
 
-        one, two = (m.client.submit(talk, name, key=("talk", name)) for name in ("one", "two"))
+        one, two = (cluster.client.submit(write_output, name, key=("talk", name)) for name in ("one", "two"))
 
         async def both_logged() -> bool:
             return "logged" in await log(one.key) and "logged" in await log(two.key)
@@ -141,40 +143,40 @@ async def test_what_tasks_print_is_on_their_page_while_they_run_and_after_for_th
         await async_wait_for(both_logged, "the output of both tasks")
         for future, name in ((one, "one"), (two, "two")):
             assert await log(future.key) == f"printed {name}\nlogged {name}\n"
-        gate.set()
-        assert await m.client.gather([one, two]) == [True, True]
+        release.set()
+        assert await cluster.client.gather([one, two]) == [True, True]
         assert (await log(one.key)).endswith("ended one\n")
         assert (await log(one.key, "eve"), await log(one.key, "")) == ("", await log(one.key))
 
-        coroutine = m.client.submit(inside, "c", key="inside-1")
+        coroutine = cluster.client.submit(print_async, "c", key="inside-1")
         await coroutine
         assert await log("inside-1") == "async c\nthread of c\n"
 
         lazy = dask.delayed(print)("short", dask_key_name="print-1")
-        await m.client.compute(lazy)
-        await async_wait_for(lambda: "print-1" not in m.scheduler.tasks)
-        page = await m.plugin.diagnostics.details.describe_task("print-1", "ada")
-        assert (page["log"], page["is_owner"]) == ("short\n", True), "its result is gone, what it printed is there"
+        await cluster.client.compute(lazy)
+        await async_wait_for(lambda: "print-1" not in cluster.scheduler.tasks)
+        page = await cluster.plugin.diagnostics.details.describe_task("print-1", "ada")
+        assert (page["log"], page["is_owner"]) == ("short\n", True), "the log outlives the result"
 
-        # The same key means another person's task now.
-        eve = m.client.submit(print, "eve's", key="print-1")
-        m.plugin.users._behind[m.client.id] = Peer(Role.USER, "eve", 2)
+        # Another user reuses the key.
+        eve = cluster.client.submit(print, "eve's", key="print-1")
+        cluster.plugin.users._behind[cluster.client.id] = Peer(Role.USER, "eve", 2)
         await eve
         assert (await log("print-1", "ada"), await log("print-1", "eve")) == ("short\n", "eve's\n")
         assert await log("print-1", "") == "[desk, 1 of 2]\nshort\n[desk, 2 of 2]\neve's\n"
 
-        failed = m.client.submit(fails, key="fails-1")
+        failed = cluster.client.submit(fails, key="fails-1")
         with pytest.raises(ValueError, match="no"):
             await failed
-        assert await log("fails-1", "eve") == "before it failed\n", "and nothing of what Dask says about it"
+        assert await log("fails-1", "eve") == "before it failed\n", "Dask's own log is excluded"
         with pytest.raises(ValueError, match="no"):
-            await m.client.submit(fails, key="fails-2")
-        await async_wait_for(lambda: "before it failed\n" in list(m.plugin.diagnostics.logs._cache.values())[-1:])
+            await cluster.client.submit(fails, key="fails-2")
+        await async_wait_for(lambda: "before it failed\n" in list(cluster.plugin.diagnostics.logs._cache.values())[-1:])
 
         await desk.close()
-        await async_wait_for(lambda: not m.scheduler.workers)
+        await async_wait_for(lambda: not cluster.scheduler.workers)
         assert await log("print-1", "ada") == "short\n[Any further output was lost with the worker of desk]\n"
-        assert (await log("fails-2", "eve")).startswith("before it failed\n"), "though nobody had looked"
+        assert (await log("fails-2", "eve")).startswith("before it failed\n"), "the log was prefetched"
     out, err = capfd.readouterr()
     assert {"printed one", "ended two", "short", "async c"} <= set(out.splitlines())
     assert "logged one" in err.splitlines()

@@ -1,4 +1,4 @@
-"""When running tasks are saved, who keeps what of it, and that the next execution goes on from the newest image."""
+"""Scheduling, retention and restore of process snapshots."""
 
 from __future__ import annotations
 
@@ -28,18 +28,23 @@ from computemesh.scheduler_plugin.migration.snapshots import (
 )
 from computemesh.testing import async_wait_for
 from computemesh.testing.waiting import DEFAULT_TIMEOUT
-from tests.scheduler_plugin.migration.test_coordinator import Capsules, Carriers, begun, both
+from tests.scheduler_plugin.migration.test_coordinator import (
+    FakeDriver,
+    FakeProcessExecutor,
+    start_task,
+    two_node_cluster,
+)
 from tests.scheduler_plugin.real_mesh import Mesh, held, latch
 
 
-def test_a_node_that_is_lost_once_a_day_is_taken_for_that():
+def test_estimate_mtbf():
     daily = sum(0.5 ** (day * 86400 / RELIABILITY_HALF_LIFE) for day in range(1000))
     assert estimate_mtbf(Reliability(failures=daily)) == pytest.approx(86400, rel=0.05)
     assert estimate_mtbf(None) > 30 * 86400
 
 
 @pytest.mark.parametrize(
-    ("asked", "cost", "between", "seconds"),
+    ("requested", "cost", "mtbf", "seconds"),
     [
         (300.0, 9.0, 1.0, 300.0),
         (0.0, 0.5, 4 * 3600, sqrt(2 * 0.5 * 4 * 3600)),
@@ -48,159 +53,159 @@ def test_a_node_that_is_lost_once_a_day_is_taken_for_that():
         (0.0, 10.0, 3600, 10.0 / MAX_OVERHEAD),
     ],
 )
-def test_images_are_taken_as_often_as_asked_or_as_is_worth_it(
-    asked: float, cost: float, between: float, seconds: float
-) -> None:
-    assert compute_interval(asked, cost, between) == pytest.approx(seconds)
+def test_compute_interval(requested: float, cost: float, mtbf: float, seconds: float) -> None:
+    assert compute_interval(requested, cost, mtbf) == pytest.approx(seconds)
 
 
-def test_of_fused_tasks_the_more_careful_counts():
-    often, seldom, auto, own = (parse_task_options({"checkpoint": each}) for each in ("30 s", 300, "auto", True))
+def test_fused_tasks_use_shorter_interval():
+    often, seldom, auto, manual = (parse_task_options({"checkpoint": item}) for item in ("30 s", 300, "auto", True))
     assert (
         often.snapshot_interval,
         auto.snapshot_interval,
-        own.snapshot_interval,
+        manual.snapshot_interval,
         TaskOptions().snapshot_interval,
     ) == (30.0, 0.0, None, None)
     assert merge_task_options(seldom, often).checkpoint == merge_task_options(often, auto).checkpoint == 30.0
-    assert merge_task_options(own, auto).checkpoint == "auto"
-    assert merge_task_options(own, TaskOptions()).checkpoint is True
+    assert merge_task_options(manual, auto).checkpoint == "auto"
+    assert merge_task_options(manual, TaskOptions()).checkpoint is True
     assert parse_task_options(often.to_spec()) == often
 
 
-class Asking(Capsules):
-    """Ask for an image before they begin, as workers do; what began anew is in a capsule of another name."""
+class RestoringExecutor(FakeProcessExecutor):
+    """Requests a snapshot before starting a task, like a real worker. A restarted task gets a new process name."""
 
     def submit(self, function: Any, run_spec: Any, data: Any, delay: float) -> Any:
         ts, worker = self.worker.state.tasks[run_spec.key], self.worker
-        about = {"op": PROCESS_STARTED_OP, "key": ts.key, "run_id": ts.run_id}
+        message = {"op": PROCESS_STARTED_OP, "key": ts.key, "run_id": ts.run_id}
         first = HAS_SNAPSHOT_ANNOTATION not in (ts.annotations or {})
 
-        def runs() -> str:
-            answer = {"name": "m-1"} if first else answer_to(worker, ts.key)
-            worker.loop.add_callback(worker.batched_send, {**about, "name": answer.get("name", "m-2")})
+        def run() -> str:
+            response = {"name": "m-1"} if first else request_restore(worker, ts.key)
+            worker.loop.add_callback(worker.batched_send, {**message, "name": response.get("name", "m-2")})
             held(name="home")
-            return f"{worker.name}: {answer.get('name', 'anew')}"
+            return f"{worker.name}: {response.get('name', 'restarted')}"
 
-        return self.pool.submit(_run_task_simple, Task(ts.key, runs), {}, delay)
-
-
-def answer_to(worker: Any, key: Any) -> dict[str, Any]:
-    question = worker.scheduler.mesh_restore_snapshot(worker=worker.address, key=key)
-    found: dict[str, Any] = asyncio.run_coroutine_threadsafe(question, worker.loop.asyncio_loop).result(DEFAULT_TIMEOUT)
-    return found
+        return self.pool.submit(_run_task_simple, Task(ts.key, run), {}, delay)
 
 
-def last(carriers: Carriers, kind: type[Any]) -> Any:
-    return next((each for each in reversed(carriers.told) if isinstance(each, kind)), None)
+def request_restore(worker: Any, key: Any) -> dict[str, Any]:
+    request = worker.scheduler.mesh_restore_snapshot(worker=worker.address, key=key)
+    response: dict[str, Any] = asyncio.run_coroutine_threadsafe(request, worker.loop.asyncio_loop).result(
+        DEFAULT_TIMEOUT
+    )
+    return response
 
 
-async def taken(m: Mesh, carriers: Carriers, key: Any) -> str:
-    """Have an image taken at once, on a with a copy on b; return its name."""
-    images = m.plugin.lifecycle.migration.snapshots
-    images.by_key[key].due = 0.0
-    images.reconcile()
-    wanted = last(carriers, SnapshotRequest)
-    assert (wanted.name, wanted.source, wanted.target) == ("m-1", "a", "b")
-    for node, what, said in (("a", "saved", {"downtime": 0.2, "cpu_seconds": 0.5}), ("b", "replicated", {})):
-        m.plugin.lifecycle.migration.handle_status(
-            MigrationStatusRelay(transfer_id=wanted.transfer_id, node=node, phase=what, data=said)
+def last_message(driver: FakeDriver, kind: type[Any]) -> Any:
+    return next((item for item in reversed(driver.messages) if isinstance(item, kind)), None)
+
+
+async def take_snapshot(cluster: Mesh, driver: FakeDriver, key: Any) -> str:
+    """Take a snapshot on node a with a replica on b, and return its name."""
+    coordinator = cluster.plugin.lifecycle.migration.snapshots
+    coordinator.by_key[key].due = 0.0
+    coordinator.reconcile()
+    request = last_message(driver, SnapshotRequest)
+    assert (request.name, request.source, request.target) == ("m-1", "a", "b")
+    for node, phase, status in (("a", "saved", {"downtime": 0.2, "cpu_seconds": 0.5}), ("b", "replicated", {})):
+        cluster.plugin.lifecycle.migration.handle_status(
+            MigrationStatusRelay(transfer_id=request.transfer_id, node=node, phase=phase, data=status)
         )
-    return str(wanted.transfer_id)
+    return str(request.transfer_id)
 
 
-async def lost_with_an_image(m: Mesh) -> tuple[Any, Carriers, tuple[str, ...], MigrationRequest]:
-    """Lose the machine of a task that was saved twice; return what its next worker asks for."""
-    future, carriers = await begun(m, kind=Asking, checkpoint="1 hour")
-    names = tuple([await taken(m, carriers, future.key) for _ in range(3)][:0:-1])
-    kept = {each.node: each.keep for each in carriers.told if isinstance(each, PruneSnapshotsRequest)}
-    assert kept == {"a": names, "b": names}, "the newest, and one in case that is damaged"
-    await m.scheduler.remove_worker(m.workers["a"].address, stimulus_id="test")
-    await async_wait_for(lambda: last(carriers, MigrationRequest))
-    wanted = last(carriers, MigrationRequest)
-    assert (wanted.source, wanted.target, wanted.snapshots) == ("b", "b", names)
-    return future, carriers, names, wanted
+async def lose_worker(cluster: Mesh) -> tuple[Any, FakeDriver, tuple[str, ...], MigrationRequest]:
+    """Take three snapshots of a task, remove its worker, and wait for the restore request."""
+    future, driver = await start_task(cluster, executor=RestoringExecutor, checkpoint="1 hour")
+    names = tuple([await take_snapshot(cluster, driver, future.key) for _ in range(3)][:0:-1])
+    retained = {item.node: item.keep for item in driver.messages if isinstance(item, PruneSnapshotsRequest)}
+    assert retained == {"a": names, "b": names}, "the newest snapshot and one fallback"
+    await cluster.scheduler.remove_worker(cluster.workers["a"].address, stimulus_id="test")
+    await async_wait_for(lambda: last_message(driver, MigrationRequest))
+    request = last_message(driver, MigrationRequest)
+    assert (request.source, request.target, request.snapshots) == ("b", "b", names)
+    return future, driver, names, request
 
 
-async def test_a_lost_task_goes_on_from_an_image_and_the_record_says_so():
-    gate = latch("home")
-    async with both() as m:
-        future, carriers, names, wanted = await lost_with_an_image(m)
-        said = MigrationStatusRelay(
-            transfer_id=wanted.transfer_id, node="b", phase="arrived", data={"snapshot_id": names[1]}
+async def test_lost_task_resumes_from_snapshot():
+    release = latch("home")
+    async with two_node_cluster() as cluster:
+        future, driver, names, request = await lose_worker(cluster)
+        status = MigrationStatusRelay(
+            transfer_id=request.transfer_id, node="b", phase="arrived", data={"snapshot_id": names[1]}
         )
-        m.plugin.lifecycle.migration.handle_status(said)
-        m.plugin.lifecycle.migration.handle_status(said)
-        await async_wait_for(lambda: [text for kind, text, _ in carriers.events if kind == "checkpoint-restored"])
-        (text,) = (text for kind, text, _ in carriers.events if kind == "checkpoint-restored")
+        cluster.plugin.lifecycle.migration.handle_status(status)
+        cluster.plugin.lifecycle.migration.handle_status(status)
+        await async_wait_for(lambda: [text for kind, text, _ in driver.events if kind == "checkpoint-restored"])
+        (text,) = (text for kind, text, _ in driver.events if kind == "checkpoint-restored")
         assert "resumed from a process snapshot on b" in text
-        rows = m.plugin.diagnostics.records.describe(future.key)["attempts"]
+        rows = cluster.plugin.diagnostics.records.describe(future.key)["attempts"]
         assert rows[0]["recovery"] == "resumed from a process snapshot"
         assert rows[1]["checkpoint"] is not None
-        assert carriers.settled(wanted.transfer_id) == {}, "heard twice, it ends nothing"
-        gate.set()
+        assert driver.get_resolutions() == {}, "a repeated status is ignored"
+        release.set()
         assert await future == "b: m-1"
-        await async_wait_for(lambda: not m.plugin.lifecycle.migration.snapshots.by_key)
-        assert {each.node: each.keep for each in carriers.told if isinstance(each, PruneSnapshotsRequest)} == {
+        await async_wait_for(lambda: not cluster.plugin.lifecycle.migration.snapshots.by_key)
+        assert {item.node: item.keep for item in driver.messages if isinstance(item, PruneSnapshotsRequest)} == {
             "a": (),
             "b": (),
         }
-        m.plugin.lifecycle.migration.handle_status(
+        cluster.plugin.lifecycle.migration.handle_status(
             MigrationStatusRelay(transfer_id="", node="c", phase="inventory", data={"name": "m-1"})
         )
-        assert last(carriers, PruneSnapshotsRequest) == PruneSnapshotsRequest(node="c", name="m-1", keep=()), (
-            "it was away"
+        assert last_message(driver, PruneSnapshotsRequest) == PruneSnapshotsRequest(node="c", name="m-1", keep=()), (
+            "stale snapshots are pruned on reconnect"
         )
 
 
-async def test_where_no_image_can_be_used_it_begins_anew_and_says_why():
-    gate = latch("home")
-    async with both() as m:
-        future, carriers, _, wanted = await lost_with_an_image(m)
-        m.plugin.lifecycle.migration.handle_status(
+async def test_restart_when_restore_fails():
+    release = latch("home")
+    async with two_node_cluster() as cluster:
+        future, driver, _, request = await lose_worker(cluster)
+        cluster.plugin.lifecycle.migration.handle_status(
             MigrationStatusRelay(
-                transfer_id=wanted.transfer_id, node="b", phase="failed", text="an image of it is damaged"
+                transfer_id=request.transfer_id, node="b", phase="failed", text="the snapshot is damaged"
             )
         )
-        await async_wait_for(lambda: last(carriers, MigrationRequest).source == "a")
-        other = last(carriers, MigrationRequest).transfer_id
-        m.plugin.lifecycle.migration.handle_status(
+        await async_wait_for(lambda: last_message(driver, MigrationRequest).source == "a")
+        other = last_message(driver, MigrationRequest).transfer_id
+        cluster.plugin.lifecycle.migration.handle_status(
             MigrationStatusRelay(transfer_id=other, node="a", phase="failed", text="a is not connected")
         )
-        gate.set()
-        assert await future == "b: anew"
+        release.set()
+        assert await future == "b: restarted"
         assert [
-            text for kind, text, _ in carriers.events if kind == "snapshot-restore-failed" and "not connected" in text
+            text for kind, text, _ in driver.events if kind == "snapshot-restore-failed" and "not connected" in text
         ]
 
 
-async def test_what_cannot_be_saved_is_said_once_and_what_raised_does_not_go_on_from_it():
-    gate = latch("home")
-    async with both() as m:
-        future, carriers = await begun(m, kind=Asking, checkpoint="auto")
-        images = m.plugin.lifecycle.migration.snapshots
+async def test_failure_reported_once_retry_discards():
+    release = latch("home")
+    async with two_node_cluster() as cluster:
+        future, driver = await start_task(cluster, executor=RestoringExecutor, checkpoint="auto")
+        coordinator = cluster.plugin.lifecycle.migration.snapshots
         for _ in range(2):
-            images.by_key[future.key].due = 0.0
-            images.reconcile()
-            transfer_id = last(carriers, SnapshotRequest).transfer_id
-            m.plugin.lifecycle.migration.handle_status(
+            coordinator.by_key[future.key].due = 0.0
+            coordinator.reconcile()
+            transfer_id = last_message(driver, SnapshotRequest).transfer_id
+            cluster.plugin.lifecycle.migration.handle_status(
                 MigrationStatusRelay(transfer_id=transfer_id, node="a", phase="failed", text="it uses a GPU")
             )
-        assert len([text for kind, text, _ in carriers.events if kind == "snapshot-failed" and "GPU" in text]) == 1
-        await taken(m, carriers, future.key)
-        m.plugin.recovery.failures.task_retried(future.key)
-        assert images.restorable == set()
-        assert HAS_SNAPSHOT_ANNOTATION not in m.scheduler.tasks[future.key].annotations
-        gate.set()
+        assert len([text for kind, text, _ in driver.events if kind == "snapshot-failed" and "GPU" in text]) == 1
+        await take_snapshot(cluster, driver, future.key)
+        cluster.plugin.recovery.failures.task_retried(future.key)
+        assert coordinator.restorable == set()
+        assert HAS_SNAPSHOT_ANNOTATION not in cluster.scheduler.tasks[future.key].annotations
+        release.set()
         await future
 
 
-async def test_what_works_beside_a_task_for_its_image_is_a_part_of_the_cost():
-    gate = latch("home")
-    async with both() as m:
-        future, carriers = await begun(m, kind=Asking, checkpoint="auto")
-        await taken(m, carriers, future.key)
-        book = m.plugin.lifecycle.migration.snapshots.by_key[future.key]
-        assert book.due - book.pending_since == pytest.approx(compute_interval(0.0, 0.2 + 0.5, estimate_mtbf(None)))
-        gate.set()
+async def test_cost_includes_background_cpu():
+    release = latch("home")
+    async with two_node_cluster() as cluster:
+        future, driver = await start_task(cluster, executor=RestoringExecutor, checkpoint="auto")
+        await take_snapshot(cluster, driver, future.key)
+        task = cluster.plugin.lifecycle.migration.snapshots.by_key[future.key]
+        assert task.due - task.pending_since == pytest.approx(compute_interval(0.0, 0.2 + 0.5, estimate_mtbf(None)))
+        release.set()
         await future

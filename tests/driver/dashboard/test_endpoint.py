@@ -1,4 +1,4 @@
-"""What `mesh up` makes of a certificate for the page, now and at its next start."""
+"""The dashboard certificate options of ``mesh up``."""
 
 import pytest
 
@@ -7,13 +7,13 @@ from computemesh.exceptions import ConfigurationError
 
 
 @pytest.fixture
-def usual(tmp_path) -> DashboardEndpoint:
-    return DashboardEndpoint(tmp_path / "gone.crt", tmp_path / "gone.key", 9443)
+def previous(tmp_path) -> DashboardEndpoint:
+    return DashboardEndpoint(tmp_path / "missing.crt", tmp_path / "missing.key", 9443)
 
 
-def test_a_certificate_comes_with_its_key_and_goes_when_it_is_said(usual, tmp_path):
+def test_option_combinations(previous, tmp_path):
     assert resolve_endpoint(None, None, None, None) is None
-    assert resolve_endpoint("none", None, None, usual) is None
+    assert resolve_endpoint("none", None, None, previous) is None
     for certificate, key in (("page.crt", None), (None, tmp_path / "page.key")):
         with pytest.raises(ConfigurationError, match="--ui-cert and --ui-key"):
             resolve_endpoint(certificate, key, None, None)
@@ -21,6 +21,6 @@ def test_a_certificate_comes_with_its_key_and_goes_when_it_is_said(usual, tmp_pa
         resolve_endpoint(None, None, DEFAULT_PORT, None)
 
 
-def test_files_that_cannot_be_used_are_named_before_the_driver_starts(usual):
-    with pytest.raises(ConfigurationError, match=r"gone\.crt.*--ui-cert none"):
-        resolve_endpoint(None, None, None, usual)
+def test_missing_files_are_reported(previous):
+    with pytest.raises(ConfigurationError, match=r"missing\.crt.*--ui-cert none"):
+        resolve_endpoint(None, None, None, previous)
