@@ -21,7 +21,7 @@ SCORE_COMPONENTS = ("cpu", "memory", "gpu", "reliability", "network", "battery",
 
 
 @dataclass(frozen=True, slots=True)
-class NodeRow:
+class NodeOverview:
     """Status and resources of one node.
 
     Attributes
@@ -69,7 +69,7 @@ class NodeRow:
     os: str = ""
 
 
-def _format_node(row: NodeRow) -> tuple[str, ...]:
+def _format_node(row: NodeOverview) -> tuple[str, ...]:
     return (
         row.name,
         row.site or "-",
@@ -82,8 +82,8 @@ def _format_node(row: NodeRow) -> tuple[str, ...]:
     )
 
 
-class NodeList(tuple[NodeRow, ...]):
-    """Tuple of `NodeRow` sorted by name, as returned by `mesh.nodes`.
+class NodeList(tuple[NodeOverview, ...]):
+    """Tuple of `NodeOverview` sorted by name, as returned by `mesh.nodes`.
 
     It can be indexed by position or node name. A notebook displays it as a table that refreshes for two minutes.
 
@@ -96,7 +96,7 @@ class NodeList(tuple[NodeRow, ...]):
     refresh: Callable[[], NodeList] | None = None
     """Callback that fetches the current list for the live display."""
 
-    def __new__(cls, rows: Iterable[NodeRow]) -> NodeList:  # noqa: D102
+    def __new__(cls, rows: Iterable[NodeOverview]) -> NodeList:  # noqa: D102
         return super().__new__(cls, sorted(rows, key=lambda row: row.name))
 
     @property
@@ -105,10 +105,10 @@ class NodeList(tuple[NodeRow, ...]):
         return tuple(row.name for row in self)
 
     @overload
-    def __getitem__(self, key: SupportsIndex | str) -> NodeRow: ...
+    def __getitem__(self, key: SupportsIndex | str) -> NodeOverview: ...
     @overload
-    def __getitem__(self, key: slice) -> tuple[NodeRow, ...]: ...
-    def __getitem__(self, key: SupportsIndex | str | slice) -> NodeRow | tuple[NodeRow, ...]:
+    def __getitem__(self, key: slice) -> tuple[NodeOverview, ...]: ...
+    def __getitem__(self, key: SupportsIndex | str | slice) -> NodeOverview | tuple[NodeOverview, ...]:
         if isinstance(key, str):
             for row in self:
                 if row.name == key:
@@ -143,7 +143,7 @@ def _format_table(rows: Sequence[Sequence[str]]) -> str:
     return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
 
 
-def _format_node_html(row: NodeRow) -> str:
+def _format_node_html(row: NodeOverview) -> str:
     # The state is also spelled out, so that it does not depend on color vision.
     color = "var(--jp-success-color1, #2e7d32)" if row.available else "var(--jp-warn-color1, #b26a00)"
     texts = [escape(text) for text in _format_node(row)]
@@ -151,7 +151,7 @@ def _format_node_html(row: NodeRow) -> str:
     return "<tr>" + "".join(f"<td style='text-align:left'>{text}</td>" for text in texts) + "</tr>"
 
 
-def rows_from_driver(nodes: Iterable[Mapping[str, Any]]) -> list[NodeRow]:
+def rows_from_driver(nodes: Iterable[Mapping[str, Any]]) -> list[NodeOverview]:
     """Convert the node list of the driver's API."""
     return [_row_from_driver(node) for node in nodes]
 
@@ -163,12 +163,12 @@ def fetch_nodes(identity: Identity) -> NodeList:
     return NodeList(rows_from_driver(DriverClient(identity).nodes()))
 
 
-def _row_from_driver(node: Mapping[str, Any]) -> NodeRow:
+def _row_from_driver(node: Mapping[str, Any]) -> NodeOverview:
     info, sample = node["info"], node.get("sample") or {}
     reasons, score = list(node.get("unschedulable_reasons") or ()), node.get("score") or {}
     if not node.get("worker"):
         reasons.append("has no worker yet")
-    return NodeRow(
+    return NodeOverview(
         name=info["name"],
         state="; ".join(reasons) if reasons else "available",
         available=not reasons,
@@ -185,13 +185,15 @@ def _row_from_driver(node: Mapping[str, Any]) -> NodeRow:
     )
 
 
-def rows_from_plugin(workers: Iterable[Mapping[str, Any]], info: Mapping[str, Any]) -> list[NodeRow]:
+def rows_from_plugin(workers: Iterable[Mapping[str, Any]], info: Mapping[str, Any]) -> list[NodeOverview]:
     """Combine the scheduler plugin's worker list with ``Client.scheduler_info()``."""
     dask_rows = {row.worker: row for row in rows_from_dask(info)}
     rows = []
     for worker in workers:
         reasons = list(worker.get("unschedulable_reasons") or ())
-        row = dask_rows.get(worker["address"]) or NodeRow(worker["node"], "", False, float(worker.get("threads", 1)), 0)
+        row = dask_rows.get(worker["address"]) or NodeOverview(
+            worker["node"], "", False, float(worker.get("threads", 1)), 0
+        )
         rows.append(
             replace(
                 row,
@@ -205,10 +207,10 @@ def rows_from_plugin(workers: Iterable[Mapping[str, Any]], info: Mapping[str, An
     return rows
 
 
-def rows_from_dask(info: Mapping[str, Any], local: bool = False) -> list[NodeRow]:
+def rows_from_dask(info: Mapping[str, Any], local: bool = False) -> list[NodeOverview]:
     """Convert ``Client.scheduler_info()`` of a cluster without the plugin."""
     return [
-        NodeRow(
+        NodeOverview(
             name=(platform.node() or "this machine") if local else format_worker_name(worker.get("name", address)),
             state="local threads, no mesh" if local else _DASK_STATES.get(worker.get("status", "running"), "paused"),
             available=worker.get("status", "running") == "running",

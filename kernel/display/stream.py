@@ -38,7 +38,7 @@ class RunOutput(str):
         return str(self)
 
 
-class OutputLog:
+class CellOutputLog:
     """Printed text of each run, including lines that were truncated in the display."""
 
     def __init__(self) -> None:
@@ -140,14 +140,13 @@ class LiveOutput:
         self._seen_notices: set[tuple[Any, ...]] = set()
         self._duplicates = DuplicateAttemptBuffer()
         self._deduplicator = OffsetDeduplicator()
-        self.log = OutputLog()
+        self.log = CellOutputLog()
         self.nodes: dict[int, str] = {}
         """Node of each started run, by run index."""
         self._migrated_to: dict[int, str] = {}
         self.bars: dict[int, str] = {}
         """Reported progress or current progress bar line, by run index."""
         self.truncated: set[int] = set()
-        self.restarted: set[int] = set()
 
     def count_received(self, index: int, node: str) -> int:
         """Return the number of messages received from a run's attempt on `node`."""
@@ -245,7 +244,6 @@ class LiveOutput:
     def _handle_start(self, index: int, node: str) -> None:
         if index in self.nodes:
             # The output of the previous attempt stays visible, so mark the restart.
-            self.restarted.add(index)
             self._received[index] = 0
             self._duplicates.reset(index)
             self._deduplicator.reset(index)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.kernel.display.reports import NodeRow
+from computemesh.kernel.display.reports import NodeOverview
 from computemesh.kernel.remote.source import InvalidCellError, parse_loop
 from computemesh.models.requirements import NO_REQUIREMENT, REQUIREMENT_FIELDS, Requirement, parse_requirement
 from computemesh.models.task_options import CheckpointOption, parse_task_options
@@ -214,7 +214,7 @@ def format_help() -> str:
     return create_parser().format_help()
 
 
-def _get_where_variables(row: NodeRow) -> dict[str, Any]:
+def _get_where_variables(row: NodeOverview) -> dict[str, Any]:
     return {
         "name": row.name,
         "site": row.site,
@@ -238,7 +238,7 @@ def parse_where(text: str) -> ast.expr:
         raise InvalidCellError(f"%%mesh --where: {str(error).rstrip('.')}. {_EXAMPLE}") from None
 
 
-def select_workers(text: str, rows: Iterable[NodeRow]) -> list[str]:
+def select_workers(text: str, rows: Iterable[NodeOverview]) -> list[str]:
     """Return the addresses of the workers that match ``--where``. Raise `InvalidRequirementError` if none does."""
     condition, workers, descriptions = parse_where(text), [], []
     names = expressions.referenced_names(condition)

@@ -73,7 +73,7 @@ class CellGraph:
     ) -> None:
         self._client, self._cell, self._shared = client, cell, shared
         self._items, self._options = items, options
-        self._prefix = f"cell_{_short_hash(cell.source.text)}-{cell.run}"
+        self._prefix = f"cell_{hashlib.sha256(cell.source.text.encode()).hexdigest()[:6]}-{cell.run}"
         self._data: bytes | Future[Any] = shared.data
         self._submissions = 0
         self._origin = current_job_label()
@@ -99,13 +99,19 @@ class CellGraph:
                 if sizes[0] > 1:
                     self.keys = [""] * len(self._items)
                     return self._submit_chunks(range(len(self._items)), sizes)
-            arguments = (self._client, self._prefix, self._cell, self._shared, self._data, self._items)
+            function = run_and_keep if self._cell.keep else run_cell
+            arguments = [self._run_arguments(index) for index in range(len(self._items))]
+            self.keys = [f"{self._prefix}-{index}" for index in range(len(self._items))]
             if several and not any(item.worker for item in self._items):
-                runs = _map_runs(*arguments, self._options)
+                runs = self._client.map(
+                    function, *zip(*arguments, strict=True), key=self.keys, **self._submit_options()
+                )
             else:
-                runs = [_submit_run(*arguments, index, self._options) for index in range(len(self._items))]
+                runs = [
+                    self._client.submit(function, *args, key=key, **self._submit_options(item.worker))
+                    for args, key, item in zip(arguments, self.keys, self._items, strict=True)
+                ]
         self.runs = self.outcomes = runs
-        self.keys = [str(future.key) for future in runs]
         if self._cell.keep:
             with dask.annotate(mesh={}):
                 keys = [f"{self._prefix.replace('-', '_outcome-', 1)}-{index}" for index in range(len(runs))]
@@ -129,6 +135,16 @@ class CellGraph:
         reuse = {REUSE_GROUP_ANNOTATION: self._reuse_group} if len(self._items) > 1 else {}
         with use_job_label(self._origin), dask.annotate(mesh=_build_annotation(self._options), **reuse):
             yield
+
+    def _run_arguments(self, index: int) -> tuple[object, ...]:
+        item = self._items[index].packed
+        item_data, item_futures = (item.data, item.futures) if item else (None, ())
+        # The pickles refer to futures by index. Dask replaces the futures in these lists with their results.
+        return self._cell, self._data, item_data, index, list(self._shared.futures), list(item_futures)
+
+    def _submit_options(self, worker: str = "") -> dict[str, Any]:
+        workers = [worker] if worker else list(self._options.workers) or None
+        return {"workers": workers, "retries": self._options.retries, "priority": self._options.priority, "pure": False}
 
     def _can_chunk(self) -> bool:
         options = self._options
@@ -187,61 +203,6 @@ def submit_kept_value(client: Client, run: Future[Any], name: str) -> Any:
         return as_mesh_future(client.submit(load_kept_value, run, name, key=f"{label}-of-{run.key}", pure=False))
 
 
-def _map_runs(
-    client: Client,
-    prefix: str,
-    cell: CellSpec,
-    shared: Packed,
-    data: bytes | Future[Any],
-    items: Sequence[RunInput],
-    options: CellOptions,
-) -> list[Future[Any]]:
-    count = len(items)
-    futures: list[Future[Any]] = client.map(
-        run_and_keep if cell.keep else run_cell,
-        [cell] * count,
-        [data] * count,
-        [item.packed.data if item.packed else None for item in items],
-        range(count),
-        # The pickles refer to futures by index. Dask replaces these lists with the futures' results.
-        [list(shared.futures)] * count,
-        [list(item.packed.futures) if item.packed else [] for item in items],
-        key=[f"{prefix}-{index}" for index in range(count)],
-        workers=list(options.workers) or None,
-        retries=options.retries,
-        priority=options.priority,
-        pure=False,
-    )
-    return futures
-
-
-def _submit_run(
-    client: Client,
-    prefix: str,
-    cell: CellSpec,
-    shared: Packed,
-    data: bytes | Future[Any],
-    items: Sequence[RunInput],
-    index: int,
-    options: CellOptions,
-) -> Any:
-    item = items[index]
-    return client.submit(
-        run_and_keep if cell.keep else run_cell,
-        cell,
-        data,
-        item.packed.data if item.packed else None,
-        index,
-        list(shared.futures),
-        list(item.packed.futures) if item.packed else [],
-        key=f"{prefix}-{index}",
-        workers=[item.worker] if item.worker else list(options.workers) or None,
-        retries=options.retries,
-        priority=options.priority,
-        pure=False,
-    )
-
-
 def _build_annotation(options: CellOptions) -> dict[str, Any]:
     annotation: dict[str, Any] = {**options.requirement.to_spec(), "executor": "process"}
     if options.checkpoint:
@@ -254,7 +215,3 @@ def _build_annotation(options: CellOptions) -> dict[str, Any]:
         # The run enforces its own timeout and returns partial results. The executor's timeout is a fallback.
         annotation["timeout"] = options.timeout + 1.0
     return annotation
-
-
-def _short_hash(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:6]

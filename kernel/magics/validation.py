@@ -13,7 +13,7 @@ import types
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from types import CodeType, FunctionType
-from typing import Any
+from typing import Any, cast
 
 from computemesh.exceptions import SerializationError
 from computemesh.kernel.magics.analysis import analyze_cell, referenced_globals
@@ -56,16 +56,13 @@ def pack_names(reads: Iterable[str], namespace: dict[str, Any], limit: int, code
     Raise `SerializationError` if a variable is not serializable or the total size exceeds `limit` bytes.
     """
     names = resolve_inputs(reads, namespace)
-    parts = _pack_in_order(sorted(names), namespace, limit)
-    first_small = next(
-        (index for index, part in enumerate(parts[0]) if len(part.stream) < MIN_BLOB_SIZE), len(parts[0])
-    )  # type: ignore[arg-type]
-    if any(len(part.stream) >= MIN_BLOB_SIZE for part in parts[0][first_small:]):  # type: ignore[arg-type]
+    parts, packer = _pack_in_order(sorted(names), namespace, limit)
+    is_small = {part.name: len(cast(bytes, part.stream)) < MIN_BLOB_SIZE for part in parts}
+    if list(is_small.values()) != sorted(is_small.values()):
         # Pickle memo indices depend on earlier values. Serializing large values first keeps their bytes, and thus their
         # upload cache entries, stable when small values change.
-        by_size = sorted(parts[0], key=lambda part: (len(part.stream) < MIN_BLOB_SIZE, part.name))  # type: ignore[arg-type]
-        parts = _pack_in_order([part.name for part in by_size], namespace, limit)
-    packed = replace(parts[1].finish(named=True), variables=True)
+        _, packer = _pack_in_order(sorted(is_small, key=lambda name: (is_small[name], name)), namespace, limit)
+    packed = replace(packer.finish(named=True), variables=True)
     return packed if code is None else replace(packed, imports=packed.imports | find_imports(code))
 
 

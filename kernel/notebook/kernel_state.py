@@ -15,14 +15,12 @@ import sys
 import zipfile
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from IPython.core.interactiveshell import InteractiveShell
 
 from computemesh.kernel.notebook.job import read_input_manifest
 from computemesh.kernel.serialization.pickler import module_names, pack, unpack
-
-if TYPE_CHECKING:
-    from IPython.core.interactiveshell import InteractiveShell
-
 
 _HISTORY = re.compile(r"_+|_i+|_[iod]h|_i?\d+|In|Out|__warningregistry__")
 """IPython's input and output history variables."""
@@ -41,7 +39,7 @@ def save(file: str, directory: str, limit: int) -> dict[str, Any]:
     dict
         ``bytes`` is the size of `file`, or 0 if nothing was saved. ``unsaved`` maps variable names to error messages.
     """
-    shell = _get_shell()
+    shell = InteractiveShell.instance()
     names = _user_variables(shell)
     modules = module_names(names)
     values = {name: value for name, value in names.items() if name not in modules}
@@ -69,7 +67,7 @@ def save(file: str, directory: str, limit: int) -> dict[str, Any]:
 
 def restore(file: str, directory: str) -> None:
     """Load the kernel state from `file`, and extract its files to `directory`."""
-    shell = _get_shell()
+    shell = InteractiveShell.instance()
     with zipfile.ZipFile(file) as archive:
         for entry in archive.namelist():
             if entry.startswith(FILES_PREFIX):
@@ -81,12 +79,6 @@ def restore(file: str, directory: str) -> None:
             shell.user_ns[name] = importlib.import_module(module)
         shell.user_ns.update(values)
         _set_random_states(pickle.loads(archive.read(RANDOM_ENTRY)))  # noqa: S301 - written by save()
-
-
-def _get_shell() -> Any:
-    from IPython import get_ipython
-
-    return get_ipython()
 
 
 def _user_variables(shell: InteractiveShell) -> dict[str, Any]:

@@ -147,7 +147,7 @@ def test_a_name_that_cannot_be_saved_is_told_and_its_cells_run_again(mesh, tmp_p
         done = run(source, tmp_path / "out.ipynb")
     assert done.cells[-1].outputs[0]["text"] == "False\n"
     assert log.read_text() == "first\nsecond\nsecond\n"
-    assert caplog.text.count("has `lock`") == 1
+    assert caplog.text.count("`lock` cannot be saved") == 1
 
 
 def test_one_that_is_stopped_by_its_owner_ends_at_once(mesh, tmp_path):

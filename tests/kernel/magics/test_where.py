@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 
 from computemesh.exceptions import InvalidRequirementError
-from computemesh.kernel.display.reports import NodeRow
+from computemesh.kernel.display.reports import NodeOverview
 from computemesh.kernel.magics.arguments import parse_where, select_workers
 from computemesh.kernel.remote.source import InvalidCellError
 
 ROWS = [
-    NodeRow("anna", "available", True, 8, 16_000_000_000, (), 20.0, 0.5, "berlin/floor1", "tcp://a", ("cpu",)),
-    NodeRow(
+    NodeOverview("anna", "available", True, 8, 16_000_000_000, (), 20.0, 0.5, "berlin/floor1", "tcp://a", ("cpu",)),
+    NodeOverview(
         "bert", "available", True, 32, 64_000_000_000, ("A6000 (48 GB)",), None, 0.9, "berlin", "tcp://b",
         ("gpu", "big"), 48_000_000_000, "Linux",
     ),
-    NodeRow("cleo", "has no worker yet", False, 64, 0, (), 5.0, None, "london", ""),
-    NodeRow("dora", "available", True, 4, 8_000_000_000, (), 90.0, 0.1, "london", "tcp://d"),
+    NodeOverview("cleo", "has no worker yet", False, 64, 0, (), 5.0, None, "london", ""),
+    NodeOverview("dora", "available", True, 4, 8_000_000_000, (), 90.0, 0.1, "london", "tcp://d"),
 ]  # fmt: skip
 
 
